@@ -12,6 +12,7 @@ from billing import app, tasks
 from billing.tasks import add
 
 EFFECTS_BEFORE = ["chain 1", "chord 1", "finished", "reminder 0"]
+STATES_BEFORE = {"finished": "SUCCESS", "retried": "RETRY", "chain": "PENDING", "chord": "PENDING"}
 EFFECTS_AFTER = [
     *("chain 2", "chain 3", "chord 2", "chord body", "reminder 1", "queued", "large", "unsent", "new"),
     *("errback declined", "unique", "sync"),
@@ -33,6 +34,10 @@ def archive(number):
 
 def effects(database="default"):
     return sorted(Effect.objects.using(database).values_list("name", flat=True))
+
+
+def states():
+    return {name: app.AsyncResult(saved()[name]).state for name in STATES_BEFORE}
 
 
 def migrate():
@@ -58,14 +63,14 @@ def leave_tasks():
         queued_invoice=archive(1),
         sync=tasks.sync.enqueue("sync"),
     )
-    wait_until(lambda: len(effects()) >= len(EFFECTS_BEFORE) and unsent() == 0)
+    # A task records its effect before it ends, so the effects alone would let the stop overtake it.
+    wait_until(lambda: len(effects()) >= len(EFFECTS_BEFORE) and states() == STATES_BEFORE and unsent() == 0)
 
 
 def leave_outbox_entries():
     """Runs after `manage.py orbit` has stopped."""
     save(unsent=add.delay(2, 3, name="unsent"), unsent_invoice=archive(2))
-    states = [app.AsyncResult(saved()[name]).state for name in ("finished", "retried", "chain", "chord")]
-    assert states == ["SUCCESS", "RETRY", "PENDING", "PENDING"], states
+    assert states() == STATES_BEFORE, states()
     assert effects() == EFFECTS_BEFORE, effects()
 
 

@@ -111,11 +111,16 @@ def project(orbit_server, tmp_path):
     project = Project(tmp_path, orbit_server.url)
     for name, text in {**RECIPES, "shop/tasks.py": TASKS}.items():
         (tmp_path / name).write_text(text)
-    with (tmp_path / "settings.py").open("a") as settings:
-        settings.write(SETTINGS + f"SENTRY_DSN = {DSN!r}\n" + INIT.replace("init(", "init(transport=ToFile, "))
     project.manage("migrate", "--verbosity", "0")
     with project.client:
         yield project
+
+
+@pytest.fixture
+def sentry(project):
+    """Sentry's first event is slow, and uses up the five seconds that a task has to stop after its timeout."""
+    with (project.folder / "settings.py").open("a") as settings:
+        settings.write(SETTINGS + f"SENTRY_DSN = {DSN!r}\n" + INIT.replace("init(", "init(transport=ToFile, "))
 
 
 def reported(project):
@@ -131,7 +136,7 @@ def reported(project):
     return sorted(found)
 
 
-def test_each_attempt_that_exceeds_its_timeout_is_one_event_with_its_stack(project):
+def test_each_attempt_that_exceeds_its_timeout_is_one_event_with_its_stack(project, sentry):
     with project.worker("--concurrency", "10"):
         try:
             project.manage("shell", "-c", ENQUEUE)

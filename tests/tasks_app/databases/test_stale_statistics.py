@@ -32,7 +32,7 @@ from tests.support.plans import explain
 from tests.support.workers.sessions import open_session
 from tests.tasks_app import factories as f
 
-pytestmark = pytest.mark.server_only("SQLite has no statistics unless ANALYZE is run")
+pytestmark = [pytest.mark.slow, pytest.mark.server_only("SQLite has no statistics unless ANALYZE is run")]
 
 TABLE_ROWS, BATCH = 1000, 50
 UNHINTED_DELETE = re.compile(r"DELETE FROM orbit_key_backlog|^DELETE FROM .* AND 1 = 1$")  # the latter are retention's

@@ -44,6 +44,18 @@ def test_a_django_task_in_a_process_logs_where_its_worker_does(site, command, fi
     assert [log.count(text) for text in ("said first", "said second", "hidden first")] == [3, 3, 0], log
 
 
+def test_a_django_task_in_a_process_keeps_the_root_handlers_of_its_project(site):
+    handlers = {"own": {"class": "logging.FileHandler", "filename": "own.log"}}
+    logging = {"version": 1, "handlers": handlers, "root": {"handlers": ["own"], "level": "INFO"}}
+    with site.working(
+        *CELERY, "-f", "both.log", "-c", "1", "-l", "info", MORE_SETTINGS=f"LOGGING = {logging}"
+    ) as worker:
+        site.web("value_of(chatter.enqueue('it'))")
+        worker.stop()
+
+    assert ["said it" in (site.folder / file).read_text() for file in ("own.log", "both.log")] == [True, True]
+
+
 @pytest.mark.parametrize(("command", "flushed"), [(MANAGE, ["last"]), (CELERY, [])], ids=["manage", "celery"])
 def test_children_run_inherited_exit_handlers_only_when_manage_py_orbit_stops(site, command, flushed):
     with site.working(*command, "--concurrency=1", MORE_SETTINGS="CELERY_WORKER_MAX_TASKS_PER_CHILD = 2") as worker:

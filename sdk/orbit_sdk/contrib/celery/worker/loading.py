@@ -1,5 +1,6 @@
 """Prepares a child process as Celery's prefork pool does. A spawned child imports this before Django is set up."""
 
+import logging
 import multiprocessing
 import os
 import signal
@@ -55,10 +56,18 @@ def set_up_spawned(worker: Identity, app_path: str | None, modules: Iterable[str
 
 
 def log_like_worker(app_path: str | None, level: int | str, file: str | None, hostname: str) -> None:
-    """Set up Celery's logging in the child of a Django task. Its `sys.stdout` remains a real file."""
+    """Set up Celery's logging in the child of a Django task. It keeps `sys.stdout` and the project's root handlers."""
+    root = logging.getLogger()
+    own_handlers, own_level = list(root.handlers), root.level
+    if own_handlers and file is None:
+        return
     app = find_app(app_path) if app_path else celery_app()
     app.log.setup(level, file, hostname=hostname)
     LogFile(file, hostname).connect()
+    if own_handlers and app.conf.worker_hijack_root_logger:
+        for handler in own_handlers:
+            root.addHandler(handler)
+        root.setLevel(min(root.level, own_level))
 
 
 def prepare_tasks(app: Celery) -> None:

@@ -141,4 +141,8 @@ def test_a_loss_that_is_reported_late_is_no_late_report(tenant: Tenant):
     f.lose(offer := f.running(tenant, retry=NEVER))
     with f.nothing_changes():
         assert f.finish(offer, Report.LEASE_ENDED, error_code="PROCESS_DIED").answer is Answer.LOST
+        [attempt] = f.attempts_of(offer)
+        assert attempt.runs_until == attempt.started_at  # The only change: the attempt is known to have ended.
+        attempt.runs_until = None
+        attempt.save(update_fields=["runs_until"])
     assert f.attempts_of(offer)[0].late_report is None

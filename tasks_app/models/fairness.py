@@ -1,7 +1,8 @@
 """Models of fairness keys (docs/internals/decisions/fairness-keys.md).
 
-A task stores its key as text, so a key needs no row. These rows exist only while a key has its own settings, has used
-part of its start rate, or has tasks that a worker could claim. They are written only while their queue's row is locked.
+A task stores its key as text, so a key needs no row. These rows exist only while a key has its own settings or a
+hold, has used part of its start rate, or has tasks that a worker could claim. They are written only while their queue's
+row is locked.
 """
 
 from django.db import models
@@ -9,11 +10,11 @@ from django.db import models
 from tasks_app import limits
 from tasks_app.fields import ExactTextField, InstantField, Reference
 from tasks_app.models.constraints import at_least, bucket_is_whole, in_range
-from tasks_app.models.tenancy import Handler, Queue, StartRated
+from tasks_app.models.tenancy import Handler, Holdable, Queue, StartRated
 from tasks_app.states import Lane
 
 
-class FairnessKey(StartRated, models.Model):
+class FairnessKey(StartRated, Holdable, models.Model):
     """The settings that one key has instead of its queue's defaults, and what is left of its start rate."""
 
     key_ref = models.BigAutoField(primary_key=True, db_comment="row number; tasks do not refer to it")
@@ -27,6 +28,7 @@ class FairnessKey(StartRated, models.Model):
     tokens = models.BigIntegerField(null=True, db_comment="starts left at tokens_at, in millionths; NULL: all")
     tokens_at = InstantField(default=0, db_comment="when tokens was computed")
     expires_at = InstantField(null=True, db_comment="when the row can be deleted; NULL while it holds settings")
+    held_until = InstantField(null=True, db_comment="a snooze keeps its tasks from starting until then")
 
     class Meta:
         db_table = "orbit_fairness_key"

@@ -231,6 +231,7 @@ class Attempt(models.Model):
     late_report = LongTextField(null=True, db_comment="a report that came too late: kept as evidence, changes nothing")
     late_report_at = InstantField(null=True, db_comment="when the late report came")
     runs_until = InstantField(null=True, db_comment="a lease after its last late renewal; started_at: it has ended")
+    snoozed_until = InstantField(null=True, db_comment="when the task asked to run again; NULL: it did not snooze")
     is_atomic = models.BooleanField(db_default=False, db_comment="its work commits with a completion record")
     reconcile_after_ms = models.BigIntegerField(null=True, db_comment="waiting time of an inquiry; NULL: no inquiry")
 

@@ -1,5 +1,6 @@
 """Models of applications, namespaces, queues and credentials."""
 
+from datetime import UTC, datetime
 from typing import Any
 
 from django.db import models
@@ -103,7 +104,18 @@ class Namespace(models.Model):
         return f"{self.application} / {self.name}"
 
 
-class Queue(StartRated, models.Model):
+class Holdable:
+    """A queue or a fairness key, which a snoozed task can hold. `held_until` keeps its value after the hold."""
+
+    held_until: Any
+
+    @property
+    def hold_ends_at(self) -> datetime | None:
+        """The end of the current hold, if there is one. It uses this process's clock, so it is only for display."""
+        return self.held_until if self.held_until and self.held_until > datetime.now(UTC) else None
+
+
+class Queue(StartRated, Holdable, models.Model):
     """A queue of tasks. Its limits and counters are in one row, which is locked after tasks and resource keys."""
 
     queue_id = IdField(primary_key=True, db_comment="32 hex digits")
@@ -141,6 +153,8 @@ class Queue(StartRated, models.Model):
     keyless_turn = models.BigIntegerField(db_default=0, db_comment="the next turn of the tasks without a fairness key")
     deleted_at = InstantField(null=True, db_comment="when it was deleted; the row stays for its history")
     parts_folded_at = InstantField(null=True, db_comment="when its count parts were last folded; NULL: it has none")
+    held_until = InstantField(null=True, db_comment="a snooze keeps its tasks from starting until then")
+    keys_held_until = InstantField(null=True, db_comment="no hold of a fairness key lasts longer")
 
     class Meta:
         db_table = "orbit_queue"

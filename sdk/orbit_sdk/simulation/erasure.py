@@ -22,6 +22,8 @@ def erase_unneeded(tasks: Mapping[str, TaskRow], now: datetime) -> None:
 def _needs_payload(tasks: Mapping[str, TaskRow], task: TaskRow, now: datetime) -> bool:
     if _may_run(tasks, task) or (task.parent_task_id is not None and _may_run(tasks, tasks[task.parent_task_id])):
         return True
+    if task.has_unconfirmed_failure:
+        return True
     return task.reconciled_at is not None and now < task.reconciled_at + RECONCILED_HOLD
 
 

@@ -29,6 +29,7 @@ from orbit_sdk.models.tasks import Task
 from orbit_sdk.simulation.attempts import LocalAttempt, offer_of
 from orbit_sdk.simulation.cancellations import cancel_for_relay, cancel_matching, enqueue_times
 from orbit_sdk.simulation.dispatch import key_waiting_reason, start_next
+from orbit_sdk.simulation.failures import confirm_failures, watch_failures
 from orbit_sdk.simulation.inquiries import Doubt, LocalInquiries
 from orbit_sdk.simulation.plans import ScheduleClock, StoredPlans
 from orbit_sdk.simulation.queue_keys import check_key_limits, list_keys, set_key
@@ -295,6 +296,10 @@ class _MemoryTransport:
                 return _task(store.dismiss(task_id, document))
             case "POST /v1/tasks/{id}:replay":
                 return self._accepted(key, store.replay(key, task_id, document))
+            case "POST /v1/failures:watch":
+                return watch_failures(store, document["handlers"])
+            case "POST /v1/failures:confirm":
+                return confirm_failures(store, document["task_ids"])
             case "POST /v1/outbox:cancel":
                 return cancel_for_relay(store, [task["task_id"] for task in document["tasks"]])
             case "POST /v1/outbox:release":

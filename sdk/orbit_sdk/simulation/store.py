@@ -99,6 +99,7 @@ class TaskRow:
     sensitive: bool | None = None
     erased_at: datetime | None = None
     reconciled_at: datetime | None = None  # if a reconciliation ended it
+    is_watched: bool = False  # Its handler was watched when it ended, and no worker has confirmed that end.
     steps: dict[str, Any] = field(default_factory=dict)  # results, by step
     open_step: str | None = None
     step_reconcile: str | None = None  # what the open step declared, as JSON text
@@ -111,6 +112,11 @@ class TaskRow:
     @property
     def is_placeholder(self) -> bool:
         return _is_placeholder(self.document)
+
+    @property
+    def has_unconfirmed_failure(self) -> bool:
+        has_failed = self.state in ENDS and self.state is not TaskState.SUCCEEDED
+        return self.is_watched and has_failed and self.superseded_by is None
 
     def is_past_deadline(self, at: datetime) -> bool:
         return self.deadline_at is not None and self.deadline_at <= at
@@ -206,6 +212,7 @@ class Store:
         self._call_digests: dict[tuple[str, str], str | None] = {}  # of the records
         self.events: list[dict[str, Any]] = []
         self.standing_cancels: list[Callable[[TaskRow, datetime], bool]] = []  # given a task and its enqueue time
+        self.watched_handlers: set[str] = set()
         self.clock_offset = timedelta(0)
         self._advances: list[tuple[datetime, timedelta]] = []  # with the real time of each
 
@@ -392,6 +399,8 @@ class Store:
 
     def move(self, task: TaskRow, state: TaskState, event: str | None = None) -> None:
         """Change the state. The event has the name of the state unless it is given."""
+        if task.state not in ENDS:
+            task.is_watched = task.document["handler"] in self.watched_handlers
         task.state, task.is_asked_about = state, False
         task.revision += 1
         task.updated_at = self.now()

@@ -5,6 +5,7 @@ from typing import Final
 
 from tasks_app import limits
 from tasks_app.domain.alerts import relaying
+from tasks_app.shared import failures
 from tasks_app.shared.outbox.pruning import KEYS_MAX
 from tasks_app.wire.json_schema import (
     BOOLEAN,
@@ -37,6 +38,10 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         handler=ref("Name"),
         delay_ms=described(integer(0, limits.HORIZON_MS_MAX), "Until the first task is due. 0 by default."),
         interval_ms=described(integer(0, limits.HORIZON_MS_MAX), "Between two tasks. 0 by default."),
+    ),
+    "FailureWatch": request_object(["handlers"], handlers={**array_of(STRING), "maxItems": failures.HANDLERS_MAX}),
+    "FailureConfirmation": request_object(
+        ["task_ids"], task_ids={**array_of(ref("Id")), "minItems": 1, "maxItems": failures.FAILURES_MAX}
     ),
     "OutboxKeys": request_object(["keys"], keys={**array_of(STRING), "maxItems": KEYS_MAX}),
     "AlertClaim": request_object(

@@ -49,7 +49,7 @@ from tasks_app.limits import (
     REPLAY_LIMIT_MIN,
     RETRY_ATTEMPTS_MAX,
 )
-from tasks_app.models import Child, Handler, IdempotencyRecord, Operation, Task, Wait
+from tasks_app.models import Child, Failure, Handler, IdempotencyRecord, Operation, Task, Wait
 from tasks_app.observability import telemetry
 from tasks_app.rules.retries import NEVER, RetryPolicy, mode_of
 from tasks_app.rules.submission_request import SubmitRequest, priority_range, unique_key_after_edit
@@ -265,6 +265,7 @@ def undo(principal: Principal, source_id: str, *, actor: Actor) -> None:
         if Child.objects.filter(child_id=new.task_id).exists():
             raise errors.FailedPrecondition("a parent task is waiting for the new task: cancel it instead")
         cancel_locked(tx, new, revision=new.revision, reason="the replay was undone", actor=actor)
+        Failure.objects.filter(pk=new.task_id).delete()  # The original's failure stands, and has been reported.
         ledger = Ledger(tx)
         ledger.note(source, event=EventType.REPLAYED, data={"replayed_as": None}, changes={"replayed_as": None})
         ledger.flush()

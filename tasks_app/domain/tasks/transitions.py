@@ -30,7 +30,7 @@ from tasks_app.domain.fairness import backlogs, deferred, ended_attempts
 from tasks_app.domain.fairness.changes import Group, KeyChanges
 from tasks_app.domain.limits import count_parts, resource_keys
 from tasks_app.domain.limits.quotas import counter_statements
-from tasks_app.domain.tasks import inquiry_rows
+from tasks_app.domain.tasks import failure_watches, inquiry_rows
 from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.observability import tallies, telemetry
 from tasks_app.rules.attempt_items import UNDECLARED, Declaration, Starter
@@ -82,6 +82,7 @@ class Ledger:
         self._resources = resource_keys.Changes()
         self._hints: list[Hint] = []
         self._ended: list[TaskState] = []
+        self._failed: list[str] = []
         self._counted: list[tuple[EventType, str, int, int | None]] = []
 
     def move(
@@ -127,6 +128,8 @@ class Ledger:
                 self.hint(Hint(HintKind.CHILD_ENDED, namespace_id=task.namespace_id, task_id=task.parent_task_id))
         if to in FINAL_STATES or to is TaskState.UNKNOWN:
             self._ended.append(to)
+        if to in states.REPLAYABLE and not columns.get("superseded_by"):
+            self._failed.append(task.task_id)
         self._write(task, columns, event, data)
         self._count(task, before, to)
         self._note_fairness_key(task, before, to)
@@ -260,7 +263,7 @@ class Ledger:
         self._reset()
 
     def _history_writes(self) -> list[Query]:
-        """Returns the statements that write the attempts and the events."""
+        """Returns the statements that write the attempts, the events and the watched failures."""
         writes: list[Query] = []
         if self._begun:
             columns = (*ATTEMPT_COLUMNS, *Declaration._fields)
@@ -268,6 +271,8 @@ class Ledger:
         writes += [_update_attempts(self.tx, rows) for rows in self._attempts.values()]
         if self._events:
             writes.append(insert_statement("orbit_event", EVENT_COLUMNS, self._events))
+        if self._failed:
+            writes.append(failure_watches.record_statement(self.tx, self._failed))
         attempt_ids = [*self._begun, *(attempt_id for rows in self._attempts.values() for attempt_id in rows)]
         writes_a_row_twice = len(set(attempt_ids)) < len(attempt_ids)
         return writes if writes_a_row_twice else self.tx.dialect.combine_writes(writes)

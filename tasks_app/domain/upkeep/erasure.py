@@ -17,7 +17,7 @@ from tasks_app.domain.tasks.replays import was_undone
 from tasks_app.domain.tasks.workflows.step_records import conceal
 from tasks_app.domain.tasks.workflows.steps import result_bytes
 from tasks_app.instants import to_datetime
-from tasks_app.models import Attempt, Erasure, Event, Inquiry, Step, Task, TaskLog
+from tasks_app.models import Attempt, Erasure, Event, Failure, Inquiry, Step, Task, TaskLog
 from tasks_app.rules.attempt_items import error_json
 from tasks_app.shared.sensitive import ERASED_MESSAGE, RECONCILED_HOLD, seconds_to_next_check
 from tasks_app.states import FINAL_STATES, EventType, TaskState
@@ -69,8 +69,10 @@ def _mark_copies(tx: Tx, task: Task) -> None:
 
 
 def _needs_payload(tx: Tx, task: Task) -> bool:
-    """A parent that resumes a gather may compare its children's payloads, and `on_settled` gets the task's."""
+    """A parent that resumes a gather may compare its children's payloads, and follow-up tasks get the task's."""
     if _may_run(task) or _may_run(_find(task.parent_task_id)):
+        return True
+    if task.state != TaskState.SUCCEEDED and Failure.objects.filter(pk=task.pk).exists():
         return True
     reconciled = Event.objects.filter(task_id=task.pk, type=EventType.RECONCILED, state__in=sorted(FINAL_STATES))
     return reconciled.filter(created_at__gt=to_datetime(tx.now_us) - RECONCILED_HOLD).exists()

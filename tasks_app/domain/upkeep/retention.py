@@ -200,7 +200,9 @@ def _delete_tasks(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
     for owner, count in Counter(namespace_id for _, namespace_id, attention in rows if attention is not None).items():
         data = {"tasks": count, "days": dead_letters_days()}
         audit.write(tx, SYSTEM, "dead_letters.prune", "namespace", owner, namespace_id=owner, data=data)
-    return _delete_locked_tasks(tx, [task_id for task_id, *_ in rows])
+    locked = [task_id for task_id, *_ in rows]
+    _delete(tx, "orbit_failure", "task_id", locked)
+    return _delete_locked_tasks(tx, locked)
 
 
 def _delete_locked_tasks(tx: Tx, locked: Sequence[str]) -> int:

@@ -1,0 +1,24 @@
+"""Lists the failures of watched handlers in the in-memory Orbit, like the server's `failure_watches.py`."""
+
+from collections.abc import Collection
+from typing import Any
+
+from orbit_sdk.shared.failures import FAILURES_MAX
+from orbit_sdk.simulation.store import Store
+
+
+def watch_failures(store: Store, handlers: Collection[str]) -> dict[str, Any]:
+    store.run_maintenance()
+    tasks = [task for task in store.tasks.values() if task.document["handler"] in handlers]
+    for task in tasks:
+        # A test can cancel a task, or let it expire, before its first `run_pending()` starts the watch.
+        if task.document["handler"] not in store.watched_handlers and not task.attempts:
+            task.is_watched = True
+    store.watched_handlers.update(handlers)
+    return {"task_ids": [task.task_id for task in tasks if task.has_unconfirmed_failure][:FAILURES_MAX]}
+
+
+def confirm_failures(store: Store, task_ids: Collection[str]) -> dict[str, Any]:
+    for task_id in task_ids:
+        store.tasks[task_id].is_watched = False
+    return {}

@@ -20,6 +20,8 @@ from tests.support.in_turn import in_turn
 from tests.tasks_app.factories import make_tenant, reconcile, rows_of
 from workers_app.operators import drain_session
 
+pytestmark = pytest.mark.slow
+
 OUTSIDE = {"auth", "orbit_outbox"}  # Django's own users and groups; a page for projects that use Orbit
 
 

@@ -10,6 +10,8 @@ from tests.faults.load import Told, submit, work
 from tests.support.api import Api
 from tests.support.fixtures import RunningOrbit
 
+pytestmark = pytest.mark.slow
+
 TASKS = 1_000
 
 

@@ -30,6 +30,8 @@ TWO = ("--processes", "2")
 IMPATIENT = """
 import manage
 from orbit_project.serving.processes import supervisor
+
+pytestmark = pytest.mark.slow
 supervisor.CHECK_SECONDS, supervisor.MISSED_CHECKS_MAX = 0.5, 14
 manage.main()
 """

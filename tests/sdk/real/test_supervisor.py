@@ -18,7 +18,11 @@ from tests.sdk.shell import ORBIT, Shell
 from tests.support.ports import free_port
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.processes, pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")]
+pytestmark = [
+    pytest.mark.processes,
+    pytest.mark.skipif(sys.platform != "linux", reason="reads /proc"),
+    pytest.mark.slow,
+]
 SECONDS = 90.0
 APP_WORKER = (*ORBIT, "worker", "jobs:worker")
 DJANGO_WORKER = ("-m", "django", "orbit")
@@ -235,7 +239,6 @@ def test_long_tasks_in_several_recycled_processes_leave_the_other_slots_working(
         assert {task_id: site.result(task_id) for task_id in held} == held
 
 
-@pytest.mark.slow
 def test_a_process_that_holds_the_gil_is_killed_only_after_its_timeouts(site_with_short_leases):
     site = site_with_short_leases
     with site.running(*APP_WORKER, "--processes", "1", SILENT="0", DRAIN="1") as supervisor:
@@ -382,7 +385,6 @@ def test_the_reloader_restarts_the_supervisor_and_its_processes(site):
         assert reloader.wait(SECONDS) == 0 and not is_running(new)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("flags", [(), ("--processes", "1")], ids=["alone", "supervised"])
 def test_hanging_tasks_time_out_and_do_not_end_the_command(site, flags):
     with site.running(*APP_WORKER, *flags, SLOTS="1") as command:
@@ -396,7 +398,6 @@ def test_hanging_tasks_time_out_and_do_not_end_the_command(site, flags):
         assert (unsafe.state, unsafe.error.code) == ("UNKNOWN", "ATTEMPT_TIMEOUT")
 
 
-@pytest.mark.slow
 def test_a_hanging_child_process_is_killed_and_its_task_is_retried(site):
     with site.running(*APP_WORKER, SLOTS="1"):
         site.result(site.submit("pid"))
@@ -406,7 +407,6 @@ def test_a_hanging_child_process_is_killed_and_its_task_is_retried(site):
         site.result(site.submit("pid"))
 
 
-@pytest.mark.slow
 def test_a_task_that_hangs_in_a_thread_pool_does_not_spoil_the_drain(site):
     with site.running(*APP_WORKER, "--processes", "1") as supervisor:
         site.submit("hang_in_pool", attempt_timeout_ms=1000)

@@ -6,6 +6,7 @@ import json
 import pytest
 
 from tasks_app.domain.tasks.claims.claims import Offer
+from tasks_app.models import Attempt
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.endings import ATTEMPT_TIMEOUT, WORKER_LOST, Report, StopReason
 from tasks_app.rules.retries import RetryPolicy
@@ -143,6 +144,5 @@ def test_a_loss_that_is_reported_late_is_no_late_report(tenant: Tenant):
         assert f.finish(offer, Report.LEASE_ENDED, error_code="PROCESS_DIED").answer is Answer.LOST
         [attempt] = f.attempts_of(offer)
         assert attempt.runs_until == attempt.started_at  # The only change: the attempt is known to have ended.
-        attempt.runs_until = None
-        attempt.save(update_fields=["runs_until"])
+        Attempt.objects.filter(pk=attempt.attempt_id).update(runs_until=None)
     assert f.attempts_of(offer)[0].late_report is None

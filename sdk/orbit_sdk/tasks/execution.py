@@ -43,6 +43,7 @@ def attempt(
     but it cannot suppress one or replace Unknown: the task would succeed without a result, or repeat its work.
     """
     ctx.args, ctx.kwargs = list(args), dict(kwargs)
+    ctx._step_retry, ctx._retry_on = options.step_retry, options.retry_on
     raised: BaseException | None = None
     has_returned = ctx._retry_requested = False
     try:

@@ -10,13 +10,14 @@ from typing import Any, Protocol, Self, TypedDict
 from zoneinfo import ZoneInfo
 
 from orbit_sdk import limits
-from orbit_sdk.encoding.names import checked_duration, checked_integer, checked_name, string_or_function
+from orbit_sdk.encoding.names import checked_duration, checked_name, string_or_function
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.encoding.signatures import signature_of
 from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import ConfigError, InvalidRequest
 from orbit_sdk.models.debounce import Debounce
 from orbit_sdk.models.key_functions import KeyFunction
+from orbit_sdk.models.retry_option import checked_retry
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
 from orbit_sdk.states import RetryMode
 from orbit_sdk.tasks.celery_names import advice_on_option
@@ -33,8 +34,6 @@ Key = str | KeyFunction
 
 _MILLISECOND = timedelta(milliseconds=1)
 TIMEOUT_MIN, TIMEOUT_MAX = timedelta(milliseconds=100), timedelta(days=1)
-BACKOFF_MS_MAX = timedelta(days=1) // _MILLISECOND
-MULTIPLIER_MAX = 10
 HORIZON = timedelta(milliseconds=limits.HORIZON_MS_MAX)
 
 
@@ -65,6 +64,7 @@ class DefinitionOptions(CallOptions, total=False):
     retry_on: type[BaseException] | Collection[type[BaseException]] | None
     process: bool | None
     steps: bool | None
+    step_retry: RetryPolicy | int | None
     atomic: bool | str | None
     reconcile: Callable[..., object] | str | None
     reconcile_after: Duration | None
@@ -102,6 +102,7 @@ class TaskOptions:
     reconcile_after: timedelta | None = None
     ignore_in_keys: tuple[str, ...] | None = None
     sensitive: bool | None = None
+    step_retry: RetryPolicy | None = None
 
     def __post_init__(self) -> None:
         for name, value in self.given().items():
@@ -145,6 +146,8 @@ class TaskOptions:
         """Raise ConfigError if a task's merged options contradict each other or do not suit its function."""
         if self.retry_on is not None and self.retry_policy is None:
             raise ConfigError("retry_on needs retry: without it, the task is never retried")
+        if self.step_retry is not None and not self.steps:
+            raise ConfigError("step_retry needs steps=True")
         if self.timezone is not None and self.schedule is None:
             raise ConfigError("timezone needs schedule")
         if self.debounce is not None:
@@ -340,24 +343,6 @@ def _milliseconds(duration: timedelta | None) -> int | None:
     return None if duration is None else round(duration.total_seconds() * 1000)
 
 
-def checked_retry(value: object, name: str) -> RetryPolicy:
-    if type(value) is int and 1 <= value <= limits.RETRY_ATTEMPTS_MAX:
-        return RetryPolicy.safe(value)
-    if not isinstance(value, RetryPolicy):
-        rule = f"a RetryPolicy or a number of attempts from 1 to {limits.RETRY_ATTEMPTS_MAX}"
-        raise ConfigError(f"{name} must be {rule}, not {value!r}")
-    ranges = {
-        "max_attempts": (1, limits.RETRY_ATTEMPTS_MAX if value.mode != RetryMode.NEVER else 1),
-        "initial_backoff_ms": (0, BACKOFF_MS_MAX),
-        "max_backoff_ms": (value.initial_backoff_ms or 0, BACKOFF_MS_MAX),
-        "multiplier": (1, MULTIPLIER_MAX),
-    }
-    for member, (lowest, highest) in ranges.items():
-        if getattr(value, member) is not None:
-            checked_integer(getattr(value, member), f"{name}.{member}", lowest, highest)
-    return value
-
-
 def _exception_classes(value: object, name: str) -> tuple[type[BaseException], ...]:
     classes = tuple(value) if isinstance(value, list | tuple | set | frozenset) else (value,)
     if not all(isinstance(one, type) and issubclass(one, BaseException) for one in classes):
@@ -437,6 +422,7 @@ _CHECKS: dict[str, Callable[[Any, str], Any]] = {
     "ignore_in_keys": _keywords,
     "process": _boolean,
     "steps": _boolean,
+    "step_retry": checked_retry,
     "sensitive": _boolean,
     "atomic": checked_database,
     "reconcile": _function_or_path,

@@ -6,9 +6,10 @@ from datetime import UTC, datetime, timedelta
 from orbit_sdk import limits
 from orbit_sdk.encoding.names import checked_integer, checked_name, is_id
 from orbit_sdk.errors import ConfigError, InvalidRequest
+from orbit_sdk.models.retry_option import checked_retry
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
 from orbit_sdk.states import Policy, RetryMode
-from orbit_sdk.tasks.options import HORIZON, TIMEOUT_MAX, TIMEOUT_MIN, checked_retry
+from orbit_sdk.tasks.options import HORIZON, TIMEOUT_MAX, TIMEOUT_MIN
 
 _MILLISECOND = timedelta(milliseconds=1)
 _RANGES = {

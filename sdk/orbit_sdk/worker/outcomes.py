@@ -62,8 +62,9 @@ class Fail(HandlerExit):
 class DuplicateStep(Fail):
     """Two steps in one attempt used the same name."""
 
-    def __init__(self, name: str) -> None:
-        super().__init__("DUPLICATE_STEP", f"this attempt already has a step named {name!r}")
+    def __init__(self, name: str, rule: str = "") -> None:
+        problem = f"this attempt already has a step named {name!r}"
+        super().__init__("DUPLICATE_STEP", f"{problem}: {rule}" if rule else problem)
 
 
 class Unknown(PicklableException):

@@ -106,6 +106,8 @@ def _describe(event: Event, waits: Mapping[str, Entry], *, may_read: bool) -> tu
         return _wait_label(waits[step], step), waits[step].name
     if step is not None and step_records.is_result_marker(step):
         return _("Step result checked"), ""
+    if step is not None and step_records.is_failed_try(step):
+        return _("Step failed"), ""
     if step is not None and step_records.is_gather_part(step):
         return _("Waiting for room for more child tasks"), ""
     if step is not None and step_records.is_loose_match(step):

@@ -335,7 +335,8 @@ class Timeline:
         wait = self._wait
         if wait is None or not (self._is_suspended or self.has_ended):
             return
-        recorded_signals = {entry.name for entry in self._entries if entry.kind is Kind.SIGNAL}
+        not_timed_out = (one for one in self._entries if one.last is None or one.last.state == StepState.SIGNAL)
+        recorded_signals = {name for entry in not_timed_out for name in entry.signals}
         kinds = {entry.kind for entry in self._entries}
         for name in self._awaited_signals:
             if name not in recorded_signals:

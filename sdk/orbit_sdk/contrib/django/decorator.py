@@ -89,6 +89,7 @@ def task(
     - `sensitive`: hide the arguments, and erase them once the task can no longer run or be replayed.
     - `process`: run the function in a child process.
     - `steps`: the task can use steps, waits and children. It is safe to repeat unless you set `retry`.
+    - `step_retry`: the number of tries of each step, or a RetryPolicy. They do not use the task's attempts.
     - `atomic`: True or a database alias. The function runs in one transaction, which commits exactly once.
     - `reconcile`: a function, or its dotted path, that receives the task's arguments after an unknown outcome, and
       returns `Done(result)`, `NotDone()` or None. `NotDone()` counts after `reconcile_after` (default: five minutes).

@@ -18,7 +18,7 @@ from orbit_sdk.worker.outcomes import Fail, Suspended, Unknown, report_of_result
 from orbit_sdk.worker.workflows.caller import Caller
 from orbit_sdk.worker.workflows.reconciling import Done, NotDone
 from orbit_sdk.worker.workflows.step_options import StepFunction
-from orbit_sdk.worker.workflows.steps import Steps
+from orbit_sdk.worker.workflows.steps import Steps, Store
 
 DUE_ATTEMPTS_MAX = 10  # Their pauses add up to about a minute, after which `--burst` leaves a task that cannot start.
 PAUSE_SECONDS_MAX = 30
@@ -110,7 +110,7 @@ def find_completion(database: bool | str, ctx: Caller, payload: object) -> Done 
 
 
 def atomic_step(
-    ctx: Caller, steps: Steps, name: str, function: StepFunction, database: object, *, once: bool
+    ctx: Caller, steps: Steps, name: str, function: StepFunction, database: object, *, once: bool, store: Store
 ) -> StepFunction:
     """Wrap the function of a step with `atomic`. Raises ConfigError."""
     work, records = AtomicWork(ctx, checked_database(database, f"step {name!r}: atomic"), name), require_records()
@@ -122,7 +122,7 @@ def atomic_step(
 
     def run(*args: object, **kwargs: object) -> object:
         try:
-            text = _run_step(records, work, lambda: _encoded_for_step(steps, name, function(*args, **kwargs)))
+            text = _run_step(records, work, lambda: _encoded_for_step(steps, name, store(function(*args, **kwargs))))
         except RecordUnavailable as error:
             raise steps.suspended_until(_postpone(ctx, error)) from error
         return decode(text, numbers=Numbers.LITERAL)

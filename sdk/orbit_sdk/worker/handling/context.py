@@ -18,10 +18,11 @@ from typing import Any, TypeVar, Unpack
 from orbit_sdk.client.driven import adrive, drive
 from orbit_sdk.encoding.instants import parse_instant, seconds_of
 from orbit_sdk.encoding.references import result_id_field
-from orbit_sdk.errors import ConfigError, IdempotencyConflict, InvalidRequest, OrbitError
+from orbit_sdk.errors import ConfigError, IdempotencyConflict, InvalidRequest, OrbitError, WaitTimeout
 from orbit_sdk.limits import PROGRESS_MESSAGE_LENGTH_MAX
 from orbit_sdk.models.batches import BatchItem
-from orbit_sdk.models.tasks import Accepted, SubmitTask
+from orbit_sdk.models.retry_option import checked_retry
+from orbit_sdk.models.tasks import Accepted, RetryPolicy, SubmitTask
 from orbit_sdk.shared.gathers import gather_key
 from orbit_sdk.worker.handling.atomic import atomic_step
 from orbit_sdk.worker.handling.logs import ContextLog
@@ -33,6 +34,7 @@ from orbit_sdk.worker.workflows.fingerprints import call_site, digest
 from orbit_sdk.worker.workflows.gathering import Gather
 from orbit_sdk.worker.workflows.journal import STEP_CHANGED
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
+from orbit_sdk.worker.workflows.signal_waits import checked_signals
 from orbit_sdk.worker.workflows.step_options import (
     StepFunction,
     StepOptions,
@@ -40,7 +42,9 @@ from orbit_sdk.worker.workflows.step_options import (
     exception_classes,
     take_options,
 )
+from orbit_sdk.worker.workflows.step_retries import StepRetry
 from orbit_sdk.worker.workflows.step_types import After, Reconcile, Refused, step_method
+from orbit_sdk.worker.workflows.step_values import StepValues
 from orbit_sdk.worker.workflows.steps import Steps, aperform, perform
 from orbit_sdk.worker.workflows.waits import NO_DEFAULT
 from orbit_sdk.worker.workflows.work import Work
@@ -115,6 +119,9 @@ class Context:
         self._write_log = on_log
         self._steps: Steps | None = None  # set only for a handler with steps
         self._adapt_step: Callable[[StepFunction], StepFunction] = lambda function: function
+        self._step_values = StepValues
+        self._step_retry: RetryPolicy | None = None  # the task's option
+        self._retry_on: tuple[type[BaseException], ...] | None = None  # likewise
         self._called: list[Coroutine[Any, Any, Any]] = []  # steps and waits of a coroutine
         self._running: set[asyncio.Future[None]] = set()  # one for each of those that has started
         self._result_readers: dict[tuple[str, str], Callable[[Any], Any]] = {}  # by a child's handler and version
@@ -235,8 +242,9 @@ class Context:
     ) -> Any:
         """Run `function(*args, **kwargs)` as a durable step. In a coroutine, use `await ctx.step(…)`.
 
-        The result (any JSON value) is recorded under `name`. Later attempts get that result without calling the
-        function. It runs again if the worker is lost before the result is recorded; `using` has options against that.
+        The result is recorded under `name`. It is a JSON value, a type that the function's annotation names, or in a
+        Django task a result of `enqueue()`. Later attempts get that result without calling the function. It runs again
+        if the worker is lost before the result is recorded; `using` has options against that.
 
         If the task catches the function's exception and continues with a step, a wait or a child, later attempts get a
         copy of that exception without calling the function.
@@ -254,6 +262,7 @@ class Context:
         atomic: bool | str = False,
         reconcile: Reconcile = None,
         reconcile_after: After = None,
+        retry: RetryPolicy | int | None = None,
     ) -> StepRunner:
         """Give a step options: `ctx.using(once=True).step("charge", charge, order_id)`. The context is unchanged.
 
@@ -265,20 +274,44 @@ class Context:
         waiting for an operator. It returns Done, NotDone or None. NotDone counts only after `reconcile_after=`.
 
         With `atomic=True` or a database's alias, the function's writes to a Django database commit exactly once.
+
+        `retry` (a number of tries or a RetryPolicy) retries the step without using the task's attempts or holding a
+        slot. The exception of the last try reaches the task, and fails it unless it is caught. With `once=True`, only
+        `Retry` and the exceptions in `refused` are retried.
         """
         if refused and not once:
             raise ConfigError("refused needs once=True")
-        return StepRunner(partial(self._step, StepOptions(once, refused, atomic, reconcile, reconcile_after)))
+        return StepRunner(partial(self._step, StepOptions(once, refused, atomic, reconcile, reconcile_after, retry)))
 
     def _step(self, options: StepOptions, name: str, function: StepFunction, /, *args: Any, **kwargs: Any) -> Any:
         steps = self._require_steps()
         if inspect.iscoroutinefunction(function) and not steps.in_coroutine:
             raise ConfigError(f"step {name!r} is a coroutine function: define the task with `async def` and await it")
         once, reconcile = options.once, options.declaration(name, args, kwargs)
-        if options.atomic is not False:
-            function = atomic_step(self, steps, name, function, options.atomic, once=once)
+        retry, values = self._retry_of_step(name, options.retry), self._step_values(name, function)
+        if is_atomic := options.atomic is not False:  # It converts its result before the commit.
+            function = atomic_step(self, steps, name, function, options.atomic, once=once, store=values.store)
+        store = (lambda value: value) if is_atomic else values.store
         function, refused = self._adapt_step(function), exception_classes(options.refused)
-        return self._run(steps.step(name, function, args, kwargs, once=once, refused=refused, reconcile=reconcile))
+
+        def work() -> Work:
+            recorded = yield from steps.step(
+                name, function, args, kwargs, once=once, refused=refused, store=store, reconcile=reconcile, retry=retry
+            )
+            return values.restore(recorded)
+
+        return self._run(work())
+
+    def _retry_of_step(self, name: str, given: object) -> StepRetry | None:
+        policy = self._step_retry if given is None else checked_retry(given, f"step {name!r}: retry")
+        if policy is None:
+            return None
+        return StepRetry(self, policy, is_default=given is None, retry_on=self._retry_on, may_run_at=self._may_run_at)
+
+    def _may_run_at(self, moment: datetime) -> bool:
+        """Whether the task would resume. If not, it gets the step's exception, so that it can undo its work."""
+        is_in_time = self.task.deadline_at is None or moment < self.task.deadline_at
+        return is_in_time and self._may_retry and self._cancel_reason not in ("REQUESTED", "DEADLINE")
 
     def sleep(self, name: str, duration: float | timedelta) -> Any:
         """Suspend the task for a duration (seconds or a timedelta) without holding a worker slot.
@@ -292,10 +325,30 @@ class Context:
         """Wait for a signal (see `client.signal_task`) without holding a worker slot, and return its payload.
 
         After `timeout` (seconds or a timedelta), return `default` if given, or raise WaitTimeout. Later attempts see
-        the same outcome. In a coroutine, use `await ctx.wait_for(…)`.
+        the same outcome. After a timeout, you can wait for the signal again. In a coroutine, use
+        `await ctx.wait_for(…)`.
         """
-        seconds = None if timeout is None else float(seconds_of(timeout))
-        return self._run(self._require_steps().wait_for(name, seconds, default))
+        return self._run(self._wait_for([name], timeout, default, with_name=False))
+
+    def wait_for_any(
+        self, names: Iterable[str], *, timeout: float | timedelta | None = None, default: Any = NO_DEFAULT
+    ) -> Any:
+        """Wait for the first of up to 16 signals, and return `(name, payload)`. Otherwise it is like `wait_for`.
+
+        `default` replaces the whole pair, so pass one such as `(None, None)` if you unpack the result.
+        """
+        return self._run(self._wait_for(names, timeout, default, with_name=True))
+
+    def _wait_for(
+        self, names: Iterable[str], timeout: float | timedelta | None, default: Any, *, with_name: bool
+    ) -> Work:
+        signals, seconds = checked_signals(names), None if timeout is None else float(seconds_of(timeout))
+        if (received := (yield from self._require_steps().wait_for(signals, seconds))) is not None:
+            return received if with_name else received[1]
+        if default is NO_DEFAULT:
+            awaited = " or ".join(map(repr, signals))
+            raise WaitTimeout(self.task.task_id, f"without the signal {awaited}", seconds or 0.0)
+        return default
 
     def _run(self, work: Work) -> Any:
         if not self._require_steps().in_coroutine:
@@ -327,6 +380,8 @@ class Context:
                 raise failure from error
             raise
         were_awaited = await self.steps_ended()
+        if self._steps is not None and (backoff := self._steps.tries.backoff) is not None:
+            raise self._steps.open_step_error or await adrive(self._steps.fail(backoff), aperform)
         self.require_no_wait()
         if not were_awaited:
             raise Fail("NOT_AWAITED", "the task returned without awaiting a step or a wait: add `await`")
@@ -346,7 +401,7 @@ class Context:
 
     def require_no_wait(self) -> None:
         """Raise Fail if the handler returned even though it had been suspended."""
-        if self._steps is not None and self._steps.wait:
+        if self._steps is not None and (self._steps.wait or self._steps.tries.backoff):
             self._steps.raise_if_handed_back()
             raise Fail(
                 "WAIT_CAUGHT", "the task caught the exception that suspends it: catch Exception, not BaseException"
@@ -410,6 +465,8 @@ class Context:
 
     def _failure_of(self, error: BaseException) -> BaseException:
         """The exception to report for one that the handler did not catch. Lets a retry repeat the failed step."""
+        if self._steps is not None and self._steps.tries.is_final(error):
+            self._may_retry = False
         if self._steps is not None and not self._steps.in_coroutine:
             try:
                 error = drive(self._steps.fail(error), perform)
@@ -548,6 +605,9 @@ class AttemptState:
     def adapt_steps(self, adapt: Callable[[StepFunction], StepFunction]) -> None:
         """Let `adapt` replace the function of each step, after the step's options have been applied to it."""
         self._context._adapt_step = adapt
+
+    def convert_step_values(self, values: type[StepValues]) -> None:
+        self._context._step_values = values
 
     def await_handler(self, handler: Awaitable[T]) -> Awaitable[T]:
         """Await a coroutine handler and the steps that it has started."""

@@ -15,6 +15,7 @@ from orbit_sdk.worker.running.lasting_loop import lasting_loop
 from orbit_sdk.worker.session.inquiries import Inquiry
 from orbit_sdk.worker.workflows.reconciling import Answer, Done, Finding, InvalidAnswer, NotDone, checked_answer
 from orbit_sdk.worker.workflows.step_reconciling import recorded_call
+from orbit_sdk.worker.workflows.step_values import recorded_form
 
 Wait = Callable[[Awaitable[object], OfferedTask], object]  # blocks until an async reconcile function has returned
 
@@ -75,7 +76,7 @@ def _answer_of(found: Done | NotDone | None, *, is_step: bool) -> Answer:
         return Answer(Finding.UNDECIDED)
     if isinstance(found, NotDone):
         return Answer(Finding.NOT_DONE)
-    report = report_of_result(marked(found.result) if is_step else found.result)
+    report = report_of_result(marked(recorded_form(found.result)) if is_step else found.result)
     if report.outcome != "SUCCEEDED":  # The work is done, so the task must not fail.
         return Answer(Finding.UNDECIDED, error=report)
     return Answer(Finding.DONE, result=report.result)

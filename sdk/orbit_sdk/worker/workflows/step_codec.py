@@ -1,4 +1,4 @@
-"""The names and formats under which waits, gathers and caught exceptions are stored as steps.
+"""The names and formats under which waits, gathers, failed tries and caught exceptions are stored as steps.
 
 Workers of different releases share tasks during a deploy, and those of release 5c42f5a reject a record with an
 additional member. So the kind of a wait is stored as the UTC offset of its deadline, and the fingerprint of a gather
@@ -14,7 +14,7 @@ from datetime import datetime
 from enum import Enum, auto
 from typing import Any, Final, Self, TypeGuard
 
-from orbit_sdk.encoding.instants import parse_instant
+from orbit_sdk.encoding.instants import format_instant, parse_instant
 from orbit_sdk.limits import SIGNAL_PREFIX
 from orbit_sdk.shared.gathers import packed, unpacked
 from orbit_sdk.worker.workflows.exception_records import ExceptionRecord
@@ -27,6 +27,7 @@ class WaitKind(Enum):
     SIGNAL = auto()
 
 
+LAST_TRY: Final = "last"  # the record of a failed try that no other follows
 _OFFSETS: Final = {WaitKind.SLEEP: "-00:00", WaitKind.SIGNAL: "-00:01"}
 _KINDS: Final = {offset: kind for kind, offset in _OFFSETS.items()}
 _DEADLINE: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(?P<offset>Z|-00:0[01])")
@@ -87,6 +88,10 @@ class GatherRecord:
         return cls(parent_id, fingerprint, unpacked(value["children"]))
 
 
+def encode_signal_wait(signals: Sequence[str], until: datetime | None) -> dict[str, Any]:
+    return {"signals": list(signals), "until": None if until is None else format_instant(until)}
+
+
 def encode_outcome(outcome: ChildOutcome) -> dict[str, Any]:
     return asdict(outcome)
 
@@ -132,8 +137,18 @@ def signal_name(signal: str) -> str:
     return SIGNAL_PREFIX + signal
 
 
-def timeout_name(signal: str) -> str:
-    return f"{signal}:over"
+def signal_wait_name(signals: Sequence[str], scope: str | None, number: int) -> str:
+    """The name of a repeated wait, or of one for several signals. The first wait for one signal has that one's name."""
+    return f"wait {number} for signals {digest([scope or '', *sorted(signals)])}"
+
+
+def timeout_name(wait: str) -> str:
+    return f"{wait}:over"
+
+
+def try_name(task_id: str, step: str, number: int) -> str:
+    """This record says that a try of the step failed. A replay has another id, so its steps get all their tries."""
+    return f"try {number} of step {digest([task_id, step])}"
 
 
 def gather_name(number: int, step: str | None = None) -> str:

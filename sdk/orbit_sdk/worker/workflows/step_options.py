@@ -34,6 +34,7 @@ class StepOptions:
     atomic: object
     reconcile: object
     reconcile_after: object
+    retry: object = None
 
     def declaration(self, name: str, args: Sequence[object], kwargs: Mapping[str, object]) -> str | None:
         """What Orbit stores in order to ask about the step, if it has a reconcile function. Raises ConfigError."""

@@ -11,6 +11,7 @@ import inspect
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
@@ -21,18 +22,22 @@ from typing import Any, TypeVar
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.limits import SIGNAL_NAME_LENGTH_MAX, SIGNAL_PREFIX
-from orbit_sdk.worker.outcomes import Cancelled, ChildFailed, DuplicateStep, Fail, Suspended, Unknown
+from orbit_sdk.limits import SIGNAL_PREFIX
+from orbit_sdk.worker.outcomes import Cancelled, ChildFailed, DuplicateStep, Fail, Retry, Suspended, Unknown
 from orbit_sdk.worker.workflows import step_codec
 from orbit_sdk.worker.workflows.branches import current_task
 from orbit_sdk.worker.workflows.caller import CallingTask
 from orbit_sdk.worker.workflows.caught_exceptions import CaughtExceptions
 from orbit_sdk.worker.workflows.gathering import Gather, Gathers
 from orbit_sdk.worker.workflows.journal import STEP_CHANGED, Journal, ReportStep
+from orbit_sdk.worker.workflows.signal_waits import SignalWaits
+from orbit_sdk.worker.workflows.step_retries import StepRetry, Tries
+from orbit_sdk.worker.workflows.step_values import invalid_result
 from orbit_sdk.worker.workflows.waits import Waits
 from orbit_sdk.worker.workflows.work import Call, Work
 
 T = TypeVar("T")
+Store = Callable[[object], object]  # converts the return value of a step to what is recorded
 
 
 def _exception_changed(name: str, error: Exception) -> Fail:
@@ -64,6 +69,8 @@ class Steps:
         self._journal = Journal(recorded, report, numbers)
         self._waits = Waits(task, self._journal, now)
         self._gathers = Gathers(task, self._journal, self._waits, now, numbers)
+        self._signals = SignalWaits(self._journal, self._waits, now)
+        self.tries = Tries(self._journal, now)
         self.done = self._journal.done
         self._report = report
         self.in_coroutine = in_coroutine
@@ -71,6 +78,7 @@ class Steps:
         self.wait = self._waits.pending  # what the task waits for, once the attempt is suspended
         self.open_step_error: Unknown | None = None  # what a once step raised when it stayed open
         self._named: set[str] = set()
+        self._calls: Counter[str] = Counter()  # by step; a loop can call one again after an exception
         self.atomic_names: set[str] = set()  # the steps that run in a transaction
         self._once_finished: Future[None] | None = None  # resolved when the latest once step ends
         self._caught = CaughtExceptions(self.done, self._journal.send)
@@ -108,7 +116,8 @@ class Steps:
     @property
     def errors(self) -> list[BaseException]:
         """The exceptions that this object keeps, although the task may have caught them."""
-        return [one for one in (*self._caught.errors, self.open_step_error, self._hand_back) if one is not None]
+        endings = (self.open_step_error, self._hand_back, self.tries.backoff)
+        return [one for one in (*self._caught.errors, *self.tries.final_errors, *endings) if one is not None]
 
     def next_gather_name(self) -> str:
         return self._gathers.next_name(self.current)
@@ -132,6 +141,8 @@ class Steps:
 
     def fail(self, error: BaseException) -> Work:
         """Prepare the retry of an attempt that `error` ends, and return the exception to report."""
+        if isinstance(error, Suspended):
+            return (yield from self._suspend(error))
         if not isinstance(error, Exception) or isinstance(error, Cancelled):
             return error
         if (name := self._caught.diverged_step) is not None:
@@ -141,6 +152,15 @@ class Steps:
         except (Fail, Cancelled) as refusal:  # a step limit, or a lost lease
             return refusal
         return error
+
+    def _suspend(self, suspended: Suspended) -> Work:
+        """Return what ends an attempt in which a branch waits. Meanwhile, the steps of others may have failed."""
+        if self.tries.final_errors:
+            try:
+                yield from self._caught.task_continues()  # Such a step must not run again.
+            except (Fail, Cancelled) as refusal:
+                return refusal
+        return self.tries.backoff or self._signals.refusal or suspended
 
     def _use_outside_once_step(self, name: str) -> None:
         """`use`, for operations that are not allowed inside a once step."""
@@ -159,23 +179,32 @@ class Steps:
         *,
         once: bool,
         refused: tuple[type[BaseException], ...],
+        store: Store,
         reconcile: str | None = None,
+        retry: StepRetry | None = None,
     ) -> Work:
         """See `Context.step`."""
         call = Call(function, args, kwargs)
-        (self._use_outside_once_step if once else self.use)(name)
+        if retry is not None and retry.is_default and _inside_once.get() is self:
+            retry = None  # A task cannot wait while a step is open.
+        if retry is not None:
+            refused = (*refused, Retry)
+        (self._use_outside_once_step if once or retry else self.use)(name)
+        self._calls[name] += 1
         yield from self.move_on(name)
         outer_step = self.current
         if (caught := self._caught.recorded(name, outer_step=outer_step, in_branch=self._is_in_branch)) is not None:
             self._named.remove(name)
             caught.add_note(f"Step {name!r} raised this in an earlier attempt, and did not run again.")
+            if retry is not None:
+                self.tries.final_errors.append(caught)
             raise caught
         if name in self.done:
             result = self._journal.result_of(name)
         else:
             try:
                 result = yield from (
-                    self._once(name, call, refused, reconcile) if once else self._repeatable(name, call)
+                    self._once(name, call, store, refused, reconcile) if once else self._repeatable(name, call, store)
                 )
             except (Cancelled, ChildFailed):  # One is about this attempt only, and the other has a record of its own.
                 raise
@@ -183,19 +212,21 @@ class Steps:
                 if (inner_step := self._caught.diverged_step) is not None:
                     raise _exception_changed(inner_step, error) from error
                 yield from self._caught.release(error, outer_step=name)
+                if retry is not None and self.open_step_error is None:
+                    yield from self.tries.failed(name, error, retry)
                 self._caught.step_ended(name, error, outer_step=outer_step)
                 self._named.remove(name)  # A loop may try it again.
                 raise
         self._caught.step_ended(name, None, outer_step=outer_step)
         return result
 
-    def _repeatable(self, name: str, call: Call) -> Work:
+    def _repeatable(self, name: str, call: Call, store: Store) -> Work:
         with self._begin(name):
             result = yield from self._call(name, call)
             try:
-                return (yield from self._journal.record_result(name, result))
+                return (yield from self._journal.record_result(name, store(result)))
             except InvalidJson as error:
-                raise Fail("INVALID_RESULT", f"the result of step {name!r} cannot be recorded: {error}") from error
+                raise invalid_result(name, error) from error
 
     @contextmanager
     def _begin(self, name: str) -> Iterator[None]:
@@ -229,7 +260,12 @@ class Steps:
         return threading.get_ident() != self._handler_thread
 
     def raise_if_handed_back(self) -> None:
-        """Keeps `finally` blocks, and code that has caught the hand-back, from doing anything that Orbit records."""
+        """Keeps `finally` blocks, and code that has caught the hand-back, from doing anything that Orbit records.
+
+        The backoff of a step is a hand-back too, but it lets the open step of another branch finish.
+        """
+        if (backoff := self.tries.backoff) is not None and _inside_once.get() is not self:
+            raise backoff
         if self._hand_back is not None:
             raise self._hand_back
 
@@ -240,7 +276,9 @@ class Steps:
         finally:
             _current_step.reset(reset_token)
 
-    def _once(self, name: str, call: Call, refused: tuple[type[BaseException], ...], reconcile: str | None) -> Work:
+    def _once(
+        self, name: str, call: Call, store: Store, refused: tuple[type[BaseException], ...], reconcile: str | None
+    ) -> Work:
         """Once steps run one at a time, also from several threads: Orbit can ask an operator about only one."""
         if not callable(call.function):  # Once the step is open, any error makes the task UNKNOWN.
             raise TypeError(
@@ -253,7 +291,7 @@ class Steps:
             if before is not None:
                 yield before
             with self._begin(name):
-                return (yield from self._open_and_call(name, call, refused, reconcile))
+                return (yield from self._open_and_call(name, call, store, refused, reconcile))
         except Unknown as unknown:
             self.open_step_error = self.open_step_error or unknown
             raise
@@ -261,7 +299,7 @@ class Steps:
             finished.set_result(None)
 
     def _open_and_call(
-        self, name: str, call: Call, refused: tuple[type[BaseException], ...], reconcile: str | None
+        self, name: str, call: Call, store: Store, refused: tuple[type[BaseException], ...], reconcile: str | None
     ) -> Work:
         try:
             yield self._report(name, "BEGUN", reconcile)
@@ -281,9 +319,12 @@ class Steps:
         finally:
             _inside_once.reset(reset_token)
         try:
-            return (yield from self._journal.record_result(name, result))
+            return (yield from self._journal.record_result(name, store(result)))
         except (InvalidJson, Fail) as error:
-            raise Unknown(f"the result of step {name!r} cannot be recorded: {error}", step=name) from error
+            failure = (
+                error if isinstance(error, Fail) and error.code == "INVALID_RESULT" else invalid_result(name, error)
+            )
+            raise Unknown(failure.message, step=name) from error
 
     def sleep(self, name: str, seconds: float) -> Work:
         """See `Context.sleep`."""
@@ -291,13 +332,15 @@ class Steps:
         yield from self.move_on(is_sleep=True)
         yield from self._waits.sleep(name, seconds, self._pause)
 
-    def wait_for(self, name: str, seconds: float | None, default: Any) -> Work:
-        """The payload of the signal. See `Context.wait_for`."""
-        checked_name(name, "a signal's name", length_max=SIGNAL_NAME_LENGTH_MAX)
+    def wait_for(self, signals: Sequence[str], seconds: float | None) -> Work:
+        """The name and the payload of the first signal, or None after the timeout. See `Context.wait_for_any`."""
+        self.raise_if_handed_back()
+        scope = None if (step := self.current) is None else f"call {self._calls[step]} of {step}"
+        name = self._signals.next_name(signals, scope)
         self._use_outside_once_step(name)
         self.use(step_codec.timeout_name(name))
         yield from self.move_on()
-        return (yield from self._waits.wait_for(name, seconds, default))
+        return (yield from self._signals.wait(name, signals, scope, seconds))
 
     def gather(self, gather: Gather) -> Work:
         """The outcomes of the children, in order. See `Context.gather`."""

@@ -8,10 +8,8 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from orbit_sdk.encoding.instants import format_instant, parse_instant
-from orbit_sdk.errors import WaitTimeout
 from orbit_sdk.limits import WAIT_SIGNALS_MAX
 from orbit_sdk.worker.outcomes import Suspended
-from orbit_sdk.worker.workflows import step_codec
 from orbit_sdk.worker.workflows.caller import CallingTask
 from orbit_sdk.worker.workflows.journal import Journal, kind_changed
 from orbit_sdk.worker.workflows.step_codec import Deadline, WaitKind
@@ -29,7 +27,6 @@ class Waits:
         self.pending: dict[str, Any] = {}  # what the task waits for, once the attempt is suspended
         # The server woke the task no earlier than this, whatever the local clock says.
         self.woken_at = task.available_at
-        self._task_id = task.task_id
         self._journal = journal
         self._now = now
         self._deadline_texts: dict[datetime, str] = {}  # a wait is reported as it was recorded
@@ -39,25 +36,11 @@ class Waits:
         if name not in self._journal.done and seconds < SHORT_SECONDS:
             yield Call(pause, (max(0.0, seconds),))
             return
-        until = yield from self._until(name, seconds, WaitKind.SLEEP)
+        until = yield from self.deadline(name, seconds, WaitKind.SLEEP)
         left = 0.0 if self.woken_at >= until else (until - self._now()).total_seconds()
         if left >= SHORT_SECONDS:
             raise self.suspended(until=until)
         yield Call(pause, (max(0.0, left),))
-
-    def wait_for(self, name: str, seconds: float | None, default: Any) -> Work:
-        """The payload of the signal, or `default` after the timeout."""
-        timeout_step, signal = step_codec.timeout_name(name), step_codec.signal_name(name)
-        if timeout_step not in self._journal.done:
-            if signal in self._journal.done:
-                return self._journal.done[signal]
-            until = None if seconds is None else (yield from self._until(name, seconds, WaitKind.SIGNAL))
-            if until is None or self.woken_at < until:  # Only an attempt woken after the deadline has all signals.
-                raise self.suspended(until=until, signals=[name])
-            yield from self._journal.record(timeout_step, None)  # Later attempts must ignore a late signal.
-        if default is NO_DEFAULT:
-            raise WaitTimeout(self._task_id, f"without the signal {name!r}", seconds or 0.0)
-        return default
 
     def suspended(
         self, *, until: datetime | None = None, signals: Sequence[str] = (), children: bool = False
@@ -68,12 +51,13 @@ class Waits:
             first = min(until, known, self._now() + LONGEST_WAIT)
             self.pending["until"] = self._deadline_texts.get(first) or format_instant(first)
         if signals:
-            self.pending["signals"] = [*self.pending.get("signals", ()), *signals][:WAIT_SIGNALS_MAX]
+            distinct = dict.fromkeys([*self.pending.get("signals", ()), *signals])
+            self.pending["signals"] = list(distinct)[:WAIT_SIGNALS_MAX]
         if children:
             self.pending["children"] = True
         return Suspended(self.pending)
 
-    def _until(self, name: str, seconds: float, kind: WaitKind) -> Generator[Future[Any] | Call, Any, datetime]:
+    def deadline(self, name: str, seconds: float, kind: WaitKind) -> Generator[Future[Any] | Call, Any, datetime]:
         """The deadline of a wait, as the first attempt that reached it has recorded it."""
         if name not in self._journal.done:
             until = self._now() + timedelta(seconds=seconds)

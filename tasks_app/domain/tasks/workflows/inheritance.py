@@ -69,6 +69,10 @@ class Records:
         self.unsaved = _interrupted_gathers(task_id, self.all)
         self.all += self.unsaved
         self._entries = step_records.decode(self.all)
+        self._waits_by_signal: dict[str, list[Entry]] = {}  # those that have ended
+        for entry in self._entries:
+            for name in entry.signals if entry.last else ():
+                self._waits_by_signal.setdefault(name, []).append(entry)
 
     def inherited(self, edits: Edits) -> list[Step]:
         """The records that a replay keeps unchanged. Raises FailedPrecondition if the task has no such signal."""
@@ -83,11 +87,9 @@ class Records:
     def signals(self) -> dict[str, str | None]:
         """The payload of each received signal by name, and None for each wait for a signal that timed out."""
         found: dict[str, str | None] = {}
-        for name, ending in sorted(self._signal_endings(), key=lambda pair: pair[1].number):
-            if ending.state == StepState.SIGNAL:
-                found.setdefault(name, ending.result or "null")
-            else:
-                found[name] = None
+        for name in sorted(self._waits_by_signal, key=self.number_of_signal):
+            ending = self._ended_waits(name)[0].last
+            found[name] = (ending.result or "null") if ending and ending.state == StepState.SIGNAL else None
         return found
 
     def once_only(self) -> list[Step]:
@@ -107,17 +109,19 @@ class Records:
         """The position of the signal among the records, or of the timeout of the wait for it if that came first."""
         return min(wait.last.number for wait in self._ended_waits(name) if wait.last)
 
-    def _signal_endings(self) -> list[tuple[str, Step]]:
-        """The name and the record of each signal and of each timeout."""
-        return [(entry.name, entry.last) for entry in self._entries if entry.kind is Kind.SIGNAL and entry.last]
-
     def _ended_waits(self, name: str) -> list[Entry]:
-        """One entry, or two if the signal arrived after the wait had timed out."""
-        found = [entry for entry in self._entries if entry.kind is Kind.SIGNAL and entry.name == name and entry.last]
+        """The waits that received the signal, or else the last one that timed out and then the late signal, if any.
+
+        Earlier timeouts are left out, so that a replay reaches the corrected signal by the same path.
+        """
+        found = self._waits_by_signal.get(name)
         if not found:
             message = "the task has not received this signal"
             raise errors.FailedPrecondition.about("signal", "was not received", message)
-        return found
+        received = [entry for entry in found if entry.last and entry.last.state == StepState.SIGNAL]
+        if any(entry.first is not entry.last for entry in received):
+            return received
+        return [entry for entry in found if entry not in received][-1:] + received
 
 
 def _interrupted_gathers(task_id: str, recorded: Sequence[Step]) -> list[Step]:

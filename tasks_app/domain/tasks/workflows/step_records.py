@@ -12,6 +12,8 @@ The SDK stores all of them as steps (see `orbit_sdk/worker/workflows/step_codec.
     loose match of gather DIGEST          a later attempt passed other UUIDs or timestamps to that gather
     exception N of step DIGEST            {"step": ..., "exception": ...}, which the task caught
     exception N of step DIGEST:released   that exception ended an attempt after all, so the step can run again
+    try N of step DIGEST                  a step with its own retries failed; the attempt has the error
+    wait N for signals DIGEST             {"signals": ..., "until": ...}, a repeated wait, or one for several signals
 
 Anything else, such as the records of another SDK, is an ordinary step.
 """
@@ -38,6 +40,8 @@ _RESULT_MARKER: Final = re.compile(r"result of step [0-9a-f]{16}")
 _GATHER_PART: Final = re.compile(r"part \d+ of gather [0-9a-f]{16}")
 _LOOSE_MATCH: Final = re.compile(r"loose match of gather [0-9a-f]{16}")
 _EXCEPTION: Final = re.compile(r"exception \d+ of step [0-9a-f]{16}")
+_FAILED_TRY: Final = re.compile(r"try \d+ of step [0-9a-f]{16}")
+_SIGNAL_WAIT: Final = re.compile(r"wait \d+ for signals [0-9a-f]{16}")
 _ID_DIGITS: Final = 32
 
 
@@ -62,6 +66,7 @@ class Entry:
     child_ids: tuple[str, ...] = ()
     matched_loosely: bool = False
     error: str = ""  # the class and message of an exception
+    signals: tuple[str, ...] = ()  # the one that was received, or else all that the wait is for
 
 
 def entries(task: Task, awaited_signals: list[str]) -> list[Entry]:
@@ -89,7 +94,7 @@ def conceal(steps: Iterable[Step]) -> None:
 def decode(steps: Iterable[Step], awaited_signals: Collection[str] = ()) -> list[Entry]:
     """Group the records of one task into entries, keeping their order."""
     records = {step.name: step for step in steps}
-    hidden = (is_result_marker, is_gather_part, is_loose_match)
+    hidden = (is_result_marker, is_gather_part, is_loose_match, is_failed_try)
     shown = [step for name, step in records.items() if not any(matches(name) for matches in hidden)]
     found = [_entry(step, records, awaited_signals) for step in shown]
     endings = {entry.last.name for entry in found if entry.last is not None and entry.last is not entry.first}
@@ -108,13 +113,20 @@ def is_loose_match(name: str) -> bool:
     return _LOOSE_MATCH.fullmatch(name) is not None
 
 
+def is_failed_try(name: str) -> bool:
+    return _FAILED_TRY.fullmatch(name) is not None
+
+
 def _digest(name: str) -> str:
     return blake2b(name.encode(), digest_size=8).hexdigest()
 
 
 def _entry(step: Step, records: Mapping[str, Step], awaited_signals: Collection[str]) -> Entry:
     if step.state == StepState.SIGNAL:
-        return Entry(Kind.SIGNAL, step.name.removeprefix(SIGNAL_PREFIX), step, step)
+        signal = step.name.removeprefix(SIGNAL_PREFIX)
+        return Entry(Kind.SIGNAL, signal, step, step, signals=(signal,))
+    if _SIGNAL_WAIT.fullmatch(step.name) and (wait := _numbered_wait(step, records)) is not None:
+        return wait
     if _EXCEPTION.fullmatch(step.name):
         match json.loads(step.result or "null", parse_int=float):
             case {"step": str(name), "exception": {"classes": [str(path), *_], "message": str(message)}}:
@@ -124,13 +136,13 @@ def _entry(step: Step, records: Mapping[str, Step], awaited_signals: Collection[
     # A result with an invalid date or invalid base64 belongs to an ordinary step.
     with contextlib.suppress(ValueError, OverflowError):
         if members.keys() == {"until"} and (deadline := _DEADLINE.fullmatch(members["until"])):
-            # A timeout is final: the task ignores a signal that arrives after it.
+            # A timeout is final: this wait ignores a signal that arrives after it.
             last = records.get(f"{step.name}:over") or records.get(SIGNAL_PREFIX + step.name)
             # Older workers write the offset Z for both kinds of wait.
             is_old_signal_wait = deadline["offset"] == "Z" and (last is not None or step.name in awaited_signals)
             until = datetime.fromisoformat(members["until"]).astimezone(UTC)
             if deadline["offset"] == "-00:01" or is_old_signal_wait:
-                return Entry(Kind.SIGNAL, step.name, step, last, until)
+                return Entry(Kind.SIGNAL, step.name, step, last, until, signals=(step.name,))
             return Entry(Kind.SLEEP, step.name, step, until=until)
         if members.keys() == {"parent", "children"} and (parent := _PARENT.fullmatch(members["parent"])):
             digits = b64decode(members["children"], validate=True).hex()
@@ -148,6 +160,25 @@ def _entry(step: Step, records: Mapping[str, Step], awaited_signals: Collection[
                 matched_loosely=is_loose,
             )
     return Entry(Kind.STEP, step.name, step)
+
+
+def _numbered_wait(step: Step, records: Mapping[str, Step]) -> Entry | None:
+    """Return the entry of a repeated wait or of one for several signals, or None if the result has another form."""
+    match json.loads(step.result or "null", parse_int=float):
+        case {"signals": [_, *_] as names, "until": str() | None as text}:
+            signals = tuple(map(str, names))
+        case _:
+            return None
+    try:
+        until = None if text is None else datetime.fromisoformat(text).astimezone(UTC)
+    except (ValueError, OverflowError):
+        return None
+    last = records.get(f"{step.name}:over")
+    received = [records[SIGNAL_PREFIX + name] for name in signals if SIGNAL_PREFIX + name in records]
+    if last is None and received:
+        last = min(received, key=lambda signal: signal.number)
+        signals = (last.name.removeprefix(SIGNAL_PREFIX),)
+    return Entry(Kind.SIGNAL, " / ".join(signals), step, last, until, signals=signals)
 
 
 def _wait_members(step: Step, records: Mapping[str, Step]) -> dict[str, str]:

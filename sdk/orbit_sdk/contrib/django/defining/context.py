@@ -14,7 +14,7 @@ from orbit_sdk.internals.django import open_blocks
 from orbit_sdk.worker.handling.context import AttemptState, Context
 from orbit_sdk.worker.workflows.step_options import StepRunner
 
-_WAITS = ("sleep", "wait_for", "gather")
+_WAITS = ("sleep", "wait_for", "wait_for_any", "gather")
 _IN_TRANSACTION = (
     "%s is inside transaction.atomic(). A wait rolls that block back, and a rollback does not undo a recorded step. "
     "Open the transaction inside the step's function instead."

@@ -91,6 +91,8 @@ def _with_defaults(options: TaskOptions, defaults: TaskOptions, task: "DjangoTas
     if options.process or options.atomic or options.reconcile is not None:
         usable.pop("steps", None)
     has_steps = merged.get("steps")
+    if not has_steps:
+        usable.pop("step_retry", None)
     if has_steps or options.reconcile is not None or is_async:
         usable.pop("atomic", None)
     if options.reconcile is None:

@@ -90,6 +90,7 @@ class OrbitTask(_DeferrableTask, Schedulable):
     unique: Any = None
     ignore_in_keys: Any = None
     sensitive: bool | None = None
+    step_retry: Any = None
     _cleared: tuple[str, ...] = field(default=(), repr=False)  # turned off by `using`, whatever the settings say
 
     def __new__(cls, *args: Any, **given: Any) -> Self:

@@ -12,18 +12,22 @@ from orbit_sdk.worker.outcomes import Fail, report_of_result
 
 
 def storable(types: CallTypes, value: Any) -> Any:
-    """Return a copy of `value` as it is stored. Raises Fail, not retryable, if Orbit cannot store it.
-
-    After those of `types`, the conversions are Django's: any mapping becomes a dict, any sequence a list, and bytes
-    become text. Keys become strings, as in `json.dumps`.
-    """
-    converted = _convert(types.stored_result(value), depth=1)
+    """Return a copy of `value` as it is stored. Raises Fail, not retryable, if Orbit cannot store it."""
+    converted = normalized(types.stored_result(value))
     if not is_wrapped(converted) and types.declares_decimals_of(value):
         converted = marked(converted)
     report = report_of_result(converted)
     if report.code is not None:
         raise Fail(report.code, report.message)
     return converted
+
+
+def normalized(value: Any) -> Any:
+    """Apply Django's conversions. Raises Fail.
+
+    Any mapping becomes a dict, any sequence a list, and bytes become text. Keys become strings, as in `json.dumps`.
+    """
+    return _convert(value, depth=1)
 
 
 def _convert(value: Any, depth: int) -> Any:

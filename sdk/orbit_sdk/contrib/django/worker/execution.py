@@ -29,6 +29,7 @@ from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_resu
 from orbit_sdk.contrib.django.results.return_values import storable
 from orbit_sdk.contrib.django.worker import children  # noqa: F401 (`children` registers itself)
 from orbit_sdk.contrib.django.worker.error_mail import without_error_mail
+from orbit_sdk.contrib.django.worker.step_values import DjangoStepValues
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
 from orbit_sdk.encoding.typed_marks import Arguments
 from orbit_sdk.encoding.values import unmarked
@@ -198,7 +199,9 @@ def _call(
 ) -> Any:
     outer_blocks = open_atomic_blocks() if options.steps else 0
     context = OrbitTaskContext(task_result=result, _context=ctx, _outer_blocks=outer_blocks)
-    if not options.steps:
+    if options.steps:
+        AttemptState(ctx).convert_step_values(DjangoStepValues)
+    else:
         # The in-memory Orbit offers steps to every handler, which would hide a missing option.
         AttemptState(ctx).forbid_steps()
     with attempt(ctx, ctx.args, ctx.kwargs, options=options, middleware=middleware, task_context=context):

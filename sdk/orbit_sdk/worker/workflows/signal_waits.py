@@ -1,0 +1,93 @@
+"""Waits for signals, and tells repeated waits apart so that each has the same outcome in every attempt."""
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from datetime import datetime, timedelta
+
+from orbit_sdk.encoding.instants import parse_instant
+from orbit_sdk.encoding.names import checked_name
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.limits import SIGNAL_NAME_LENGTH_MAX, WAIT_SIGNALS_MAX
+from orbit_sdk.worker.outcomes import DuplicateStep, Fail
+from orbit_sdk.worker.workflows import step_codec
+from orbit_sdk.worker.workflows.journal import Journal
+from orbit_sdk.worker.workflows.step_codec import WaitKind
+from orbit_sdk.worker.workflows.waits import Waits
+from orbit_sdk.worker.workflows.work import Work
+
+
+class SignalWaits:
+    """The waits for signals of one attempt.
+
+    A `scope` identifies the call of the step that a wait is in, if any. Later attempts skip a recorded step, so the
+    waits inside it must not shift the numbers of those after it.
+    """
+
+    def __init__(self, journal: Journal, waits: Waits, now: Callable[[], datetime]) -> None:
+        self._journal = journal
+        self._waits = waits
+        self._now = now
+        self._numbers: Counter[tuple[frozenset[str], str | None]] = Counter()
+        self._alternatives: set[str] = set()  # of the pending waits for several signals
+        self._has_timed_out: dict[frozenset[str], bool] = {}  # for the latest wait for these signals
+
+    def next_name(self, signals: Sequence[str], scope: str | None) -> str:
+        """Return the name of a new wait's record. Raises DuplicateStep unless the previous such wait has timed out."""
+        key = frozenset(signals)
+        is_first = key not in self._has_timed_out
+        if not is_first and not self._has_timed_out[key]:
+            raise DuplicateStep(" or ".join(signals), "a wait can be repeated only after it has timed out")
+        self._has_timed_out[key] = False
+        self._numbers[key, scope] += 1
+        follows_skipped_wait = self._journal.done.get(step_codec.timeout_name(signals[0])) not in (None, scope)
+        if len(signals) == 1 and is_first and not follows_skipped_wait:
+            return signals[0]
+        return step_codec.signal_wait_name(signals, scope, self._numbers[key, scope])
+
+    def wait(self, name: str, signals: Sequence[str], scope: str | None, seconds: float | None) -> Work:
+        """Return the name and the payload of the first of the signals, or None after the timeout."""
+        done, timeout_name = self._journal.done, step_codec.timeout_name(name)
+        if timeout_name not in done:
+            if name not in signals and name not in done:
+                ends_at = None if seconds is None else self._now() + timedelta(seconds=seconds)
+                yield from self._journal.record(name, step_codec.encode_signal_wait(signals, ends_at))
+            if (received := self._first_received(signals)) is not None:
+                return received
+            until = yield from self._deadline(name, signals, seconds)
+            # Only an attempt that was woken after the deadline has all signals.
+            if until is None or self._waits.woken_at < until:
+                self._alternatives.update(signals if len(signals) > 1 else ())
+                raise self._waits.suspended(until=until, signals=signals)
+            yield from self._journal.record(timeout_name, scope)  # In later attempts, this wait ignores a late signal.
+        self._has_timed_out[frozenset(signals)] = True
+        return None
+
+    def _first_received(self, signals: Sequence[str]) -> tuple[str, object] | None:
+        """Orbit lists the records in the order of their arrival, so a later signal cannot change the answer."""
+        by_record = {step_codec.signal_name(signal): signal for signal in signals}
+        records = self._journal.done.copy()  # Another thread may add one.
+        return next(((by_record[name], records[name]) for name in records if name in by_record), None)
+
+    def _deadline(self, name: str, signals: Sequence[str], seconds: float | None) -> Work:
+        if name in signals:
+            return None if seconds is None else (yield from self._waits.deadline(name, seconds, WaitKind.SIGNAL))
+        text = self._journal.done[name]["until"]
+        return None if text is None else parse_instant(text)
+
+    @property
+    def refusal(self) -> Fail | None:
+        """Orbit watches only some signals at a time. That delays a wait for one, but could hang a wait for any."""
+        if self._alternatives.issubset(self._waits.pending.get("signals", ())):
+            return None
+        rule = f"with wait_for_any, all branches together can wait for at most {WAIT_SIGNALS_MAX} signals"
+        return Fail("STEP_LIMIT", rule)
+
+
+def checked_signals(names: Iterable[str]) -> list[str]:
+    """Return the distinct names. Raises ConfigError."""
+    if isinstance(names, str) or not isinstance(names, Iterable):
+        raise ConfigError(f"wait_for_any: names must be a list of signal names, not {names!r}")
+    checked = {checked_name(name, "a signal's name", length_max=SIGNAL_NAME_LENGTH_MAX): None for name in names}
+    if not 1 <= len(checked) <= WAIT_SIGNALS_MAX:
+        raise ConfigError(f"wait_for_any: names must have 1 to {WAIT_SIGNALS_MAX} elements, not {len(checked)}")
+    return list(checked)

@@ -1,0 +1,112 @@
+"""Gives a step its own tries and backoff.
+
+Each failed try is recorded. The attempt then ends in a wait with that error, which Orbit treats as a retry that uses
+none of the task's attempts. The next attempt tries the step whenever it starts, so "Run now" needs no special case.
+"""
+
+import random
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+
+from orbit_sdk import limits
+from orbit_sdk.encoding.instants import format_instant
+from orbit_sdk.errors import WaitTimeout
+from orbit_sdk.models.tasks import RetryPolicy
+from orbit_sdk.states import RetryMode
+from orbit_sdk.worker.outcomes import Fail, Retry, Suspended, report_of_exception
+from orbit_sdk.worker.workflows import step_codec
+from orbit_sdk.worker.workflows.caller import Caller
+from orbit_sdk.worker.workflows.journal import Journal
+from orbit_sdk.worker.workflows.work import Work
+
+_JITTER_RATIO = 0.2  # It only shortens a backoff, so that a test can advance its clock by the policy's value.
+
+
+@dataclass(frozen=True, slots=True)
+class StepRetry:
+    """How one step is retried. `is_default` means that the policy is the task's `step_retry`."""
+
+    ctx: Caller
+    policy: RetryPolicy
+    is_default: bool
+    retry_on: tuple[type[BaseException], ...] | None
+    may_run_at: Callable[[datetime], bool]
+
+    @property
+    def tries_max(self) -> int:
+        return 1 if self.policy.mode == RetryMode.NEVER else self.policy.max_attempts or limits.RETRY_ATTEMPTS_DEFAULT
+
+    def applies_to(self, error: BaseException) -> bool:
+        """Whether a task with this policy would be retried after the error."""
+        is_safe = self.policy.mode == RetryMode.SAFE
+        if isinstance(error, Fail):
+            return is_safe and error.retryable
+        if isinstance(error, WaitTimeout):
+            return False
+        if isinstance(error, (Retry, *(self.retry_on or ()))):
+            return True
+        if isinstance(error, BaseExceptionGroup):
+            return all(map(self.applies_to, error.exceptions))
+        return is_safe and self.retry_on is None
+
+    def backoff(self, error: Exception, tries: int) -> timedelta:
+        if isinstance(error, Retry) and error.after_ms is not None:
+            return timedelta(milliseconds=error.after_ms)
+        given = self.policy.as_json()
+        initial_ms = given.get("initial_backoff_ms", limits.RETRY_INITIAL_BACKOFF_MS_DEFAULT)
+        longest_ms = given.get("max_backoff_ms", max(initial_ms, limits.RETRY_MAX_BACKOFF_MS_DEFAULT))
+        grown_ms = initial_ms * given.get("multiplier", limits.RETRY_MULTIPLIER_DEFAULT) ** (tries - 1)
+        return timedelta(milliseconds=min(grown_ms, longest_ms) * random.uniform(1 - _JITTER_RATIO, 1))
+
+
+class Tries:
+    """The failed tries of a task's steps, as one attempt knows them."""
+
+    def __init__(self, journal: Journal, now: Callable[[], datetime]) -> None:
+        self.final_errors: list[Exception] = []  # of steps that are not tried again
+        self._journal = journal
+        self._now = now
+        self._backoffs: list[tuple[datetime, Suspended]] = []
+
+    @property
+    def backoff(self) -> Suspended | None:
+        """What ends the attempt, once a step waits for its next try. Of several backoffs, the longest applies."""
+        return max(self._backoffs, key=lambda pair: pair[0])[1] if self._backoffs else None
+
+    def is_final(self, error: BaseException) -> bool:
+        if any(error is one for one in self.final_errors):
+            return True
+        return isinstance(error, BaseExceptionGroup) and any(map(self.is_final, error.exceptions))
+
+    def failed(self, step: str, error: Exception, retry: StepRetry) -> Work:
+        """Count a failed try. Raises Suspended if another one follows."""
+        record_name, tries = self._current_try(step, retry.ctx.task.task_id)
+        due_at = self._now() + retry.backoff(error, tries)
+        # `step_retry` must not multiply the tries of a step inside this one.
+        is_used_up = tries >= retry.tries_max or (retry.is_default and self.is_final(error))
+        if is_used_up or not retry.applies_to(error) or not retry.may_run_at(due_at):
+            self.final_errors.append(error)
+            if tries > 1:
+                yield from self._journal.record_if_it_fits(record_name, step_codec.LAST_TRY)
+            return
+        yield from self._journal.record(record_name, None)
+        place = f"step {step!r}, try {tries} of {retry.tries_max}"
+        retry.ctx.log.warning("%s raised %s", place, type(error).__name__, exc_info=error)
+        suspended = Suspended({"until": format_instant(due_at)}, retry_of=_failure(step, place, error))
+        self._backoffs.append((due_at, suspended))
+        raise suspended
+
+    def _current_try(self, step: str, task_id: str) -> tuple[str, int]:
+        """The name of this try's record, and its number. A step that is called again after its last try starts over."""
+        records = tries = 1
+        while (name := step_codec.try_name(task_id, step, records)) in self._journal.done:
+            records += 1
+            tries = 1 if self._journal.done[name] == step_codec.LAST_TRY else tries + 1
+        return name, tries
+
+
+def _failure(step: str, place: str, error: Exception) -> Fail:
+    report, kind = report_of_exception(error, asked_to_stop=False, with_traceback=False), type(error)
+    details = {"step": step, "exception_class": f"{kind.__module__}.{kind.__qualname__}"}
+    return Fail(report.code or "ERROR", f"{report.message} ({place})".lstrip(), details=details)

@@ -1,0 +1,70 @@
+"""Stores a step's return value as JSON, and restores it from the annotation of the step's function."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from orbit_sdk.encoding.typed_json import TypeMismatch
+from orbit_sdk.encoding.typed_marks import is_wrapped, unwrapped
+from orbit_sdk.encoding.typed_reading import STANDARD_NAMES, from_json
+from orbit_sdk.encoding.typed_writing import require_round_trip, stored
+from orbit_sdk.encoding.values import annotations_of
+from orbit_sdk.errors import InvalidRequest
+from orbit_sdk.worker.outcomes import Fail
+from orbit_sdk.worker.workflows.journal import STEP_CHANGED
+
+# Not the mark of a task's result: a step may return such a result as plain JSON, and must get it back unchanged.
+_MARK = "$orbit.value"
+
+
+class StepValues:
+    """Converts the return value of one step. A value that is JSON already stays as it is, whatever the annotation."""
+
+    def __init__(self, step: str, function: Callable[..., object]) -> None:
+        self.step = step
+        self._function = function
+
+    def store(self, value: object) -> object:
+        """Return the value as it is recorded. Raises Fail."""
+        try:
+            form = recorded_form(value)
+            if form is not value and _is_converted(form):
+                require_round_trip(value, form[_MARK], _return_annotation(self._function), "result", "->")
+        except InvalidRequest as error:
+            raise invalid_result(self.step, error.reason) from None
+        return form
+
+    def restore(self, recorded: Any) -> object:
+        """Return the value that the task receives. Raises Fail."""
+        if not _is_converted(recorded):
+            return recorded
+        try:
+            return from_json(recorded[_MARK], _return_annotation(self._function), "result")
+        except TypeMismatch as error:
+            problem = f"the recorded result of step {self.step!r} does not fit its annotation: {error}"
+            raise Fail(STEP_CHANGED, problem) from None
+
+
+def recorded_form(value: object) -> Any:
+    """Convert a value without checking that an annotation restores it. Raises InvalidRequest."""
+    form = stored(value, "result")
+    return {_MARK: unwrapped(form)} if form is not value and is_wrapped(form) else form
+
+
+def invalid_result(step: str, reason: object) -> Fail:
+    return Fail("INVALID_RESULT", f"the result of step {step!r} cannot be recorded: {reason}")
+
+
+def _is_converted(recorded: object) -> bool:
+    return isinstance(recorded, dict) and recorded.keys() == {_MARK}
+
+
+def _return_annotation(function: Callable[..., object]) -> object:
+    while isinstance(function, partial):
+        function = function.func
+    if isinstance(function, type):
+        return function
+    try:
+        return annotations_of(function, STANDARD_NAMES)["return"]
+    except (TypeError, ValueError):  # Some built-in functions have no signature.
+        return Any

@@ -232,7 +232,8 @@ def sensitive_tasks(page):
 def steps(page):
     page.run("def fulfil(context", since="result_id =")
     done = ended(tasks.fulfil.get_result(page["result_id"]))
-    equal(done.result, {"payment": "paid", "labels": ["label 1", "label 2"], "approved_by": "ada"})
+    equal(done.result, {"payment": "paid", "labels": ["label 1", "label 2"], "decision": "approved", "by": "ada"})
+    equal(ended(tasks.load.enqueue(1)).result, [1, 2])
     equal(ended(tasks.pay.enqueue(tasks.ORDER_WITH_BAD_CARD)).result, "wallet")
     unknown = ended(tasks.fulfil.enqueue(tasks.ORDER_WITHOUT_ANSWER), "UNKNOWN")
     contains(page.command("task show", ID=unknown.task_id), "python manage.py orbit_cli task reconcile")
@@ -292,6 +293,19 @@ def workflow_patterns(page):
     polling = tasks.poll.enqueue(1)
     eventually(lambda: sent(polling).state == "SCHEDULED", SECONDS)
     contains([step.name for step in orbit.task_steps(polling.id)], "poll 0")
+    review = tasks.review.enqueue()
+    for number in (1, 2):
+        review.signal(f"draft {number}", {"final": number == 2})
+    equal(ended(review).result, 2)
+    with as_in_a_test_case(), orbit_in_memory() as memory:
+        watching, reminding = tasks.watch.enqueue(1), tasks.remind.enqueue(1)
+        for seconds in [300] * 101 + [2 * 86_400]:
+            memory.advance(seconds)
+            memory.run_pending()
+        reminding.signal("rejected")
+        memory.run_pending()
+        equal(memory.get_task(reminding.id).result, [1, "rejected"])
+        equal(memory.get_task(memory.get_task(watching.id).result["continued_as"]).state, "SCHEDULED")
 
 
 def handlers(page):

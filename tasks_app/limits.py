@@ -30,6 +30,7 @@ PROGRESS_EVENTS_PER_LEASE = 6  # per attempt; two per renewal if the worker rene
 NAME_LENGTH_MAX = 128
 HORIZON_DAYS_MAX = 3_650  # how far ahead a task may be due or end
 HORIZON_MS_MAX = HORIZON_DAYS_MAX * MS_PER_DAY
+HOLD_MS_MAX = MS_PER_DAY
 DEBOUNCE_WAIT_MS_MAX = MS_PER_DAY
 # The times of the placeholder that a relay submits for a task that was canceled in the outbox. No worker can meet them.
 PLACEHOLDER_DELAY_MS = MS_PER_DAY

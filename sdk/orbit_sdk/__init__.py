@@ -82,6 +82,7 @@ from orbit_sdk.worker import (
     Fail,
     NotDone,
     Retry,
+    Snooze,
     TaskLogHandler,
     Unknown,
     Worker,
@@ -114,4 +115,4 @@ __all__ += ["UnsupportedMediaType", "UnverifiableResponse", "UpstreamFailed", "W
 
 # Workers and the handler API
 __all__ += ["Cancelled", "ChildFailed", "Context", "DuplicateStep", "Fail", "Retry", "TaskLogHandler", "Unknown"]
-__all__ += ["Done", "NotDone", "Worker", "WorkerRefused", "WorkerStuck"]
+__all__ += ["Done", "NotDone", "Snooze", "Worker", "WorkerRefused", "WorkerStuck"]

@@ -99,6 +99,7 @@ def attempt_document(attempt: Attempt, now_us: int) -> Document:
         "started_at": format_rfc3339(attempt.started_at),
         "finished_at": _instant(attempt.finished_at),
         "error": _raw(attempt.error),
+        "snoozed_until": _instant(attempt.snoozed_until),
         "late_report": _late_report(attempt),
         "still_running": is_still_reported(attempt, now_us) or None,
     }
@@ -158,7 +159,7 @@ def queue_document(queue: Queue) -> Document:
         "revision": str(queue.revision),
         "created_at": format_rfc3339(queue.created_at),
         "updated_at": format_rfc3339(queue.updated_at),
-        **_without_none({"deleted_at": _instant(queue.deleted_at)}),
+        **_without_none({"deleted_at": _instant(queue.deleted_at), "held_until": _instant(queue.hold_ends_at)}),
     }
 
 
@@ -172,6 +173,7 @@ def key_document(report: KeyReport) -> Document:
         "ready": report.ready,
         "running": report.running,
         "oldest_waiting_ms": report.oldest_waiting_ms,
+        **_without_none({"held_until": _instant(report.held_until)}),
     }
 
 

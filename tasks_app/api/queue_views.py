@@ -13,7 +13,7 @@ from tasks_app.domain import deletion
 from tasks_app.domain.limits.key_gates import KeySettings
 from tasks_app.domain.reports import keys, statistics
 from tasks_app.domain.tasks import wait_reasons
-from tasks_app.domain.tenants import queue_keys, queues
+from tasks_app.domain.tenants import queue_holds, queue_keys, queues
 from tasks_app.domain.tenants.queues import QueueSettings
 from tasks_app.states import Action
 from tasks_app.wire.json_fields import Fields
@@ -130,6 +130,20 @@ class QueueResume(Endpoint):
         return self.respond({"queue": queue_document(queues.resume(self.principal, queue_id, actor=self.actor))})
 
 
+class QueueLiftHold(Endpoint):
+    @operation(
+        "lift_hold",
+        action=Action.QUEUES_MANAGE,
+        summary="Lift the hold of a queue or a fairness key",
+        description="Ends a hold that a snoozed task has set, if there is one. Snoozed tasks keep their times.",
+        optional_body="LiftHoldRequest",
+        responses={200: Returns(_QUEUE, "Lifted.")},
+    )
+    def post(self, request: Request, queue_id: str) -> HttpResponse:
+        queue = queue_holds.lift(self.principal, queue_id, self.fields().string("key"), actor=self.actor)
+        return self.respond({"queue": queue_document(queue)})
+
+
 class QueueStats(Endpoint):
     @operation(
         "get_queue_stats",
@@ -193,7 +207,7 @@ class QueueKeys(Endpoint):
         "list_queue_keys",
         action=Action.QUEUES_READ,
         summary="List the fairness keys of a queue, in byte order",
-        description="Returns the keys that have their own settings, or ready, reserved or running tasks.",
+        description="Returns the keys that have their own settings, a hold, or ready, reserved or running tasks.",
         parameters=[Parameter("key", ref("Name"), "Return only this key."), LIMIT, CURSOR],
         responses={200: Returns(page(ref("QueueKey")), "A page of keys.")},
     )

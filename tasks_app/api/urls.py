@@ -73,6 +73,7 @@ urlpatterns = [
     path("v1/queues/<segment:queue_id>", queue_views.Queue.as_view()),
     path("v1/queues/<segment:queue_id>:pause", queue_views.QueuePause.as_view()),
     path("v1/queues/<segment:queue_id>:resume", queue_views.QueueResume.as_view()),
+    path("v1/queues/<segment:queue_id>:lift-hold", queue_views.QueueLiftHold.as_view()),
     path("v1/queues/<segment:queue_id>/stats", queue_views.QueueStats.as_view()),
     path("v1/queues/<segment:queue_id>/keys", queue_views.QueueKeys.as_view()),
     path("v1/plans", plan_views.Plans.as_view()),

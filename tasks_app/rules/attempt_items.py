@@ -168,6 +168,21 @@ class Wait:
     children: bool = False
 
 
+class Hold(Enum):
+    """Whose tasks a snooze keeps from starting."""
+
+    QUEUE = "queue"
+    FAIRNESS_KEY = "fairness_key"
+
+
+@dataclass(frozen=True, slots=True)
+class Snooze:
+    """A task's request to run again later, because its attempt has had no effect."""
+
+    after_ms: int
+    hold: Hold | None = None
+
+
 @dataclass(frozen=True, slots=True)
 class ErrorReport:
     """Why an attempt did not succeed."""
@@ -184,7 +199,7 @@ class FinishItem(Item):
     error: ErrorReport | None = None
     retryable: bool = True
     retry_after_ms: int | None = None
-    wait: Wait | None = None  # set if and only if the outcome is WAITING
+    wait: Wait | None = None  # The outcome WAITING has either this or `snooze`.
     next: AttemptRef | None = None  # a reservation that takes over the slot
     starter: Starter | None = None  # the session that starts `next`; None if it is not to start in this transaction
     connection_id: str = ""  # the connection that has a free slot afterwards
@@ -199,6 +214,7 @@ class FinishItem(Item):
         return None if self.next is None or self.starter is None else StartItem(self.next, self.starter)
 
     postponed: bool = False  # The worker has imposed the wait, so the task is still due.
+    snooze: Snooze | None = None
 
     def digest(self) -> bytes:
         """Identifies a repeat of this report. Digests are stored, so their content must not change."""
@@ -207,6 +223,8 @@ class FinishItem(Item):
         content: list[object] = [f"finish {self.outcome}", self.result, *error, self.retryable, self.retry_after_ms]
         if self.wait is not None:
             content += [self.wait.until, self.wait.children, *self.wait.signals]
+        if self.snooze is not None:
+            content += [self.snooze.after_ms, self.snooze.hold and self.snooze.hold.value]
         return hashlib.sha256(json.dumps(content).encode()).digest()
 
     def error_json(self) -> str | None:

@@ -13,7 +13,7 @@ from enum import Enum
 from typing import Any, Final
 
 from tasks_app import limits
-from tasks_app.rules.attempt_items import START_REFUSALS, StepEvent
+from tasks_app.rules.attempt_items import START_REFUSALS, Hold, StepEvent
 from tasks_app.rules.endings import Report
 from tasks_app.states import LEASED, Finding, InquiryKind, Policy, TaskState
 from tasks_app.wire import asyncapi
@@ -239,6 +239,8 @@ def _finish_items() -> list[Schema]:
         "error": described(ref("error_report"), "The wait is a retry after this error."),
         "postponed": described(BOOLEAN, "The task is still due, but the worker cannot run it before `until`."),
     }
+    snooze = exact_object({"after_ms": integer(0, limits.HORIZON_MS_MAX)}, {"hold": _enum(Hold)})
+    snooze = described(snooze, "The attempt had no effect. With `hold`, other tasks wait too, for at most a day.")
     following = {"next": described(ref("held_item"), "A reservation to start in the slot that this attempt frees.")}
     return [
         _attempt({"outcome": {"const": Report.SUCCEEDED.value}}, {"result": result, **following}),
@@ -247,6 +249,7 @@ def _finish_items() -> list[Schema]:
         _attempt({"outcome": {"const": Report.UNKNOWN.value}, **error}, following),
         _attempt({"outcome": {"const": Report.WAITING.value}, "wait": wait}, causes | following),
         _attempt({"outcome": {"const": Report.LEASE_ENDED.value}, **error}, following),
+        _attempt({"outcome": {"const": Report.WAITING.value}, "snooze": snooze}, following),
     ]
 
 
@@ -292,6 +295,7 @@ def _server_messages() -> dict[str, Schema]:
                 "inquiries": BOOLEAN,
                 "retry_requests": described(BOOLEAN, "The node supports `retry_requested` in `finish`."),
                 "wait_causes": described(BOOLEAN, "The node supports `error` and `postponed` with `WAITING`."),
+                "snoozes": described(BOOLEAN, "The node supports `snooze` in `finish`."),
                 "loss_reports": described(BOOLEAN, "The node supports the outcome `LOST` in `finish`."),
             },
         ),

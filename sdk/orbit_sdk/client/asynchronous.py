@@ -133,6 +133,7 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
     update_queue = _awaitable(OrbitClient.update_queue)
     pause_queue = _awaitable(OrbitClient.pause_queue)
     resume_queue = _awaitable(OrbitClient.resume_queue)
+    lift_hold = _awaitable(OrbitClient.lift_hold)
     delete_queue = _awaitable(OrbitClient.delete_queue)
     queue_stats = _awaitable(OrbitClient.queue_stats)
     set_queue_key = _awaitable(OrbitClient.set_queue_key)

@@ -5,11 +5,14 @@ from orbit_sdk.models.waits import describe_wait
 
 _AWAITED = {
     "WAITS": "a time, a signal or its child tasks",
+    "SNOOZED": "its snooze to end",
     "NOT_DUE": "its scheduled time",
     "YIELD_DELAY": "another task to go first",
     "QUEUE_PAUSED": "its queue to be resumed",
     "HANDLER_PAUSED": "its task function to be resumed",
     "KEY_PAUSED": "its fairness key to be resumed",
+    "QUEUE_HELD": "the hold on its queue to end",
+    "KEY_HELD": "the hold on its fairness key to end",
     "NO_COMPATIBLE_WORKER": "a worker that can run it",
     "KEY_LIMIT": "a running task with its fairness key to end",
     "KEY_START_RATE": "its fairness key's start rate to allow it",

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 
 import sentry_sdk
 
-from orbit_sdk.tasks.execution import is_simulated_crash
+from orbit_sdk.tasks.execution import is_simulated_crash, is_suspension
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.outcomes import Cancelled, Retry
 
@@ -31,4 +31,4 @@ def report_to_sentry(context: Context) -> Iterator[None]:
 def _is_failure(error: BaseException, context: Context) -> bool:
     if isinstance(error, Cancelled | CancelledError):
         return context.cancel_reason in (None, "ATTEMPT_TIMEOUT")
-    return not isinstance(error, Retry) and not is_simulated_crash(error)
+    return not isinstance(error, Retry) and not is_suspension(error) and not is_simulated_crash(error)

@@ -43,6 +43,7 @@ class Queue(RawModel):
     key_max_running: int | None = None
     key_start_rate: StartRate | None = None
     deleted_at: datetime | None = None
+    held_until: datetime | None = None  # A snoozed task keeps the others from starting until then.
 
 
 @dataclass(frozen=True)
@@ -61,6 +62,7 @@ class QueueKey(RawModel):
     max_running: int | None = None
     start_rate: StartRate | None = None
     oldest_waiting_ms: int | None = None
+    held_until: datetime | None = None  # A snoozed task keeps the others from starting until then.
 
 
 def _numbers_by(key: Callable[[str], Any], value: Any) -> dict[Any, int]:

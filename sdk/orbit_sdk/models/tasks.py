@@ -208,6 +208,7 @@ class Attempt(RawModel):
     error: TaskError | None = None
     late_report: LateReport | None = None
     still_running: bool = False  # Its lease has expired, but its worker still reports it as running.
+    snoozed_until: datetime | None = None
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""Chooses the task that the in-memory Orbit starts next, and says which key limit holds a task back."""
+"""Chooses the task that the in-memory Orbit starts next, and says which snooze or key limit holds a task back."""
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
@@ -6,6 +6,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
 
+from orbit_sdk.encoding.instants import format_instant
 from orbit_sdk.simulation.fairness import Key
 from orbit_sdk.simulation.store import QueueRow, Store, TaskRow
 from orbit_sdk.states import Policy, TaskState
@@ -31,13 +32,18 @@ def start_next(store: Store, can_run: Callable[[TaskRow], object]) -> TaskRow | 
     return task
 
 
-def key_waiting_reason(store: Store, task: TaskRow) -> dict[str, Any] | None:
-    """The task's waiting reason, if its fairness key is what holds it back."""
+def waiting_reason(store: Store, task: TaskRow) -> dict[str, Any] | None:
+    """The task's waiting reason, if that is a snooze, a hold or its fairness key."""
     queue = store.queues[task.queue_id]
-    if task.fairness_key is None or task.state is not TaskState.READY or queue.paused:
+    if task.is_snoozed:
+        return {"reason": "SNOOZED", "detail": {"available_at": format_instant(task.available_at)}}
+    if task.state is not TaskState.READY or queue.paused:
         return None
-    running = running_by_key(store, queue)[task.fairness_key]
-    return queue.keys.waiting_reason(task.fairness_key, queue.key_defaults, running=running, now=store.now())
+    running = 0 if task.fairness_key is None else running_by_key(store, queue)[task.fairness_key]
+    by_key = queue.keys.waiting_reason(task.fairness_key, queue.key_defaults, running=running, now=store.now())
+    if queue.held_until is not None and (by_key is None or by_key["reason"] != "KEY_PAUSED"):
+        return {"reason": "QUEUE_HELD", "detail": {"next_at": format_instant(queue.held_until)}}
+    return by_key
 
 
 def running_by_key(store: Store, queue: QueueRow) -> Counter[Key]:
@@ -51,7 +57,7 @@ def _head(
     """The task that this queue would start next."""
     keys = dict.fromkeys(task.fairness_key for task in sorted(ready, key=lambda task: task.available_at))
     queue.keys.sync_ready_keys(keys)
-    if queue.paused or not ready:
+    if queue.paused or queue.held_until or not ready:
         return None
     running, now = running_by_key(store, queue), store.now()
     if queue.max_running is not None and running.total() >= queue.max_running:

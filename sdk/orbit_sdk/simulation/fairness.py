@@ -43,6 +43,7 @@ class QueueKeys:
 
     def __init__(self) -> None:
         self.overrides: dict[str, KeySettings] = {}
+        self.holds: dict[str, datetime] = {}  # when each ends
         self._buckets: dict[str, _Bucket] = {}
         self._passes: dict[Key, Fraction] = {None: Fraction(1)}  # in order of assignment, which breaks ties
         self._virtual_time = Fraction(0)
@@ -69,6 +70,8 @@ class QueueKeys:
         settings = self.effective(key, defaults)
         if settings.paused:
             return {"reason": "KEY_PAUSED", "detail": {"fairness_key": key}}
+        if (until := self.holds.get(key, now)) > now:
+            return {"reason": "KEY_HELD", "detail": {"fairness_key": key, "next_at": format_instant(until)}}
         if settings.max_running is not None and running >= settings.max_running:
             detail = {"fairness_key": key, "running": running, "max_running": settings.max_running}
             return {"reason": "KEY_LIMIT", "detail": detail}

@@ -28,7 +28,7 @@ from orbit_sdk.models.queues import Queue
 from orbit_sdk.models.tasks import Task
 from orbit_sdk.simulation.attempts import LocalAttempt, offer_of
 from orbit_sdk.simulation.cancellations import cancel_for_relay, cancel_matching, enqueue_times
-from orbit_sdk.simulation.dispatch import key_waiting_reason, start_next
+from orbit_sdk.simulation.dispatch import start_next, waiting_reason
 from orbit_sdk.simulation.failures import confirm_failures, watch_failures
 from orbit_sdk.simulation.inquiries import Doubt, LocalInquiries
 from orbit_sdk.simulation.plans import ScheduleClock, StoredPlans
@@ -40,6 +40,7 @@ from orbit_sdk.simulation.unknown_tasks import UnknownTasks
 from orbit_sdk.states import BatchStatus, Policy, TaskState
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, built_in_handler
 from orbit_sdk.worker.handling.handlers import Handler, Handlers
+from orbit_sdk.worker.outcomes import Report
 from orbit_sdk.worker.worker import Worker
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
 
@@ -182,7 +183,10 @@ class SimulatedOrbit(OrbitClient):
                 self.faults.deaths.remove(crash)
                 self.store.lose_worker(task)
             else:
-                self.store.finish(task, report)
+                self._finish(task, report)
+
+    def _finish(self, task: TaskRow, report: Report) -> None:
+        self.store.finish(task, report)
 
 
 def _handler_of(task: TaskRow, handlers: Handlers) -> Handler | None:
@@ -263,7 +267,7 @@ class _MemoryTransport:
                 return cancel_matching(store, [store.task(task["task_id"]) for task in reversed(found)], document)
             case "GET /v1/tasks/{id}":
                 task = store.task(task_id)
-                shown = _task(task, waiting=key_waiting_reason(store, task))
+                shown = _task(task, waiting=waiting_reason(store, task))
                 if query.get("reveal") == "true":
                     shown["task"]["payload"] = task.document["payload"]
                 return shown
@@ -314,6 +318,8 @@ class _MemoryTransport:
         store, document = self._store, decode(request.body or b"{}")
         if request.method in ("POST", "PATCH"):
             store.require_not_deleted(queue_id)
+        for queue in store.queues.values():
+            queue.drop_ended_holds(store.now())
         match route:
             case "GET /v1/queues":
                 existing = [queue for queue in store.queues.values() if queue.deleted_at is None]
@@ -334,6 +340,14 @@ class _MemoryTransport:
                 if document["revision"] != (current := str(queue.revision)):
                     raise Refused("REVISION_CONFLICT", "the queue changed", field="revision", current=current)
                 queue.__dict__.update(document, revision=queue.revision + 1)
+                return _queue(queue)
+            case "POST /v1/queues/{id}:lift-hold":
+                queue = store.queue(queue_id)
+                if "key" in document:
+                    check_name(document["key"], "key")
+                    queue.keys.holds.pop(document["key"], None)
+                else:
+                    queue.held_until = None
                 return _queue(queue)
             case "POST /v1/queues/{id}:pause" | "POST /v1/queues/{id}:resume":
                 queue = store.queue(queue_id)

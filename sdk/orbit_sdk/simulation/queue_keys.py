@@ -7,6 +7,7 @@ from datetime import timedelta
 from typing import Any
 
 from orbit_sdk import limits
+from orbit_sdk.encoding.instants import format_instant
 from orbit_sdk.simulation.dispatch import running_by_key
 from orbit_sdk.simulation.fairness import KeySettings
 from orbit_sdk.simulation.store import QueueRow, Store
@@ -40,14 +41,15 @@ def check_key_limits(document: Mapping[str, Any], *, prefix: str = "") -> None:
 
 
 def list_keys(store: Store, queue: QueueRow, *, also: str | None = None) -> list[dict[str, Any]]:
-    """The keys that have overrides or ready or running tasks, in key order."""
+    """The keys that have overrides, a hold, or ready or running tasks, in key order."""
     store.run_maintenance()
     now, running = store.now(), running_by_key(store, queue)
     waits_ms: dict[str | None, list[int]] = defaultdict(list)
     for task in store.tasks.values():
         if task.queue_id == queue.queue_id and task.state is TaskState.READY:
             waits_ms[task.fairness_key].append(max(0, (now - task.available_at) // timedelta(milliseconds=1)))
-    keys = sorted(key for key in {*queue.keys.overrides, *waits_ms, *running, also} if key is not None)
+    holds = {key: {"held_until": format_instant(until)} for key, until in queue.keys.holds.items()}
+    keys = sorted(key for key in {*queue.keys.overrides, *holds, *waits_ms, *running, also} if key is not None)
     return [
         {
             "key": key,
@@ -55,6 +57,7 @@ def list_keys(store: Store, queue: QueueRow, *, also: str | None = None) -> list
             "ready": len(waits_ms[key]),
             "running": running[key],
             "oldest_waiting_ms": max(waits_ms[key], default=None),
+            **holds.get(key, {}),
         }
         for key in keys
     ]

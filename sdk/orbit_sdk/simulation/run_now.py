@@ -47,4 +47,4 @@ def run_matching_now(store: Store, scheduled: Sequence[TaskRow], document: Mappi
 
 def _is_retrying(task: TaskRow) -> bool:
     """A wait after an error is a retry that the task's own library counts."""
-    return task.wait is None or "error" in task.history[-1]
+    return task.wait is None or task.is_snoozed or "error" in task.history[-1]

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, fields
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+from orbit_sdk import limits
 from orbit_sdk.encoding.instants import format_instant, parse_instant
 from orbit_sdk.encoding.jsoncodec import Numbers, canonical, decode
 from orbit_sdk.encoding.typed_json import Model
@@ -30,6 +31,7 @@ NO_RETRIES_LEFT = {"code": "WORKER_LOST", "message": "the worker was lost and th
 _KEY_REUSED = "the idempotency key was already used with different content"
 _RETRIED_LOSS = {"code": "WORKER_LOST", "message": "the worker was lost, so the task was queued again"}
 _NEVER = datetime(9999, 12, 31, tzinfo=UTC)
+_IMMEDIATE_SNOOZES_MAX = 5  # Later ones are throttled, as on the server, so that `run_pending` returns.
 _NOT_STARTED = (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED)
 
 
@@ -62,6 +64,18 @@ class QueueRow:
     key_start_rate: dict[str, int] | None = None
     keys: QueueKeys = field(default_factory=QueueKeys)
     deleted_at: datetime | None = None
+    held_until: datetime | None = None
+
+    def hold(self, scope: str, key: str | None, until: datetime) -> None:
+        if scope == "queue":
+            self.held_until = max(until, self.held_until or until)
+        elif key is not None:
+            self.keys.holds[key] = max(until, self.keys.holds.get(key, until))
+
+    def drop_ended_holds(self, now: datetime) -> None:
+        self.keys.holds = {key: until for key, until in self.keys.holds.items() if until > now}
+        if self.held_until is not None and self.held_until <= now:
+            self.held_until = None
 
     @property
     def key_defaults(self) -> KeySettings:
@@ -117,6 +131,10 @@ class TaskRow:
     def has_unconfirmed_failure(self) -> bool:
         has_failed = self.state in ENDS and self.state is not TaskState.SUCCEEDED
         return self.is_watched and has_failed and self.superseded_by is None
+
+    @property
+    def is_snoozed(self) -> bool:
+        return self.state is TaskState.SCHEDULED and bool(self.history) and "snoozed_until" in self.history[-1]
 
     def is_past_deadline(self, at: datetime) -> bool:
         return self.deadline_at is not None and self.deadline_at <= at
@@ -435,6 +453,9 @@ class Store:
         """End an attempt, by the table of docs/reference/task-states.md."""
         self.end_attempt(task, report.outcome, error_of(report))
         stopped = task.stopped_state(self.now())
+        if report.hold is not None:
+            length = timedelta(milliseconds=min(report.snooze_ms or 0, limits.HOLD_MS_MAX))
+            self.queues[task.queue_id].hold(report.hold, task.fairness_key, self.now() + length)
         if report.outcome == "WAITING" and stopped is None:
             self._suspend(task, report)
             return
@@ -455,6 +476,11 @@ class Store:
     def _suspend(self, task: TaskRow, report: Report) -> None:
         now, wait = self.now(), decode(report.wait or "{}")
         until = parse_instant(wait["until"]) if "until" in wait else _NEVER
+        if report.snooze_ms is not None:
+            until = now + timedelta(milliseconds=report.snooze_ms)
+            task.history[-1]["snoozed_until"] = format_instant(until)
+            if task.waits >= _IMMEDIATE_SNOOZES_MAX:
+                until = max(until, now + timedelta(milliseconds=100))
         is_over = until <= now or self._is_wait_over(task, wait)
         task.available_at, task.wait = (now, None) if is_over else (until, wait)
         task.max_attempts += 1
@@ -523,6 +549,8 @@ class Store:
     def run_maintenance(self) -> None:
         """Make due tasks READY, and expire queued tasks whose deadline has passed, as the server does."""
         now = self.now()
+        for queue in self.queues.values():
+            queue.drop_ended_holds(now)
         for task in self.tasks.values():
             if task.state is TaskState.SCHEDULED and task.available_at <= now and task.is_placeholder:
                 self.move(task, TaskState.CANCELED)

@@ -17,7 +17,7 @@ from orbit_sdk.worker.databases.guard import guard_connections, waiting_for_data
 from orbit_sdk.worker.handling.atomic import find_completion, require_records
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handlers
-from orbit_sdk.worker.outcomes import Died, Fail, HandlerExit, Retry, Suspended, Unknown
+from orbit_sdk.worker.outcomes import Died, Fail, HandlerExit, Retry, Suspended, Unknown, prevailing_snooze
 from orbit_sdk.worker.running.django_project import load_django_project
 from orbit_sdk.worker.running.lasting_loop import lasting_loop
 from orbit_sdk.worker.running.processes import PreparedCall
@@ -39,7 +39,7 @@ def attempt(
 ) -> Iterator[None]:
     """Wrap the call of a task's function, which takes its arguments from `ctx.args` and `ctx.kwargs`.
 
-    Middleware receives `task_context`, or else `ctx`. It sees every exception except a suspension. It can replace one,
+    Middleware receives `task_context`, or else `ctx`. It sees every exception except a plain wait. It can replace one,
     but it cannot suppress one or replace Unknown: the task would succeed without a result, or repeat its work.
     """
     ctx.args, ctx.kwargs = list(args), dict(kwargs)
@@ -56,7 +56,8 @@ def attempt(
                     has_returned = True
             except BaseException as error:
                 raised = error
-                if not is_suspension(error):
+                # A middleware's transaction must roll back after a snooze, but not undo a workflow's recorded steps.
+                if not is_suspension(error) or (not options.steps and prevailing_snooze(_leaves(error))):
                     raise
     except BaseException as error:
         if raised is not None and raised is not error and is_unknown(raised):

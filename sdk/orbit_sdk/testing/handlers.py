@@ -22,7 +22,7 @@ class HandlerRun:
 
     `outcome` is SUCCEEDED, FAILED, CANCELED, UNKNOWN or WAITING (see `wait`). `retry_after` is in seconds. `progress`
     holds (percent, message) pairs, `published` holds (key, task) pairs for child tasks, and `steps` holds all recorded
-    steps with their results.
+    steps with their results. After `Snooze`, the outcome is WAITING, with `snooze` (in seconds) and `hold`.
     """
 
     outcome: str
@@ -34,6 +34,8 @@ class HandlerRun:
     published: tuple[tuple[str, SubmitTask], ...] = ()
     steps: Mapping[str, Any] = field(default_factory=dict)
     wait: Mapping[str, Any] | None = None
+    snooze: float | None = None
+    hold: str | None = None
 
 
 class _Recorder(ChildPublisher):
@@ -108,4 +110,6 @@ def run_handler(
         published=tuple(recorder.published),
         steps=local.steps,
         wait=None if report.wait is None else decode(report.wait),
+        snooze=None if report.snooze_ms is None else report.snooze_ms / 1000,
+        hold=report.hold,
     )

@@ -19,11 +19,11 @@ Each entry imports only those below it.
 
 from orbit_sdk.worker.handling.context import Context, OfferedTask
 from orbit_sdk.worker.handling.logs import TaskLogHandler
-from orbit_sdk.worker.outcomes import Cancelled, ChildFailed, DuplicateStep, Fail, HandlerExit, Retry, Unknown
+from orbit_sdk.worker.outcomes import Cancelled, ChildFailed, DuplicateStep, Fail, HandlerExit, Retry, Snooze, Unknown
 from orbit_sdk.worker.running.stuck import WorkerStuck
 from orbit_sdk.worker.runtime import WorkerRefused
 from orbit_sdk.worker.worker import Worker
 from orbit_sdk.worker.workflows.reconciling import Done, NotDone
 
 __all__ = ["Context", "Done", "NotDone", "OfferedTask", "TaskLogHandler", "Worker", "WorkerRefused", "WorkerStuck"]
-__all__ += ["Cancelled", "ChildFailed", "DuplicateStep", "Fail", "HandlerExit", "Retry", "Unknown"]
+__all__ += ["Cancelled", "ChildFailed", "DuplicateStep", "Fail", "HandlerExit", "Retry", "Snooze", "Unknown"]

@@ -2,16 +2,17 @@
 
 A handler that returns is SUCCEEDED. `Retry` and unexpected exceptions report FAILED, and the task is retried if its
 policy allows. `Fail` reports a permanent failure. `Cancelled` reports CANCELED if the attempt was asked to stop.
-`Unknown` reports UNKNOWN, which a reconcile function or an operator must resolve.
+`Unknown` reports UNKNOWN, which a reconcile function or an operator must resolve. `Snooze` reports WAITING.
 """
 
 import traceback
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from datetime import timedelta
-from typing import Any, SupportsFloat
+from datetime import datetime, timedelta
+from typing import Any, Literal, SupportsFloat
 
 from orbit_sdk import limits
+from orbit_sdk.encoding.delays import delay_ms
 from orbit_sdk.encoding.instants import seconds_of
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode_text, invalid_value_path
 from orbit_sdk.encoding.names import checked_name
@@ -106,6 +107,32 @@ class Suspended(BaseException):
         super().__init__(f"waits for {dict(wait)}")
 
 
+class Snooze(PicklableException, Suspended):
+    """Run the task again later, without using a retry. Raise it only if the attempt, or its step, has had no effect.
+
+    `after` is seconds, a timedelta, an aware datetime, or the text of a Retry-After header. `hold` also keeps the other
+    tasks of the queue or the fairness key from starting until then, for at most a day.
+
+    This is not an Exception subclass, so `except Exception` does not catch it.
+    """
+
+    def __init__(
+        self, after: float | timedelta | datetime | str, *, hold: Literal["queue", "fairness_key"] | None = None
+    ) -> None:
+        if hold not in (None, "queue", "fairness_key"):
+            raise ConfigError(f'Snooze: hold must be "queue", "fairness_key" or None, not {hold!r}')
+        super().__init__({})
+        self.after_ms = delay_ms(after, "Snooze: after")
+        self.hold = hold
+        self.args = (f"the task asked to run again in {self.after_ms / 1000:g} s",)
+
+
+def prevailing_snooze(raised: Sequence[BaseException]) -> Snooze | None:
+    """Choose among the exceptions of concurrent branches: the snooze with the widest hold, and then the longest."""
+    snoozes = (one for one in raised if isinstance(one, Snooze))
+    return max(snoozes, key=lambda one: (one.hold == "queue", one.hold is not None, one.after_ms), default=None)
+
+
 class Died(BaseException):
     """Simulates a worker crash in a test. It is not a SystemExit, which cannot be caught from an event loop."""
 
@@ -140,6 +167,9 @@ class Report:
     wait: str | None = None
     retry_requested: bool = False
     is_postponed: bool = False
+    # An older worker drops these from its child's report. Orbit refuses what is left, and the task fails.
+    snooze_ms: int | None = None
+    hold: str | None = None
 
     def item(
         self, attempt_id: str, fencing_token: str, *, with_retry_request: bool = False, with_wait_cause: bool = False
@@ -154,6 +184,9 @@ class Report:
             text += ',"postponed":true'
         if self.wait is not None:
             text += f',"wait":{self.wait}'
+        if self.snooze_ms is not None:
+            hold = "" if self.hold is None else f',"hold":"{self.hold}"'
+            text += f',"snooze":{{"after_ms":{self.snooze_ms}{hold}}}'
         if self.outcome == "FAILED":
             text += f',"retryable":{"true" if self.retryable else "false"}'
             if self.retry_requested and with_retry_request:
@@ -212,6 +245,8 @@ def _report_of_exception(error: BaseException, *, asked_to_stop: bool, with_trac
             return Report("CANCELED")
         message = "the handler raised Cancelled, but no cancellation was requested"
         return failure("NOT_CANCELED", message, retryable=False)
+    if isinstance(error, Snooze):
+        return Report("WAITING", snooze_ms=error.after_ms, hold=error.hold)
     if isinstance(error, Suspended):
         return _report_of_wait(error)
     if isinstance(error, Unknown):
@@ -254,6 +289,12 @@ def failure(code: str, message: str, *, retryable: bool, details: Any = None) ->
     """A FAILED report whose message and details are within Orbit's limits."""
     code, message = _clean_code(code), clean_message(message)
     return Report("FAILED", code=code, message=message, details=_details(details), retryable=bool(retryable))
+
+
+def refused_snooze(after_ms: int) -> Report:
+    """The report that replaces a snooze if the server does not support it."""
+    refusal = failure("SERVER_TOO_OLD", "Snooze needs a newer version of the Orbit server", retryable=True)
+    return replace(refusal, retry_after_ms=after_ms, retry_requested=True)
 
 
 def lost(code: str, message: str) -> Report:

@@ -5,14 +5,15 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final
 
+from django.db.models import Exists, OuterRef
 from django.utils.translation import gettext as _
 
 from tasks_app.domain.tasks.wait_reasons import Reason, Waiting
 from tasks_app.instants import parse_rfc3339, to_datetime
-from tasks_app.models import Task, Wait
+from tasks_app.models import Attempt, Task, Wait
 from tasks_app.states import Lane, TaskState
 
-FAIRNESS_KEY_REASONS: Final = frozenset({Reason.KEY_PAUSED, Reason.KEY_LIMIT, Reason.KEY_START_RATE})
+FAIRNESS_KEY_REASONS: Final = frozenset({Reason.KEY_PAUSED, Reason.KEY_HELD, Reason.KEY_LIMIT, Reason.KEY_START_RATE})
 
 
 def sentence(waiting: Waiting) -> str:
@@ -26,6 +27,9 @@ def sentence(waiting: Waiting) -> str:
     paused = _("The queue is paused: %(pause_reason)s") if detail.get("pause_reason") else _("The queue is paused.")
     texts = {
         Reason.NOT_DUE: _("Scheduled to start at %(available_at)s."),
+        Reason.SNOOZED: _("Snoozed until %(available_at)s. This uses no retry."),
+        Reason.QUEUE_HELD: _("A snoozed task holds the queue until %(next_at)s."),
+        Reason.KEY_HELD: _("A snoozed task holds the fairness key “%(fairness_key)s” until %(next_at)s."),
         Reason.YIELD_DELAY: _("Yielded to another task. It can start again at %(visible_at)s."),
         Reason.QUEUE_PAUSED: paused,
         Reason.HANDLER_PAUSED: _("The task function is paused: %(pause_reason)s"),
@@ -50,8 +54,12 @@ def sentence(waiting: Waiting) -> str:
 def waiting_for(tasks: Sequence[Task]) -> dict[str, str]:
     """Map the ID of each SCHEDULED task to a short phrase that says what it waits for. Makes at most one query."""
     scheduled = [task for task in tasks if task.state == TaskState.SCHEDULED]
-    waits = Wait.objects.in_bulk([task.task_id for task in scheduled if task.attempts])
-    return {task.task_id: _phrase(task, waits.get(task.task_id)) for task in scheduled}
+    snooze = Attempt.objects.filter(task_id=OuterRef("pk"), number=OuterRef("attempt"), snoozed_until__isnull=False)
+    waits = Wait.objects.annotate(is_snooze=Exists(snooze)).in_bulk([task.pk for task in scheduled if task.attempts])
+    snoozed = {(wait.pk, wait.attempt) for wait in waits.values() if wait.is_snooze}
+    return {
+        task.pk: _phrase(task, waits.get(task.pk), is_snoozed=(task.pk, task.attempts) in snoozed) for task in scheduled
+    }
 
 
 def suspended_ids(tasks: Sequence[Task]) -> set[str]:
@@ -80,8 +88,10 @@ def _queue_position(detail: Mapping[str, Any]) -> str:
     return _("Tasks ahead of it with the same fairness key: %(ahead)s.")
 
 
-def _phrase(task: Task, wait: Wait | None) -> str:
+def _phrase(task: Task, wait: Wait | None, *, is_snoozed: bool) -> str:
     due = {"time": utc_text(task.available_at)}
+    if is_snoozed:
+        return _("Snoozed until %(time)s") % due
     if wait is None or wait.attempt != task.attempts or task.lane == Lane.BACK_OFF:
         return (_("Retry at %(time)s") if task.lane == Lane.BACK_OFF else _("Starts at %(time)s")) % due
     if signals := json.loads(wait.signals):

@@ -69,6 +69,8 @@ class AttemptAdmin(_TaskRecordAdmin):
 
     @admin.display(description=_("state"))
     def outcome(self, row: Attempt) -> str:
+        if row.snoozed_until:
+            return str(_("Snoozed"))
         return str(_("Retried") if is_retry(row) else row.get_state_display())
 
     @admin.display(description=_("attempt"))

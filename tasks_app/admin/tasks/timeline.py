@@ -136,8 +136,9 @@ class Timeline:
 
     @cached_property
     def _wait(self) -> Wait | None:
-        """The wait in which the latest attempt ended, if it ended in one that is no retry."""
-        retry = Attempt.objects.filter(task_id=self.task.task_id, number=self.task.attempts, error__isnull=False)
+        """The wait in which the latest attempt ended, if it ended in one that is no retry or snooze."""
+        latest = Attempt.objects.filter(task_id=self.task.task_id, number=self.task.attempts)
+        retry = latest.exclude(error=None, snoozed_until=None)
         return Wait.objects.filter(~Exists(retry), task_id=self.task.task_id, attempt=self.task.attempts).first()
 
     @cached_property
@@ -194,10 +195,13 @@ class Timeline:
         row = Row("attempt", name, status, tone, attempt.started_at, attempt.finished_at or self.end)
         if is_retry(attempt):
             row.status, row.tone = _("Retried"), "warning"
+        elif attempt.snoozed_until:
+            row.status = _("Snoozed")
         previous = self._attempts.get(attempt.number - 1)
         if previous is None:
             row.queued_at = self.task.created_at
-        elif previous.state != AttemptState.WAITING or is_retry(previous):  # A wait has its own row.
+        elif previous.state != AttemptState.WAITING or is_retry(previous) or previous.snoozed_until:
+            # Any other wait has its own row.
             row.queued_at = previous.finished_at
         row.notes.append(
             _("Worker: %(worker)s · Node: %(node)s") % {"worker": attempt.worker_name, "node": attempt.node_id}
@@ -289,7 +293,7 @@ class Timeline:
     def _suspended_for(self, signal: Step) -> datetime | None:
         """When the task began to wait for a signal without a timeout. Such a wait has no record of its own."""
         attempt = self._attempts.get(signal.attempt)
-        if attempt is None or attempt.state != AttemptState.WAITING:
+        if attempt is None or attempt.state != AttemptState.WAITING or attempt.snoozed_until:
             return None
         if self._wait is not None and attempt.number == self._wait.attempt:
             is_awaited = signal.name.partition(":")[2] in self._awaited_signals

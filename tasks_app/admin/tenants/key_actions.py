@@ -1,4 +1,4 @@
-"""Actions for one fairness key: change its weight and limits, pause it and resume it."""
+"""Actions for one fairness key: change its weight and limits, pause it, resume it and lift its hold."""
 
 from typing import Any
 
@@ -9,7 +9,7 @@ from tasks_app.admin import fields
 from tasks_app.admin.actions import ActionForm, AdminActions, FormData, Outcome
 from tasks_app.admin.tenants import limit_forms
 from tasks_app.domain.operators.rights import Operator, Right, allowed
-from tasks_app.domain.tenants import queue_keys
+from tasks_app.domain.tenants import queue_holds, queue_keys
 from tasks_app.models import FairnessKey
 
 ACTIONS = AdminActions()
@@ -88,6 +88,20 @@ def _pause(operator: Operator, key: FairnessKey, data: FormData) -> Outcome:
 def _resume(operator: Operator, key: FairnessKey, data: FormData) -> Outcome:
     _amend(operator, Right.PAUSE_QUEUE, key, {"paused": False})
     return Outcome(_("The key was resumed."))
+
+
+@ACTIONS.add(
+    "lift-hold",
+    _("Lift hold"),
+    _("The waiting tasks can start again. Snoozed tasks keep their times, and the next snooze can set a new hold."),
+    right=Right.PAUSE_QUEUE,
+    form=ActionForm,
+    applies_to=lambda key: key.hold_ends_at is not None,
+)
+def _lift_hold(operator: Operator, key: FairnessKey, data: FormData) -> Outcome:
+    principal = allowed(operator, Right.PAUSE_QUEUE, key.queue)
+    queue_holds.lift(principal, key.queue_id, key.fairness_key, actor=operator.actor)
+    return Outcome(_("The hold was lifted."))
 
 
 def _amend(

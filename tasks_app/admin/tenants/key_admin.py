@@ -112,6 +112,8 @@ class FairnessKeyAdmin(OrbitModelAdmin):
 
     @admin.display(description=_("Status"))
     def status(self, key: FairnessKey) -> str:
+        if key.hold_ends_at and not key.paused:
+            return columns.badge("info", _("On hold"))
         return columns.badge("warning", _("Paused")) if key.paused else columns.badge("success", _("Active"))
 
     @admin.display(description=_("Concurrency limit"))

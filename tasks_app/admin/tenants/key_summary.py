@@ -19,10 +19,11 @@ from tasks_app.models import FairnessKey, Queue, Task
 from tasks_app.states import TaskState
 
 SHOWN_MAX: Final = 10
-HAS_SETTINGS: Final = Q(expires_at=None)  # The other rows only record how much of its start rate a key has used.
+HAS_SETTINGS: Final = Q(expires_at=None)  # The other rows only record a hold, or the use of a start rate.
 _STATUSES: Final = {
     None: ("success", _("Active")),
     KeyHold.PAUSED: ("warning", _("Paused")),
+    KeyHold.HELD: ("info", _("On hold")),
     KeyHold.LIMIT: ("info", _("At concurrency limit")),
     KeyHold.START_RATE: ("info", _("At start rate")),
 }

@@ -26,7 +26,7 @@ from tasks_app.domain.operators import tenants
 from tasks_app.domain.operators.rights import Operator, Right, allowed
 from tasks_app.domain.reports import attention, queue_waits, statistics, throughput
 from tasks_app.domain.tasks import wait_reasons
-from tasks_app.domain.tenants import queues
+from tasks_app.domain.tenants import queue_holds, queues
 from tasks_app.domain.tenants.credentials import operator_of
 from tasks_app.domain.tenants.queues import QueueSettings
 from tasks_app.instants import US_PER_MS, duration_text
@@ -181,6 +181,19 @@ def resume(operator: Operator, queue: Queue, data: FormData) -> Outcome:
 
 
 @QUEUE_ACTIONS.add(
+    "lift-hold",
+    _("Lift hold"),
+    _("The waiting tasks can start again. Snoozed tasks keep their times, and the next snooze can set a new hold."),
+    right=Right.PAUSE_QUEUE,
+    form=ActionForm,
+    applies_to=lambda queue: queue.hold_ends_at is not None,
+)
+def _lift_hold(operator: Operator, queue: Queue, data: FormData) -> Outcome:
+    queue_holds.lift(allowed(operator, Right.PAUSE_QUEUE, queue), queue.pk, actor=operator.actor)
+    return Outcome(_("The hold was lifted."))
+
+
+@QUEUE_ACTIONS.add(
     "delete",
     _("Delete"),
     _("The queue stops accepting tasks and loses its settings. Its history stays, and you can add it again."),
@@ -208,7 +221,7 @@ class QueueAdmin(CreatingAdmin, BacklogPage):
     list_filter = ("paused", FullFilter, filters.DeletedFilter)
     search_fields = ("=name", "=queue_id")
     search_help_text = _("Exact name or ID")
-    hidden_fields = ("parts_folded_at",)
+    hidden_fields = ("parts_folded_at", "held_until", "keys_held_until")
     panel_template = "orbit/queue.html"
     evidence_template = "orbit/queue_status.html"
     object_actions = QUEUE_ACTIONS
@@ -230,6 +243,8 @@ class QueueAdmin(CreatingAdmin, BacklogPage):
     @admin.display(description=_("Status"))
     def status(self, queue: Queue) -> str:
         tone, text = ("warning", _("Paused")) if queue.paused else ("success", _("Active"))
+        if queue.hold_ends_at and not queue.paused:
+            tone, text = "info", _("On hold")
         if queue.deleted_at is not None:
             tone, text = "neutral", _("Deleted")
         return format_html('<span class="orbit-badge orbit-badge-{}">{}</span>', tone, text)

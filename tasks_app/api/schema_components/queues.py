@@ -28,6 +28,7 @@ _START_RATE: Final[Schema] = request_object(
     starts=integer(1, limits.START_RATE_STARTS_MAX),
     per_ms=integer(1, limits.START_RATE_PER_MS_MAX),
 )
+_HELD_UNTIL: Final = described(ref("Instant"), "Present while a snoozed task keeps the others from starting.")
 
 _QUEUE_SETTINGS: Final[Mapping[str, Schema]] = {
     "max_unfinished": _LIMIT,
@@ -55,8 +56,9 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
     "QueueRequest": request_object(["name"], name=ref("Name"), **_QUEUE_SETTINGS),
     "QueueChange": request_object(["revision"], revision=ref("Revision"), **_QUEUE_SETTINGS),
     "PauseRequest": request_object(reason=REASON),
+    "LiftHoldRequest": request_object(key=described(ref("Name"), "Lift the hold of this fairness key instead.")),
     "Queue": response_object(
-        ["deleted_at"],
+        ["deleted_at", "held_until"],
         queue_id=ref("Id"),
         name=ref("Name"),
         paused=BOOLEAN,
@@ -66,14 +68,17 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         created_at=ref("Instant"),
         updated_at=ref("Instant"),
         deleted_at=described(ref("Instant"), "Present if the queue was deleted."),
+        held_until=_HELD_UNTIL,
     ),
     "QueueKeyRequest": request_object(["key"], key=ref("Name"), **_KEY_SETTINGS),
     "QueueKey": response_object(
+        ["held_until"],
         key=ref("Name"),
         **_KEY_SETTINGS,
         ready=COUNT,
         running=described(COUNT, "Reserved and running tasks."),
         oldest_waiting_ms=described(nullable(COUNT), "The longest wait of a ready task. Null if there is none."),
+        held_until=_HELD_UNTIL,
     ),
 }
 

@@ -236,7 +236,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         decided_by=described(STRING, "Who confirmed that the step completed, if its worker did not report it."),
     ),
     "Attempt": response_object(
-        ["finished_at", "error", "late_report", "still_running"],
+        ["finished_at", "error", "late_report", "still_running", "snoozed_until"],
         attempt_id=ref("Id"),
         attempt=POSITIVE,
         state=one_of(AttemptState.values),
@@ -244,6 +244,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         started_at=ref("Instant"),
         finished_at=ref("Instant"),
         error=ref("ReportedError"),
+        snoozed_until=described(ref("Instant"), "Present if the attempt ended in a snooze."),
         still_running=described({"const": True}, "Its lease has expired, but its worker still reports it as running."),
         late_report=described(
             ref("LateReport"), "The report arrived after the attempt ended. A success can resolve UNKNOWN."

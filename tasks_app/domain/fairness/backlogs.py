@@ -25,7 +25,7 @@ from tasks_app.rules import key_choice
 from tasks_app.rules.key_choice import Key, Position, RoundRobin
 from tasks_app.states import Lane
 
-# Values of `opens_at`, other than the time at which a start rate allows the next start.
+# Values of `opens_at`, other than the time at which a start rate or a hold allows the next start.
 OPEN: Final = 0
 CLOSED: Final = 253_402_214_400_000_000  # the year 9999: until a task of the key ends or its settings change
 

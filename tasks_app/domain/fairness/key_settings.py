@@ -29,11 +29,13 @@ def store(tx: Tx, queue_id: str, key: str, settings: KeySettings) -> None:
     """
     count_parts.wait_for_writers(tx, queue_id)  # They may have found the key without limits (`deferred.py`).
     now_us = tx.now_us
-    budget = key_gates.read(tx, queue_id, [key])[key].budget
+    gate = key_gates.read(tx, queue_id, [key])[key]
+    budget = gate.budget
     full_at = now_us if budget is None else key_tokens.full_at(budget, now_us)
     is_partly_spent = full_at > now_us
     is_default = settings == KeySettings()
-    if is_default and not is_partly_spent:
+    needed_until = max(full_at, gate.held_until)
+    if is_default and needed_until <= now_us:
         FairnessKey.objects.filter(queue_id=queue_id, fairness_key=key).delete()
     else:
         starts, per_ms = settings.start_rate or (None, None)
@@ -45,7 +47,7 @@ def store(tx: Tx, queue_id: str, key: str, settings: KeySettings) -> None:
             "start_rate_per_ms": per_ms,
             "tokens": key_tokens.tokens_of(budget, now_us) if budget is not None and is_partly_spent else None,
             "tokens_at": to_datetime(now_us),
-            "expires_at": to_datetime(full_at) if is_default else None,
+            "expires_at": to_datetime(needed_until) if is_default else None,
         }
         FairnessKey.objects.update_or_create(queue_id=queue_id, fairness_key=key, defaults=columns)
     has_restricted_keys = FairnessKey.objects.filter(_IS_RESTRICTED, queue_id=queue_id).exists()

@@ -19,7 +19,9 @@ def store_statements(tx: Tx, queue_id: str, budgets: Mapping[str, StartBudget]) 
         for key, budget in sorted(budgets.items())
     ]
     sql, params = insert_statement("orbit_fairness_key", _COLUMNS, rows)
-    changes = {"tokens": "{new}", "tokens_at": "{new}", "expires_at": "CASE WHEN {old} IS NOT NULL THEN {new} END"}
+    # A hold that committed after this start had read the key may need the row for longer.
+    expires_at = "CASE WHEN {old} IS NULL OR orbit_fairness_key.held_until > {new} THEN {old} ELSE {new} END"
+    changes = {"tokens": "{new}", "tokens_at": "{new}", "expires_at": expires_at}
     clause = tx.dialect.on_conflict("orbit_fairness_key", ("queue_id", "fairness_key"), changes)
     return [(f"{sql} {clause}", params)]
 

@@ -21,9 +21,9 @@ TOKENS_PER_START: Final = 1_000_000
 # The SQL below expects `orbit_queue` under the alias `q` and `orbit_fairness_key` under the alias `k`.
 DEFAULT_COLUMNS: Final = "q.key_max_running, q.key_start_rate_starts, q.key_start_rate_per_ms"
 KEY_COLUMNS: Final = (
-    "k.weight, k.paused, k.max_running, k.start_rate_starts, k.start_rate_per_ms, k.tokens, k.tokens_at"
+    "k.weight, k.paused, k.max_running, k.start_rate_starts, k.start_rate_per_ms, k.tokens, k.tokens_at, k.held_until"
 )
-# Whether any key of the queue can be held back.
+# Whether any key of the queue has a limit or is paused.
 HAS_KEY_LIMITS_SQL: Final = (
     "(q.has_restricted_keys OR COALESCE(q.key_max_running, q.key_start_rate_starts) IS NOT NULL)"
 )
@@ -42,6 +42,7 @@ class KeyHold(Enum):
     """Why no further task of a key may start."""
 
     PAUSED = "KEY_PAUSED"
+    HELD = "KEY_HELD"
     LIMIT = "KEY_LIMIT"
     START_RATE = "KEY_START_RATE"
 
@@ -64,6 +65,7 @@ class KeyRow(NamedTuple):
     per_ms: int | None = None
     tokens: int | None = None
     tokens_at: int | None = None
+    held_until: int | None = None
 
 
 class KeyGate(NamedTuple):
@@ -75,13 +77,14 @@ class KeyGate(NamedTuple):
     budget: StartBudget | None  # None without a start rate
     running: int  # reserved and running tasks
     reserved: int  # each of these will use one start of the budget
+    held_until: int = 0
 
     def allowance(self, now_us: int) -> int | None:
         """Returns how many more tasks may be claimed, or None without limits. It is negative above a limit."""
         free = [] if self.max_running is None else [self.max_running - self.running]
         if self.budget is not None:
             free.append(self.budget.left(now_us) - self.reserved)
-        if self.paused:
+        if self.paused or self.held_until > now_us:
             free.append(-self.running)
         return min(free, default=None)
 
@@ -89,6 +92,8 @@ class KeyGate(NamedTuple):
         """Returns why no further task may be claimed, or None if one may."""
         if self.paused:
             return KeyHold.PAUSED
+        if self.held_until > now_us:
+            return KeyHold.HELD
         if self.max_running is not None and self.running >= self.max_running:
             return KeyHold.LIMIT
         if self.budget is not None and self.budget.left(now_us) <= self.reserved:
@@ -96,7 +101,9 @@ class KeyGate(NamedTuple):
         return None
 
     def next_start_at(self, now_us: int) -> int | None:
-        """Returns when the start rate allows the next claim, or None if the key is not merely waiting for that time."""
+        """Returns when a hold or the start rate allows the next claim, or None if the key does not wait for a time."""
+        if self.hold(now_us) is KeyHold.HELD:
+            return self.held_until
         if self.budget is None or self.hold(now_us) is not KeyHold.START_RATE or self.reserved >= self.budget.starts:
             return None
         return self.budget.next_at(now_us, self.reserved + 1)
@@ -113,7 +120,7 @@ class KeyGate(NamedTuple):
     def after(self, *, running: int, reserved: int) -> "KeyGate":
         """Returns the gate with these changes to its counts."""
         counts = self.running + running, self.reserved + reserved
-        return KeyGate(self.weight, self.paused, self.max_running, self.budget, *counts)
+        return KeyGate(self.weight, self.paused, self.max_running, self.budget, *counts, self.held_until)
 
 
 def idle_gate(defaults: Defaults, row: KeyRow) -> KeyGate:
@@ -125,7 +132,9 @@ def idle_gate(defaults: Defaults, row: KeyRow) -> KeyGate:
         per_us = per_ms * US_PER_MS
         level = starts * per_us if row.tokens is None else row.tokens * per_us // TOKENS_PER_START
         budget = StartBudget(starts, per_us, level, row.tokens_at or 0)
-    return KeyGate(row.weight or 1, bool(row.paused), max_running, budget, running=0, reserved=0)
+    return KeyGate(
+        row.weight or 1, bool(row.paused), max_running, budget, running=0, reserved=0, held_until=row.held_until or 0
+    )
 
 
 def read(tx: Tx, queue_id: str, keys: Collection[str]) -> dict[str, KeyGate]:

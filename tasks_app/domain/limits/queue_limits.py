@@ -22,6 +22,7 @@ class QueueLimits(NamedTuple):
     queue: Gate
     application: Gate
     paused_handlers: set[int]
+    held_until: int | None  # None unless the queue is held now
 
 
 def of_queues_query(tx: Tx, namespace_id: str, queue_ids: Collection[str]) -> Query:
@@ -41,11 +42,20 @@ def of_tasks_query(tx: Tx, task_ids: Sequence[str]) -> Query:
 def by_queue(tx: Tx, rows: Sequence[Sequence[Any]]) -> dict[str, QueueLimits]:
     """Returns the limits in the rows of either query, and sets the transaction's clock."""
     found: dict[str, QueueLimits] = {}
-    for now_us, paused_ref, queue_id, application_id, weight, paused, has_keys, has_key_limits, *gates in rows:
+    for now_us, paused_ref, queue_id, application_id, weight, paused, has_keys, has_key_limits, *rest in rows:
         tx.set_now(now_us)
         if queue_id not in found:
+            held_until, keys_held_until, *gates = rest
             found[queue_id] = QueueLimits(
-                queue_id, application_id, weight, paused, has_keys, has_key_limits, *gates_from(gates), set()
+                queue_id,
+                application_id,
+                weight,
+                paused,
+                has_keys,
+                has_key_limits or (keys_held_until or 0) > tx.now_us,
+                *gates_from(gates),
+                paused_handlers=set(),
+                held_until=held_until if (held_until or 0) > tx.now_us else None,
             )
         if paused_ref is not None:
             found[queue_id].paused_handlers.add(paused_ref)
@@ -55,5 +65,5 @@ def by_queue(tx: Tx, rows: Sequence[Sequence[Any]]) -> dict[str, QueueLimits]:
 def _columns(tx: Tx) -> str:
     return (
         f"{tx.now_sql}, h.handler_ref, q.queue_id, q.application_id, q.weight, q.paused, q.has_fairness_keys,"
-        f" {key_gates.HAS_KEY_LIMITS_SQL}, {GATE_COLUMNS}"
+        f" {key_gates.HAS_KEY_LIMITS_SQL}, q.held_until, q.keys_held_until, {GATE_COLUMNS}"
     )

@@ -7,16 +7,17 @@ without reading their rows.
 import time
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Final, NamedTuple
 
-from django.db.models import QuerySet
+from django.db.models import Q, QuerySet
 
 from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx, database_now_us, reading
 from tasks_app.domain.reports import statistics
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal
-from tasks_app.instants import US_PER_MS
+from tasks_app.instants import US_PER_MS, process_now_us
 from tasks_app.models import FairnessKey, Queue
 from tasks_app.states import TaskState
 
@@ -36,6 +37,7 @@ class KeyReport:
     ready: int
     running: int
     oldest_waiting_ms: int | None  # None without ready tasks
+    held_until: datetime | None = None
 
 
 class Busiest(NamedTuple):
@@ -190,7 +192,8 @@ def _tasks_of_queue(tx: Tx) -> str:
 
 
 def _exceptions(queue_id: str) -> QuerySet[FairnessKey]:
-    return FairnessKey.objects.filter(queue_id=queue_id, expires_at=None)
+    """The keys with settings of their own, or with a hold."""
+    return FairnessKey.objects.filter(Q(expires_at=None) | Q(held_until__gt=process_now_us()), queue_id=queue_id)
 
 
 def _reports(queue_id: str, loads: Mapping[str, _Load]) -> list[KeyReport]:
@@ -200,7 +203,6 @@ def _reports(queue_id: str, loads: Mapping[str, _Load]) -> list[KeyReport]:
     for key, (ready, running, oldest_at) in loads.items():
         own = stored.get(key, defaults)
         waited_ms = None if oldest_at is None else max(0, now_us - oldest_at) // US_PER_MS
-        reports.append(
-            KeyReport(key, own.weight, own.max_running, own.start_rate, own.paused, ready, running, waited_ms)
-        )
+        settings = own.weight, own.max_running, own.start_rate, own.paused
+        reports.append(KeyReport(key, *settings, ready, running, waited_ms, own.hold_ends_at))
     return reports

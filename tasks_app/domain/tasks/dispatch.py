@@ -20,6 +20,7 @@ from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.rules.attempt_items import FREES_SLOT, FinishItem, Item, Result, StartItem
 
 SHARED_SECONDS_MAX = 2.0  # the longest that the lock wait of a start or claim can delay a finish
+_CLAIM_AGAIN = ClaimOutcome((), EmptyReason.NO_WORK, may_have_more=True)
 
 
 class Cycle(NamedTuple):
@@ -34,6 +35,9 @@ def run_cycle(items: Sequence[Item], request: ClaimRequest | None = None) -> Cyc
     """
     if request is None and not _is_mixed(items):
         return Cycle(attempts.move(items, wait=False), None)
+    if request is not None and any(isinstance(item, FinishItem) and item.snooze and item.snooze.hold for item in items):
+        results = run_cycle(items).results  # A hold is written last, so a claim in its transaction would not see it.
+        return Cycle(results, _claim_separately(request) if _all_slots_freed(items, results) else _CLAIM_AGAIN)
     try:
         cycle = _in_one_transaction(items, request)
     except Exception as error:
@@ -86,14 +90,18 @@ def _claim(
     items: Sequence[Item],
     results: Sequence[Result],
 ) -> ClaimOutcome:
-    finishes = (result for item, result in zip(items, results, strict=True) if isinstance(item, FinishItem))
-    if any(result.answer not in FREES_SLOT for result in finishes):
-        # An attempt that did not end keeps its slot, so `request.limit` is too high.
-        return ClaimOutcome((), EmptyReason.NO_WORK, may_have_more=True)
+    if not _all_slots_freed(items, results):
+        return _CLAIM_AGAIN
     if ledger.makes_tasks_claimable:
         ledger.flush(is_last=False)  # They may come first in the dispatch order, so the index is read again.
         return claims.claim_alongside(ledger, request, batch.grants)
     return claims.claim_alongside(ledger, request, batch.grants, first)
+
+
+def _all_slots_freed(items: Sequence[Item], results: Sequence[Result]) -> bool:
+    """Whether the claim's limit is right. An attempt that did not end keeps its slot."""
+    finishes = (result for item, result in zip(items, results, strict=True) if isinstance(item, FinishItem))
+    return all(result.answer in FREES_SLOT for result in finishes)
 
 
 def _claim_separately(request: ClaimRequest) -> ClaimOutcome | None:

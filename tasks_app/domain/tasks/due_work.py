@@ -37,13 +37,14 @@ def find(
         principal.require_queue(queue_id)
     now_us = database_now_us()
     namespace = Namespace.objects.get(pk=principal.namespace_id)
-    is_paused = dict(Queue.objects.filter(namespace=namespace, pk__in=queue_ids).values_list("pk", "paused"))
+    queues = Queue.objects.filter(namespace=namespace, pk__in=queue_ids).annotate(closed=_is_paused_or_held(now_us))
+    is_closed = dict(queues.values_list("pk", "closed"))
     served = list(_served(namespace, handlers).values_list("pk", flat=True))
-    tasks = Task.objects.filter(queue_id__in=list(is_paused))
+    tasks = Task.objects.filter(queue_id__in=list(is_closed))
 
-    open_queues = [queue_id for queue_id, paused in is_paused.items() if not paused]
+    open_queues = [queue_id for queue_id, closed in is_closed.items() if not closed]
     # The lane precedes the handler in the claim index. Without it, the backlogs of other handlers would be read.
-    ready = _unblocked(namespace).filter(queue_id__in=open_queues, lane__in=Lane.values, handler__in=served)
+    ready = _unblocked(namespace, now_us).filter(queue_id__in=open_queues, lane__in=Lane.values, handler__in=served)
     ready = ready.filter(dispatch_at__isnull=False)  # Always true. PostgreSQL needs it to use that index.
     if not resource_keys:
         ready = ready.filter(resource=None)
@@ -59,11 +60,11 @@ def find(
     live_child = Task.objects.filter(pk=OuterRef("child_id"), finished_at=None)
     # Not a join, which could begin by reading every task of the queues.
     waits = Wait.objects.alias(queue=Subquery(Task.objects.filter(pk=OuterRef("task_id")).values("queue_id")))
-    parents = waits.filter(~Exists(live_child), child_id__isnull=False, queue__in=list(is_paused))
+    parents = waits.filter(~Exists(live_child), child_id__isnull=False, queue__in=list(is_closed))
 
     is_to_be_asked = Q(due_at__lte=now_us) | Q(due_at=F("opened_at"))
     is_being_asked = Q(asked_at__isnull=False, answered_at=None) | Q(asked_at__gt=F("answered_at"))
-    inquiries = Inquiry.objects.filter(due_at__isnull=False, queue_id__in=list(is_paused), handler_ref__in=served)
+    inquiries = Inquiry.objects.filter(due_at__isnull=False, queue_id__in=list(is_closed), handler_ref__in=served)
 
     kind = Case(
         When(Exists(running) | Exists(reserved) | Exists(ready), then=Value(Due.TASKS.value)),
@@ -84,16 +85,23 @@ def _served(namespace: Namespace, handlers: Collection[tuple[str, str]]) -> Quer
     return Handler.objects.filter(matches, namespace=namespace).exclude(handler__in=paused)
 
 
+def _is_paused_or_held(now_us: int) -> Q:
+    return Q(paused=True) | Q(held_until__gt=now_us)
+
+
+def _has_closed_key(now_us: int) -> Exists:
+    own_key = FairnessKey.objects.filter(queue=OuterRef("queue"), fairness_key=OuterRef("fairness_key"))
+    return Exists(own_key.filter(_is_paused_or_held(now_us)))
+
+
 def _held_back(now_us: int) -> QuerySet[Task]:
     """Tasks that are SCHEDULED only because a worker has postponed them, or because their restarts are throttled."""
-    pause = FairnessKey.objects.filter(queue=OuterRef("queue"), fairness_key=OuterRef("fairness_key"), paused=True)
     is_due = Q(wait__until__lte=now_us) | Q(wait__until__lte=F("updated_at"))
-    return Task.objects.filter(is_due, ~Exists(pause), wait__attempt=F("attempts"), state=TaskState.SCHEDULED)
+    return Task.objects.filter(is_due, ~_has_closed_key(now_us), wait__attempt=F("attempts"), state=TaskState.SCHEDULED)
 
 
-def _unblocked(namespace: Namespace) -> QuerySet[Task]:
+def _unblocked(namespace: Namespace, now_us: int) -> QuerySet[Task]:
     """READY tasks that none of their keys holds back. An UNKNOWN task can keep a resource key indefinitely."""
-    pause = FairnessKey.objects.filter(queue=OuterRef("queue"), fairness_key=OuterRef("fairness_key"), paused=True)
     is_next = ~Q(lane=Lane.HELD) | Q(resource__recheck_at__isnull=False)
     gets_key = Q(resource__held__lt=namespace.resource_limit) & is_next
-    return Task.objects.filter(~Exists(pause), Q(resource=None) | gets_key, state=TaskState.READY)
+    return Task.objects.filter(~_has_closed_key(now_us), Q(resource=None) | gets_key, state=TaskState.READY)

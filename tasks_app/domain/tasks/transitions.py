@@ -29,6 +29,7 @@ from tasks_app.domain.audit import Actor
 from tasks_app.domain.fairness import backlogs, deferred, ended_attempts
 from tasks_app.domain.fairness.changes import Group, KeyChanges
 from tasks_app.domain.limits import count_parts, resource_keys
+from tasks_app.domain.limits.holds import Holds
 from tasks_app.domain.limits.quotas import counter_statements
 from tasks_app.domain.tasks import failure_watches, inquiry_rows
 from tasks_app.domain.tasks.rows import TaskRow
@@ -69,6 +70,7 @@ class Ledger:
         # (application, namespace, queue, resource key) -> permits
         self._freed: Counter[tuple[str, str, str, int | None]] = Counter()
         self.keys = KeyChanges()
+        self.holds = Holds()
         self._keyless_running: Counter[str] = Counter()  # by queue: the change that the task rows do not show yet
         self._reset()
 
@@ -256,6 +258,7 @@ class Ledger:
             self._queues.clear()
             self._applications.clear()
             self.keys = KeyChanges()
+            self.holds = Holds()
         self.tx.after_commit(partial(_announce, self._hints, self._ended, self._counted))
         if self._events:
             adds_work = any(hint.kind is HintKind.WORK_ADDED for hint in self._hints)
@@ -288,6 +291,8 @@ class Ledger:
             self._check_guards(self.tx.script(writes))
             self.keys.note_opened(resource_keys.settle(self.tx, self._resources))
             writes = []
+        if is_last and self.holds:
+            self.holds.write(self.tx, lock=self.changed_queues)
         parts = count_parts.writer.parts_in(queues)
         counters, check_counters = counter_statements(queues, applications, parts, checks_limits=self._checks_limits)
         if not fairness:

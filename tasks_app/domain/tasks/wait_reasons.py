@@ -20,7 +20,7 @@ from tasks_app.domain.limits.key_gates import KeyHold
 from tasks_app.domain.tenants.applications import budget_of
 from tasks_app.domain.tenants.handlers import pause_of
 from tasks_app.instants import format_rfc3339, from_datetime, to_datetime
-from tasks_app.models import Application, Child, Queue, Task, Wait
+from tasks_app.models import Application, Attempt, Child, Queue, Task, Wait
 from tasks_app.states import HOLDS_RESOURCE_KEY, LEASED, WAITING, Lane, Steps, TaskState
 
 AHEAD_MAX: Final = 1000  # tasks ahead are counted up to this number
@@ -31,11 +31,14 @@ class Reason(Enum):
     """The reasons for waiting, in the order in which they are checked."""
 
     WAITS = "WAITS"
+    SNOOZED = "SNOOZED"
     NOT_DUE = "NOT_DUE"
     YIELD_DELAY = "YIELD_DELAY"
     QUEUE_PAUSED = "QUEUE_PAUSED"
     HANDLER_PAUSED = "HANDLER_PAUSED"
     KEY_PAUSED = "KEY_PAUSED"
+    QUEUE_HELD = "QUEUE_HELD"
+    KEY_HELD = "KEY_HELD"
     NO_COMPATIBLE_WORKER = "NO_COMPATIBLE_WORKER"
     KEY_LIMIT = "KEY_LIMIT"
     KEY_START_RATE = "KEY_START_RATE"
@@ -102,7 +105,9 @@ def explain(task_id: str) -> Waiting | None:
         wait = None if task.lane == Lane.BACK_OFF else getattr(task, "wait", None)
         if wait is not None and wait.attempt == task.attempts and task.state == TaskState.SCHEDULED:
             return Waiting(Reason.WAITS, _waits_for(task, wait))
-        return Waiting(Reason.NOT_DUE, {"available_at": from_datetime(task.available_at)})
+        return Waiting(
+            Reason.SNOOZED if _is_snoozed(task) else Reason.NOT_DUE, {"available_at": from_datetime(task.available_at)}
+        )
     if task.lane == Lane.YIELDED and task.visible_at is not None and task.visible_at > now:
         return Waiting(Reason.YIELD_DELAY, {"visible_at": from_datetime(task.visible_at), "yields": task.yields})
     if task.queue.paused:
@@ -111,6 +116,10 @@ def explain(task_id: str) -> Waiting | None:
         return Waiting(Reason.HANDLER_PAUSED, {"handler": pause.handler, "pause_reason": pause.reason})
     by_key = _by_fairness_key(task, now_us)
     if by_key is not None and by_key.reason is Reason.KEY_PAUSED:
+        return by_key
+    if (held_until := task.queue.held_until) is not None and held_until > now:
+        return Waiting(Reason.QUEUE_HELD, {"next_at": from_datetime(held_until)})
+    if by_key is not None and by_key.reason is Reason.KEY_HELD:
         return by_key
     workers = None if _workers_of is None else [one for one in _workers_of(task.namespace_id) if _can_run(one, task)]
     if workers == []:
@@ -133,6 +142,11 @@ def explain(task_id: str) -> Waiting | None:
     if task.fairness_key is not None:
         place["fairness_key"] = task.fairness_key
     return Waiting(Reason.BEHIND_OTHERS, place)
+
+
+def _is_snoozed(task: Task) -> bool:
+    snooze = Attempt.objects.filter(task=task, number=task.attempts, snoozed_until__isnull=False)
+    return hasattr(task, "wait") and snooze.exists()
 
 
 def _waits_for(task: Task, wait: Wait) -> dict[str, Any]:
@@ -161,6 +175,8 @@ def _by_fairness_key(task: Task, now_us: int) -> Waiting | None:
     match gate.hold(now_us):
         case KeyHold.PAUSED:
             return Waiting(Reason.KEY_PAUSED, {"fairness_key": key})
+        case KeyHold.HELD:
+            return Waiting(Reason.KEY_HELD, {"fairness_key": key, "next_at": gate.held_until})
         case KeyHold.LIMIT:
             detail = {"fairness_key": key, "running": gate.running, "max_running": gate.max_running}
             return Waiting(Reason.KEY_LIMIT, detail)

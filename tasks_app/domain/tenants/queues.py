@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from django.db.models import F
+from django.db.models import F, Q
 
 from tasks_app import ids, limits
 from tasks_app.databases.transactions import Tx, run_insert_transaction, run_transaction
@@ -154,8 +154,8 @@ def resume(principal: Principal, queue_id: str, *, actor: Actor) -> Queue:
 
 
 def mark_deleted(tx: Tx, queue: Queue, *, actor: Actor, reason: str | None) -> Queue:
-    """Deletes a locked, empty queue, and the settings of its fairness keys."""
-    FairnessKey.objects.filter(queue_id=queue.queue_id, expires_at=None).delete()
+    """Deletes a locked, empty queue, and the settings and holds of its fairness keys."""
+    FairnessKey.objects.filter(Q(expires_at=None) | Q(held_until__isnull=False), queue_id=queue.queue_id).delete()
     changes = {
         "deleted_at": to_datetime(tx.now_us),
         "max_unfinished": 0,  # This refuses a submission that has already read the queue.
@@ -163,6 +163,7 @@ def mark_deleted(tx: Tx, queue: Queue, *, actor: Actor, reason: str | None) -> Q
         "paused": False,
         "pause_reason": None,
         "has_restricted_keys": False,
+        "held_until": None,
     }
     data = {name: getattr(queue, name) for name in ("name", *QUEUE_SETTINGS)}
     return _write(tx, queue, changes, "queue.delete", actor=actor, reason=reason, data=data)

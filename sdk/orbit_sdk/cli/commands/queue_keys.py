@@ -19,7 +19,7 @@ _HEADERS = ("key", "paused", "weight", "max running", "start rate", "waiting", "
 
 
 def keys(queue: QueueName, limit: Limit = 50, cursor: Cursor = None) -> None:
-    """List one page of the fairness keys that have settings, or waiting or running tasks."""
+    """List one page of the fairness keys that have settings, a hold, or waiting or running tasks."""
     defaults = session.client.get_queue(queue)
     found = session.one_page.list_queue_keys(queue, page_size=limit, cursor=cursor)
     session.show_page(_HEADERS, (_row(key, defaults) for key in found))
@@ -65,6 +65,10 @@ def resume_key(queue: QueueName, key: KeyName) -> None:
     session.show(f"{cell_text(_change(queue, key, paused=False).key)} is resumed")
 
 
+def hold_note(held: Queue | QueueKey) -> str:
+    return "" if held.held_until is None else f" (held until {cell_text(held.held_until)})"
+
+
 def _change(queue: str, key: str, **changes: Any) -> QueueKey:
     checked_name(key, "KEY")
     return session.client.set_queue_key(queue, key, **changes)
@@ -73,7 +77,7 @@ def _change(queue: str, key: str, **changes: Any) -> QueueKey:
 def _row(key: QueueKey, queue: Queue) -> tuple[object, ...]:
     return (
         key.key,
-        "yes" if key.paused else "no",
+        "yes" if key.paused else "no" + hold_note(key),
         key.weight,
         _limit(key.max_running, queue.key_max_running),
         _limit(rate_text(key.start_rate), rate_text(queue.key_start_rate)),

@@ -13,7 +13,7 @@ from orbit_sdk.cli.commands import queue_keys
 from orbit_sdk.cli.limit_options import parse_count, parse_rate
 from orbit_sdk.cli.options import Cursor, Limit, QueueName, checked_duration
 from orbit_sdk.cli.session import session
-from orbit_sdk.cli.tables import render_table
+from orbit_sdk.cli.tables import cell_text, render_table
 from orbit_sdk.client.blocking import UNSET
 from orbit_sdk.models.queues import Queue, QueueStats
 from orbit_sdk.models.rates import rate_text
@@ -77,7 +77,7 @@ def _row(queue: Queue, stats: QueueStats) -> tuple[object, ...]:
     counts = stats.counts
     oldest = max(stats.oldest_waiting_ms_by_priority.values(), default=0)
     return (
-        queue.name + (" (paused)" if queue.paused else ""),
+        queue.name + (" (paused)" if queue.paused else "") + queue_keys.hold_note(queue),
         counts.get(TaskState.READY, 0),
         counts.get(TaskState.SCHEDULED, 0),
         stats.reserved,
@@ -96,7 +96,7 @@ def list_(limit: Limit = 200, cursor: Cursor = None) -> None:
         (
             q.name,
             q.queue_id,
-            "yes" if q.paused else "no",
+            "yes" if q.paused else "no" + queue_keys.hold_note(q),
             q.max_unfinished,
             q.max_running,
             q.weight,
@@ -178,7 +178,16 @@ def pause(
 def resume(queue: QueueName) -> None:
     """Resume a paused queue."""
     resumed = session.client.resume_queue(queue)
-    session.show(f"{resumed.name} is running")
+    session.show(f"{resumed.name} is running{queue_keys.hold_note(resumed)}")
+
+
+@app.command("lift-hold")
+def lift_hold(
+    queue: QueueName, key: Annotated[str | None, Option(help="Lift the hold of this fairness key instead.")] = None
+) -> None:
+    """End the hold that a snoozed task has put on a queue."""
+    lifted = session.client.lift_hold(queue, key=key)
+    session.show(f"{cell_text(key or lifted.name)} is not held")
 
 
 @app.command()

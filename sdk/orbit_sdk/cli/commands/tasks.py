@@ -214,6 +214,8 @@ def _attempt_row(attempt: Attempt, timeout: str | None) -> tuple[object, ...]:
     state = attempt.state if late is None else f"{attempt.state} (reported {late.outcome} too late)"
     if attempt.state == "WAITING" and attempt.error is not None:
         state += " (retried)"
+    if attempt.snoozed_until is not None:
+        state += " (snoozed)"
     if attempt.still_running:
         state += " (still running)"
     error = attempt.error or (late.error if late else None)

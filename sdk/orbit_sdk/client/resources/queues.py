@@ -112,6 +112,11 @@ class QueueMethods(BlockingBase):
         return self.call(_queue_action(self.credentials.queue_id(queue), ":resume", {}))
 
     @looks_up_queues
+    def lift_hold(self, queue: str, *, key: str | None = None) -> Queue:
+        """End the hold that a `Snooze` has put on a queue, or on its fairness key `key`. Snoozed tasks still wait."""
+        return self.call(_queue_action(self.credentials.queue_id(queue), ":lift-hold", without_none({"key": key})))
+
+    @looks_up_queues
     def delete_queue(self, queue: str) -> Queue:
         """Delete a queue that has no unfinished tasks, dead letters, plans or connected workers. Safe to retry.
 
@@ -153,7 +158,7 @@ class QueueMethods(BlockingBase):
     def list_queue_keys(
         self, queue: str, *, key: str | None = None, page_size: int | None = None, cursor: str | None = None
     ) -> Iterator[QueueKey]:
-        """Iterate over the fairness keys that have settings of their own, or ready or running tasks, in key order.
+        """Iterate over the fairness keys that have settings, a hold, or ready or running tasks, in key order.
 
         With `key`, only that key is listed.
         """

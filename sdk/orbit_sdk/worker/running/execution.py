@@ -138,7 +138,9 @@ def _exception_to_report(error: BaseException) -> BaseException:
     for leaf in leaves:
         if isinstance(leaf, Unknown | Died):
             return leaf
-    return leaves[0] if all(isinstance(leaf, Suspended) for leaf in leaves) else error
+    if all(isinstance(leaf, Suspended) for leaf in leaves):
+        return outcomes.prevailing_snooze(leaves) or leaves[0]
+    return error
 
 
 def _leaves(error: BaseException) -> list[BaseException]:

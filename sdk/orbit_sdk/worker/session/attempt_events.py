@@ -32,6 +32,9 @@ def result_event(attempt: Attempt, task_state: str, now: float) -> Event:
         # The reported time has a UTC offset that encodes the kind of wait.
         until = format_instant(parse_instant(wait["until"])) if "until" in wait else None
         fields["waits_for"] = describe_wait(signals, children=children, until=until)
+    if report is not None and report.snooze_ms is not None and runs_again:
+        hold = "" if report.hold is None else f", hold={report.hold}"
+        fields["waits_for"] = f"{report.snooze_ms / 1000:g} s (snoozed{hold})"
     return Event("task_ended", fields)
 
 

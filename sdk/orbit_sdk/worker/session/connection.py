@@ -34,6 +34,7 @@ class Connection:
     accepts_retry_requests: bool = False  # The node supports `retry_requested` in `finish`.
     accepts_loss_reports: bool = False  # The node supports the outcome LOST.
     accepts_wait_causes: bool = False  # The node supports `error` and `postponed` with the outcome WAITING.
+    accepts_snoozes: bool = False
     follows_drain: bool = False  # It only delivers late work. Another `drain` would make the node close it.
     consecutive_errors: int = 0
     retry_at: float = 0.0  # Until then, only renewals and heartbeats are sent.

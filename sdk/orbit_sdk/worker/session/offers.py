@@ -28,6 +28,7 @@ class Offers:
         self._leases = leases
         self._run = run
         self.reserve: Reserve | None = None  # None unless the worker, the node and the namespace all allow one.
+        self._holding: list[Attempt] = []  # They have reported a hold, which the node may not have committed yet.
 
     @property
     def reserve_size(self) -> int:
@@ -77,6 +78,18 @@ class Offers:
             else:
                 self._slots.remove(attempt)
             self._outgoing.releases.append(attempt)
+
+    def hold_queue_of(self, attempt: Attempt) -> None:
+        """Release the offers from the queue of an attempt that reports a hold. Offers do not name a fairness key."""
+        self._holding.append(attempt)
+        self.release([offer for offer in self._slots.offers() if self.is_held(offer)])
+
+    def is_held(self, offer: Attempt) -> bool:
+        """Whether the node made this offer without knowing of a hold that may apply to it."""
+        if not self._holding:
+            return False
+        self._holding = [attempt for attempt in self._holding if attempt.attempt_id in self._slots]
+        return any(attempt.task["queue_id"] == offer.task["queue_id"] for attempt in self._holding)
 
     def release_started(self) -> None:
         """Release the offers that were started ahead. The node never revokes those."""

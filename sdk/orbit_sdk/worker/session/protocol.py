@@ -25,7 +25,7 @@ from orbit_sdk.limits import FRAME_BYTES_MAX
 from orbit_sdk.states import Policy
 from orbit_sdk.worker.handling.context import Progress
 from orbit_sdk.worker.handling.logs import LogBuffer
-from orbit_sdk.worker.outcomes import Fail, Report, lost
+from orbit_sdk.worker.outcomes import Fail, Report, lost, refused_snooze
 from orbit_sdk.worker.session.attempt_events import lost_lease_fields, result_event
 from orbit_sdk.worker.session.attempts import Attempt, Phase, StepReport
 from orbit_sdk.worker.session.connection import HEARTBEAT_SECONDS, Connection, ConnectionState
@@ -139,6 +139,8 @@ class WorkerProtocol:
             return []
         if not connection.accepts_loss_reports:
             self._leave_losses_to_their_leases()
+        if not connection.accepts_snoozes:
+            self._refuse_snoozes()
         frames = self._renew_frames(now)
         frames += self._heartbeat_frames(now)
         if now < connection.retry_at:
@@ -173,6 +175,11 @@ class WorkerProtocol:
             self._discard(attempt, "left_to_its_lease")
             if attempt.successor is not None:
                 self._outgoing.starts.append(attempt.successor)
+
+    def _refuse_snoozes(self) -> None:
+        for attempt in self._outgoing.finishes:
+            if attempt.report is not None and attempt.report.snooze_ms is not None:
+                attempt.report = refused_snooze(attempt.report.snooze_ms)
 
     def _renew_frames(self, now: float) -> list[str]:
         if now < self._next_renewal_scan_at:
@@ -266,13 +273,14 @@ class WorkerProtocol:
     def _on_started_offer(self, attempt: Attempt, now: float, *, may_wait: bool) -> None:
         """The attempt already has a lease, so it takes a free slot even during a drain."""
         is_first_in_queue = self.slots.free > 0 and self.slots.next_offer() is None
-        if is_first_in_queue or self.offers.reserve is None:
+        is_held = self.offers.is_held(attempt)
+        if not is_held and (is_first_in_queue or self.offers.reserve is None):
             self.slots.add(attempt)
             self._run(attempt, now)
             return
         attempt.phase = Phase.STARTED_AHEAD
         self.slots.queue_offer(attempt)
-        if not may_wait:
+        if is_held or not may_wait:
             self.offers.release([attempt])
 
     def _on_notification(self, kind: str, message: Mapping[str, Any], now: float) -> None:
@@ -332,6 +340,7 @@ class WorkerProtocol:
         self.connection.accepts_retry_requests = message.get("retry_requests", False)
         self.connection.accepts_loss_reports = message.get("loss_reports", False)
         self.connection.accepts_wait_causes = message.get("wait_causes", False)
+        self.connection.accepts_snoozes = message.get("snoozes", False)
         self._late.are_results_accepted = self.profile.late_results and self.connection.inquires
         if self.profile.reconcilers:
             self._warn_if_node_is_too_old([name for name, _ in self.profile.reconcilers])
@@ -580,6 +589,8 @@ class WorkerProtocol:
         else:
             self.slots.result_queued(attempt)
             attempt.report = report
+            if report.hold is not None and self.connection.accepts_snoozes:
+                self.offers.hold_queue_of(attempt)
             if attempt.progress is None:
                 self._outgoing.finishes.append(attempt)
             else:

@@ -33,7 +33,7 @@ class Capacity:
     by_queue: dict[str, int] = field(default_factory=dict)
     weights: dict[str, int] = field(default_factory=dict)
     reason: EmptyReason | None = None  # why the first closed queue is closed
-    retry_at: int | None = None  # when a start rate allows the next start
+    retry_at: int | None = None  # when a start rate or a hold allows the next start
     has_start_rate: bool = False  # on the application or on any of the queues
     has_max_running: bool = False  # on the application or on any of the queues
     capped_queues: set[str] = field(default_factory=set)  # those with a `max_running`, or under one
@@ -150,6 +150,9 @@ def _add_queue(
     queue = row.queue
     if row.paused:
         return EmptyReason.QUEUE_PAUSED
+    if row.held_until is not None:
+        capacity.retry_by(row.held_until)
+        return EmptyReason.QUEUE_HELD
     if queue.is_full:
         return EmptyReason.QUEUE_LIMIT
     free = wanted if queue.free_permits is None else queue.free_permits

@@ -14,6 +14,7 @@ class EmptyReason(Enum):
 
     NO_WORK = "no_work"
     QUEUE_PAUSED = "queue_paused"
+    QUEUE_HELD = "queue_held"
     APPLICATION_LIMIT = "application_limit"
     QUEUE_LIMIT = "queue_limit"
     START_RATE = "start_rate"
@@ -106,7 +107,7 @@ class Offer:
 class ClaimOutcome:
     offers: tuple[Offer, ...]
     reason: EmptyReason | None = None  # why nothing was claimed; ignore it if there are offers
-    retry_at: int | None = None  # when a start rate that cut the claim short allows another start, if known
+    retry_at: int | None = None  # when a start rate or hold that cut the claim short allows another start, if known
     may_have_more: bool = False  # more tasks may be claimable right now
     needs_free_slot: bool = False  # the next task has a slow key, and may not wait in the reserve
     is_unlimited: bool = False  # no limit or resource key applied, so finishing a task unblocks no other

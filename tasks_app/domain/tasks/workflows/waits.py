@@ -29,7 +29,15 @@ _LONGEST_INTERVAL_US: Final = 1000 * US_PER_MS
 _COLUMNS = ("task_id", "attempt", "until", "signals", "child_id")
 
 
-def suspend(ledger: Ledger, row: TaskRow, wait: Wait, error: ErrorReport | None, *, is_postponed: bool) -> None:
+def suspend(
+    ledger: Ledger,
+    row: TaskRow,
+    wait: Wait,
+    error: ErrorReport | None,
+    *,
+    is_postponed: bool = False,
+    is_snoozed: bool = False,
+) -> None:
     """Ends a running attempt in a wait. If the signal has come or the children have ended, the task is due at once.
 
     A wait after an `error` is a retry that the task's own library counts, so the retry policy does not apply.
@@ -64,7 +72,9 @@ def suspend(ledger: Ledger, row: TaskRow, wait: Wait, error: ErrorReport | None,
         data["error_code"] = error.code
         ledger.move(row, state, event=EventType.RETRY_SCHEDULED, data=data, changes=changes)
         return
-    if state is TaskState.SCHEDULED:
+    if is_snoozed:  # It waits in the lane of retries, because it does not wait again if it is run early.
+        data["snoozed"] = True
+    elif state is TaskState.SCHEDULED:
         changes["lane"] = Lane.OPEN.value  # not BACK_OFF
     ledger.move(row, state, event=EventType.WAITING, data=data, changes=changes)
 

@@ -201,6 +201,11 @@ class _ImmediateOrbit(SimulatedOrbit):
         if self._interrupt is not None:
             raise self._interrupt
 
+    def _finish(self, task: TaskRow, report: Report) -> None:
+        if report.snooze_ms is not None:  # Skipping the wait would call a service in a loop for as long as it refuses.
+            report = failure("Snooze", "the ImmediateBackend does not run a snoozed task again", retryable=False)
+        super()._finish(task, report)
+
     def _run_django_task(self, task: DjangoTask, ctx: Context, payload: Any) -> Any:
         task_id = ctx.task.task_id
         if task_id == self._root.metadata["task_id"]:

@@ -1,0 +1,51 @@
+"""Writes the holds with which snoozed tasks keep the other tasks of a queue or a fairness key from starting.
+
+A hold is a time that claims and starts compare with the clock, so nothing has to end it. Like a pause, it does not stop
+a concurrent transaction that has already read the limits.
+"""
+
+from collections.abc import Collection
+
+from tasks_app.databases import dialect
+from tasks_app.databases.dialect import Query, insert_statement
+from tasks_app.databases.transactions import Tx
+
+_KEY_COLUMNS = ("queue_id", "fairness_key", "weight", "paused", "tokens_at", "held_until", "expires_at")
+
+
+class Holds:
+    """The holds that one transaction adds. The key None stands for the whole queue."""
+
+    def __init__(self) -> None:
+        self._until: dict[tuple[str, str | None], int] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._until)
+
+    def add(self, queue_id: str, key: str | None, until: int) -> None:
+        self._until[queue_id, key] = max(until, self._until.get((queue_id, key), 0))
+
+    def covers(self, queue_id: str, key: str | None) -> bool:
+        return (queue_id, None) in self._until or (queue_id, key) in self._until
+
+    def write(self, tx: Tx, *, lock: Collection[str]) -> None:
+        """Stores each hold, unless a later one exists. `lock` names all queues that the transaction updates."""
+        queues = f"orbit_queue{tx.dialect.force_primary_key()} WHERE queue_id IN ({dialect.placeholders(lock)})"
+        tx.rows(f"SELECT 1 FROM {queues} ORDER BY queue_id{tx.dialect.for_update()}", sorted(lock))
+        statements: list[Query] = []
+        for (queue_id, key), until in self._until.items():
+            column = "held_until" if key is None else "keys_held_until"
+            sql = f"UPDATE orbit_queue SET {column} = %s WHERE queue_id = %s AND COALESCE({column}, 0) < %s"
+            statements.append((sql, [until, queue_id, until]))
+            if key is not None:
+                statements.append(_key_statement(tx, queue_id, key, until))
+        tx.script(statements)
+
+
+def _key_statement(tx: Tx, queue_id: str, key: str, until: int) -> Query:
+    sql, params = insert_statement("orbit_fairness_key", _KEY_COLUMNS, [(queue_id, key, 1, False, 0, until, until)])
+    changes = {
+        "held_until": "CASE WHEN {old} > {new} THEN {old} ELSE {new} END",
+        "expires_at": "CASE WHEN {old} < {new} THEN {new} ELSE {old} END",  # A row with settings keeps its NULL.
+    }
+    return f"{sql} {tx.dialect.on_conflict('orbit_fairness_key', ('queue_id', 'fairness_key'), changes)}", params

@@ -51,7 +51,11 @@ _HELD_MEMBERS: Final = frozenset(_HELD)
 _FINISH_MEMBERS: Final = _HELD_MEMBERS | {"outcome"}
 _OPTIONAL_MEMBERS: Final = {"resize": ("reserve",), "answer": ("result", "error")}  # by type of message
 
-_REPORT_MEMBERS: Final = ("postponed", "result", "error", "retryable", "retry_requested", "retry_after_ms", "wait")
+_REPORT_MEMBERS: Final = (
+    *("postponed", "result", "error", "retryable", "retry_requested", "retry_after_ms"),
+    *("wait", "snooze"),
+)
+_HOLDS: Final = {hold.value: hold for hold in attempt_items.Hold}
 # For each outcome that a worker may report: the member that it requires, and those that it allows.
 _OUTCOME_MEMBERS: Final = {
     Report.SUCCEEDED: (None, {"result"}),
@@ -415,6 +419,13 @@ def _finish_item(node: JsonNode) -> FinishItem:
         wait_fault = InvalidArgument.field("wait", "must have only until if the item has error or postponed")
     if following := fields.object("next", required=_HELD):
         item.next = _held(following)
+    if item.outcome is Report.WAITING and (
+        snooze := fields.object("snooze", required=("after_ms",), optional=("hold",))
+    ):
+        hold = _choice(snooze, "hold", _HOLDS) if "hold" in snooze else None
+        item.snooze = attempt_items.Snooze(snooze.required_integer("after_ms"), hold)
+        item.fault = _snooze_fault(item.snooze, fields)
+        return item
     item.fault = (
         _combination_fault(f"outcome {item.outcome}", *_OUTCOME_MEMBERS[item.outcome], fields)
         or wait_fault
@@ -446,6 +457,12 @@ def _wait(wait: Fields) -> tuple[attempt_items.Wait | None, OrbitError | None]:
     if children is False:
         return None, InvalidArgument.field("wait.children", "must be true")
     return attempt_items.Wait(until, names, children is True), None
+
+
+def _snooze_fault(snooze: attempt_items.Snooze, fields: Fields) -> OrbitError | None:
+    if not 0 <= snooze.after_ms <= limits.HORIZON_MS_MAX:
+        return InvalidArgument.field("snooze.after_ms", f"must be 0 to {limits.HORIZON_MS_MAX}")
+    return _combination_fault("snooze", None, {"snooze"}, fields)
 
 
 def _combination_fault(case: str, required: str | None, allowed: set[str], fields: Fields) -> OrbitError | None:

@@ -81,6 +81,7 @@ def welcome(
         "retry_requests": True,
         "loss_reports": True,
         "wait_causes": True,
+        "snoozes": True,
         "held": [
             {
                 "attempt_id": task.attempt_id,

@@ -380,8 +380,8 @@ class Context:
                 raise failure from error
             raise
         were_awaited = await self.steps_ended()
-        if self._steps is not None and (backoff := self._steps.tries.backoff) is not None:
-            raise self._steps.open_step_error or await adrive(self._steps.fail(backoff), aperform)
+        if self._steps is not None and (ending := self._steps.snooze or self._steps.tries.backoff) is not None:
+            raise self._steps.open_step_error or await adrive(self._steps.fail(ending), aperform)
         self.require_no_wait()
         if not were_awaited:
             raise Fail("NOT_AWAITED", "the task returned without awaiting a step or a wait: add `await`")
@@ -401,8 +401,10 @@ class Context:
 
     def require_no_wait(self) -> None:
         """Raise Fail if the handler returned even though it had been suspended."""
-        if self._steps is not None and (self._steps.wait or self._steps.tries.backoff):
-            self._steps.raise_if_handed_back()
+        if self._steps is None:
+            return
+        self._steps.raise_if_handed_back()
+        if self._steps.wait:
             raise Fail(
                 "WAIT_CAUGHT", "the task caught the exception that suspends it: catch Exception, not BaseException"
             )

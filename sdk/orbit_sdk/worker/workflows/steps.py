@@ -23,7 +23,17 @@ from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import SIGNAL_PREFIX
-from orbit_sdk.worker.outcomes import Cancelled, ChildFailed, DuplicateStep, Fail, Retry, Suspended, Unknown
+from orbit_sdk.worker.outcomes import (
+    Cancelled,
+    ChildFailed,
+    DuplicateStep,
+    Fail,
+    Retry,
+    Snooze,
+    Suspended,
+    Unknown,
+    prevailing_snooze,
+)
 from orbit_sdk.worker.workflows import step_codec
 from orbit_sdk.worker.workflows.branches import current_task
 from orbit_sdk.worker.workflows.caller import CallingTask
@@ -84,6 +94,7 @@ class Steps:
         self._caught = CaughtExceptions(self.done, self._journal.send)
         self._should_hand_back = should_hand_back
         self._hand_back: Suspended | None = None  # what ends the attempt, once it is being handed back
+        self._snoozes: list[Snooze] = []  # those that have left a step
         self._handler_task: asyncio.Task[object] | None = None  # set while a coroutine handler runs
         self._handler_thread: int | None = None
         self._running: dict[str, str | None] = {}  # for each running step, the step that called it
@@ -116,8 +127,13 @@ class Steps:
     @property
     def errors(self) -> list[BaseException]:
         """The exceptions that this object keeps, although the task may have caught them."""
-        endings = (self.open_step_error, self._hand_back, self.tries.backoff)
+        endings = (*self._snoozes, self.open_step_error, self._hand_back, self.tries.backoff)
         return [one for one in (*self._caught.errors, *self.tries.final_errors, *endings) if one is not None]
+
+    @property
+    def snooze(self) -> Snooze | None:
+        """The snooze that ends the attempt, once one has left a step."""
+        return prevailing_snooze(self._snoozes)
 
     def next_gather_name(self) -> str:
         return self._gathers.next_name(self.current)
@@ -155,12 +171,16 @@ class Steps:
 
     def _suspend(self, suspended: Suspended) -> Work:
         """Return what ends an attempt in which a branch waits. Meanwhile, the steps of others may have failed."""
-        if self.tries.final_errors:
-            try:
+        try:
+            if isinstance(suspended, Snooze) and suspended not in self._snoozes:
+                yield from self._caught.release(suspended)  # The step whose exception has led to it must run again.
+            if self.tries.final_errors:
                 yield from self._caught.task_continues()  # Such a step must not run again.
-            except (Fail, Cancelled) as refusal:
-                return refusal
-        return self.tries.backoff or self._signals.refusal or suspended
+        except (Fail, Cancelled) as refusal:
+            return refusal
+        # A snooze comes first: the wait of another branch might wake its step too early, or never.
+        snooze = prevailing_snooze([*self._snoozes, suspended])
+        return snooze or self.tries.backoff or self._signals.refusal or suspended
 
     def _use_outside_once_step(self, name: str) -> None:
         """`use`, for operations that are not allowed inside a once step."""
@@ -241,6 +261,9 @@ class Steps:
             self._running[name] = self.current
         try:
             yield
+        except Snooze as snooze:
+            self._snoozes.append(snooze)
+            raise
         finally:
             del self._running[name]
 
@@ -262,12 +285,14 @@ class Steps:
     def raise_if_handed_back(self) -> None:
         """Keeps `finally` blocks, and code that has caught the hand-back, from doing anything that Orbit records.
 
-        The backoff of a step is a hand-back too, but it lets the open step of another branch finish.
+        The backoff or snooze of a step is a hand-back too, but it lets the open step of another branch finish.
         """
         if (backoff := self.tries.backoff) is not None and _inside_once.get() is not self:
             raise backoff
         if self._hand_back is not None:
             raise self._hand_back
+        if (snooze := self.snooze) is not None and _inside_once.get() is not self:
+            raise snooze
 
     def _call(self, name: str, call: Call) -> Work:
         reset_token = _current_step.set((self, name))
@@ -315,6 +340,10 @@ class Steps:
         except Unknown:
             raise
         except BaseException as error:
+            # The snooze of an inner step does not say that this one has had no effect.
+            if isinstance(error, Snooze) and error not in self._snoozes:
+                yield self._report(name, "UNDONE", None)
+                raise
             raise Unknown(f"step {name!r} raised {type(error).__name__}: {error}", step=name) from error
         finally:
             _inside_once.reset(reset_token)

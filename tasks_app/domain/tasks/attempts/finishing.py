@@ -20,10 +20,10 @@ from tasks_app.domain.tasks.rows import LockedTasks, TaskRow
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tasks.workflows import steps, waits
 from tasks_app.instants import US_PER_MS, US_PER_SECOND
-from tasks_app.limits import HORIZON_MS_MAX, STRICT_PRIORITY_MIN
+from tasks_app.limits import HOLD_MS_MAX, HORIZON_MS_MAX, STRICT_PRIORITY_MIN
 from tasks_app.models import Task
 from tasks_app.observability import telemetry
-from tasks_app.rules.attempt_items import Answer, FinishItem, Result, error_json
+from tasks_app.rules.attempt_items import Answer, FinishItem, Hold, Result, Snooze, Wait, error_json
 from tasks_app.rules.endings import ATTEMPT_TIMEOUT, STEP_UNKNOWN, WORKER_LOST, Ending, Report, ending_of
 from tasks_app.states import AttemptState, EventType, InquiryKind, RetryPriority, TaskState
 
@@ -82,14 +82,28 @@ def _finish_running(
     else:
         run_seconds = max(0, tx.now_us - (row.started_at or tx.now_us)) / US_PER_SECOND
         tx.after_commit(lambda: telemetry.RUN_SECONDS.observe(run_seconds))
+    if item.snooze is not None:  # The reason for a hold remains, even if this task is canceled or has expired.
+        _add_hold(ledger, row, item.snooze)
     ledger.end_attempt(attempt_id, ending.attempt_state, report_digest=digest, error=item.error_json())
-    if item.wait is not None and ending.event is EventType.WAITING:
+    if item.snooze is not None and ending.event is EventType.WAITING:
+        until = tx.now_us + item.snooze.after_ms * US_PER_MS
+        ledger.also("UPDATE orbit_attempt SET snoozed_until = %s WHERE attempt_id = %s", [until, attempt_id])
+        waits.suspend(ledger, row, Wait(until), None, is_snoozed=True)
+    elif item.wait is not None and ending.event is EventType.WAITING:
         waits.suspend(ledger, row, item.wait, item.error, is_postponed=item.postponed)
     else:
         _apply_ending(ledger, row, ending, item)
         if item.wait is not None and item.error is not None:  # A retry in another queue cancels this task.
             ledger.count_retry(row)
     return Result(attempt_id, Answer.COMMITTED, state=row.state, revision=row.revision)
+
+
+def _add_hold(ledger: Ledger, row: TaskRow, snooze: Snooze) -> None:
+    until = ledger.tx.now_us + min(snooze.after_ms, HOLD_MS_MAX) * US_PER_MS
+    if snooze.hold is Hold.QUEUE:
+        ledger.holds.add(row.queue_id, None, until)
+    elif snooze.hold is Hold.FAIRNESS_KEY and row.fairness_key is not None:
+        ledger.holds.add(row.queue_id, row.fairness_key, until)
 
 
 def _validation_error(tx: Tx, item: FinishItem, ending: Ending) -> str | None:

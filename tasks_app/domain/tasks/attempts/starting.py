@@ -123,7 +123,7 @@ def _key_limits(tx: Tx, rows: Sequence[TaskRow]) -> dict[tuple[str, str], _Start
         if row.fairness_key is not None:
             keys_by_queue[row.queue_id].add(row.fairness_key)
     return {
-        (queue_id, key): _start_limits(tx, gate, paused=gate.paused)
+        (queue_id, key): _start_limits(tx, gate, paused=gate.paused or gate.held_until > tx.now_us)
         for queue_id, keys in keys_by_queue.items()
         for key, gate in key_gates.read(tx, queue_id, keys).items()
     }
@@ -202,7 +202,7 @@ def _start_one(ledger: Ledger, batch: StartBatch, item: StartItem, *, steps_fit:
             return Result(held.attempt_id, Answer.LIMITED)
         answer = Answer.STARTED if row.has_lease(ledger.tx.now_us) else Answer.LEASE_LOST
         return Result(held.attempt_id, answer, lease_until=row.lease_until)
-    answer = _admit(ledger.tx, batch, row, item.starter, steps_fit=steps_fit)
+    answer = _admit(ledger, batch, row, item.starter, steps_fit=steps_fit)
     if answer is Answer.STARTED:
         if inquiry_rows.is_needed_before_start(row, item.starter):
             restored.make_unknown(ledger, row)
@@ -218,8 +218,9 @@ def _start_one(ledger: Ledger, batch: StartBatch, item: StartItem, *, steps_fit:
     return Result(held.attempt_id, answer)
 
 
-def _admit(tx: Tx, batch: StartBatch, row: TaskRow, starter: Starter, *, steps_fit: bool) -> Answer:
+def _admit(ledger: Ledger, batch: StartBatch, row: TaskRow, starter: Starter, *, steps_fit: bool) -> Answer:
     """Counts the start of a reserved task against the budgets and returns STARTED, or returns why it cannot."""
+    tx = ledger.tx
     if not row.has_lease(tx.now_us):
         return Answer.LEASE_LOST
     consumer = batch.grants.consumers[starter.credential_id]
@@ -230,6 +231,8 @@ def _admit(tx: Tx, batch: StartBatch, row: TaskRow, starter: Starter, *, steps_f
     if batch.queues[row.queue_id].paused:
         return Answer.QUEUE_PAUSED
     if row.handler_ref in batch.grants.queues[row.queue_id].paused_handlers:
+        return Answer.LIMITED
+    if batch.grants.queues[row.queue_id].held_until or ledger.holds.covers(row.queue_id, row.fairness_key):
         return Answer.LIMITED
     all_limits = batch.limits_of(row)
     for limits in all_limits:

@@ -31,6 +31,7 @@ EXAMPLES: Final[dict[str, dict[str, Any]]] = {
     "QueueRequest": {"name": "thumbnails", "max_running": 10},
     "QueueChange": {"revision": "1", "start_rate": {"starts": 100, "per_ms": 1000}},
     "QueueKeyRequest": {"key": "customer-42", "max_running": 2},
+    "LiftHoldRequest": {"key": "customer:42"},
     "PauseRequest": {"reason": "The provider is down."},
     "PlanRequest": {"name": "nightly-echo", "definition": _DEFINITION},
     "PlanName": {"name": "nightly-echo"},

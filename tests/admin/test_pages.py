@@ -363,6 +363,7 @@ def test_every_model_of_orbit_has_a_page():
     not_shown |= {"Erasure"}  # The page of the task says whether it was erased.
     not_shown |= {"Burst", "JoinedCall", "KeyBacklog", "UniqueKey"}  # indexes of tasks, for submits and claims
     not_shown |= {"CountPart"}  # included in the counts of queues and applications
+    not_shown |= {"Failure", "FailureWatch"}  # which `on_failure` tasks are still to be enqueued
     not_shown |= {"AlertChannel"}  # which alerts were sent
     not_shown |= {"AuditPosition", "ShortHistory"}  # the progress of retention
     not_shown |= {"DatabaseIdentity"}  # one id, which only `manage.py orbit` uses

@@ -94,6 +94,7 @@ class TaskOptions:
     process: bool | None = None
     steps: bool | None = None
     on_settled: Any = None
+    on_failure: Any = None
     aliases: tuple[str, ...] | None = None
     schedule: str | timedelta | tuple[Schedule, ...] | None = None
     timezone: str | None = None
@@ -428,6 +429,7 @@ _CHECKS: dict[str, Callable[[Any, str], Any]] = {
     "reconcile": _function_or_path,
     "reconcile_after": partial(checked_duration, timedelta(0), AFTER_MS_MAX * _MILLISECOND),
     "on_settled": _task_or_name,
+    "on_failure": _task_or_name,
     "aliases": _names,
     "schedule": checked_schedule,
     "timezone": checked_time_zone,

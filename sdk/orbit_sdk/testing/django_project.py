@@ -7,6 +7,7 @@ from orbit_sdk.client import in_memory
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
+from orbit_sdk.contrib.django.worker.failures import FailedTasks
 from orbit_sdk.contrib.django.worker.schedules import find_schedules
 from orbit_sdk.contrib.django.worker.settled import SettledTasks
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
@@ -20,6 +21,7 @@ def run_project(orbit: OrbitClient, run_pending: Callable[..., int], clock: Sche
     handlers = Handlers()
     project = ProjectTasks(next(iter(orbit_backends()), "default"))
     project.register(handlers)
+    failures = _watch_failures(orbit, project)
     clock.fire(orbit, partial(find_schedules, project, orbit.credentials.policy))
     relays = _relays(orbit)
     settled = SettledTasks(orbit, has_relay=True)
@@ -30,16 +32,24 @@ def run_project(orbit: OrbitClient, run_pending: Callable[..., int], clock: Sche
         relayed = _relay_batch(relays)
         now = run_pending(handlers, limit=None if limit is None else limit - ran)
         ran += now
-        if not settled.run_once() and not relayed and not now:
+        if not settled.run_once() and not failures.run_once() and not relayed and not now:
             UnknownTasks(orbit).check()
             return ran
 
 
 def relay_outbox(orbit: OrbitClient) -> None:
     """Send everything that is in the project's outbox, and run nothing."""
+    if backends := orbit_backends():
+        _watch_failures(orbit, ProjectTasks(next(iter(backends)), libraries=[]))
     relays = _relays(orbit)
     while _relay_batch(relays):
         pass
+
+
+def _watch_failures(orbit: OrbitClient, project: ProjectTasks) -> FailedTasks:
+    failures = FailedTasks(orbit, project.backend.alias, project.names_with_on_failure)
+    failures.watch()
+    return failures
 
 
 def _relays(orbit: OrbitClient) -> list[Relay]:

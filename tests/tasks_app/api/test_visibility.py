@@ -102,6 +102,8 @@ def requests_of(tenant: Tenant, queue: str, **task: Any) -> list[Request]:
         Request("GET", "/v1/unknown-tasks"),
         Request("GET", "/v1/ready-handlers"),
         Request("POST", "/v1/outbox:cancel", {"tasks": [{"task_id": f.id_of(running)}]}),
+        Request("POST", "/v1/failures:watch", {"handlers": ["h"]}),
+        Request("POST", "/v1/failures:confirm", {"task_ids": ["0" * 32]}),
         Request("POST", "/v1/outbox:release", {"keys": ["k"]}),
         # The open step makes this skip the task, which is left for the next request.
         Request("POST", "/v1/tasks:reconcile", {"tasks": [listed], "decision": "SUCCEEDED", "reason": "checked"}),

@@ -60,6 +60,7 @@ def check_tasks(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
         yield from _check_limited_queues(project)
         yield from _check_outcome_options(project)
         yield from _check_on_settled_signatures(project)
+        yield from _check_on_failure(project)
         yield from _check_schedules(project)
         yield from _check_named_schedules(project)
         yield from _check_submissions(project)
@@ -202,6 +203,20 @@ def _check_outcome_options(project: "ProjectTasks") -> Iterator[CheckMessage]:
                 require_migration(database_of(options.atomic))
         except ConfigError as error:
             yield Error(f"{name}: {error}", id="orbit_sdk.E003")
+
+
+def _check_on_failure(project: "ProjectTasks") -> Iterator[CheckMessage]:
+    from orbit_sdk.contrib.django.defining.on_failure import follower_of, signature_warning  # needs a tasks library
+
+    for path, task in project.tasks.items():
+        try:
+            follower = follower_of(task, project.backend)
+        except ConfigError as error:
+            yield Error(f"{path}: {error}", id="orbit_sdk.E002")
+            continue
+        if follower is not None and (warning := signature_warning(task, follower)):
+            hint = "Give it the same parameters, followed by any of `state`, `error` and `result_id`."
+            yield Warning(warning, hint=hint, id="orbit_sdk.W014")
 
 
 def _check_on_settled_signatures(project: "ProjectTasks") -> Iterator[CheckMessage]:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar,
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.compat import DjangoBackend, DjangoTask
 from orbit_sdk.contrib.django.defining.task import TEST_BACKEND_MODULES, OrbitTask
-from orbit_sdk.tasks.options import DefinitionOptions
+from orbit_sdk.tasks.options import DefinitionOptions, NamedTask
 
 if TYPE_CHECKING:
     from orbit_sdk.contrib.django.task_types import ContextDecorator, ContextTask, Decorator, Task
@@ -16,7 +16,11 @@ R = TypeVar("R")
 C = TypeVar("C")
 
 
-class DecoratorOptions(DefinitionOptions, total=False):
+class _OrbitOptions(DefinitionOptions, total=False):
+    on_failure: NamedTask | str | None
+
+
+class DecoratorOptions(_OrbitOptions, total=False):
     """The keywords of `task`, except `takes_context`, which changes the task's type."""
 
     priority: int
@@ -67,7 +71,7 @@ def task(
     queue_name: str = "default",
     backend: str = "default",
     takes_context: bool = False,
-    **options: Unpack[DefinitionOptions],
+    **options: Unpack[_OrbitOptions],
 ) -> Any:
     """Define a Django task. Use it as `@task` or `@task(retry=3)`.
 
@@ -93,6 +97,7 @@ def task(
     - `atomic`: True or a database alias. The function runs in one transaction, which commits exactly once.
     - `reconcile`: a function, or its dotted path, that receives the task's arguments after an unknown outcome, and
       returns `Done(result)`, `NotDone()` or None. `NotDone()` counts after `reconcile_after` (default: five minutes).
+    - `on_failure`: a task, or its module path, to enqueue when this one has failed, expired or been canceled.
     - `on_settled`: a task, or its module path, to enqueue when an unknown outcome has been reconciled.
     - `aliases`: former names of the task.
     - `schedule`, `timezone`: a cron expression, a timedelta or a list of `Schedule`, and the time zone for cron.

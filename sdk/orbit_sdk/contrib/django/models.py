@@ -142,7 +142,10 @@ class OutboxCommand(models.Model):
 
 
 class FeedPosition(models.Model):
-    """The project's position in Orbit's event feed, used for `on_settled`. Each destination has one row."""
+    """The project's position in Orbit's event feed, used for `on_settled`. Each destination has one row.
+
+    Each task with `on_failure` has one too, for its position among the refused entries.
+    """
 
     cursor: Text = models.TextField()  # of the last processed event
 

@@ -88,6 +88,7 @@ def test_a_failure_is_pruned_with_its_task(tenant, monkeypatch):
     later = f.now() + 100 * retention.US_PER_DAY
     monkeypatch.setattr(retention, "database_now_us", lambda: later)
 
-    list(retention.run(next(kind for kind in retention.kinds() if kind.name == "tasks")))
+    for kind in retention.kinds():
+        list(retention.run(kind))
 
     assert listed(tenant) == []

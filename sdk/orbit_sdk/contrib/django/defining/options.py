@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 # Two tasks with the same key or alias could not be told apart.
 _ONLY_FOR_ONE_TASK = ("key", "aliases")
-_NOT_IN_DEFAULTS = (*_ONLY_FOR_ONE_TASK, "schedule", "on_settled", "reconcile")
+_NOT_IN_DEFAULTS = (*_ONLY_FOR_ONE_TASK, "schedule", "on_settled", "on_failure", "reconcile")
 
 
 class HasOptions(Protocol):

@@ -91,6 +91,7 @@ class OrbitTask(_DeferrableTask, Schedulable):
     ignore_in_keys: Any = None
     sensitive: bool | None = None
     step_retry: Any = None
+    on_failure: Any = None
     _cleared: tuple[str, ...] = field(default=(), repr=False)  # turned off by `using`, whatever the settings say
 
     def __new__(cls, *args: Any, **given: Any) -> Self:

@@ -20,6 +20,7 @@ from orbit_sdk.contrib.django.server.guards import guard_for
 from orbit_sdk.contrib.django.worker.admin_mail import AdminMail
 from orbit_sdk.contrib.django.worker.burst import BurstOutbox, with_database
 from orbit_sdk.contrib.django.worker.database_watch import DatabaseWatch
+from orbit_sdk.contrib.django.worker.failures import FailedTasks
 from orbit_sdk.contrib.django.worker.libraries import TaskLibrary
 from orbit_sdk.contrib.django.worker.queue_limits import apply_limits, report_unlisted_limits
 from orbit_sdk.contrib.django.worker.record_pruning import RecordPruner
@@ -80,7 +81,7 @@ class ProjectService:
         """The jobs that need no worker. A supervisor runs them, so that they continue while a process is replaced."""
         settled = SettledTasks(self.client, backend=self._alias, has_relay=has_relay)
         jobs: list[Job] = [
-            partial(settled.run, followed=self._tasks.names_with_on_settled),
+            partial(settled.run, followed=self._tasks.names_with_on_settled, failures=self._failures()),
             UnknownTasks(self.client, AdminMail(self.client, self._tasks.backend.options, self._alias)).run,
             AdminMail(self.client, self._tasks.backend.options, self._alias).run,
             DatabaseWatch(is_routine=has_relay).run,
@@ -109,6 +110,8 @@ class ProjectService:
         if self._tasks.uses_on_settled:
             settled = SettledTasks(self.client, backend=self._alias, has_relay=has_relay)
             chores.append(partial(read_to_end, settled.run_once))
+        if self._tasks.names_with_on_failure():
+            chores.append(self._failures().catch_up)
         burst = Burst(self.client, worker, health, chores=[partial(with_database, chore) for chore in chores])
         burst.updates = [partial(with_database, update) for update in updates]
         if has_relay:
@@ -116,6 +119,9 @@ class ProjectService:
             burst.send = partial(with_database, BurstOutbox(relay, self._alias).send)
             burst.finish = partial(with_database, relay.erase_ended)
         return burst
+
+    def _failures(self) -> FailedTasks:
+        return FailedTasks(self.client, self._alias, self._tasks.names_with_on_failure)
 
     def _relay(self) -> Relay:
         guard = guard_for(self.client.credentials, self._alias)
@@ -157,6 +163,11 @@ class ProjectService:
         declared = declared_limits(self._tasks.backend.options)
         self._once_reachable(partial(apply_limits, self.client, declared, self._warn), wait_seconds)
         report_unlisted_limits(self.client, declared, self._warn)
+
+    def watch_failures(self, *, wait_seconds: float) -> None:
+        """Put `on_failure` into effect, before this command sends or runs a task. Raises ConfigError."""
+        self._once_reachable(self._failures().watch, wait_seconds)
+        release_pooled_connections()
 
     def _once_reachable(self, call: Callable[[], T], wait_seconds: float) -> T:
         has_warned, gives_up_at = False, time.monotonic() + wait_seconds

@@ -30,6 +30,7 @@ from orbit_sdk.contrib.django.models import FeedPosition
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.outbox.entries import OutboxConflict
 from orbit_sdk.contrib.django.pooling import job_connection, release_pooled_connections
+from orbit_sdk.contrib.django.worker.failures import FailedTasks
 from orbit_sdk.contrib.django.worker.polling import in_turn, poll
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks, project_task
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
@@ -61,22 +62,40 @@ class SettledTasks:
         self._alias = backend
         self._destination = destination_of(backend)
 
-    def run(self, stopping: threading.Event, followed: Callable[[], Collection[str]] | None = None) -> None:
-        """Read events until `stopping` is set. After an error, the read is retried.
+    def run(
+        self,
+        stopping: threading.Event,
+        followed: Callable[[], Collection[str]] | None = None,
+        failures: FailedTasks | None = None,
+    ) -> None:
+        """Read events, and check `failures`, until `stopping` is set. After an error, the read is retried.
 
-        `followed` names the tasks that have `on_settled`. Until there is one, nothing is read.
+        `followed` names the tasks that have `on_settled`. Until there is one, no event is read.
         """
-        while followed is not None and not followed():
+
+        def abilities() -> list[str]:
+            watched = failures.watched() if failures else ()
+            return [*(followed() if followed else ()), *(f"on_failure:{name}" for name in watched)]
+
+        def read() -> float:
+            pause = failures.check() if failures else IDLE_SECONDS
+            if followed is None or followed():
+                pause = min(pause, pause_after(self.run_once(wait_ms=WAIT_MS if pause else None)))
+            return pause
+
+        while followed is not None and not abilities():
             if stopping.wait(IDLE_SECONDS):
                 return
         kind = f"on_settled:{self._destination}"
-        lease = Lease(lambda: job_name(kind, self._client.credentials, followed() if followed else ()))
-
-        def read() -> float:
-            return in_turn(lease, lambda: pause_after(self.run_once(wait_ms=WAIT_MS)))
-
-        with closing(lease):
-            poll(stopping, read, "enqueue on_settled tasks", release=release_pooled_connections, shares_connection=True)
+        purpose = "enqueue on_settled tasks" + (" or on_failure tasks" if failures and failures.watched() else "")
+        with closing(Lease(lambda: job_name(kind, self._client.credentials, abilities()))) as lease:
+            poll(
+                stopping,
+                lambda: in_turn(lease, read),
+                purpose,
+                release=release_pooled_connections,
+                shares_connection=True,
+            )
 
     def run_once(self, *, wait_ms: int | None = None) -> int:
         """Handle one page of events, and return how many there were."""

@@ -71,6 +71,12 @@ class ProjectTasks:
         options += [(task.name, task.options) for app in self.apps for task in app.tasks.values()]
         return {name for name, one in options if one.on_settled is not None}
 
+    def names_with_on_failure(self) -> set[str]:
+        """Like `names_with_on_settled`, with the tasks' aliases."""
+        known, own = OrbitBackend.known_tasks.copy().items(), self.backend.alias
+        options = [(name, self._options_of(name, task)) for (alias, name), task in known if alias == own]
+        return {name for path, one in options if one.on_failure is not None for name in (path, *(one.aliases or ()))}
+
     def _options_of(self, name: str, task: DjangoTask) -> TaskOptions:
         """An idle worker asks for those of every task each second."""
         if name not in self._options or self._options[name][0] is not task:

@@ -17,12 +17,14 @@ from orbit_sdk.client.answers import page
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.sensitive import task_with_payload
 from orbit_sdk.contrib.django.compat import DjangoTask
+from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.defining.payloads import VERSION, is_payload
 from orbit_sdk.contrib.django.destinations import destination_of, orbit_backends
 from orbit_sdk.contrib.django.worker.execution import register_task
+from orbit_sdk.contrib.django.worker.failures import FailedTasks
 from orbit_sdk.contrib.django.worker.libraries import libraries_of
 from orbit_sdk.contrib.django.worker.polling import poll
-from orbit_sdk.contrib.django.worker.task_worker import loaded_task, outbox_entry, project_task
+from orbit_sdk.contrib.django.worker.task_worker import loaded_task, orbit_backend, outbox_entry, project_task
 from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.encoding.typed_json import Model
 from orbit_sdk.errors import ConfigError, NotFound
@@ -75,6 +77,8 @@ class UnservedTasks:
         self._samples: dict[_Kind, list[str]] = {}  # the ids that were examined in this pass over the backlog
         self._reported: set[str] = set()  # ids that need no further examination
         self._reported_kinds: set[_Kind] = set()
+        self._watched: set[str] = set()  # the adopted tasks with `on_failure`, which a supervisor does not know
+        self._failures = FailedTasks(client, alias, lambda: self._watched)
 
     def run(self, stopping: threading.Event) -> None:
         poll(stopping, self.check, "look for tasks that no worker serves")
@@ -84,6 +88,7 @@ class UnservedTasks:
         if not self._worker.connected:
             return CONNECT_SECONDS
         self._check_next()
+        self._failures.catch_up()
         return CHECK_SECONDS
 
     def check_all(self) -> None:
@@ -91,6 +96,7 @@ class UnservedTasks:
         self._check_next()
         while self._backlog is not None:
             self._check_next()
+        self._failures.catch_up()
         for library in self._libraries.values():  # Another process may have found these queues first.
             for queue_id in library.active_queue_ids(self._client):
                 if queue_id not in self._worker.queue_ids and self._worker.may_serve(queue_id):
@@ -185,6 +191,9 @@ class UnservedTasks:
         if not self._is_responsible(task, queue):
             raise ConfigError("it belongs to another backend. Start a worker with --backend and that backend's alias")
         if self._worker.handlers.get(row.handler, VERSION) is None:
+            if options_of(task, orbit_backend(self._alias)).on_failure is not None:
+                self._watched.add(row.handler)
+                self._failures.watch()
             register_task(self._worker.handlers, task, self._alias)
         self._worker.announce(row.queue_id)
         message = (

@@ -225,7 +225,9 @@ class Command(BaseCommand):
             admit_worker(guard_for(service.client.credentials, options["backend"]))
             service.warn_if_policy_differs()
             worker = _create_worker(service, options)  # For a supervisor, this only checks the configuration.
-            service.apply_queue_limits(wait_seconds=PATIENCE_SECONDS if options["burst"] else math.inf)
+            wait_seconds = PATIENCE_SECONDS if options["burst"] else math.inf
+            service.apply_queue_limits(wait_seconds=wait_seconds)
+            service.watch_failures(wait_seconds=wait_seconds)
             if connection.is_development_node(service.client.credentials):
                 self._list_queues(service)
             has_relay = not options["no_relay"] and service.may_relay()

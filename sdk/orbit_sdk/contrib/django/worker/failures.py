@@ -1,0 +1,159 @@
+"""Enqueues a project's `on_failure` tasks (docs/internals/decisions/on-failure.md).
+
+Orbit lists a failure until a worker confirms it, which the worker does after it has enqueued the task. The task's
+idempotency key prevents a duplicate after a crash, or when several processes handle the same failure.
+"""
+
+import logging
+from collections.abc import Callable, Collection
+from datetime import UTC
+from typing import Any, NamedTuple
+
+from django.db import Error as DatabaseError
+
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.client.sensitive import task_with_payload
+from orbit_sdk.contrib.django.defining.arguments import types_of
+from orbit_sdk.contrib.django.defining.on_failure import details_for, follower_of
+from orbit_sdk.contrib.django.defining.payloads import declared_task, read_payload
+from orbit_sdk.contrib.django.defining.submissions import unchecked_arguments
+from orbit_sdk.contrib.django.destinations import destination_of
+from orbit_sdk.contrib.django.models import CANCELED, OutboxEntry
+from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.contrib.django.worker.failed_entries import FailedEntries
+from orbit_sdk.contrib.django.worker.task_worker import orbit_backend
+from orbit_sdk.encoding.jsoncodec import decode
+from orbit_sdk.encoding.typed_marks import wrapped_arguments
+from orbit_sdk.encoding.wire import Answer, post
+from orbit_sdk.errors import ConfigError, IdempotencyConflict, InvalidRequest, NotFound, OrbitError, PermissionDenied
+from orbit_sdk.models.tasks import Task
+from orbit_sdk.shared.failures import FAILURES_MAX, HANDLERS_MAX
+from orbit_sdk.worker.reporting.masking.scopes import masking
+
+_log = logging.getLogger("orbit_sdk.settled")
+CHECK_SECONDS = 1.0
+
+
+class _Failure(NamedTuple):
+    key: str  # of its `on_failure` task
+    id: str  # of the task in Orbit, or the reference of the outbox entry
+    handler: str
+    payload: Any
+    sensitive: bool
+    state: str
+    error: dict[str, str] | None
+
+
+class FailedTasks:
+    """Handles the failures of the backend `alias`. `watched` returns the names of the tasks that have `on_failure`."""
+
+    def __init__(self, client: OrbitClient, alias: str, watched: Callable[[], Collection[str]]) -> None:
+        self.watched = watched
+        self._client = client
+        self._backend = orbit_backend(alias)
+        self._entries = FailedEntries(destination_of(alias))
+
+    def watch(self) -> None:
+        """Have failures recorded from now on. Raises ConfigError if Orbit cannot do that for this worker."""
+        try:
+            self._unconfirmed()
+        except NotFound:
+            raise ConfigError("on_failure needs Orbit 1.9.0 or later on every server") from None
+        except PermissionDenied as error:
+            raise ConfigError(f"on_failure needs a credential with tasks:read and workers:consume: {error}") from None
+
+    def check(self) -> float:
+        """Handle some failures, and return the seconds until the next check."""
+        return 0.0 if self.run_once(with_outbox=self._entries.is_due) >= FAILURES_MAX else CHECK_SECONDS
+
+    def catch_up(self) -> None:
+        while self.run_once() >= FAILURES_MAX:
+            pass
+
+    def run_once(self, *, with_outbox: bool = True) -> int:
+        """Handle one page of Orbit's failures and those in the outbox, and return how many there were."""
+        if not self.watched():
+            return 0
+        task_ids = self._unconfirmed()[:FAILURES_MAX]
+        for task_id in task_ids:
+            try:
+                task = task_with_payload(self._client, task_id)
+            except NotFound:
+                _log.error("The on_failure task of task %s is skipped: retention has deleted that task.", task_id)
+            else:
+                self._follow(_failure_of_task(task))
+        if task_ids:
+            self._client.call(post("/v1/failures:confirm", {"task_ids": task_ids}, lambda answer: None))
+        count = len(task_ids)
+        for entry in self._entries.new() if with_outbox else ():
+            self._follow(_failure_of_entry(entry))
+            count += 1
+        return count
+
+    def _unconfirmed(self) -> list[str]:
+        """Start or renew the watches, and return the IDs of the tasks that Orbit lists."""
+        names, task_ids = sorted(self.watched()), []
+        for first in range(0, len(names), HANDLERS_MAX):
+            document = {"handlers": names[first : first + HANDLERS_MAX]}
+            task_ids += self._client.call(post("/v1/failures:watch", document, _read_task_ids))
+        self._entries.watch(names)
+        return sorted(task_ids)
+
+    def _follow(self, failure: _Failure) -> None:
+        """Enqueue the failure's task. Raise only an error that a retry can fix, because later failures wait."""
+        if entries.find(entries.reference_of(failure.key)) is not None:
+            return
+        with masking(failure.payload, when=failure.sensitive):
+            try:
+                self._enqueue(failure)
+            except (entries.OutboxConflict, IdempotencyConflict):
+                _log.info("Another version of the code has enqueued the on_failure task of task %s.", failure.id)
+            except Exception as error:  # The arguments may be too large, and a key function can raise anything.
+                is_permanent = isinstance(error, InvalidRequest | ConfigError)
+                if isinstance(error, DatabaseError | OrbitError) and not is_permanent:
+                    raise
+                _log.exception("The on_failure task of task %s cannot be enqueued and is skipped.", failure.id)
+
+    def _enqueue(self, failure: _Failure) -> None:
+        task = declared_task(failure.handler)
+        if task is None or (follower := follower_of(task, self._backend)) is None:
+            return
+        if (call := read_payload(failure.payload)) is None:
+            _log.error("The on_failure task of task %s is skipped: its arguments are erased or invalid.", failure.id)
+            return
+        details = {"state": failure.state, "error": failure.error, "result_id": call.reference or failure.id}
+        args, kwargs = types_of(follower).readable_arguments(*wrapped_arguments(call.args, call.kwargs, call.typed))
+        kwargs = {name: details[name] for name in details_for(task, follower)} | kwargs
+        with unchecked_arguments():
+            follower.using(key=failure.key, sensitive=failure.sensitive or None).enqueue(*args, **kwargs)
+
+
+def _read_task_ids(answer: Answer) -> list[str]:
+    task_ids: list[str] = answer.member("task_ids", list[str])
+    return task_ids
+
+
+def _failure_of_task(task: Task) -> _Failure:
+    return _Failure(
+        key=f"failed:{task.task_id}",
+        id=task.task_id,
+        handler=task.handler,
+        payload=task.payload,
+        sensitive=bool(task.sensitive),
+        state=str(task.state),
+        error=None if task.error is None else {"code": task.error.code, "message": task.error.message},
+    )
+
+
+def _failure_of_entry(entry: OutboxEntry) -> _Failure:
+    request, reference = decode(entry.request), entries.reference_of(entry.key)
+    is_canceled = entry.error_code == CANCELED
+    return _Failure(
+        key=f"failed:{reference}:{entry.updated_at.astimezone(UTC):%Y%m%d%H%M%S%f}",  # It can be refused again.
+        id=reference,
+        handler=request["handler"],
+        payload=request["payload"],
+        sensitive=bool(request.get("sensitive")),
+        state="CANCELED" if is_canceled else "REFUSED",
+        error=None if is_canceled else {"code": entry.error_code, "message": entry.error_message},
+    )

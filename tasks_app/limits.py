@@ -4,7 +4,7 @@ These limits are part of the public contract. Tunable values are settings (`orbi
 Relations between limits are asserted at the end, so a change that breaks one fails at import.
 """
 
-from tasks_app.shared import cron
+from tasks_app.shared import backoff, cron
 
 KIB = 1024
 MS_PER_DAY = 86_400_000
@@ -47,7 +47,7 @@ RETRY_BACKOFF_MS_MAX = MS_PER_DAY
 RETRY_INITIAL_BACKOFF_MS_DEFAULT = 1_000
 RETRY_MAX_BACKOFF_MS_DEFAULT = 60_000
 RETRY_MULTIPLIER_MIN, RETRY_MULTIPLIER_MAX, RETRY_MULTIPLIER_DEFAULT = 1, 10, 2
-RETRY_JITTER_RATIO = 0.2
+RETRY_JITTER_RATIO = backoff.JITTER_RATIO
 YIELD_JITTER_RATIO = 0.2  # of the delay after which a yielded task becomes visible again
 
 # -- Inquiries

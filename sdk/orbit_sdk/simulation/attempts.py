@@ -11,6 +11,7 @@ from typing import Any
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode
 from orbit_sdk.encoding.values import marked
 from orbit_sdk.models.tasks import Task
+from orbit_sdk.shared.backoff import WITHOUT_JITTER
 from orbit_sdk.simulation.autocommit import imitated_autocommit
 from orbit_sdk.simulation.store import Store, TaskRow, as_json
 from orbit_sdk.worker.databases.django_connections import borrowed_connections, is_in_a_django_project
@@ -54,7 +55,7 @@ class LocalAttempt:
         self.step_reconcile: str | None = None
         task = OfferedTask(decode(encode(offer), numbers=numbers))
         self.context = Context(
-            attempt_id=secrets.token_hex(16),
+            attempt_id=secrets.token_hex(14) + WITHOUT_JITTER,
             fencing_token=str(task.attempt),
             task=task,
             publisher=publisher,

@@ -4,7 +4,6 @@
 """
 
 import json
-import random
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import cache, partial
@@ -25,6 +24,7 @@ from tasks_app.models import Task
 from tasks_app.observability import telemetry
 from tasks_app.rules.attempt_items import Answer, FinishItem, Hold, Result, Snooze, Wait, error_json
 from tasks_app.rules.endings import ATTEMPT_TIMEOUT, STEP_UNKNOWN, WORKER_LOST, Ending, Report, ending_of
+from tasks_app.shared.backoff import jitter_of
 from tasks_app.states import AttemptState, EventType, InquiryKind, RetryPriority, TaskState
 
 _ERROR_MESSAGES = {
@@ -162,7 +162,8 @@ def expire_lease(ledger: Ledger, row: TaskRow, declarations: Declarations | None
 
 def _decide_ending(tx: Tx, row: TaskRow, report: Report, declarations: Declarations, **retry: Any) -> Ending:
     """Returns how the attempt ends. For an unknown outcome, also opens the inquiry that its worker asked for."""
-    jitter, max_losses = random.random(), settings.ORBIT.max_losses  # noqa: S311 - jitter
+    assert row.attempt_id is not None
+    jitter, max_losses = jitter_of(row.attempt_id), settings.ORBIT.max_losses
     running = row.as_running()
     may_have_waited = row.attempts > row.losses + 1  # Not all earlier attempts were lost.
     if may_have_waited and report in _MAY_RETRY:

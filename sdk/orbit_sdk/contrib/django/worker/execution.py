@@ -35,7 +35,7 @@ from orbit_sdk.encoding.typed_marks import Arguments
 from orbit_sdk.encoding.values import unmarked
 from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.internals.django import set_return_value
-from orbit_sdk.states import RetryMode, TaskState
+from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.database_waits import may_repeat_atomic, run_or_wait
 from orbit_sdk.tasks.execution import (
     HandlerFunction,
@@ -51,6 +51,7 @@ from orbit_sdk.tasks.execution import (
 )
 from orbit_sdk.tasks.hangs import follow_coroutine
 from orbit_sdk.tasks.options import TaskOptions
+from orbit_sdk.tasks.retry_forecast import will_be_retried
 from orbit_sdk.worker.handling.atomic import run_atomic_task
 from orbit_sdk.worker.handling.context import AttemptState, Context
 from orbit_sdk.worker.handling.handlers import Handlers
@@ -168,7 +169,7 @@ def run_attempt(
             require_explicit_retry(ctx, error)  # The options lack a policy that `using()` has set.
         reported = _exception_to_report(error, ctx)
         will_raise(reported, has_receivers=signals.has_receivers("task_finished"))
-        _record_exception(result, ctx, error, reported)
+        _record_exception(result, ctx, options, error, reported)
         _notify("task_finished", backend, result)  # Django's logging receiver reads the current exception.
         if reported is error:
             raise
@@ -279,7 +280,9 @@ def _record_success(result: OrbitTaskResult, ctx: Context, value: Any) -> None:
     update_result(result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now())
 
 
-def _record_exception(result: OrbitTaskResult, ctx: Context, error: BaseException, reported: BaseException) -> None:
+def _record_exception(
+    result: OrbitTaskResult, ctx: Context, options: TaskOptions, error: BaseException, reported: BaseException
+) -> None:
     """Give the result the state and the error class that Orbit will store for `reported`."""
     if ctx.cancel_reason == _LEASE_LOST:
         return
@@ -287,7 +290,7 @@ def _record_exception(result: OrbitTaskResult, ctx: Context, error: BaseExceptio
         result.metadata.update(orbit_state=str(TaskState.UNKNOWN))
         return
     report = report_of_exception(reported, asked_to_stop=ctx.cancelled, with_traceback=False)
-    will_retry = _will_retry(result, ctx, report)
+    will_retry = _will_retry(result, ctx, options, report)
     state = TaskState.SCHEDULED if will_retry else TaskState.FAILED
     kind: type[BaseException] = OrbitTaskFailed if reported is error else type(error)
     if report.outcome == "CANCELED" and ctx.cancel_reason in _STOPPED:
@@ -297,21 +300,12 @@ def _record_exception(result: OrbitTaskResult, ctx: Context, error: BaseExceptio
     update_result(result, status=TaskResultStatus.FAILED, finished_at=timezone.now())
 
 
-def _will_retry(result: OrbitTaskResult, ctx: Context, report: Report) -> bool:
-    is_retryable = report.retryable and AttemptState(ctx).may_retry and ctx.cancel_reason not in _STOPPED
-    return is_retryable and ctx.attempt < _attempts_max(result, ctx, report)
-
-
-def _attempts_max(result: OrbitTaskResult, ctx: Context, report: Report) -> int:
-    """Only Orbit knows the limit if the policy leaves it out, or if waits have added attempts."""
-    retry = getattr(result.task, "retry", None)
-    if isinstance(retry, int) and (ctx.attempt == 1 or ctx.attempt < retry):
-        return retry
+def _will_retry(result: OrbitTaskResult, ctx: Context, options: TaskOptions, report: Report) -> bool:
+    if not report.retryable or not AttemptState(ctx).may_retry or ctx.cancel_reason in _STOPPED:
+        return False
     try:
-        row = AttemptState(ctx).publisher.client.get_task(ctx.task.task_id)
+        return will_be_retried(ctx, report, has_reconcile=options.reconcile is not None)
     except OrbitError as error:
         _log.warning("will_retry of task %s may be wrong, because reading the task failed: %s", result.id, error)
-        return retry if isinstance(retry, int) else 1
-    if row.retry.get("mode") == RetryMode.ON_REQUEST and report.outcome == "FAILED":
-        return row.max_attempts if report.retry_requested or AttemptState(ctx).retry_requested else 1
-    return row.max_attempts if row.retry.get("mode") == RetryMode.SAFE else 1
+        retry = getattr(result.task, "retry", None)
+        return isinstance(retry, int) and ctx.attempt < retry

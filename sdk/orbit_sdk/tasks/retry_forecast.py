@@ -1,0 +1,41 @@
+"""Tells whether Orbit will retry a failed attempt, before the worker reports it. See docs/reference/task-states.md."""
+
+from datetime import UTC, datetime, timedelta
+
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.models.tasks import Task
+from orbit_sdk.shared.backoff import JITTER_RATIO, jitter_of
+from orbit_sdk.states import RetryMode
+from orbit_sdk.tasks.reading import TaskReader
+from orbit_sdk.worker.handling.context import AttemptState, Context
+from orbit_sdk.worker.outcomes import Report
+
+
+def will_be_retried(ctx: Context, report: Report, *, has_reconcile: bool = False) -> bool:
+    """Whether another attempt follows a retryable `report`. Raises OrbitError.
+
+    It reads the task, because waits, replays and operators change its limits, and a cancel may be on its way.
+    """
+    state = AttemptState(ctx)
+    task = state.publisher.client.get_task(ctx.task.task_id)
+    if task.retry.get("mode") == RetryMode.ON_REQUEST:
+        may_repeat = report.outcome == "FAILED" and (report.retry_requested or state.retry_requested)
+    else:
+        may_repeat = task.retry.get("mode") == RetryMode.SAFE and not has_reconcile
+    if not may_repeat or task.cancel_requested or ctx.attempt >= task.max_attempts:
+        return False
+    if task.deadline_at is None:
+        return True
+    delay_ms = (
+        _backoff_ms(state.publisher.client, task, ctx) if report.retry_after_ms is None else report.retry_after_ms
+    )
+    now = max(datetime.now(UTC), task.updated_at)  # Orbit's clock can be ahead, especially in a test.
+    return now + timedelta(milliseconds=delay_ms) < task.deadline_at
+
+
+def _backoff_ms(client: OrbitClient, task: Task, ctx: Context) -> float:
+    attempts = TaskReader(client).attempts(task.task_id) if ctx.attempt > 1 else []
+    failures = ctx.attempt - sum(attempt.state == "WAITING" for attempt in attempts)
+    retry = task.retry
+    delay_ms: int = min(retry["initial_backoff_ms"] * retry["multiplier"] ** (failures - 1), retry["max_backoff_ms"])
+    return delay_ms * (1 + JITTER_RATIO * (2 * jitter_of(ctx.attempt_id) - 1))

@@ -32,7 +32,7 @@ from reader import (
     worker_lines,
 )
 from shop import tasks
-from shop.models import Account
+from shop.models import Account, Export
 
 from orbit_sdk import StartRate, SubmitTask
 from orbit_sdk.testing import orbit_in_memory
@@ -194,6 +194,13 @@ def results(page):
     ended(export := tasks.export.enqueue([4]))
     finished = {"finished": True, "percent": 100, "message": "1 of 1"}
     eventually(lambda: json.loads(tasks.export_status(None, export.id).content) == finished, SECONDS)
+
+
+def failed_tasks(page):
+    tasks.build_export.using(retry=1).enqueue(Export.objects.create().pk)
+    delayed(tasks.build_export, Export.objects.create().pk).cancel()
+    eventually(lambda: Export.objects.filter(status="failed").count() == 2, SECONDS)
+    equal([export.reason for export in Export.objects.order_by("pk")], ["the disk is full", "CANCELED"])
 
 
 def retries(page):

@@ -14,6 +14,14 @@ class Order(models.Model):
         return self.email
 
 
+class Export(models.Model):
+    status = models.TextField(default="processing")
+    reason = models.TextField()
+
+    def __str__(self):
+        return self.status
+
+
 class Account(models.Model):
     balance = models.IntegerField(default=0)
 

@@ -11,7 +11,7 @@ from requests import Response
 
 from orbit_sdk import AsyncOrbitClient, OrbitClient, Unknown
 from orbit_sdk.contrib.django import task
-from shop.models import Account, Order
+from shop.models import Account, Export, Order
 from tests.guides.examples import define, guide
 
 ORDER_WITHOUT_ANSWER, ORDER_WITH_BAD_CARD = -1, -2
@@ -39,6 +39,8 @@ bank = SimpleNamespace(
 )
 globals().update(
     Order=Order,
+    Export=Export,
+    write_file=Mock(side_effect=OSError("the disk is full")),
     print=lambda *words: sys.stdout.writelines([" ".join(map(str, words)) + "\n"]),  # No log line can split this.
     empty_account=lambda pk: Account.objects.get(pk=pk).balance,
     load_item_ids=lambda order_id: [1, 2],
@@ -117,6 +119,7 @@ define(globals(), "defining-tasks", "send_mail(", "def check_link", "def invoice
 del sys.modules["httpx"]
 define(globals(), "atomic-tasks", "def credit", "def close_account")
 define(globals(), "debounce", "def reindex")
+define(globals(), "failed-tasks", "def build_export")
 define(globals(), "fairness", "def import_row")
 define(globals(), "queues-and-limits", "def send_newsletter", "def sync_account")
 define(globals(), "results", "def export(", "def export_now")

@@ -209,8 +209,15 @@ def retries(page):
         ended(task.enqueue(200))
     equal(ended(guide.fetch_rates.enqueue(404), "FAILED").error.code, "NO_SUCH_CURRENCY")
     equal(guide.send_receipt.enqueue(500).wait(SECONDS).attempts, 1)
-    later = [task.enqueue(429) for task in (guide.fetch_rates, guide.send_receipt)]
+    later = [task.enqueue(503) for task in (guide.fetch_rates, guide.send_receipt)]
     eventually(lambda: all(sent(result).state == "SCHEDULED" for result in later), SECONDS)
+    snoozed = guide.fetch_rates.enqueue(429)
+    eventually(lambda: sent(snoozed).state == "SCHEDULED", SECONDS)
+    task = sent(snoozed)
+    orbit.cancel_task(task.task_id, task.revision)
+    held_until = orbit.get_queue(task.queue_id).held_until
+    orbit.lift_hold(task.queue_id)
+    equal(held_until, task.available_at)
 
 
 def schedules(page):

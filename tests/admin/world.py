@@ -25,11 +25,12 @@ from tasks_app.domain.webhooks import webhooks
 from tasks_app.domain.webhooks.webhooks import Subscription
 from tasks_app.ids import new_id
 from tasks_app.models import Application, Credential, FairnessKey, Handler, Namespace, Plan, Queue, Task, Webhook
-from tasks_app.rules.attempt_items import StepEvent
+from tasks_app.rules.attempt_items import Hold, StepEvent
 from tasks_app.rules.endings import Report
 from tasks_app.rules.retries import RetryPolicy
 from tasks_app.states import RetryMode
 from tasks_app.wire.strict_json import parse_document
+from tests.support.domain.snoozes import snooze
 from tests.tasks_app import factories
 from tests.tasks_app.api.callers import plan_definition
 from tests.tasks_app.factories import Tenant, claim_one, finish, lose, now, pause, reconcile, step, submit, wait
@@ -121,6 +122,16 @@ class World:
     def paused_queue(self) -> Queue:
         pause(self.tenant)
         return self.queue()
+
+    def held_queue(self) -> Queue:
+        snooze(self.started(), Hold.QUEUE)
+        return self.queue()
+
+    def held_key(self) -> FairnessKey:
+        key = self.fairness_key()
+        snooze(self.started(fairness_key=key.fairness_key), Hold.FAIRNESS_KEY)
+        key.held_until = self.queue().keys_held_until
+        return key
 
     def fairness_key(self, name: str = "customer:42", **settings: Any) -> FairnessKey:
         """As the site addresses it. Without `settings`, the key has no row."""
@@ -223,10 +234,12 @@ CASES: dict[str, Case] = {
     "task.dismiss": Case(World.failed, "task.dismiss", OPERATORS, WHY),
     "queue.pause": Case(World.queue, "queue.pause", OPERATORS, WHY),
     "queue.resume": Case(World.paused_queue, "queue.resume", OPERATORS, {}),
+    "queue.lift-hold": Case(World.held_queue, "queue.lift_hold", OPERATORS, {}),
     "queue.delete": Case(World.unused_queue, "queue.delete", ADMINS, WHY),
     "queue.limits": Case(World.queue, "queue.change", ADMINS, {"max_running": "7", "weight": "1"}),
     "fairnesskey.pause": Case(World.fairness_key, "queue.change_key", OPERATORS, WHY),
     "fairnesskey.resume": Case(lambda world: world.fairness_key(paused=True), "queue.change_key", OPERATORS, {}),
+    "fairnesskey.lift-hold": Case(World.held_key, "queue.lift_hold", OPERATORS, {}),
     "fairnesskey.limits": Case(World.fairness_key, "queue.change_key", ADMINS, {"weight": "3", "max_running": "7"}),
     "handler.pause": Case(World.handler, "handler.pause", OPERATORS, WHY),
     "handler.resume": Case(lambda world: world.handler(paused=True), "handler.resume", OPERATORS, {}),

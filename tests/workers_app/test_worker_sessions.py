@@ -39,6 +39,7 @@ def test_welcome_reports_the_session_and_the_times(worker: Worker) -> None:
         "retry_requests": True,
         "loss_reports": True,
         "wait_causes": True,
+        "snoozes": True,
         "resumed": False,
         "held": [],
     }

@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from orbit_sdk import OrbitClient, StartRate, SubmitTask
+from orbit_sdk import OrbitClient, Snooze, StartRate, SubmitTask, Worker
 from orbit_sdk.cli.root import run
 from tests.support.fixtures import RunningOrbit
+from tests.support.waiting import eventually
 
 Command = Callable[[str], str]
 
@@ -97,3 +98,22 @@ def test_a_replaced_task_shows_its_key_and_its_successor(command: Command, queue
 
     assert {"fairness key:     file", f"superseded by:    {last}"} <= set(command(f"task show {first}").splitlines())
     assert "fairness key:     option" in command(f"task show {last}")
+
+
+def test_holds_are_shown_and_lifted(command: Command, orbit: OrbitClient, queue: str) -> None:
+    worker = Worker.from_credentials(orbit.credentials, queues=[orbit.credentials.queue_id(queue)])
+
+    @worker.handler("call")
+    def call(ctx, hold):
+        raise Snooze(3600, hold=hold)
+
+    worker.start()
+    try:
+        for hold, show, option in [("queue", "status --queue", ""), ("fairness_key", "queue keys", "--key a")]:
+            task_id = orbit.submit_task(queue + hold, SubmitTask(queue, "call", hold, fairness_key="a")).task_id
+            eventually(lambda show=show: "held until" in command(f"{show} {queue}"))
+            assert "(snoozed)" in command(f"task attempts {task_id}")
+            command(f"queue lift-hold {queue} {option}")
+            assert "held until" not in command(f"{show} {queue}")
+    finally:
+        worker.close()

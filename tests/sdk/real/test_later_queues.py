@@ -30,6 +30,7 @@ CALLS = {
     "replay_tasks": lambda client, queue: client.replay_tasks(a_key(), queue, limit=1),
     "get_queue": lambda client, queue: client.get_queue(queue),
     "update_queue": lambda client, queue: client.update_queue(queue, "1"),
+    "lift_hold": lambda client, queue: client.lift_hold(queue),
     "resume_queue": lambda client, queue: client.resume_queue(queue),
     "pause_queue": lambda client, queue: client.pause_queue(queue),
     "queue_stats": lambda client, queue: client.queue_stats(queue),

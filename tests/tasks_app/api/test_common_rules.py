@@ -113,6 +113,7 @@ CASES = [
     Case("PATCH", "/v1/queues/{queue}", Action.QUEUES_MANAGE, 200, {"revision": "1", "max_running": 3}),
     Case("POST", "/v1/queues/{queue}:pause", Action.QUEUES_MANAGE, 200),
     Case("POST", "/v1/queues/{queue}:resume", Action.QUEUES_MANAGE, 200),
+    Case("POST", "/v1/queues/{queue}:lift-hold", Action.QUEUES_MANAGE, 200),
     Case("DELETE", "/v1/queues/{queue}", Action.QUEUES_MANAGE, 409),
     Case("POST", "/v1/plans", Action.PLANS_MANAGE, 201, lambda c: {"name": "new", "definition": c.plan_definition()}),
     Case("POST", "/v1/plans:sync", Action.PLANS_MANAGE, 200, {"source": "shop", "worker_id": "a" * 32, "plans": []}),
@@ -390,7 +391,9 @@ def test_the_body_is_an_object(case: Case, caller: Caller):
 
 @with_a_body
 def test_an_action_whose_fields_are_all_optional_takes_an_empty_object_or_nothing(case: Case, caller: Caller, things):
-    optional = case.path.endswith((":pause", ":resume", "}:replay", ":trigger", ":claim", ":confirm", "tasks:run-now"))
+    optional = case.path.endswith(
+        (":pause", ":resume", ":lift-hold", "}:replay", ":trigger", ":claim", ":confirm", "tasks:run-now")
+    )
     for content in (None, "{}"):
         case.call(caller, things, content=content, key=case.key and f"k-{content}").expect(
             case.success if optional else 400

@@ -51,6 +51,7 @@ def test_welcome_reports_the_session_and_its_times() -> None:
         "retry_requests": True,
         "loss_reports": True,
         "wait_causes": True,
+        "snoozes": True,
         "held": [held(task_id=TASK_ID, state="RUNNING", lease_until=NOON_TEXT)],
     }
 

@@ -39,8 +39,8 @@ class SignalWaits:
             raise DuplicateStep(" or ".join(signals), "a wait can be repeated only after it has timed out")
         self._has_timed_out[key] = False
         self._numbers[key, scope] += 1
-        follows_skipped_wait = self._journal.done.get(step_codec.timeout_name(signals[0])) not in (None, scope)
-        if len(signals) == 1 and is_first and not follows_skipped_wait:
+        first_timeout = self._journal.done.get(step_codec.timeout_name(signals[0]))
+        if len(signals) == 1 and is_first and not step_codec.is_timeout_in_other_step(first_timeout, scope):
             return signals[0]
         return step_codec.signal_wait_name(signals, scope, self._numbers[key, scope])
 
@@ -58,7 +58,8 @@ class SignalWaits:
             if until is None or self._waits.woken_at < until:
                 self._alternatives.update(signals if len(signals) > 1 else ())
                 raise self._waits.suspended(until=until, signals=signals)
-            yield from self._journal.record(timeout_name, scope)  # In later attempts, this wait ignores a late signal.
+            # In later attempts, this wait must ignore a late signal.
+            yield from self._journal.record(timeout_name, step_codec.encode_timeout(scope))
         self._has_timed_out[frozenset(signals)] = True
         return None
 

@@ -92,6 +92,14 @@ def encode_signal_wait(signals: Sequence[str], until: datetime | None) -> dict[s
     return {"signals": list(signals), "until": None if until is None else format_instant(until)}
 
 
+def encode_timeout(scope: str | None) -> dict[str, str] | None:
+    return None if scope is None else {"timed_out_in": scope}
+
+
+def is_timeout_in_other_step(value: object, scope: str | None) -> bool:
+    return _has_members(value, "timed_out_in") and value != encode_timeout(scope)
+
+
 def encode_outcome(outcome: ChildOutcome) -> dict[str, Any]:
     return asdict(outcome)
 

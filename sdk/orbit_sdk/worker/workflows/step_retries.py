@@ -57,7 +57,8 @@ class StepRetry:
         initial_ms = given.get("initial_backoff_ms", limits.RETRY_INITIAL_BACKOFF_MS_DEFAULT)
         longest_ms = given.get("max_backoff_ms", max(initial_ms, limits.RETRY_MAX_BACKOFF_MS_DEFAULT))
         grown_ms = initial_ms * given.get("multiplier", limits.RETRY_MULTIPLIER_DEFAULT) ** (tries - 1)
-        return timedelta(milliseconds=min(grown_ms, longest_ms) * random.uniform(1 - _JITTER_RATIO, 1))
+        jitter = random.uniform(1 - _JITTER_RATIO, 1)  # noqa: S311 (not a secret)
+        return timedelta(milliseconds=min(grown_ms, longest_ms) * jitter)
 
 
 class Tries:

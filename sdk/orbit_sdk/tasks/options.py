@@ -64,7 +64,6 @@ class DefinitionOptions(CallOptions, total=False):
     retry_on: type[BaseException] | Collection[type[BaseException]] | None
     process: bool | None
     steps: bool | None
-    step_retry: RetryPolicy | int | None
     atomic: bool | str | None
     reconcile: Callable[..., object] | str | None
     reconcile_after: Duration | None

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar,
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.compat import DjangoBackend, DjangoTask
 from orbit_sdk.contrib.django.defining.task import TEST_BACKEND_MODULES, OrbitTask
+from orbit_sdk.models.tasks import RetryPolicy
 from orbit_sdk.tasks.options import DefinitionOptions, NamedTask
 
 if TYPE_CHECKING:
@@ -18,6 +19,7 @@ C = TypeVar("C")
 
 class _OrbitOptions(DefinitionOptions, total=False):
     on_failure: NamedTask | str | None
+    step_retry: RetryPolicy | int | None
 
 
 class DecoratorOptions(_OrbitOptions, total=False):

@@ -6,6 +6,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
+from orbit_sdk.client import slot_waits
 from orbit_sdk.client.repeating import OUTAGE_SECONDS_MAX, OVERRUN_SECONDS_MAX, RetryBackoff, jittered
 from orbit_sdk.errors import ConnectionLost, OrbitError, WaitTimeout, whole_wait_timeout
 
@@ -23,6 +24,7 @@ async def poll_task(task_id: str, check: Callable[[], Awaitable[T]], seconds: fl
         except WaitTimeout as error:
             if seconds is not None and time.monotonic() >= deadline:
                 raise whole_wait_timeout(error, seconds) from None
+            slot_waits.warn_if_in_task(seconds)
             outage, polls = None, polls + 1
             pause = jittered(polls, first=0.02, longest=1.0)
         except OrbitError as error:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Generator
 from dataclasses import replace
 from typing import Any, TypeVar
 
+from orbit_sdk.client import slot_waits
 from orbit_sdk.client.wait_reasons import awaited
 from orbit_sdk.encoding.wire import Call
 from orbit_sdk.errors import OrbitError, WaitTimeout, _Refusal
@@ -86,6 +87,7 @@ def until_answered(call: Call[T], was_closed: Callable[[], bool]) -> Script[T]:
 
 
 def until_ended(task_id: str, poll: Callable[..., Call[Task]], timeout: float | None) -> Script[Task]:
+    slot_waits.warn_if_in_task(timeout)
     deadline = math.inf if timeout is None else time.monotonic() + timeout
     revision: str | None = None
     backoff: RetryBackoff | None = None

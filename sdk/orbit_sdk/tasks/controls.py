@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, NamedTuple, Protocol, TypeVar
 
+from orbit_sdk.client import slot_waits
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode_text
 from orbit_sdk.encoding.names import checked_name
@@ -131,7 +132,7 @@ class DirectControl:
         task = self.request_cancel(reason)
         if task.handler == FLOW_HANDLER and task.state is TaskState.RUNNING:
             # The running attempt can still submit parts. Cancel those too, once it has ended.
-            with suppress(WaitTimeout):
+            with suppress(WaitTimeout), slot_waits.without_warning():
                 task = self._client.wait_task(task.task_id, timeout=_FLOW_STOP_SECONDS)
             if task.state is TaskState.CANCELED:
                 return self.request_cancel(reason)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 
+from orbit_sdk.client import slot_waits
 from orbit_sdk.models import attempt_scope
 from orbit_sdk.worker import outcomes
 from orbit_sdk.worker.handling.context import Context
@@ -34,6 +35,7 @@ def execute(
 def _execute(handler: Handler, context: Context, ending: "_Ending") -> Report:
     writer.set(context._write_log)
     attempt_scope.begin(context.fencing_token, context.task.origin)
+    slot_waits.begin(context.task.handler, context.log.warning)
     _ending.set(ending)
     if context._steps is not None:
         context._steps.enter_handler()
@@ -56,6 +58,7 @@ async def execute_coroutine(
     """Run a coroutine handler. A cancellation that Orbit asked for is CANCELED; any other is a failure."""
     writer.set(context._write_log)
     attempt_scope.begin(context.fencing_token, context.task.origin)
+    slot_waits.begin(context.task.handler, context.log.warning)
     ending = _Ending(context, with_traceback, on_outcome)
     context.task.sensitive |= handler.sensitive
     with attempt_span(context) as span, context.task.masking():

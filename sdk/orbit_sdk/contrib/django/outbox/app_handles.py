@@ -10,6 +10,7 @@ from asgiref.sync import sync_to_async
 from orbit_sdk.app import App
 from orbit_sdk.app.handles import Found, TaskHandle, TaskSuperseded
 from orbit_sdk.app.sending import LegacyForm, Submission
+from orbit_sdk.client import slot_waits
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.destinations import destination_of, orbit_backends
 from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxEntry, OutboxState
@@ -131,6 +132,7 @@ class OutboxHandle(TaskHandle[Any]):
         return (entry and _state_before_sending(entry)) or super().state
 
     def get(self, timeout: float | None = None) -> Any:
+        slot_waits.warn_if_in_task(timeout)
         try:
             _, left = self._wait_until_sent(timeout)
         except ApiError:

@@ -8,6 +8,7 @@ from typing import Any, Self, TypedDict, TypeVar, Unpack, cast
 
 from asgiref.sync import sync_to_async
 
+from orbit_sdk.client import slot_waits
 from orbit_sdk.client.async_polling import poll_task
 from orbit_sdk.contrib.django.compat import DjangoTask, Subscriptable, TaskError, TaskResult, TaskResultStatus
 from orbit_sdk.contrib.django.deferred import DeferredFields
@@ -76,6 +77,7 @@ class OrbitTaskResult(Controls, _DeferrableResult):  # type: ignore[misc]  # The
 
         A debounced task that a newer call replaced has finished, as FAILED. This does not wait for the newer call.
         """
+        slot_waits.warn_if_in_task(timeout)
         backend = self._backend()
         try:
             backend.wait_for(self.id, timeout)

@@ -1,0 +1,36 @@
+"""Warns about a task that keeps its worker slot while it waits for another task."""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+_WARNING = (
+    "%s keeps its worker slot while it waits for another task. If all slots do that, the queue stops. "
+    "Use context.gather() in a task with steps=True, which frees the slot."
+)
+_running: ContextVar[tuple[str, Callable[..., None]] | None] = ContextVar("orbit_slot_holder", default=None)
+_first_waits: dict[str, object] = {}  # by task name
+
+
+def begin(task_name: str, warn: Callable[..., None]) -> None:
+    """Note that the current context is an attempt of this task."""
+    _running.set((task_name, warn))
+
+
+def warn_if_in_task(timeout: float | None) -> None:
+    """Log a warning at the first wait of each task function in this process. A timeout of 0 is no wait."""
+    if timeout == 0 or (running := _running.get()) is None:
+        return
+    (task_name, warn), wait = running, object()
+    if _first_waits.setdefault(task_name, wait) is wait:  # This is atomic, so concurrent attempts warn once.
+        warn(_WARNING, task_name)
+
+
+@contextmanager
+def without_warning() -> Iterator[None]:
+    """Exempt a short wait of the SDK's own."""
+    reset_token = _running.set(None)
+    try:
+        yield
+    finally:
+        _running.reset(reset_token)

@@ -10,13 +10,13 @@ from functools import partial
 from typing import Protocol
 
 from orbit_sdk.encoding.instants import format_instant
-from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode_text
+from orbit_sdk.encoding.jsoncodec import Numbers, decode
 from orbit_sdk.encoding.values import marked
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.limits import SIGNAL_PREFIX, STEP_RESULTS_BYTES_MAX, STEPS_MAX
 from orbit_sdk.worker.outcomes import Fail, Suspended, Unknown, report_of_result
 from orbit_sdk.worker.workflows.caller import Caller
 from orbit_sdk.worker.workflows.reconciling import Done, NotDone
+from orbit_sdk.worker.workflows.step_limits import require_room
 from orbit_sdk.worker.workflows.step_options import StepFunction
 from orbit_sdk.worker.workflows.steps import Steps, Store
 
@@ -168,9 +168,5 @@ def _encoded(result: object) -> str:
 def _encoded_for_step(steps: Steps, name: str, result: object) -> str:
     """Orbit would check the task's limits only after the commit."""
     text = _encoded(marked(result))
-    earlier = [value for step, value in steps.done.copy().items() if not step.startswith(SIGNAL_PREFIX)]
-    texts = [text, *(encode_text(marked(value)) for value in earlier)]
-    if len(texts) > STEPS_MAX or sum(len(one.encode()) for one in texts) > STEP_RESULTS_BYTES_MAX:
-        limits = f"{STEPS_MAX} steps or {STEP_RESULTS_BYTES_MAX} bytes of results"
-        raise Fail("STEP_LIMIT", f"with step {name!r}, the task would have more than {limits}")
+    require_room(steps.done, f"step {name!r}", size=len(text.encode()))
     return text

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from orbit_sdk.encoding.jsoncodec import encode_text
-from orbit_sdk.limits import STEP_RESULTS_BYTES_MAX, STEPS_MAX
 from orbit_sdk.shared.gathers import GatherPart, packed, part_name
+from orbit_sdk.worker.workflows.step_limits import has_room
 
 _RECORD_BYTES = 200  # of a gather's record, without the ids
 
@@ -58,6 +58,4 @@ def new_part(parent_id: str, order: str, task_ids: Mapping[int, str]) -> dict[st
 def fits_step_limits(part: Mapping[str, Any], done: Mapping[str, Any], children: int) -> bool:
     """Whether the task's step limits allow this part, and after it the record of the whole gather."""
     gather_bytes = len(packed(["0" * 32] * children)) + _RECORD_BYTES
-    used_bytes = sum(len(encode_text(result).encode()) for result in (part, *done.values()))
-    steps = len(done) + 3  # with the part, the gather and its outcomes
-    return steps <= STEPS_MAX and used_bytes + gather_bytes <= STEP_RESULTS_BYTES_MAX
+    return has_room(done, size=len(encode_text(part)) + gather_bytes, steps=3)  # the part, the gather and its outcomes

@@ -8,9 +8,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode_text
+from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode, encode_text
 from orbit_sdk.encoding.values import marked
-from orbit_sdk.errors import IdempotencyConflict
+from orbit_sdk.errors import IdempotencyConflict, InvalidRequest
+from orbit_sdk.limits import PAYLOAD_BYTES_MAX
 from orbit_sdk.models.tasks import SubmitTask, Task
 from orbit_sdk.worker.outcomes import Fail
 from orbit_sdk.worker.workflows import step_codec
@@ -20,6 +21,7 @@ from orbit_sdk.worker.workflows.gather_parts import GatherParts, fits_step_limit
 from orbit_sdk.worker.workflows.journal import STEP_CHANGED, Journal
 from orbit_sdk.worker.workflows.publishing import BacklogFull, ChildOutcome
 from orbit_sdk.worker.workflows.step_codec import GatherRecord
+from orbit_sdk.worker.workflows.step_limits import require_room
 from orbit_sdk.worker.workflows.waits import Waits
 from orbit_sdk.worker.workflows.work import Call, Work
 
@@ -81,6 +83,7 @@ class Gathers:
             raise _children_changed(gather.name)
         if unchecked := parts.unchecked:
             yield from _require_same_children(gather, unchecked)
+        self._check_limits(gather, fingerprint)
         task_ids = parts.task_ids
         missing = [position for position in range(len(gather.children)) if position not in task_ids]
         try:
@@ -95,6 +98,18 @@ class Gathers:
         children = [task_ids[position] for position in sorted(task_ids)]
         parent_id = parts.first_parent_id or self._task_id
         yield from self._journal.record(gather.name, GatherRecord(parent_id, str(fingerprint), children).encode())
+
+    def _check_limits(self, gather: Gather, fingerprint: Fingerprint) -> None:
+        """Raise the errors that would otherwise come after some of the children have been submitted."""
+        for position, child in enumerate(gather.children):
+            if (size := len(encode(child.payload))) > PAYLOAD_BYTES_MAX:
+                reason = f"must be at most {PAYLOAD_BYTES_MAX} bytes, not {size}"
+                raise InvalidRequest(f"children[{position}].payload", reason)
+        count = len(gather.children)
+        record = GatherRecord(self._task_id, str(fingerprint), ["0" * 32] * count).encode()
+        require_room(
+            self._journal.done, f"the IDs of the {count} children of {gather.name!r}", size=len(encode(record))
+        )
 
     def _wait_for_capacity(self, gather: Gather, parts: GatherParts, order: str, accepted: Mapping[int, str]) -> Work:
         """Record the children that this attempt added, and suspend the task. Returns only if the task must not wait."""

@@ -13,6 +13,7 @@ import json
 from collections import Counter
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import accumulate
 from operator import attrgetter
 from typing import Any
 
@@ -22,7 +23,7 @@ from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.tasks import inquiry_rows, restored
 from tasks_app.domain.tasks.rows import LockedTasks, TaskRow, require_own
 from tasks_app.domain.tasks.transitions import Ledger
-from tasks_app.domain.tasks.workflows.step_records import conceal
+from tasks_app.domain.tasks.workflows.step_records import Kind, conceal, decode
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import format_rfc3339
 from tasks_app.limits import FRAME_BYTES_MAX, KIB, NAME_LENGTH_MAX, STEP_RESULTS_BYTES_MAX, STEPS_MAX
@@ -36,6 +37,7 @@ CONFLICT, LIMIT = "STEP_CONFLICT", "STEP_LIMIT"
 STEPS_BYTES_MAX = FRAME_BYTES_MAX - 64 * KIB  # per response to `start`; the steps of a single task always fit
 _ENTRY_BYTES = 64  # overhead of a step in a message, excluding its name and result
 _ENTRY_BYTES_MAX = _ENTRY_BYTES + 4 * NAME_LENGTH_MAX  # with the longest name
+_OUTCOMES_SUFFIX = ":ended"
 FINISHED = (StepState.DONE, StepState.SIGNAL)
 FRAME_FULL = f"a task's steps and signals must not exceed {STEPS_BYTES_MAX} bytes in total, including their names"
 
@@ -128,6 +130,7 @@ class TaskSteps:
     sizes: Counter[str] = field(default_factory=Counter)  # bytes of results, by state
     last_number: int = 0
     changed: set[str] = field(default_factory=set)
+    copies: list[_Step] | None = None  # of the outcomes of gathers; loaded only at a limit
 
     def report(self, item: StepItem) -> Answer:
         """Applies a worker's report: RECORDED or ALREADY. Raises StepRefused."""
@@ -160,6 +163,8 @@ class TaskSteps:
         is_new = step is None or step.state == StepState.UNDONE
         added_bytes = size if step is None else max(0, size - step.size)  # A correction replaces the old result.
         if state in (StepState.OPEN, StepState.DONE):
+            if not name.endswith(_OUTCOMES_SUFFIX):
+                self._make_room(added_bytes, is_new=is_new)
             self._require_budget(added_bytes, is_new=is_new)
         if state is not StepState.UNDONE:
             self._require_room_in_frame(entry_bytes(name, size) if is_new else added_bytes)
@@ -177,6 +182,30 @@ class TaskSteps:
         step.done_at = now_us if state in FINISHED else None
         self.changed.add(name)
         return step
+
+    def _make_room(self, added_bytes: int, *, is_new: bool) -> None:
+        """Drops copies of children's outcomes if the step then fits. A worker reads those outcomes again."""
+        excess_steps = self.counts[StepState.OPEN] + self.counts[StepState.DONE] + is_new - STEPS_MAX
+        excess_bytes = self.sizes[StepState.DONE] + added_bytes - STEP_RESULTS_BYTES_MAX
+        if excess_steps <= 0 and excess_bytes <= 0:
+            return
+        copies = [one for one in self._outcome_copies if one.state == StepState.DONE]
+        for count, freed_bytes in enumerate(accumulate(one.size for one in copies), start=1):
+            if count >= excess_steps and freed_bytes >= excess_bytes:
+                for one in copies[:count]:
+                    self.put(one.name, StepState.UNDONE, None)
+                return
+
+    @property
+    def _outcome_copies(self) -> list[_Step]:
+        """The largest come first. Those with a failure come last, because a child's replay can change its outcome."""
+        if self.copies is None:
+            entries = decode(Step.objects.filter(task_id=self.row.task_id, state=StepState.DONE))
+            names = [entry.last.name for entry in entries if entry.kind is Kind.GATHER and entry.last is not None]
+            if names:
+                self.steps = load(self.tx, [self.row], names)[self.row.task_id].steps | self.steps
+            self.copies = sorted((self.steps[name] for name in names), key=lambda one: (_has_failure(one), -one.size))
+        return self.copies
 
     def _require_budget(self, added_bytes: int, *, is_new: bool) -> None:
         """Enforces the limits on steps. Signals are excluded: other clients send them, and `signals.py` limits them."""
@@ -196,6 +225,13 @@ class TaskSteps:
 
     def _unwritten_bytes(self) -> int:
         return sum(entry_bytes(name, self.steps[name].size) for name in self.changed)
+
+
+def _has_failure(copy: _Step) -> bool:
+    outcomes = json.loads(copy.result or "null", parse_int=float)  # `int` refuses very long numbers.
+    return isinstance(outcomes, list) and any(
+        isinstance(one, dict) and one.get("state") != "SUCCEEDED" for one in outcomes
+    )
 
 
 def result_bytes(result: str | None) -> int:

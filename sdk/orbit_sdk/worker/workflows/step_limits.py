@@ -1,0 +1,27 @@
+"""Applies Orbit's limits on steps before work is done whose record Orbit would refuse."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from orbit_sdk.encoding.jsoncodec import encode
+from orbit_sdk.encoding.values import marked
+from orbit_sdk.limits import SIGNAL_PREFIX, STEP_RESULTS_BYTES_MAX, STEPS_MAX
+from orbit_sdk.worker.outcomes import Fail
+from orbit_sdk.worker.workflows import step_codec
+
+
+def has_room(done: Mapping[str, Any], *, size: int, steps: int = 1) -> bool:
+    """Whether further steps with `size` bytes fit. Orbit drops the copied outcomes of gathers to make room."""
+    done = dict(done)  # Another thread may record a step.
+    gathers = [name for name, value in done.items() if step_codec.is_wait_record(value) and "children" in value]
+    copies = set(map(step_codec.outcomes_name, gathers))
+    kept = [value for name, value in done.items() if name not in copies and not name.startswith(SIGNAL_PREFIX)]
+    used = sum(len(encode(marked(value))) for value in kept if value is not None)
+    return len(kept) + steps <= STEPS_MAX and used + size <= STEP_RESULTS_BYTES_MAX
+
+
+def require_room(done: Mapping[str, Any], what: str, *, size: int) -> None:
+    """Raise Fail unless one more step with `size` bytes fits."""
+    if not has_room(done, size=size):
+        limits = f"{STEPS_MAX} steps or {STEP_RESULTS_BYTES_MAX} bytes of results"
+        raise Fail("STEP_LIMIT", f"with {what}, the task would have more than {limits}")

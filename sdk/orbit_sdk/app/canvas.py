@@ -20,11 +20,13 @@ from orbit_sdk.client.queue_names import look_up_queue
 from orbit_sdk.encoding.typed_writing import stored
 from orbit_sdk.encoding.values import marked, unmarked
 from orbit_sdk.encoding.wire import without_none
-from orbit_sdk.errors import ConfigError
+from orbit_sdk.errors import ConfigError, InvalidRequest
+from orbit_sdk.limits import PAYLOAD_BYTES_MAX, STEPS_MAX
 from orbit_sdk.models.debounce import Debounce
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION
+from orbit_sdk.worker.handling.large_flows import GROUP_PARTS_MAX, is_larger, shortened
 from orbit_sdk.worker.reporting.masking.scopes import masking_errors
 
 if TYPE_CHECKING:
@@ -118,6 +120,17 @@ class Flow:
         if self.then is not None:
             self.then._check_arguments(follows=True, inherits_key=inherits_key)
 
+    def _check_length(self, *, has_deadline: bool) -> None:
+        """Raises InvalidRequest for a flow that would exceed a limit after some of its parts have run."""
+        what, parts_max = self.kind, GROUP_PARTS_MAX
+        if self.kind == "chain":  # Each part takes a step, and its deadline another.
+            what, parts_max = ("chain with expires_in", STEPS_MAX // 2) if has_deadline else ("chain", STEPS_MAX)
+        if len(self.parts) > parts_max:
+            raise InvalidRequest("flow", f"a {what} can have at most {parts_max} parts, not {len(self.parts)}")
+        for one in (*self.parts, self.then):
+            if isinstance(one, Flow):
+                one._check_length(has_deadline=has_deadline)
+
     def _restored_result(self, result: Any) -> Any:
         if self.kind == "group":
             return [one._restored_result(item) for one, item in zip(self.parts, result, strict=True)]
@@ -149,11 +162,13 @@ class Flow:
 
         `priority`, `expires_in` and `fairness_key` apply to every part. `debounce` applies to the flow as a whole.
 
-        Raises TypeError if a part does not accept its arguments. Other errors are as for `AppTask.apply_async`.
+        Raises TypeError if a part does not accept its arguments, and InvalidRequest if the flow is too large.
+        Other errors are as for `AppTask.apply_async`.
         """
         first = self._first_task
         first.app.config.checked_priority(priority, "priority")
         inherits_key = fairness_key is not None
+        self._check_length(has_deadline=expires_in is not None)
         self._check_arguments(follows=False, inherits_key=inherits_key)
         priority_of = _default_priority if priority is None else lambda task: priority
         for one in dict.fromkeys(self.tasks):
@@ -165,7 +180,7 @@ class Flow:
         task = SubmitTask(
             first.queue,
             FLOW_HANDLER,
-            {"flow": whole},
+            _payload(whole),
             FLOW_VERSION,
             priority=self._own_priority(priority_of),
             retry=RetryPolicy.safe(),
@@ -177,7 +192,7 @@ class Flow:
 
         def legacy_form() -> SubmitTask:
             flow = unmarked(self.part(lambda one: one.priority, inherits_key=inherits_key))
-            return replace(task, payload={"flow": flow}, priority=priority)
+            return replace(task, payload=shortened({"flow": flow}), priority=priority)
 
         with masking_errors(whole, when=task.sensitive):
             handle = send(first.app, key, task, legacy_form=legacy_form)
@@ -203,6 +218,14 @@ class Flow:
         """The highest priority of any part. None if a part has no priority, because that part would inherit it."""
         priorities = [priority_of(task) for task in self.tasks]
         return None if None in priorities else max(one for one in priorities if one is not None)
+
+
+def _payload(flow: Mapping[str, Any]) -> dict[str, Any]:
+    payload = shortened({"flow": flow})
+    if is_larger(payload, PAYLOAD_BYTES_MAX):
+        rule = f"the arguments of all parts of a flow must be at most {PAYLOAD_BYTES_MAX} bytes together"
+        raise InvalidRequest("task.payload", f"{rule}: pass IDs instead of data, or use enqueue_many() or ctx.gather()")
+    return payload
 
 
 def _common_fairness_key(flow: Mapping[str, Any]) -> str | None:

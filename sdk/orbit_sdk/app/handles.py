@@ -13,6 +13,8 @@ from orbit_sdk.models.tasks import Accepted, Task
 from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.controls import Control, Controls, DirectControl
 from orbit_sdk.tasks.reading import TaskReader
+from orbit_sdk.worker.handling.flows import FLOW_HANDLER
+from orbit_sdk.worker.handling.large_flows import full_result
 
 if TYPE_CHECKING:
     from orbit_sdk.app.app import App
@@ -119,7 +121,8 @@ class TaskHandle(Controls, Generic[R]):
         """
         task = self._reader().wait(self.task_id, timeout)
         if task.state is TaskState.SUCCEEDED:
-            return cast(R, (self._restore or unwrapped)(task.result))
+            result = full_result(task.result, lambda: self._client) if task.handler == FLOW_HANDLER else task.result
+            return cast(R, (self._restore or unwrapped)(result))
         if task.state is TaskState.CANCELED and task.superseded_by is not None:
             raise TaskSuperseded(task)
         if task.state is TaskState.CANCELED:

@@ -1,0 +1,85 @@
+"""Shortens the payload and the result of a flow that would exceed Orbit's size limits. Other flows are unchanged.
+
+A short flow is `{"templates": [task, …], "short": part}`. Each task in `part` is `[template's index, args, members]`,
+where the optional `members` differ from the template's. A worker that predates this form fails the flow.
+
+The short result of a group is `{"$orbit.results_of": ids}`. Its handle reads the results from those tasks.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
+
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.encoding.jsoncodec import InvalidJson, encode
+from orbit_sdk.errors import OrbitError
+from orbit_sdk.limits import PAYLOAD_BYTES_MAX
+from orbit_sdk.shared.gathers import packed, unpacked
+from orbit_sdk.worker.workflows.publishing import ChildPublisher
+
+GROUP_PARTS_MAX: Final = 10_000  # Their ids must fit into a short result.
+_RESULTS_OF: Final = "$orbit.results_of"
+
+
+def is_larger(value: object, bytes_max: int) -> bool:
+    """Whether the value's JSON exceeds the limit. An invalid value gets its own error when it is sent."""
+    try:
+        return len(encode(value)) > bytes_max
+    except InvalidJson:
+        return False
+
+
+def shortened(payload: dict[str, Any]) -> dict[str, Any]:
+    """Return the payload of a flow, in the short form if it is too large."""
+    if not is_larger(payload, PAYLOAD_BYTES_MAX):
+        return payload
+    templates: dict[tuple[str, ...], tuple[int, dict[str, Any]]] = {}
+
+    def shorten(task: Mapping[str, Any]) -> list[Any]:
+        first = len(templates), {**task, "args": [], "kwargs": {}}
+        index, template = templates.setdefault((task["handler"], *task), first)
+        members = {name: value for name, value in task.items() if name != "args" and value != template[name]}
+        return [index, task["args"], members] if members else [index, task["args"]]
+
+    short = _with_tasks(payload["flow"], shorten)
+    return {**payload, "flow": {"templates": [template for _, template in templates.values()], "short": short}}
+
+
+def expanded(flow: Mapping[str, Any]) -> Any:
+    """Return the ordinary form of a flow that may be short."""
+
+    def expand(task: Sequence[Any]) -> dict[str, Any]:
+        index, args, *members = task
+        return {**flow["templates"][index], "args": args, **dict(*members)}
+
+    return _with_tasks(flow["short"], expand) if "short" in flow else flow
+
+
+def _with_tasks(part: Any, convert: Callable[[Any], Any]) -> Any:
+    if isinstance(part, list) or "handler" in part:
+        return convert(part)
+    return {
+        name: _with_tasks(inner, convert) if name == "then" else [_with_tasks(one, convert) for one in inner]
+        for name, inner in part.items()
+    }
+
+
+def short_result(task_ids: Sequence[str]) -> dict[str, str]:
+    return {_RESULTS_OF: packed(task_ids)}
+
+
+def has_short_result(result: object) -> bool:
+    if isinstance(result, list):
+        return any(map(has_short_result, result))
+    return isinstance(result, dict) and result.keys() == {_RESULTS_OF}
+
+
+def full_result(result: Any, client: Callable[[], OrbitClient]) -> Any:
+    """Replace each short result in a flow's result with the results of its parts."""
+    if not has_short_result(result):
+        return result
+    if isinstance(result, dict):
+        outcomes = ChildPublisher(client().credentials, client=client()).outcomes(unpacked(result[_RESULTS_OF]))
+        if outcomes is None:
+            raise OrbitError("the result of the flow refers to a part that has not ended")
+        result = [outcome.result for outcome in outcomes]
+    return [full_result(item, client) for item in result]

@@ -313,3 +313,11 @@ class TestDebounce:
         entered, field = case
         assert list(operator.post(SUBMIT, filled(operator, world, **entered)).context["form"].errors) == [field]
         assert not Task.objects.exists()
+
+
+def test_a_held_key_is_listed_until_its_hold_is_lifted(world: World, operator):
+    key = world.held_key()
+    assert [one.pk for one in listed(operator, KEYS)] == [key.pk]
+    assert "On hold" in text(operator.get(KEYS))
+    send(operator, "fairnesskey.lift-hold", key)
+    assert not listed(operator, KEYS)

@@ -1,4 +1,4 @@
-"""The admin pages of fairness keys: the list of keys with their own settings, and a page for any key."""
+"""The admin pages of fairness keys: the list of keys with their own settings or a hold, and a page for any key."""
 
 from collections.abc import Callable
 from typing import Any
@@ -20,6 +20,7 @@ from tasks_app.admin.tenants import key_actions, key_summary
 from tasks_app.admin.tenants.limit_forms import limit_text, start_rate_text
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.ids import is_id
+from tasks_app.instants import process_now_us
 from tasks_app.models import FairnessKey, Queue
 
 
@@ -98,7 +99,7 @@ class FairnessKeyAdmin(OrbitModelAdmin):
     # -- The list
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[FairnessKey]:
-        return super().get_queryset(request).filter(key_summary.HAS_SETTINGS)
+        return super().get_queryset(request).filter(key_summary.HAS_SETTINGS | Q(held_until__gt=process_now_us()))
 
     def indexed_conditions(self, request: HttpRequest, term: str) -> list[Q]:
         """The index of keys starts with the queue."""

@@ -120,8 +120,8 @@ class TestTimeline:
         run(steps.step("lookalike", lambda: lookalike, (), {}, once=False, refused=()))
         run(steps.step("plain:ended", lambda: 1, (), {}, once=False, refused=()))
         run(steps.sleep("cool down", 600))
-        run(steps.wait_for("approved", 600, None))
-        run(sdk_steps(offer, woken_at=to_datetime(now() + 900 * SECOND)).wait_for("paid", 1, None))
+        run(steps.wait_for(["approved"], 600))
+        run(sdk_steps(offer, woken_at=to_datetime(now() + 900 * SECOND)).wait_for(["paid"], 1))
         run(steps.record(GatherParts("boxes", {}).next_step_name, new_part(child_id, "order", {0: child_id})))
         run(
             steps.gather(

@@ -183,9 +183,9 @@ def queues_and_limits(page):
 
 def results(page):
     contains(("READY\n", "RUNNING\n"), page.run("order.result_id"))
-    equal(ended(page["result"]).result["approved_by"], "ada")
+    equal(ended(page["result"]).result["by"], "ada")
     page.run("transaction.atomic")
-    equal(ended(page["result"]).result["approved_by"], "policy")
+    equal(ended(page["result"]).result["by"], "policy")
     equal(page.run("result.refusals"), "")
     page.run("enqueue_many", subscribers=[page["order"]])
     ended(*page["results"])

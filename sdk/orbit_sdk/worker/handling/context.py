@@ -381,7 +381,9 @@ class Context:
             raise
         were_awaited = await self.steps_ended()
         if self._steps is not None and (ending := self._steps.snooze or self._steps.tries.backoff) is not None:
-            raise self._steps.open_step_error or await adrive(self._steps.fail(ending), aperform)
+            if self._steps.open_step_error is not None:
+                raise self._steps.open_step_error
+            raise await adrive(self._steps.fail(ending), aperform)
         self.require_no_wait()
         if not were_awaited:
             raise Fail("NOT_AWAITED", "the task returned without awaiting a step or a wait: add `await`")

@@ -199,7 +199,7 @@ class Steps:
         *,
         once: bool,
         refused: tuple[type[BaseException], ...],
-        store: Store,
+        store: Store = lambda value: value,
         reconcile: str | None = None,
         retry: StepRetry | None = None,
     ) -> Work:

@@ -262,7 +262,7 @@ def test_an_earlier_attempt_cannot_commit_a_step_that_has_failed_since():
         (lambda ctx: ctx.step("a", write, atomic="other"), "not in DATABASES"),
         (lambda ctx: ctx.step("a", lambda: ctx.step("b", write), atomic=True), "inside a step with atomic=True"),
         (transaction.atomic(lambda ctx: ctx.step("a", write, atomic=True)), "inside transaction.atomic()"),
-        (lambda ctx: ctx.step("a", write, "returns a model", atomic=True), "the result cannot be sent"),
+        (lambda ctx: ctx.step("a", write, "returns a model", atomic=True), "the model Group cannot be sent"),
         (
             lambda ctx: [ctx.step("a", lambda: "x" * (STEP_RESULTS_BYTES_MAX - 2)), ctx.step("b", write, atomic=True)],
             "bytes of results",

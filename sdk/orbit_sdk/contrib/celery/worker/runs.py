@@ -24,12 +24,11 @@ from orbit_sdk.errors import OrbitError
 from orbit_sdk.states import RetryMode
 from orbit_sdk.tasks.database_waits import may_repeat_atomic, wait_after_error
 from orbit_sdk.tasks.options import TaskOptions
-from orbit_sdk.tasks.retry_forecast import will_be_retried
 from orbit_sdk.worker.databases.django_connections import borrowed_blocks, reset_connections
 from orbit_sdk.worker.databases.guard import own_statements, waiting_for_database
 from orbit_sdk.worker.handling.atomic import run_atomic_task
-from orbit_sdk.worker.handling.context import Context
-from orbit_sdk.worker.outcomes import Fail, Report, Unknown
+from orbit_sdk.worker.handling.context import AttemptState, Context
+from orbit_sdk.worker.outcomes import Fail, Unknown
 
 COMMIT_PAUSES = (0.0, 0.1, 1.0, 3.0, 5.0, 10.0)  # in seconds, before each try to store an outcome
 CANNOT_BE_STORED = (EncodeError, DataError, TypeError, ValueError)
@@ -76,7 +75,7 @@ class Run(Trace):
         except Exception as error:
             if self._retries_failures:
                 wait_after_error(self._ctx, self._options, error)
-            if self._retries_failures and self._will_be_retried():
+            if self._retries_failures and self._has_attempts_left():
                 raise PolicyRetry("Retry by Orbit's policy", exc=error) from error
             raise
 
@@ -107,10 +106,10 @@ class Run(Trace):
         """`acks_late` and `atomic` repeat a task only after a crash."""
         return self._options.retry is not None and self._options.retry.mode == RetryMode.SAFE
 
-    def _will_be_retried(self) -> bool:
+    def _has_attempts_left(self) -> bool:
         ctx = self._ctx
         try:
-            return will_be_retried(ctx, Report("FAILED"))
+            return ctx.attempt < AttemptState(ctx).publisher.client.get_task(ctx.task.task_id).max_attempts
         except OrbitError as error:  # If this was the last attempt, the follower stores the failure.
             ctx.log.warning("cannot read how many attempts the task has: %s", error)
             return True

@@ -1,7 +1,7 @@
 """Injects faults into nodes, workers, clients and the database under load, and audits every task from outside.
 
 `python -m tests.faults.torture --minutes 10 --seed 1` (or `make torture`) starts a private database, two nodes whose
-TLS connections to it can lose answers, clients and workers of two applications, and three Django projects. Several
+TLS connections to it can lose answers, clients and workers of two applications, and four Django projects. Several
 series of faults, dealt from the seed, run side by side: for the database, for processes, for each project, for the one
 of the Celery project's three copies that holds the shared jobs, old snapshots, limits that are set and removed, and a
 server of 1.7.0 that comes and goes. At the end everything is repaired, all work must end, and the auditor joins what
@@ -31,10 +31,12 @@ from tests.faults import keyed_load, old_server
 from tests.faults.acts import Act, freeze
 from tests.faults.audit_bursts import audit_bursts
 from tests.faults.audit_celery import audit_celery, celery_task_ids
+from tests.faults.audit_failures import MODULE, courier_task_ids
 from tests.faults.audit_keys import audit_key_rows, audit_keys
 from tests.faults.audit_outbox import LOSSES_MAX, audit_outbox
 from tests.faults.audit_outcomes import audit_outcomes, audited_task_ids, read_evidence
 from tests.faults.audit_retry_requests import audit_retry_requests
+from tests.faults.audit_snoozes import audit_snoozes, read_attempts
 from tests.faults.audit_unique import audit_unique, unique_tasks
 from tests.faults.auditor import (
     ENDS,
@@ -49,12 +51,14 @@ from tests.faults.auditor import (
     starts_with_a_finish,
 )
 from tests.faults.count_samples import CountSamples
+from tests.faults.courier_processes import Courier
 from tests.faults.database_servers import DatabaseServer, outage_errors
 from tests.faults.depot_processes import KILLS, Depot
 from tests.faults.killable import CONCURRENCY, SAFE, SECRET, AnyNode, Orders
 from tests.faults.limit_changes import LimitChanges
 from tests.faults.load_minimums import (
     CASES_MIN,
+    COURIER_MIN,
     LIMITS_MIN,
     OLD_SERVER_MIN,
     OUTCOMES_MIN,
@@ -151,7 +155,8 @@ class Torture(Stage):
         self.plan_ms = PLAN_MS_SATURATED if bulk or transfers else PLAN_MS
         self.teller = Teller(server, self, tls) if transfers and beside is None else None
         self.depot = Depot(server, self, tls) if beside is None else None
-        self.projects: list[Project] = [project for project in (self.shop, self.teller, self.depot) if project]
+        self.courier = Courier(server, self, tls) if cases_min and beside is None else None
+        self.projects: list[Project] = [one for one in (self.shop, self.teller, self.depot, self.courier) if one]
         self.takeovers = Takeovers(self.depot, self) if self.depot else None
         self.snapshots = Snapshots([self.database, *(project.database for project in self.projects)], self.stopped)
         self.samples = CountSamples(self)
@@ -172,6 +177,8 @@ class Torture(Stage):
         observers: list[Callable[[], None]] = [self.look, self.samples.watch]
         if self.depot:  # First, because its workers are slow to start on a busy machine.
             self.depot.start()
+        if self.courier:
+            self.courier.start()
         if self.teller:  # Its tenant has no operator.
             self.teller.start(transfers=sys.maxsize, rate=self.transfers, workers=WORKERS, slots=TELLER_SLOTS)
         loads = []
@@ -198,8 +205,7 @@ class Torture(Stage):
             self.shop.start(self.urls, pause=SHOP_PAUSE_SECONDS_WITH_BULK if self.bulk else SHOP_PAUSE_SECONDS)
             self.tenants.append(self.shop.tenant)
             observers.append(self.look_at_keys)
-        if self.depot:
-            self.tenants.append(self.depot.tenant)
+        self.tenants += [project.tenant for project in (self.depot, self.courier) if project]
         return [*observers, *(partial(self.operate, number) for number in range(len(self.tenants)))]
 
     def _limit_keys(self, number: int, queue_id: str) -> Callable[[], None]:
@@ -324,6 +330,7 @@ class Torture(Stage):
             "project": self.shop.faults() if self.shop else {},
             "teller": self.teller.faults() if self.teller else {},
             "depot": self.depot.faults() if self.depot else {},
+            "courier": self.courier.faults() if self.courier else {},
             "shared jobs": self.takeovers.faults() if self.takeovers else {},
             "snapshots": self.snapshots.faults(),
             "limits": self.limit_changes.faults() if is_long else {},
@@ -368,7 +375,7 @@ class Torture(Stage):
         if task["state"] != "UNKNOWN":
             return True
         decide = self.depot.decide if self.depot and task["handler_version"] == "celery" else self._decide_by_books
-        if decision := decide(task):
+        if decision := {"decision": "FAILED"} if task["handler"].startswith(MODULE) else decide(task):
             api.post(f"/v1/tasks/{task_id}:reconcile", {"revision": task["revision"], "reason": "checked", **decision})
         return False
 
@@ -464,6 +471,9 @@ class Torture(Stage):
             if depot := self.depot:  # Its follower may still have to pass on a decision, and so continue a canvas.
                 self._await_zero("findings about Celery", lambda: len(audit_celery(depot.evidence()).faults), pause=1)
                 depot.await_copies()
+            if courier := self.courier:  # Its follower may not have seen the last failures yet.
+                self._await_zero("findings about on_failure", lambda: len(courier.audit().faults), pause=1)
+                self._empty_outbox(courier)  # A second call for a failure could still be there.
             self._await_none("rows of idle keys", database, IDLE_KEYS)
         if len(self.checkouts) > 1:
             self._complete_upgrade()
@@ -521,7 +531,8 @@ class Torture(Stage):
     def judge(self) -> None:
         history = History.read(self.folder.glob("*.history"))
         with self.database() as database:
-            books = Books(self.folder, elsewhere=audited_task_ids(database) | celery_task_ids(database))
+            elsewhere = audited_task_ids(database) | celery_task_ids(database) | courier_task_ids(database)
+            books = Books(self.folder, elsewhere=elsewhere)
             self.result.broken += audit(database, history, books=books)
             self.result.broken += leases_were_kept(database, lease_ms=int(SETTINGS["ORBIT_LEASE_MS"]))
             slots = {name: orders.concurrency for name, (_, orders) in self.parties.items()}
@@ -567,6 +578,8 @@ class Torture(Stage):
             self._judge_outcomes(self.teller, history)
         if self.depot:
             self._judge_celery(self.depot)
+        if self.courier:
+            self._judge_failures_and_snoozes(self.courier, history)
         if self.takeovers:
             self.result.lines += self.takeovers.summary()
             self.result.broken += self.takeovers.too_rare(self.cases_min)
@@ -621,6 +634,14 @@ class Torture(Stage):
         report = audit_celery(depot.evidence())
         self.result.lines += [f"{case}: {count:,}" for case, count in sorted(report.counts.items())]
         self.result.broken += report.faults + celery_too_rare(report.counts, tasks=self.tasks, at_least=self.cases_min)
+
+    def _judge_failures_and_snoozes(self, courier: Courier, history: list[dict[str, Any]]) -> None:
+        with self.database() as database:
+            failures, snoozes = courier.audit(), audit_snoozes(read_attempts(database, history))
+        counts = failures.counts + snoozes.counts
+        self.result.lines += [f"{case}: {count:,}" for case, count in sorted(counts.items())]
+        self.result.broken += failures.faults + snoozes.faults
+        self.result.broken += too_rare(counts, COURIER_MIN, tasks=self.tasks, at_least=self.cases_min)
 
     def _list_faults(self, history: list[dict[str, Any]]) -> None:
         accepted_at = sorted(entry["at"] for entry in history if entry["event"] == "accepted")

@@ -1,0 +1,48 @@
+"""Runs the Django project in `courier` during a fault run: its web process and workers, and their faults."""
+
+import random
+from functools import partial
+
+from tests.faults.acts import Act, freeze
+from tests.faults.audit_failures import audit_failures, read_deliveries
+from tests.faults.auditor import Report
+from tests.faults.database_servers import DatabaseServer
+from tests.faults.projects import WEB, WORKER, Project
+from tests.faults.stage import Stage, Tls
+from tests.support.server import bootstrap
+
+NAME = "courier"  # of the project's database and of its application
+SLOTS = 4
+FROZEN_SECONDS = 6.0, 14.0  # longer than a lease
+CALM_SECONDS = 8.0  # before each fault, so that a killed worker has started again
+
+
+class Courier(Project):
+    def __init__(self, server: DatabaseServer, stage: Stage, tls: Tls) -> None:
+        super().__init__(NAME, bootstrap(server.url, application=NAME, namespace="one"), server, stage.folder, tls)
+        self._stage = stage
+
+    def start(self) -> None:
+        self._add("courier-web", WEB, self._stage.urls[0], "tests.faults.courier.web")
+        for number, url in enumerate(self._stage.urls):
+            self._add(f"courier-worker-{number}", WORKER, url, "django", "orbit", f"--concurrency={SLOTS}")
+
+    def faults(self) -> dict[str, Act]:
+        def inject(fault: Act, dice: random.Random) -> int | None:
+            return 0 if self._stage.stopped.wait(CALM_SECONDS) else fault(dice)
+
+        return {
+            "on_failure's worker killed": partial(inject, self._kill_worker),
+            "on_failure's worker frozen": partial(inject, self._freeze_worker),
+            "on_failure's COMMIT unanswered": partial(inject, partial(self._lose_commits, [b"tasks.notify"])),
+        }
+
+    def audit(self) -> Report:
+        with self._stage.database() as orbit, self.database() as project:
+            return audit_failures(*read_deliveries(orbit, project))
+
+    def _kill_worker(self, dice: random.Random) -> None:
+        self._restart(dice.choice(self.names(WORKER)), dice)
+
+    def _freeze_worker(self, dice: random.Random) -> None:
+        freeze(self.processes[dice.choice(self.names(WORKER))].pid, dice, FROZEN_SECONDS)

@@ -71,8 +71,13 @@ def test_the_snooze_of_a_branch_prevails_and_lets_a_once_step_end(return_excepti
 
 
 def test_an_inner_step_cannot_undo_a_once_step():
-    run = run_handler(lambda ctx, _: ctx.step("charge", lambda: ctx.step("mail", refuse), once=True), None)
-    assert run.outcome == "UNKNOWN"
+    def workflow(ctx, payload):
+        try:
+            ctx.step("charge", lambda: ctx.step("mail", refuse), once=True)
+        finally:
+            ctx.step("clean up", str)
+
+    assert run_handler(workflow, None).outcome == "UNKNOWN"
 
 
 def test_a_step_runs_again_if_its_exception_has_led_to_a_snooze():

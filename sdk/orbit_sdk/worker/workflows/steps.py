@@ -132,8 +132,8 @@ class Steps:
 
     @property
     def snooze(self) -> Snooze | None:
-        """The snooze that ends the attempt, once one has left a step."""
-        return prevailing_snooze(self._snoozes)
+        """The snooze that ends the attempt, once one has left a step. It must not hide an unknown outcome."""
+        return prevailing_snooze(self._snoozes) if self.open_step_error is None else None
 
     def next_gather_name(self) -> str:
         return self._gathers.next_name(self.current)

@@ -392,7 +392,7 @@ def test_the_body_is_an_object(case: Case, caller: Caller):
 @with_a_body
 def test_an_action_whose_fields_are_all_optional_takes_an_empty_object_or_nothing(case: Case, caller: Caller, things):
     optional = case.path.endswith(
-        (":pause", ":resume", ":lift-hold", "}:replay", ":trigger", ":claim", ":confirm", "tasks:run-now")
+        (":pause", ":resume", ":lift-hold", "}:replay", ":trigger", ":claim", f"{ABSENT}:confirm", "tasks:run-now")
     )
     for content in (None, "{}"):
         case.call(caller, things, content=content, key=case.key and f"k-{content}").expect(

@@ -238,6 +238,9 @@ def test_no_operation_on_another_queue_changes_or_names_anything(tenant: Tenant,
             assert [task["code"] for task in answer.data["skipped"]] == ["PERMISSION_DENIED"]
             assert {one for one in foreign if one in text_of(answer)} == {request.body["tasks"][0]["task_id"]}
             continue
+        if request.path.startswith("/v1/failures:"):
+            assert answer.data == ({"task_ids": []} if request.path.endswith(":watch") else {})
+            continue
         assert answer.status == 403 or request.method == "GET" or request.path.endswith(":batch") or (
             answer.data["keys" if request.path.endswith(":release") else "items"] == []
         ), request  # fmt: skip

@@ -5,6 +5,7 @@ idempotency key prevents a duplicate after a crash, or when several processes ha
 """
 
 import logging
+import time
 from collections.abc import Callable, Collection
 from datetime import UTC
 from typing import Any, NamedTuple
@@ -31,7 +32,7 @@ from orbit_sdk.shared.failures import FAILURES_MAX, HANDLERS_MAX
 from orbit_sdk.worker.reporting.masking.scopes import masking
 
 _log = logging.getLogger("orbit_sdk.settled")
-CHECK_SECONDS = 1.0
+CHECK_SECONDS = 3.0  # less than the term of the job's lease
 
 
 class _Failure(NamedTuple):
@@ -52,6 +53,7 @@ class FailedTasks:
         self._client = client
         self._backend = orbit_backend(alias)
         self._entries = FailedEntries(destination_of(alias))
+        self._due_at = 0.0
 
     def watch(self) -> None:
         """Have failures recorded from now on. Raises ConfigError if Orbit cannot do that for this worker."""
@@ -63,8 +65,11 @@ class FailedTasks:
             raise ConfigError(f"on_failure needs a credential with tasks:read and workers:consume: {error}") from None
 
     def check(self) -> float:
-        """Handle some failures, and return the seconds until the next check."""
-        return 0.0 if self.run_once(with_outbox=self._entries.is_due) >= FAILURES_MAX else CHECK_SECONDS
+        """Handle some failures if that is due, and return the seconds until the next check."""
+        now = time.monotonic()
+        if now >= self._due_at and self.run_once(with_outbox=self._entries.is_due) < FAILURES_MAX:
+            self._due_at = now + CHECK_SECONDS
+        return max(0.0, self._due_at - time.monotonic())
 
     def catch_up(self) -> None:
         while self.run_once() >= FAILURES_MAX:

@@ -78,7 +78,7 @@ class SettledTasks:
             return [*(followed() if followed else ()), *(f"on_failure:{name}" for name in watched)]
 
         def read() -> float:
-            pause = failures.check() if failures else IDLE_SECONDS
+            pause = failures.check() if failures and failures.watched() else IDLE_SECONDS
             if followed is None or followed():
                 pause = min(pause, pause_after(self.run_once(wait_ms=WAIT_MS if pause else None)))
             return pause

@@ -117,7 +117,7 @@ def requests_of(tenant: Tenant, queue: str, **task: Any) -> list[Request]:
         Request("POST", f"/v1/queues/{queue}/keys", {"key": queue, "weight": 2}),
         Request("PATCH", f"/v1/queues/{queue}/keys", {"key": queue, "weight": 3}),
         Request("PATCH", f"/v1/queues/{queue}", {"revision": "1", "max_running": 50}),
-        *(Request("POST", f"/v1/queues/{queue}:{action}") for action in ("pause", "resume")),
+        *(Request("POST", f"/v1/queues/{queue}:{action}") for action in ("pause", "resume", "lift-hold")),
         Request("POST", "/v1/plans", {"name": f"{queue}-new", "definition": definition}),
         Request(
             "POST",

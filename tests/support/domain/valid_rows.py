@@ -19,6 +19,7 @@ def an_id(number: int) -> str:
 # A valid row of each table. Those of tasks are READY; `STATES` says what else the other states need.
 VALID: dict[type[models.Model], Row] = {
     orbit.Application: {"application_id": an_id(1), "name": "app", "created_at": AT},
+    orbit.FailureWatch: {"watch_id": 1, "namespace_id": an_id(2), "handler": "h", "expires_at": AT},
     orbit.Namespace: {
         "namespace_id": an_id(2), "application_id": an_id(1), "name": "ns", "environment": "test", "policy": "AGED",
         "created_at": AT,

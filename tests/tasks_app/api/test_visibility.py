@@ -167,6 +167,7 @@ def test_no_action_alone_reveals_contents_that_it_could_not_read(site: Site):
     assert {request.operation for request in requests} == needed.keys()
     needed[Request("POST", "/v1/tasks:cancel").operation] = None  # It needs two actions, so each alone is refused.
     needed[Request("POST", "/v1/tasks:run-now").operation] = None
+    needed |= {Request("POST", f"/v1/failures:{verb}").operation: None for verb in ("watch", "confirm")}
     needed |= {request.operation: None for request in ALERT_REQUESTS}  # These also need two actions.
     callers = {action: Caller.of(tenant, actions=[action]) for action in Action}
     seen: set[tuple[Action, Action]] = set()

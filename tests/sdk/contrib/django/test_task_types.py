@@ -18,6 +18,8 @@ from orbit_sdk.contrib.django.defining.task import UsingOptions
 from orbit_sdk.contrib.django.tasks import OrbitTask, OrbitTaskResult
 from orbit_sdk.tasks.options import CALL_NAMES, NAMES
 
+ONLY_FOR_DJANGO = {"on_failure", "step_retry"}
+
 
 def keywords(function: Callable[..., object]) -> set[str]:
     return {one.name for one in inspect.signature(function).parameters.values() if one.kind is one.KEYWORD_ONLY}
@@ -27,7 +29,7 @@ def keywords(function: Callable[..., object]) -> set[str]:
     ("typed", "function", "shared"),
     [
         (DecoratorOptions, task, NAMES),
-        (AppOptions, App.task, NAMES),
+        (AppOptions, App.task, set(NAMES) - ONLY_FOR_DJANGO),
         (UsingOptions, compat.Task.using, CALL_NAMES),
         (SubmitOptions, AppTask.apply_async, CALL_NAMES),
     ],

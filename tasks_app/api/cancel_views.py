@@ -8,7 +8,7 @@ from django.http import HttpResponse
 from rest_framework.request import Request
 
 from tasks_app import limits
-from tasks_app.api.cursors import sign_cursor, unsign_cursor
+from tasks_app.api.cursors import sign_cursor, tag_binding, unsign_cursor
 from tasks_app.api.endpoints import Endpoint, reason_of
 from tasks_app.api.openapi import Returns, operation
 from tasks_app.databases.transactions import database_now_us
@@ -49,11 +49,11 @@ class TasksCancel(Endpoint):
         fields = self.fields()
         task_filter, is_dry_run = _filter(fields), bool(fields.boolean("dry_run"))
         order = CancelOptions(self.actor, reason_of(fields), children=bool(fields.boolean("children")))
-        *filters, fairness_key = astuple(task_filter)
+        *filters, fairness_key, tag = astuple(task_filter)
         if fairness_key is not None:  # only if set, so that nodes of earlier releases share other cursors
             filters.append(fairness_key)
         # A dry run's cursor must not continue a real run, which would skip the tasks that were only counted.
-        binding = ["cancel", self.principal.namespace_id, *filters, order.children, is_dry_run]
+        binding = ["cancel", self.principal.namespace_id, *filters, order.children, is_dry_run, *tag_binding(tag)]
         cursor = fields.string("cursor")
         if cursor is None and not is_dry_run:
             # This comes first, so that the selection includes the tasks that arrive until it is stored.
@@ -104,6 +104,7 @@ def _filter(fields: Fields) -> TaskFilter:
         created_to=fields.instant("created_to"),
         parent_task_id=fields.identity("parent_task_id"),
         fairness_key=name_filter(fields, "fairness_key", length_max=limits.NAME_LENGTH_MAX),
+        tag=name_filter(fields, "tag", length_max=limits.NAME_LENGTH_MAX),
     )
     faults = Faults()
     faults.range("priority", task_filter.priority, limits.STRICT_PRIORITY_MIN, limits.STRICT_PRIORITY_MAX)

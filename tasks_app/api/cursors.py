@@ -23,6 +23,11 @@ class _Utf8Json:
         return json.loads(data)
 
 
+def tag_binding(tag: str | None) -> list[list[str]]:
+    """Returns what the filter `tag` adds to a binding. Without it, nodes of earlier releases share the cursor."""
+    return [] if tag is None else [["tag", tag]]
+
+
 def sign_cursor(binding: Sequence[Any], position: Any) -> str:
     """A cursor for `position` (plain JSON) in the list that `binding` describes: its name, namespace and filters."""
     return _signer().sign_object([_fingerprint(binding), position], serializer=_Utf8Json)

@@ -260,6 +260,7 @@ def _task(task: TaskView, policy: Policy, *, payload: Any, error: Any, waiting: 
         "resource_key": task.resource_key,
         "fairness_key": task.fairness_key,
         "unique_key": task.unique_key,
+        "tags": list(task.tags) or None,
         "sensitive": True if task.is_sensitive else None,
         "erased_at": _instant(task.erased_at),
         "created_at": format_rfc3339(task.created_at),

@@ -5,6 +5,8 @@ from typing import Final
 from django.http import HttpResponse
 from rest_framework.request import Request
 
+from tasks_app import limits
+from tasks_app.api.cancel_views import name_filter
 from tasks_app.api.documents import batch_document
 from tasks_app.api.endpoints import reason_of, revision_of
 from tasks_app.api.openapi import IDEMPOTENCY_KEY, Returns, operation
@@ -106,6 +108,7 @@ def _selection(fields: Fields) -> ReplayCriteria:
         queue_id=fields.required_identity("queue_id"),
         states=frozenset(map(TaskState, states)),
         handler=fields.string("handler"),
+        tag=name_filter(fields, "tag", length_max=limits.NAME_LENGTH_MAX),
         limit=fields.required_integer("limit"),
         priority=fields.integer("priority"),
     )

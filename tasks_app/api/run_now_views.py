@@ -7,7 +7,7 @@ from rest_framework.request import Request
 
 from tasks_app import limits
 from tasks_app.api.cancel_views import name_filter
-from tasks_app.api.cursors import sign_cursor, unsign_cursor
+from tasks_app.api.cursors import sign_cursor, tag_binding, unsign_cursor
 from tasks_app.api.endpoints import Endpoint, reason_of, revision_of
 from tasks_app.api.openapi import Returns, operation
 from tasks_app.api.references import accepts_reference
@@ -58,7 +58,8 @@ class TasksRunNow(Endpoint):
     def post(self, request: Request) -> HttpResponse:
         fields = self.fields()
         criteria, reason, is_dry_run = _criteria(fields), reason_of(fields), bool(fields.boolean("dry_run"))
-        binding = ["run-now", self.principal.namespace_id, *astuple(criteria), is_dry_run]
+        *filters, tag = astuple(criteria)
+        binding = ["run-now", self.principal.namespace_id, *filters, is_dry_run, *tag_binding(tag)]
         as_of, after = _as_of(fields), None
         if (cursor := fields.string("cursor")) is not None:
             as_of, after = unsign_cursor(cursor, binding)
@@ -84,6 +85,7 @@ def _criteria(fields: Fields) -> run_now.Criteria:
         queue_id=fields.identity("queue_id"),
         handler=name_filter(fields, "handler"),
         fairness_key=name_filter(fields, "fairness_key", length_max=limits.NAME_LENGTH_MAX),
+        tag=name_filter(fields, "tag", length_max=limits.NAME_LENGTH_MAX),
         error_code=name_filter(fields, "error_code", length_max=limits.ERROR_CODE_LENGTH_MAX),
         delayed=bool(fields.boolean("delayed")),
     )

@@ -13,6 +13,7 @@ from rest_framework.request import Request
 from tasks_app import limits
 from tasks_app.api import long_polling, visibility
 from tasks_app.api.context import CLIENT_GONE, header_once, header_values
+from tasks_app.api.cursors import tag_binding
 from tasks_app.api.documents import attempt_document, batch_document, receipt_document, step_document, task_summary
 from tasks_app.api.endpoints import Endpoint, reason_of, revision_of
 from tasks_app.api.enqueue_times import ENQUEUED, FROM_ACCEPTANCE, enqueue_times, indexes_from_acceptance
@@ -137,6 +138,7 @@ class Tasks(TaskEndpoint):
             Parameter("priority", PRIORITY),
             Parameter("resource_key", STRING),
             Parameter("fairness_key", ref("Name")),
+            Parameter("tag", ref("Name")),
             Parameter("created_from", _INSTANT, "Return only tasks accepted at or after this time."),
             Parameter("created_to", _INSTANT, "Return only tasks accepted before this time."),
             Parameter(
@@ -159,7 +161,7 @@ class Tasks(TaskEndpoint):
         binding = [
             filters.parent_task_id or "tasks", self.principal.namespace_id, filters.queue_id,
             [state.value for state in filters.states], filters.handler, filters.priority, filters.resource_key,
-            filters.created_from, filters.created_to, filters.dead,
+            filters.created_from, filters.created_to, filters.dead, *tag_binding(filters.tag),
         ]  # fmt: skip
         if filters.fairness_key is not None:  # only if set, so that nodes of earlier releases share other cursors
             binding.append(filters.fairness_key)
@@ -397,6 +399,7 @@ def _filter(query: Query) -> TaskFilter:
         parent_task_id=parent_task_id,
         with_results=with_results,
         fairness_key=query.name("fairness_key"),
+        tag=query.name("tag"),
     )
 
 

@@ -7,6 +7,7 @@ from typing import Final
 from django.http import HttpResponse
 from rest_framework.request import Request
 
+from tasks_app.api.cursors import tag_binding
 from tasks_app.api.documents import Document
 from tasks_app.api.endpoints import Endpoint, reason_of, revision_of
 from tasks_app.api.openapi import CURSOR, LIMIT, Parameter, Returns, operation
@@ -33,6 +34,7 @@ class UnknownTasks(Endpoint):
             Parameter("incident_id", ref("Id")),
             Parameter("queue_id", ref("Id")),
             Parameter("handler", STRING),
+            Parameter("tag", ref("Name")),
             LIMIT,
             CURSOR,
         ],
@@ -40,7 +42,7 @@ class UnknownTasks(Endpoint):
         error_statuses=[404],
     )
     def get(self, request: Request) -> HttpResponse:
-        principal, handler = self.principal, self.query.text("handler")
+        principal, handler, tag = self.principal, self.query.text("handler"), self.query.name("tag")
         incident_id, queue_id = self.query.identity("incident_id"), self.query.identity("queue_id")
 
         def read(limit: int, after: str | None) -> tuple[list[UnknownTask], str | None]:
@@ -48,7 +50,7 @@ class UnknownTasks(Endpoint):
                 queues.get(principal, queue_id)
             matching = (
                 task
-                for task in incidents.unknown_tasks(principal.namespace_id, after=after or "")
+                for task in incidents.unknown_tasks(principal.namespace_id, after=after or "", tag=tag)
                 if principal.in_scope(task.queue_id)
                 and queue_id in (None, task.queue_id)
                 and handler in (None, task.handler)
@@ -57,7 +59,7 @@ class UnknownTasks(Endpoint):
             found = list(islice(matching, limit + 1))
             return found[:limit], found[limit - 1].task_id if len(found) > limit else None
 
-        binding = ["unknown", principal.namespace_id, incident_id, queue_id, handler]
+        binding = ["unknown", principal.namespace_id, incident_id, queue_id, handler, *tag_binding(tag)]
         return self.respond_with_page(binding, read, _document)
 
 

@@ -95,6 +95,7 @@ class Task(models.Model):
     is_sensitive = models.BooleanField(null=True, db_comment="true: the payload is hidden and later erased; else NULL")
     erased_at = InstantField(null=True, db_comment="when the sensitive payload was erased")
     retry_on_request = models.BooleanField(null=True, db_comment="true: NEVER stands for ON_REQUEST; else NULL")
+    tags = LongTextField(null=True, db_comment="JSON list, indexed by orbit_task_tag; NULL: no tags")
 
     class Meta:
         db_table = "orbit_task"

@@ -22,8 +22,9 @@ from tasks_app.rules.restores import RAISED_TOKEN
 from tasks_app.rules.retries import NEVER, RetryPolicy
 from tasks_app.shared import call_digests
 from tasks_app.shared.outbox.bursts import remaining_wait_ms
+from tasks_app.shared.tags import TAGS_MAX
 from tasks_app.states import Policy, RetryMode
-from tasks_app.wire.json_fields import Faults, Fields, read_object
+from tasks_app.wire.json_fields import Faults, Fields, read_object, read_string
 from tasks_app.wire.printable import printable_fault
 from tasks_app.wire.strict_json import JsonNode, canonical, child_path, parse_document
 
@@ -43,6 +44,7 @@ OPTIONAL: Final = (
     "debounce",
     "unique_key",
     "sensitive",
+    "tags",
 )
 _RETRY_OPTIONAL: Final = ("max_attempts", "initial_backoff_ms", "max_backoff_ms", "multiplier")
 _KEY: Final = re.compile(rf"[\x21-\x7e]{{1,{limits.REQUEST_HEADER_KEY_LENGTH_MAX}}}")
@@ -77,6 +79,7 @@ class SubmitRequest:
     unique_key: str | None = None
     restore_token: str | None = None  # not in the digest
     sensitive: bool | None = None
+    tags: tuple[str, ...] = ()  # not in the digest
     path: str = field(default="", compare=False)
     payload_digest: bytes = field(default=b"", compare=False, repr=False)
 
@@ -105,6 +108,7 @@ def read_task(node: JsonNode, *, without: Collection[str] = ()) -> SubmitRequest
         debounce=read_debounce(fields),
         unique_key=fields.string("unique_key"),
         sensitive=fields.boolean("sensitive"),
+        tags=_read_tags(fields.node_of("tags")),
         path=node.path,
         payload_digest=hashlib.sha256(canonical(payload)).digest(),
     )
@@ -154,6 +158,7 @@ def semantic_fault(request: SubmitRequest, policy: Policy) -> OrbitError | None:
         value: str | None = getattr(request, name)
         if value is not None and (reason := printable_fault(value, length_max=limits.NAME_LENGTH_MAX)):
             faults.add(name, reason)
+    _check_tags(request.tags, faults)
     faults.range("priority", request.priority, *priority_range(policy))
     faults.range("delay_ms", request.delay_ms, 0, limits.HORIZON_MS_MAX)
     faults.range("expires_in_ms", request.expires_in_ms, 1, limits.HORIZON_MS_MAX)
@@ -273,6 +278,24 @@ def priority_range(policy: Policy) -> tuple[int, int]:
     if policy == Policy.STRICT:
         return limits.STRICT_PRIORITY_MIN, limits.STRICT_PRIORITY_MAX
     return limits.AGED_PRIORITY_MIN, limits.AGED_PRIORITY_MAX
+
+
+def _read_tags(node: JsonNode | None) -> tuple[str, ...]:
+    """Reads any number of tags, because too many must refuse only their own item of a batch."""
+    if node is None:
+        return ()
+    if node.kind != "array":
+        raise InvalidArgument.field(node.path, "must be an array")
+    return tuple(map(read_string, node.elements()))
+
+
+def _check_tags(tags: Sequence[str], faults: Faults) -> None:
+    if len(tags) > TAGS_MAX:
+        faults.add("tags", f"must have at most {TAGS_MAX} elements", maximum=TAGS_MAX)
+        return
+    for index, tag in enumerate(tags):
+        if reason := printable_fault(tag, length_max=limits.NAME_LENGTH_MAX):
+            faults.add("tags", f"element {index} {reason}")
 
 
 def _read_retry(fields: Fields | None) -> RetryPolicy:

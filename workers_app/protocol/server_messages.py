@@ -17,6 +17,7 @@ from tasks_app.domain.tasks.origins import origin_of
 from tasks_app.instants import format_rfc3339
 from tasks_app.rules.attempt_items import START_REFUSALS, Answer, RecordedStep, Result
 from tasks_app.shared import celery_calls
+from tasks_app.shared.tags import decode_tags
 from tasks_app.states import Policy, RetryMode, TaskState
 from workers_app.protocol.client_messages import Capability
 
@@ -132,6 +133,7 @@ def _task(
         parent_task_id=task.parent_task_id if may_see_parent else None,
         traceparent=claimed.traceparent,
         origin=origin_of(task.task_id, task.origin),
+        tags=decode_tags(task.tags) or None,
         sensitive=True if task.is_sensitive else None,
         repeatable=True if task.retry_mode == RetryMode.SAFE else None,
         exclusive=True if capability.handler_version == celery_calls.VERSION and claimed.is_exclusive else None,

@@ -1,6 +1,6 @@
 """Models of tasks: the submission, its receipt, and a task as the API shows it."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Annotated, Any, Self
@@ -12,6 +12,7 @@ from orbit_sdk.encoding.wire import checked_instant, without_none
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.models import attempt_scope
 from orbit_sdk.models.debounce import Debounce, read_debounce
+from orbit_sdk.models.tags import read_tags, tags_json
 from orbit_sdk.states import ENDS, RetryMode, TaskState
 
 
@@ -87,6 +88,9 @@ class SubmitTask:
     While a task with the same queue, handler and `unique_key` is unfinished, Orbit returns that task and creates none.
     `unique_key` is not allowed with `debounce` or a parent.
 
+    `tags` are up to ten names by which you can find or cancel the task. A single string is one tag. Children and
+    replays inherit them. They are not hidden on a sensitive task.
+
     Orbit hides a `sensitive` payload, and erases it once the task can no longer run or be replayed.
 
     `parent_task_id` and `parent_fencing_token` identify the parent task and its attempt; `ctx.publish()` sets them.
@@ -113,6 +117,7 @@ class SubmitTask:
     unique_key: str | None = None
     restore_token: str | None = None  # by default that of the running task, if it may have run before a restore
     sensitive: bool = False
+    tags: Annotated[Sequence[str], ReadBy(read_tags)] = ()
 
     def members(self, *, place: str = "task") -> dict[str, Any]:
         """The fields that were given, as JSON. Raises InvalidRequest."""
@@ -126,7 +131,13 @@ class SubmitTask:
             reason = f"must be a RetryPolicy, such as RetryPolicy.safe(3), not {retry!r}"
             raise InvalidRequest(f"{place}.retry", reason)
         policy = None if retry is None else retry.as_json()
-        converted = {"available_at": available_at, "retry": policy, "debounce": self._debounce_json(place)}
+        tags = None if self.tags == () else tags_json(self.tags, place=place)
+        converted: dict[str, Any] = {
+            "available_at": available_at,
+            "retry": policy,
+            "debounce": self._debounce_json(place),
+            "tags": tags,
+        }
         if self.restore_token is None and self.parent_task_id is None:  # A child gets its parent's token from Orbit.
             converted["restore_token"] = attempt_scope.current().restore_token
         given = without_none({**vars(self), **converted, "sensitive": self.sensitive or None, "payload": None})
@@ -271,6 +282,7 @@ class TaskSummary(RawModel):
     unique_key: str | None = field(default=None, kw_only=True)
     sensitive: bool = field(default=False, kw_only=True)  # The payload is hidden.
     erased_at: datetime | None = field(default=None, kw_only=True)
+    tags: tuple[str, ...] = field(default=(), kw_only=True)
 
     @property
     def ended(self) -> bool:

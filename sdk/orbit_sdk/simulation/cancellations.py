@@ -72,6 +72,7 @@ def _covering(filters: Mapping[str, Any], end: datetime, offset: timedelta) -> C
             enqueued_at + offset < end
             and (start is None or start <= enqueued_at + offset)
             and task.state in filters.get("states", _CANCELABLE)
+            and filters.get("tag") in (None, *task.tags)
             and all(filters[name] == values.get(name) for name in compared)
         )
 

@@ -401,7 +401,7 @@ class _MemoryTransport:
 
     def _find_tasks(self, filters: Mapping[str, str], states: Sequence[str]) -> list[Json]:
         query = dict(filters)
-        for name in ("handler", "resource_key", "fairness_key"):
+        for name in ("handler", "resource_key", "fairness_key", "tag"):
             check_name(query.get(name, "-"), name)
         if "parent_task_id" in query:
             query["parent_task_id"] = self._resolve(query["parent_task_id"])
@@ -413,6 +413,7 @@ class _MemoryTransport:
             for task, shown in rows
             if all(name in shown and query[name] == str(shown[name]) for name in equal if name in query)
             and (not states or task.state in states)
+            and query.get("tag") in (None, *task.tags)
             and query.get("dead") in (None, "true" if self._store.is_dead(task) else "false")
             and query.get("created_from", "") <= shown["created_at"] < query.get("created_to", "9")
         ]

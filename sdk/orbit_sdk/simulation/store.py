@@ -21,6 +21,7 @@ from orbit_sdk.models.tasks import Receipt
 from orbit_sdk.shared.call_digests import different_options
 from orbit_sdk.shared.gathers import unrecorded_parts
 from orbit_sdk.shared.outbox.bursts import remaining_wait_ms
+from orbit_sdk.shared.tags import tags_of_child
 from orbit_sdk.simulation.erasure import erase_unneeded
 from orbit_sdk.simulation.fairness import KeySettings, QueueKeys
 from orbit_sdk.simulation.submissions import ATTEMPTS_MAX, Refused, call_digest_of, digest_of, invalid, read_submission
@@ -41,6 +42,7 @@ def as_json(row: object, model: type[Model]) -> dict[str, Any]:
     members = {one.name: getattr(row, one.name, submitted.get(one.name)) for one in fields(model)}  # type: ignore[arg-type]
     if members.get("sensitive"):
         members["payload"] = None
+    members["tags"] = list(members.get("tags") or ()) or None
     shown = without_none({**members, "revision": str(members["revision"])})
     return {name: format_instant(value) if isinstance(value, datetime) else value for name, value in shown.items()}
 
@@ -111,6 +113,7 @@ class TaskRow:
     superseded_by: str | None = None
     dismissed: bool = False
     sensitive: bool | None = None
+    tags: tuple[str, ...] = ()
     erased_at: datetime | None = None
     reconciled_at: datetime | None = None  # if a reconciliation ended it
     is_watched: bool = False  # Its handler was watched when it ended, and no worker has confirmed that end.
@@ -172,7 +175,7 @@ def _retry_delay(task: TaskRow, report: Report) -> timedelta | None:
 
 def _resubmission(source: TaskRow) -> dict[str, Any]:
     """The submission of a replay. An operator's RETRY may have removed the deadline, or added attempts."""
-    left_out = {"available_at", "delay_ms", "debounce", "parent_task_id", "parent_fencing_token"}
+    left_out = {"available_at", "delay_ms", "debounce", "parent_task_id", "parent_fencing_token", "tags"}
     if source.deadline_at is None or _is_placeholder(source.document):  # A placeholder's is not the caller's.
         left_out.add("expires_in_ms")
     document = {name: value for name, value in source.document.items() if name not in left_out}
@@ -396,6 +399,7 @@ class Store:
             fairness_key=document.get("fairness_key", None if parent is None else parent.fairness_key),
             burst_started_at=burst_started_at,
             sensitive=document.get("sensitive") or (None if parent is None else parent.sensitive),
+            tags=tags_of_child(() if parent is None else parent.tags, submission["tags"]),
         )
 
     def _parent(self, document: dict[str, Any]) -> TaskRow | None:
@@ -672,7 +676,7 @@ class Store:
         receipt = self.accept("task.replay", key, resubmission | document)
         if not receipt["deduplicated"]:
             task = self.tasks[receipt["task_id"]]
-            task.replayed_from = source.task_id
+            task.replayed_from, task.tags = source.task_id, source.tags
             source.replayed_as = task.task_id
             if with_steps:
                 submits = {

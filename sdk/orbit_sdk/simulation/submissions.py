@@ -8,6 +8,7 @@ from orbit_sdk.encoding.instants import parse_instant
 from orbit_sdk.encoding.jsoncodec import Literal, canonical, encode
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.models.tags import checked_tags
 from orbit_sdk.shared.call_digests import call_digest, is_call
 from orbit_sdk.shared.derived_keys import is_derived
 from orbit_sdk.states import PRIORITY_RANGES, Policy
@@ -60,7 +61,7 @@ def read_submission(document: dict[str, Any], policy: Policy) -> dict[str, Any]:
     available_at = parse_instant(document["available_at"]) if "available_at" in document else None
     retry = _retry(document.get("retry", {"mode": "NEVER"}))
     normal = {"delay_ms": delay_ms, "available_at": available_at, "retry": retry, "debounce": _debounce(document)}
-    return {**document, **numbers, **normal}
+    return {**document, **numbers, **normal, "tags": _tags(document)}
 
 
 def check_name(text: object, field: str) -> None:
@@ -75,7 +76,8 @@ def digest_of(submission: dict[str, Any]) -> bytes:
     if is_derived(submission.get("unique_key")):
         submission = {**submission, "unique_key": True}
     available_at = str(submission["available_at"])
-    return canonical({**submission, "available_at": available_at, "parent_fencing_token": None, "restore_token": None})
+    ignored = dict.fromkeys(("parent_fencing_token", "restore_token", "tags"))
+    return canonical({**submission, "available_at": available_at, **ignored})
 
 
 def call_digest_of(submission: dict[str, Any]) -> str | None:
@@ -97,6 +99,14 @@ def integers(
             raise invalid(inside + name, f"must be {low} to {high}")
         found[name] = int(value)
     return found
+
+
+def _tags(document: dict[str, Any]) -> tuple[str, ...]:
+    try:
+        return checked_tags(document.get("tags"))
+    except ConfigError as error:
+        field, _, reason = str(error).partition(" ")
+        raise invalid(field, reason) from None
 
 
 def _debounce(document: dict[str, Any]) -> dict[str, Any] | None:

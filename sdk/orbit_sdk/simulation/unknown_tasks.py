@@ -7,7 +7,7 @@ from typing import Any
 from orbit_sdk.encoding.instants import format_instant
 from orbit_sdk.encoding.jsoncodec import canonical
 from orbit_sdk.simulation.store import Store, TaskRow
-from orbit_sdk.simulation.submissions import Refused
+from orbit_sdk.simulation.submissions import Refused, check_name
 from orbit_sdk.states import Decision, TaskState
 
 Json = dict[str, Any]
@@ -24,6 +24,9 @@ class UnknownTasks:
         tasks = list(self._store.tasks.values())
         if "cursor" in query:
             tasks = tasks[tasks.index(self._store.task(query["cursor"])) + 1 :]
+        if "tag" in query:
+            check_name(query["tag"], "tag")
+            tasks = [task for task in tasks if query["tag"] in task.tags]
         filters = {name: query[name] for name in ("incident_id", "queue_id", "handler") if name in query}
         unknown = (_document(task) for task in tasks if task.state is TaskState.UNKNOWN)
         found, limit = [task for task in unknown if filters.items() <= task.items()], int(query.get("limit", 50))

@@ -62,6 +62,7 @@ class TaskPage(OrbitModelAdmin):
         "expires_in_ms",
         "is_sensitive",
         "erased_at",
+        "tags",
     )
     panel_template = "orbit/task.html"
     evidence_template = "orbit/task/evidence.html"

@@ -6,6 +6,7 @@ from typing import Final
 from tasks_app import limits
 from tasks_app.api.schema_components.common import ANY, COUNT, KEY, OBJECT, POSITIVE, PRIORITY, REASON, STATE
 from tasks_app.domain.tasks.wait_reasons import Reason
+from tasks_app.shared.tags import TAGS_MAX
 from tasks_app.states import REPLAYABLE, AttemptState, EventType
 from tasks_app.wire.json_schema import (
     BOOLEAN,
@@ -70,6 +71,10 @@ TASK_REQUEST: Final[Mapping[str, Schema]] = {
     "sensitive": described(
         BOOLEAN, "Hides the payload, and erases it once the task can no longer run or be replayed. Children inherit it."
     ),
+    "tags": described(
+        {**array_of(ref("Name")), "maxItems": TAGS_MAX},
+        "Names for the filter `tag`. Children and replays inherit them. A repeated submission does not change them.",
+    ),
     "parent_task_id": described(ref("Id"), "Must be sent together with `parent_fencing_token`."),
     "parent_fencing_token": STRING,
     "restore_token": described(
@@ -98,6 +103,7 @@ _TASK_RESPONSE: Final[Mapping[str, Schema]] = {
     "resource_key": ref("Name"),
     "fairness_key": ref("Name"),
     "unique_key": ref("Name"),
+    "tags": described(array_of(ref("Name")), "Includes the inherited tags. Omitted if there are none."),
     "sensitive": described(BOOLEAN, "The payload is hidden, so `payload` is null."),
     "erased_at": described(ref("Instant"), "When the sensitive payload was erased."),
     "created_at": ref("Instant"),
@@ -125,7 +131,7 @@ _TASK_RESPONSE: Final[Mapping[str, Schema]] = {
 _OPTIONAL_OF_TASK: Final = (
     "priority losses deadline_at attempt_timeout_ms resource_key fairness_key finished_at result error cancel_requested"
     " replayed_from replayed_as superseded_by plan_id parent_task_id yields waiting progress contents_hidden unique_key"
-    " sensitive erased_at"
+    " sensitive erased_at tags"
 ).split()
 _NOT_IN_SUMMARY: Final = ("payload", "waiting", "progress", "contents_hidden")
 
@@ -217,6 +223,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         queue_id=ref("Id"),
         states={**array_of(one_of(_REPLAYABLE)), "minItems": 1, "maxItems": len(_REPLAYABLE)},
         handler=STRING,
+        tag=ref("Name"),
         limit=integer(limits.REPLAY_LIMIT_MIN, limits.REPLAY_LIMIT_MAX),
         priority=PRIORITY,
     ),

@@ -96,6 +96,7 @@ def cancel_on_arrival(principal: Principal, wanted: TaskFilter, options: CancelO
         resource_key=wanted.resource_key,
         fairness_key=wanted.fairness_key,
         enqueued_from=wanted.created_from,
+        tag=wanted.tag,
     )
     order = standing_cancels.Order(before, criteria, options.actor, options.reason)
     standing_cancels.store([principal.namespace_id], order)

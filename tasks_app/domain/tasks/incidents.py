@@ -18,6 +18,7 @@ from django.db.models import Case, F, FilteredRelation, Q, When
 from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.tasks.inquiries.status import needs_person
+from tasks_app.domain.tasks.tags import with_tag
 from tasks_app.instants import US_PER_SECOND, from_datetime
 from tasks_app.limits import INQUIRY_OVERDUE_SECONDS
 from tasks_app.models import Task
@@ -101,9 +102,10 @@ def open_incidents(namespace_ids: Iterable[str]) -> list[Incident]:
     return sorted(found, key=lambda incident: (incident.first_at, incident.incident_id))
 
 
-def unknown_tasks(namespace_id: str, *, after: str | None = "") -> Iterator[UnknownTask]:
+def unknown_tasks(namespace_id: str, *, after: str | None = "", tag: str | None = None) -> Iterator[UnknownTask]:
     """Yields the tasks whose IDs come after a given one, in order."""
     unknown = Task.objects.filter(namespace_id=namespace_id, attention="UNKNOWN").order_by("task_id")
+    unknown = unknown.filter(with_tag(namespace_id, tag))
     last_attempt = FilteredRelation("starts", condition=Q(starts__number=F("attempts")))
     columns = ["task_id", "revision", "queue_id", "handler__handler", "error_code", "steps", "updated_at"]
     columns += ["last__state", "last__session_id", "last__worker_name", "last__finished_at"]

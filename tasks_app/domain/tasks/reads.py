@@ -13,6 +13,7 @@ from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx, reading
 from tasks_app.domain.tasks.references import newest_task_query
+from tasks_app.domain.tasks.tags import TAG_INDEX, has_tag
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import NotFound
@@ -21,6 +22,7 @@ from tasks_app.limits import CHILD_RESULTS_BYTES_MAX, LIST_SCAN_ROWS, LIST_SECON
 from tasks_app.models import Handler, ResourceKey
 from tasks_app.rules.retries import RetryPolicy, mode_of
 from tasks_app.shared.messages import NO_SUCH_TASK
+from tasks_app.shared.tags import decode_tags
 from tasks_app.states import TaskState
 
 
@@ -48,6 +50,7 @@ class TaskView:
     fairness_key: str | None = None
     unique_key: str | None = None
     is_sensitive: bool | None = None
+    tags: tuple[str, ...] = ()
     # Fields that are empty for a new task:
     revision: int = 1
     attempts: int = 0
@@ -70,11 +73,12 @@ _COLUMNS: Final = (
     "t.task_id, t.queue_id, h.handler, h.handler_version, t.payload_version, {payload}, t.priority, t.state,"
     " t.available_at, t.deadline_at, t.attempt_timeout_ms, k.resource_key, t.plan_id, t.parent_task_id, t.created_at,"
     " t.updated_at, t.retry_mode, t.retry_on_request, t.max_attempts, t.initial_backoff_ms, t.max_backoff_ms,"
-    " t.multiplier, t.fairness_key,"
-    " t.unique_key, t.is_sensitive, t.revision, t.attempts, t.losses, t.yields, t.finished_at, t.cancel_requested_at,"
+    " t.multiplier, t.fairness_key, t.unique_key, t.is_sensitive, t.tags,"
+    " t.revision, t.attempts, t.losses, t.yields, t.finished_at, t.cancel_requested_at,"
     " t.replayed_from, t.replayed_as, {result}, t.error, t.superseded_by, t.erased_at"
 )
 _RETRY_COLUMNS: Final = slice(16, 22)  # from `retry_mode` to `multiplier`; they become `TaskView.retry`
+_TAGS_COLUMN: Final = _COLUMNS.split(", ").index("t.tags")
 _ALL_COLUMNS: Final = _COLUMNS.format(payload="t.payload", result="t.result")
 _JOINS: Final = (
     " JOIN orbit_handler h ON h.handler_ref = t.handler_ref"
@@ -84,6 +88,7 @@ _JOINS: Final = (
 
 def _view(row: Sequence[Any]) -> TaskView:
     values = list(row)
+    values[_TAGS_COLUMN] = decode_tags(row[_TAGS_COLUMN])
     mode, on_request, *numbers = row[_RETRY_COLUMNS]
     values[_RETRY_COLUMNS] = [RetryPolicy(mode_of(mode, on_request), *numbers)]
     return TaskView(*values)
@@ -121,6 +126,7 @@ class TaskFilter:
     parent_task_id: str | None = None
     with_results: bool = False  # only with `parent_task_id`
     fairness_key: str | None = None
+    tag: str | None = None
 
 
 def page(
@@ -142,6 +148,7 @@ def page(
             found, last = _children(tx, principal.namespace_id, wanted, plan, limit=limit, before=before)
         else:
             is_scoped = principal.queue_scope is not None
+            plan = _through_tag(plan, principal.namespace_id, wanted.tag)
             found, last = _search(tx, plan, _NEWEST_FIRST, start=before, count=limit + 1, is_scoped=is_scoped)
             if len(found) > limit:
                 found, last = found[:limit], found[limit - 1]
@@ -171,6 +178,7 @@ def matching_ids(
         if wanted.parent_task_id is not None:
             return _children(tx, principal.namespace_id, wanted, plan, limit=limit, before=after)
         is_scoped = principal.queue_scope is not None
+        plan = _through_tag(plan, principal.namespace_id, wanted.tag)
         found, last = _search(tx, plan, _OLDEST_FIRST, start=after, count=limit + 1, is_scoped=is_scoped)
     return (found[:limit], found[limit - 1]) if len(found) > limit else (found, last)
 
@@ -199,6 +207,20 @@ class _Plan:
     index: str = "task_in_state"
 
 
+def _through_tag(plan: _Plan, namespace_id: str, tag: str | None) -> _Plan:
+    """Returns a plan that scans the tag's rows `g`, and looks up each task. A join could scan the tasks instead."""
+    if tag is None:
+        return plan
+    where, params = _where(plan.scan + plan.rest)
+    matches = f"(SELECT CASE WHEN {where} THEN 1 END FROM orbit_task t WHERE t.task_id = g.task_id) = 1"
+    return _Plan([("g.namespace_id = %s AND g.tag = %s", [namespace_id, tag])], TAG_INDEX, rest=[(matches, params)])
+
+
+def _source_of(index: str) -> tuple[str, str]:
+    """Returns the table of an index, and its column of task IDs."""
+    return ("orbit_task_tag g", "g.task_id") if index == TAG_INDEX else ("orbit_task t", "t.task_id")
+
+
 def children_sql(tx: Tx) -> str:
     """The tables for reading the children of given parents: the links as `c`, and the children's tasks as `t`."""
     by_parent, by_id = tx.dialect.force_index("child_of_parent"), tx.dialect.force_primary_key()
@@ -212,6 +234,8 @@ def _children(
     newest, newest_params = newest_task_query(namespace_id, parent)
     of_parent = (f"c.parent_id = COALESCE(({newest}), %s)", [*newest_params, parent])
     family: list[Query] = [of_parent, *_before("c.child_id", before)]
+    if wanted.tag is not None:
+        family.append(has_tag(wanted.tag))
     where, params = _where([*plan.scan, *plan.rest, *family])
     size = f"COALESCE({tx.dialect.byte_length('t.result')}, 0)" if wanted.with_results else "0"
     rows = tx.rows(
@@ -235,7 +259,8 @@ def _search(
     If the second index matches few rows, all of them are read. Otherwise the first index is scanned in chunks, so that
     a filter that matches nothing never reads millions of rows in one statement.
     """
-    beyond = f"t.task_id {order.beyond} %s"
+    _, id_column = _source_of(plan.scan_index)
+    beyond = f"{id_column} {order.beyond} %s"
     scan = plan.scan if start is None else [*plan.scan, (beyond, [start])]
     if plan.indexed:
         where, params = _where(plan.indexed)
@@ -250,7 +275,7 @@ def _search(
         if boundary and is_scoped:
             # The boundary may become a cursor, which the caller can decode, and it may be a task outside the scope.
             boundary = [boundary[0][:_ID_TIME_DIGITS].ljust(len(boundary[0]), order.last_digit)]
-        chunk = [*scan, (f"t.task_id {order.within} %s", boundary)] if boundary else scan
+        chunk = [*scan, (f"{id_column} {order.within} %s", boundary)] if boundary else scan
         found += _ids(tx, plan.scan_index, chunk + plan.rest, order, count - len(found))
         if not boundary or len(found) == count:
             return found, None
@@ -262,8 +287,9 @@ def _search(
 def _ids(tx: Tx, index: str, conditions: list[Query], order: _Order, count: int, *, offset: int = 0) -> list[str]:
     """Returns ids in order. Without the index hint, the optimizers scan a whole namespace for a short range."""
     where, params = _where(conditions)
-    sql = f"SELECT t.task_id FROM orbit_task t{tx.dialect.force_index(index)} WHERE {where}"
-    rows = tx.rows(f"{sql} ORDER BY t.task_id {order.keyword} LIMIT {count} OFFSET {offset}", params)
+    table, id_column = _source_of(index)
+    sql = f"SELECT {id_column} FROM {table}{tx.dialect.force_index(index)} WHERE {where}"
+    rows = tx.rows(f"{sql} ORDER BY {id_column} {order.keyword} LIMIT {count} OFFSET {offset}", params)
     return [task_id for (task_id,) in rows]
 
 

@@ -36,6 +36,7 @@ from tasks_app.domain.tasks.submission.batches import NOT_ATTEMPTED, ItemResult
 from tasks_app.domain.tasks.submission.duplicates import find_receipt
 from tasks_app.domain.tasks.submission.registry import handler_refs
 from tasks_app.domain.tasks.submission.submission import IfHeld, Receipt, Submission, accept
+from tasks_app.domain.tasks.tags import with_tag
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tasks.workflows import waits
 from tasks_app.domain.tasks.workflows.inheritance import NO_EDITS, Edits, copy_to_replay, replay_steps_status
@@ -54,6 +55,7 @@ from tasks_app.observability import telemetry
 from tasks_app.rules.retries import NEVER, RetryPolicy, mode_of
 from tasks_app.rules.submission_request import SubmitRequest, priority_range, unique_key_after_edit
 from tasks_app.shared.messages import NO_SUCH_TASK
+from tasks_app.shared.tags import decode_tags
 from tasks_app.states import FINAL_STATES, NOT_STARTED, REPLAYABLE, Action, EventType, RetryMode, Steps, TaskState
 
 _REPLAY_DIGEST_PREFIX: Final = b"orbit replay 1\n"  # must change if the canonical form changes
@@ -126,6 +128,7 @@ def replay(
         operation=operation,
         action=Action.TASKS_REPLAY,
         replayed_from=source_id,
+        replayed_tags=decode_tags(source.tags),
         origin=origin_of(source_id, source.origin),
         traceparent=traceparent,
         before_insert=lambda tx, task: _mark_replayed(tx, principal, source, task, revision, author, reason, changes),
@@ -302,7 +305,7 @@ def dismiss(principal: Principal, task_id: str, *, revision: int, reason: str, a
 
 @dataclass(frozen=True, slots=True)
 class ReplayCriteria:
-    """Selects the oldest `limit` tasks of a queue by state and handler (any version; None matches any handler).
+    """Selects the oldest `limit` tasks of a queue by state, handler (any version) and tag. None matches any.
 
     Replayed, dismissed and superseded tasks are excluded. If `priority` is None, each task keeps its own.
     """
@@ -312,6 +315,7 @@ class ReplayCriteria:
     handler: str | None = None
     limit: int = REPLAY_LIMIT_MAX
     priority: int | None = None
+    tag: str | None = None
 
 
 class ReplayedItem(NamedTuple):
@@ -354,7 +358,10 @@ def _frozen_selection(principal: Principal, criteria: ReplayCriteria, key: str, 
     """Returns the tasks stored for the idempotency key. The first use of the key selects and stores them."""
     namespace_id, operation, states = principal.namespace_id, Operation.TASKS_REPLAY.value, sorted(criteria.states)
     identity = {"namespace_id": namespace_id, "operation": operation, "idempotency_key": key}
-    digest = _digest(_REPLAY_MANY_DIGEST_PREFIX, {**asdict(criteria), "states": states})
+    content = {**asdict(criteria), "states": states}
+    if criteria.tag is None:
+        del content["tag"]  # so that stored digests still match
+    digest = _digest(_REPLAY_MANY_DIGEST_PREFIX, content)
 
     def run(tx: Tx) -> list[str]:
         caller = authorize(tx, principal, Action.TASKS_REPLAY)
@@ -370,6 +377,8 @@ def _frozen_selection(principal: Principal, criteria: ReplayCriteria, key: str, 
         stored = {"digest": digest, "selection": json.dumps(selection), "created_at": tx.now_us}
         IdempotencyRecord.objects.create(record_id=ids.new_id(tx.now_us), **identity, **stored)
         data = {"selected": len(selection), "states": states, "handler": criteria.handler, "limit": criteria.limit}
+        if criteria.tag is not None:
+            data["tag"] = criteria.tag
         audit.write(tx, actor, operation, "queue", criteria.queue_id, namespace_id=namespace_id, data=data)
         crash_points.point("replay_many.before_commit")
         return selection
@@ -405,6 +414,7 @@ def _select(principal: Principal, criteria: ReplayCriteria) -> list[str]:
     if criteria.handler is not None:
         handlers = Handler.objects.filter(namespace_id=principal.namespace_id, handler=criteria.handler)
         wanted = wanted.filter(handler__in=list(handlers))
+    wanted = wanted.filter(with_tag(principal.namespace_id, criteria.tag))
     return list(wanted.order_by("task_id").values_list("task_id", flat=True)[: criteria.limit])
 
 
@@ -423,11 +433,14 @@ def _with_children(tx: Tx, oldest: list[str], criteria: ReplayCriteria) -> list[
 def _matching(task_ids: set[str], criteria: ReplayCriteria) -> list[str]:
     """The queue and the state are compared here, so that the database cannot prefer their index to the primary key."""
     open_tasks = with_ids(Task, task_ids).filter(replayed_as=None, dismissed_at=None, superseded_by=None)
-    rows = open_tasks.values_list("task_id", "queue_id", "state", "handler__handler")
+    rows = open_tasks.values_list("task_id", "queue_id", "state", "handler__handler", "tags")
     return [
         task_id
-        for task_id, queue_id, state, handler in rows
-        if queue_id == criteria.queue_id and TaskState(state) in criteria.states and criteria.handler in (None, handler)
+        for task_id, queue_id, state, handler, tags in rows
+        if queue_id == criteria.queue_id
+        and TaskState(state) in criteria.states
+        and criteria.handler in (None, handler)
+        and criteria.tag in (None, *decode_tags(tags))
     ]
 
 

@@ -61,6 +61,7 @@ class TaskRow:
     origin: str | None
     is_sensitive: bool | None
     retry_on_request: bool | None
+    tags: str | None = None  # as stored; see `decode_tags`
 
     @property
     def attempt_timeout_at(self) -> int | None:

@@ -91,6 +91,7 @@ class Criteria:
     fairness_key: str | None
     error_code: str | None
     delayed: bool
+    tag: str | None = None
 
 
 def select_page(
@@ -105,6 +106,7 @@ def select_page(
         states=[TaskState.SCHEDULED],
         handler=criteria.handler,
         fairness_key=criteria.fairness_key,
+        tag=criteria.tag,
         created_to=as_of + 1,
     )
     conditions: list[Query] = [

@@ -33,6 +33,24 @@ class Criteria(NamedTuple):
     resource_key: str | None = None
     fairness_key: str | None = None
     enqueued_from: int | None = None
+    tag: str | None = None
+
+    def encode(self) -> str:
+        """Returns the stored form, in which a tag forms a pair with the fairness key.
+
+        Servers before 1.9.0 fail on an unknown name. For them the pair matches no task, and they accept no tagged one.
+        """
+        members = self._asdict()
+        if members.pop("tag") is not None:
+            members["fairness_key"] = [self.fairness_key, self.tag]
+        return json.dumps(members)
+
+    @classmethod
+    def decode(cls, text: str) -> Self:
+        members = json.loads(text)
+        if isinstance(members.get("fairness_key"), list):
+            members["fairness_key"], members["tag"] = members["fairness_key"]
+        return cls(**members)
 
 
 class Order(NamedTuple):
@@ -45,7 +63,7 @@ class Order(NamedTuple):
 
     @classmethod
     def from_row(cls, enqueued_before: int, criteria: str, actor_kind: str, actor: str, reason: str | None) -> Self:
-        return cls(enqueued_before, Criteria(**json.loads(criteria)), Actor(ActorKind(actor_kind), actor), reason)
+        return cls(enqueued_before, Criteria.decode(criteria), Actor(ActorKind(actor_kind), actor), reason)
 
     def covers(self, task: TaskView, enqueued_at: int) -> bool:
         wanted = self.criteria
@@ -58,6 +76,7 @@ class Order(NamedTuple):
             and (wanted.priorities is None or task.priority in wanted.priorities)
             and wanted.resource_key in (None, task.resource_key)
             and wanted.fairness_key in (None, task.fairness_key)
+            and wanted.tag in (None, *task.tags)
         )
 
 
@@ -70,7 +89,7 @@ def store(namespace_ids: Sequence[str], order: Order) -> None:
                 cancel_id=ids.new_id(tx.now_us),
                 namespace_id=namespace_id,
                 enqueued_before=to_datetime(order.enqueued_before),
-                criteria=json.dumps(order.criteria._asdict()),
+                criteria=order.criteria.encode(),
                 actor_kind=order.actor.kind,
                 actor=order.actor.name,
                 reason=order.reason,

@@ -194,18 +194,21 @@ def _find_overdue_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
 def _delete_tasks(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
     """Deletes ended tasks, whose state is final. A task locked by another node or a replay is left for the next run."""
     free = with_ids(Task, task_ids).select_for_update(skip_locked=True).filter(finished_at__lt=cutoff)
-    rows = free.order_by("pk").values_list("pk", "namespace_id", "attention")
+    rows = free.order_by("pk").values_list("pk", "namespace_id", "attention", "tags")
     if not rows:
         return 0
-    for owner, count in Counter(namespace_id for _, namespace_id, attention in rows if attention is not None).items():
+    for owner, count in Counter(owner for _, owner, attention, _ in rows if attention is not None).items():
         data = {"tasks": count, "days": dead_letters_days()}
         audit.write(tx, SYSTEM, "dead_letters.prune", "namespace", owner, namespace_id=owner, data=data)
-    locked = [task_id for task_id, *_ in rows]
-    _delete(tx, "orbit_failure", "task_id", locked)
-    return _delete_locked_tasks(tx, locked)
+    tags_by_task = {task_id: tags for task_id, *_, tags in rows}
+    _delete(tx, "orbit_failure", "task_id", list(tags_by_task))
+    return _delete_locked_tasks(tx, tags_by_task)
 
 
-def _delete_locked_tasks(tx: Tx, locked: Sequence[str]) -> int:
+def _delete_locked_tasks(tx: Tx, tags_by_task: dict[str, str | None]) -> int:
+    locked = list(tags_by_task)
+    if tagged := [task_id for task_id, tags in tags_by_task.items() if tags is not None]:
+        _delete(tx, "orbit_task_tag", "task_id", tagged)
     for table in ("orbit_attempt", "orbit_step", "orbit_wait", "orbit_inquiry"):
         _delete(tx, table, "task_id", locked)
     _delete(tx, "orbit_child", "child_id", locked)
@@ -232,7 +235,8 @@ def _find_overdue_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Expir
 
 
 def _delete_succeeded(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
-    locked = list(with_ids(Task, task_ids).select_for_update(skip_locked=True).values_list("pk", flat=True))
+    tags_by_task = dict(with_ids(Task, task_ids).select_for_update(skip_locked=True).values_list("pk", "tags"))
+    locked = list(tags_by_task)
     if not locked:
         return 0
     short_history.note_deleted(max(locked))
@@ -242,7 +246,7 @@ def _delete_succeeded(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
     ):
         for first in range(0, len(keys), ROWS_MAX):
             _delete(tx, table, key, keys[first : first + ROWS_MAX])
-    return _delete_locked_tasks(tx, locked)
+    return _delete_locked_tasks(tx, tags_by_task)
 
 
 def _find_generated_keys(tx: Tx, after: str, cutoff: int, size: int) -> Expired:

@@ -81,6 +81,7 @@ class TaskMethods(BlockingBase):
         priority: int | None = None,
         resource_key: str | None = None,
         fairness_key: str | None = None,
+        tag: str | None = None,
         created_from: datetime | None = None,
         created_to: datetime | None = None,
         dead: bool | None = None,
@@ -101,6 +102,7 @@ class TaskMethods(BlockingBase):
             priority=priority,
             resource_key=resource_key,
             fairness_key=fairness_key,
+            tag=_one_tag(tag),
             created_from=created_from,
             created_to=created_to,
             dead=dead,
@@ -126,6 +128,7 @@ class TaskMethods(BlockingBase):
         priority: int | None = None,
         resource_key: str | None = None,
         fairness_key: str | None = None,
+        tag: str | None = None,
         created_from: datetime | None = None,
         created_to: datetime | None = None,
         parent_task_id: str | None = None,
@@ -148,6 +151,7 @@ class TaskMethods(BlockingBase):
             "priority": priority,
             "resource_key": resource_key,
             "fairness_key": fairness_key,
+            "tag": _one_tag(tag),
             "parent_task_id": parent_task_id,
             **dict(times),
         }
@@ -169,6 +173,7 @@ class TaskMethods(BlockingBase):
         queue: str | None = None,
         handler: str | None = None,
         fairness_key: str | None = None,
+        tag: str | None = None,
         error_code: str | None = None,
         delayed: bool = False,
         as_of: datetime | None = None,
@@ -183,7 +188,7 @@ class TaskMethods(BlockingBase):
         queue_id = None if queue is None else self.credentials.queue_id(queue)
         filters = {"queue_id": queue_id, "handler": handler, "fairness_key": fairness_key, "error_code": error_code}
         options = {"delayed": delayed, "reason": reason, "dry_run": dry_run, **dict(query_of(as_of=as_of))}
-        return self._drive(run_all_pages({**filters, **options}))
+        return self._drive(run_all_pages({**filters, "tag": _one_tag(tag), **options}))
 
     def reconcile_task(
         self,
@@ -211,12 +216,13 @@ class TaskMethods(BlockingBase):
         incident_id: str | None = None,
         handler: str | None = None,
         queue: str | None = None,
+        tag: str | None = None,
         page_size: int | None = None,
         cursor: str | None = None,
     ) -> Iterator[UnknownTask]:
         """Iterate over the matching UNKNOWN tasks, oldest first, each with its incident and cause."""
         queue_id = None if queue is None else self.credentials.queue_id(queue)
-        query = query_of(incident_id=incident_id, handler=handler, queue_id=queue_id)
+        query = query_of(incident_id=incident_id, handler=handler, queue_id=queue_id, tag=_one_tag(tag))
         return self._items(page("/v1/unknown-tasks", UnknownTask, page_size, cursor, query))
 
     def reconcile_tasks(self, revisions: Mapping[str, str], decision: Decision | str, reason: str) -> ReconcileResult:
@@ -260,6 +266,7 @@ class TaskMethods(BlockingBase):
         limit: int,
         states: Sequence[TaskState | str] | None = None,
         handler: str | None = None,
+        tag: str | None = None,
         priority: int | None = None,
     ) -> BatchResult:
         """Replay up to `limit` (1 to 500) tasks of a queue, oldest first. The same key always covers the same tasks."""
@@ -267,8 +274,16 @@ class TaskMethods(BlockingBase):
             raise InvalidRequest("limit", f"must be {limits.REPLAY_LIMIT_MIN} to {limits.REPLAY_LIMIT_MAX}")
         queue_id = self.credentials.queue_id(queue)
         document = {"queue_id": queue_id, "states": states, "handler": handler, "limit": limit, "priority": priority}
+        document["tag"] = _one_tag(tag)
         verify = partial(read_batch, queue_ids=[queue_id] * limit, replay=True)
         return self.call(post("/v1/tasks:replay", without_none(document), verify, key=key))
+
+
+def _one_tag(tag: object) -> str | None:
+    """Refuse a list of tags. An empty one would vanish from a query, which would then match every task."""
+    if not isinstance(tag, str | None):
+        raise InvalidRequest("tag", f"must be one string, not {tag!r}")
+    return tag
 
 
 def _submit_until_known(client: BaseClient[Any], key: str, task: SubmitTask, retries: RetryBackoff) -> Script[Accepted]:

@@ -8,7 +8,7 @@ import logging
 import threading
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -67,6 +67,7 @@ class OfferedTask:
     attempt_timeout_ms: int | None = None
     resource_key: str | None = None
     parent_task_id: str | None = None
+    tags: Sequence[str] = ()
     origin: str | None = None  # identifies the work across replays, for the completion record of an atomic task
     traceparent: str | None = None  # the W3C trace context of the submit, to be continued by the handler
     sensitive: bool = False  # The payload must not appear in logs or errors.
@@ -143,6 +144,11 @@ class Context:
     def priority(self) -> int:
         """The task's priority, fixed at submission. A larger value is more urgent."""
         return self.task.priority
+
+    @property
+    def tags(self) -> tuple[str, ...]:
+        """The task's tags, including those that it has inherited."""
+        return tuple(self.task.tags)
 
     # -- Stopping
 

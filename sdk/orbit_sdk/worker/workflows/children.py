@@ -10,6 +10,7 @@ from typing import Any, Protocol, TypeAlias, TypedDict
 from orbit_sdk.encoding.typed_marks import unwrapped
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.models.debounce import Debounce
+from orbit_sdk.models.tags import checked_tags
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
 from orbit_sdk.worker.workflows.caller import Caller
 from orbit_sdk.worker.workflows.publishing import ChildOutcome, ChildPublisher
@@ -40,6 +41,7 @@ class ChildOptions(TypedDict, total=False):
     fairness_key: str | None
     debounce: Debounce | None
     sensitive: bool
+    tags: Sequence[str]
 
 
 def build_child(parent: Parent, handler: str | TaskDefinition, payload: Any, options: ChildOptions) -> SubmitTask:
@@ -63,6 +65,8 @@ def build_child(parent: Parent, handler: str | TaskDefinition, payload: Any, opt
         for name, value in options.items()
         if name not in ("args", "kwargs") and (value is not None or name == "debounce")
     }
+    if "tags" in overrides:
+        overrides["tags"] = (*child.tags, *checked_tags(overrides["tags"]))
     if "delay_ms" in overrides:
         overrides["available_at"] = None
     return replace(child, **overrides, parent_task_id=parent.task.task_id, parent_fencing_token=parent.fencing_token)

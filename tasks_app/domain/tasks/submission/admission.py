@@ -37,6 +37,7 @@ from tasks_app.errors import OrbitError
 from tasks_app.rules.debounce import OpenBurst
 from tasks_app.rules.restores import may_have_run
 from tasks_app.rules.submission_request import SubmitRequest, resolve_times, semantic_fault, time_fault, time_of_call
+from tasks_app.shared.tags import decode_tags, tags_of_child
 from tasks_app.states import Policy, TaskState
 
 
@@ -292,6 +293,7 @@ def _build_task(
         fairness_key=_fairness_key(request, parent),
         unique_key=request.unique_key,
         is_sensitive=request.sensitive or (parent is not None and parent.is_sensitive),
+        tags=submission.replayed_tags or tags_of_child(decode_tags(parent.tags) if parent else (), request.tags),
     )
 
 

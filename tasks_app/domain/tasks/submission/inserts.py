@@ -28,10 +28,11 @@ from tasks_app.models import Operation
 from tasks_app.observability import tallies
 from tasks_app.runtime.announcements import announcer
 from tasks_app.runtime.hints import Hint, HintKind, publish
+from tasks_app.shared.tags import encode_tags
 from tasks_app.states import NOT_STARTED, EventType, Lane, Policy, RetryMode, Steps, TaskState
 
 _Row = Sequence[Any]
-_TASK_COLUMNS = (*TASK_INSERT_COLUMNS, "is_sensitive", "retry_on_request")
+_TASK_COLUMNS = (*TASK_INSERT_COLUMNS, "is_sensitive", "retry_on_request", "tags")
 
 
 class _Rows(NamedTuple):
@@ -74,7 +75,7 @@ def _add_tasks(
     tasks = [new.task for new in new_tasks]
     bursts.store(tx)
     rows = [_rows_of(tx, principal, new, references, _origin(tx, snapshot, new)) for new in new_tasks]
-    inserts = tx.dialect.combine_writes([*_task_inserts(tx, rows), *_related_inserts(rows, tasks)])
+    inserts = tx.dialect.combine_writes([*_task_inserts(tx, rows), *_related_inserts(principal, rows, tasks)])
     added = {row.task["task_id"]: _as_stored(row.task) for row in rows}
     for task in added.values():
         ledger.add(task)
@@ -133,8 +134,8 @@ def _task_inserts(tx: Tx, rows: Sequence[_Rows]) -> list[Query]:
     ]
 
 
-def _related_inserts(rows: Sequence[_Rows], tasks: Sequence[TaskView]) -> list[Query]:
-    """Returns the statements that insert the events, the audit entries, the links to parents and the erasures."""
+def _related_inserts(principal: Principal, rows: Sequence[_Rows], tasks: Sequence[TaskView]) -> list[Query]:
+    """Returns the statements that insert the events, audit entries, links to parents, tags and erasures."""
     events = [row.event for row in rows]
     entries = [row.audit_entry for row in rows]
     statements: list[Query] = [
@@ -144,6 +145,8 @@ def _related_inserts(rows: Sequence[_Rows], tasks: Sequence[TaskView]) -> list[Q
     children = [(task.task_id, task.parent_task_id) for task in tasks if task.parent_task_id is not None]
     if children:
         statements.append(insert_statement("orbit_child", ("child_id", "parent_id"), children))
+    if tags := [(principal.namespace_id, tag, task.task_id) for task in tasks for tag in task.tags]:
+        statements.append(insert_statement("orbit_task_tag", ("namespace_id", "tag", "task_id"), tags))
     if erasures := [(task.task_id, task.created_at + US_PER_SECOND) for task in tasks if task.is_sensitive]:
         statements.append(insert_statement("orbit_erasure", ("task_id", "due_at"), erasures))
     return statements
@@ -244,6 +247,7 @@ def _task_row(tx: Tx, principal: Principal, new: NewTask, references: References
         "parent_task_id": task.parent_task_id,
         "fairness_key": task.fairness_key,
         "unique_key": task.unique_key,
+        "tags": encode_tags(task.tags),
         "is_sensitive": True if task.is_sensitive else None,
         "expires_in_ms": submission.request.expires_in_ms,
         "reference": reference_of(submission.key) if submission.operation is Operation.TASK_SUBMIT else None,

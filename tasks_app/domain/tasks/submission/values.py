@@ -37,6 +37,7 @@ class Submission:
     reason: str | None = None  # for the audit entry
     operation: Operation = Operation.TASK_SUBMIT
     action: Action = Action.TASKS_SUBMIT
+    replayed_tags: tuple[str, ...] = ()  # With inherited ones, they may be more than a request can have.
     replayed_from: str | None = None
     origin: str | None = None  # of the task that it replays
     plan_id: str | None = None

@@ -1,0 +1,38 @@
+"""Validates the tags of a submission."""
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from orbit_sdk.encoding.names import checked_name
+from orbit_sdk.encoding.typed_json import read
+from orbit_sdk.errors import ConfigError, InvalidRequest
+from orbit_sdk.shared.tags import TAGS_MAX
+
+
+def checked_tags(value: object, name: str = "tags") -> tuple[str, ...]:
+    """Return the tags without repeats. A string is one tag. Raises ConfigError, whose message starts with `name`."""
+    if value is None:
+        return ()
+    if isinstance(value, str):
+        return (checked_name(value, name),)
+    if isinstance(value, bytes | Mapping) or not isinstance(value, Iterable):
+        raise ConfigError(f"{name} must be a string or a list of strings, not {value!r}")
+    tags = tuple(dict.fromkeys(checked_name(tag, f"{name}[{index}]") for index, tag in enumerate(value)))
+    if len(tags) > TAGS_MAX:
+        raise ConfigError(f"{name} must have at most {TAGS_MAX} different tags, not {len(tags)}")
+    # The order of a set differs between processes, which would declare different schedules.
+    return tuple(sorted(tags)) if isinstance(value, set | frozenset) else tags
+
+
+def tags_json(value: object, *, place: str) -> list[str] | None:
+    """Return the member `tags` of a request, or None to leave it out. Raises InvalidRequest."""
+    try:
+        return list(checked_tags(value)) or None
+    except ConfigError as error:
+        field, _, reason = str(error).partition(" ")
+        raise InvalidRequest(f"{place}.{field}", reason) from None
+
+
+def read_tags(value: Any) -> Any:
+    """Read the member `tags` of a task in a file. Raises TypeMismatch."""
+    return read(tuple[str, ...], [value] if isinstance(value, str) else value, "")

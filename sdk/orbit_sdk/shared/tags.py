@@ -1,0 +1,22 @@
+"""The rules for tags that the server, the SDK and the in-memory Orbit share."""
+
+import json
+from collections.abc import Sequence
+
+TAGS_MAX = 10  # of one submission
+INHERITED_TAGS_MAX = 40  # Without a limit, each task in a long chain could have more tags than the one before.
+
+
+def tags_of_child(of_parent: Sequence[str], own: Sequence[str]) -> tuple[str, ...]:
+    """Return the inherited tags, those of the oldest ancestor first, and then the child's own."""
+    return tuple(dict.fromkeys([*of_parent[:INHERITED_TAGS_MAX], *own]))
+
+
+def encode_tags(tags: Sequence[str]) -> str | None:
+    """Return the value of the column `orbit_task.tags`."""
+    return json.dumps(tags, ensure_ascii=False) if tags else None
+
+
+def decode_tags(column: str | None) -> tuple[str, ...]:
+    """Return the tags in the column `orbit_task.tags`."""
+    return () if column is None else tuple(json.loads(column))

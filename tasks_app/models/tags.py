@@ -1,0 +1,22 @@
+"""The model of tags (docs/internals/decisions/tags.md)."""
+
+from django.db import models
+
+from tasks_app.fields import ExactTextField, IdField
+
+
+class TaskTag(models.Model):
+    """One tag of one task, for finding the task. To show a task's tags, read `decode_tags(task.tags)`."""
+
+    pk = models.CompositePrimaryKey("task_id", "tag")
+    namespace_id = IdField(db_comment="of the task")
+    tag = ExactTextField(max_length=128, db_comment="printable, compared byte for byte")
+    task_id = IdField(db_comment="the task that has the tag")
+
+    class Meta:
+        db_table = "orbit_task_tag"
+        default_permissions = ()
+        indexes = [models.Index(fields=["namespace_id", "tag", "task_id"], name="task_with_tag")]
+
+    def __str__(self) -> str:
+        return self.tag

@@ -100,6 +100,19 @@ class OutboxEntry(models.Model):
         return f"{self.key} ({self.state})"
 
 
+class OutboxTag(models.Model):
+    """One tag of an entry, so that a call can be found before it has reached Orbit."""
+
+    digest: Text = models.CharField(max_length=32, help_text="of the tag")  # The collation may ignore case.
+    # Not a foreign key, because the relays of earlier releases delete entries without knowing this table.
+    entry_id: models.BigIntegerField[int, int] = models.BigIntegerField(db_index=True)
+
+    objects: models.Manager[OutboxTag] = models.Manager()
+
+    class Meta:
+        indexes = [models.Index(fields=["digest", "entry_id"], name="orbit_outbox_by_tag")]
+
+
 class OutboxCommand(models.Model):
     """A cancel or a signal that a relay still has to deliver, or that Orbit refused. Delivery deletes the row.
 

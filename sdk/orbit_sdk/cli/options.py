@@ -26,10 +26,18 @@ def checked_duration(seconds: float) -> float:
     return seconds
 
 
+def one_tag(given: list[str] | None) -> str | None:
+    """Refuse a repeated `--tag`. Otherwise only the last would count, and a command would select too many tasks."""
+    if given and len(given) > 1:
+        raise BadParameter("a filter takes only one tag", param_hint="--tag")
+    return given[0] if given else None
+
+
 Key = Annotated[str, Option(help="Idempotency key.")]
 Queue = Annotated[str | None, Option(help="Queue name or ID.")]
 QueueName = Annotated[str, Argument(metavar="QUEUE", help="Queue name or ID.")]
 FairnessKeyFilter = Annotated[str | None, Option(help="Only tasks with this fairness key.")]
+TagFilter = Annotated[list[str] | None, Option("--tag", help="Only tasks with this tag.")]  # Read it with `one_tag`.
 Limit = Annotated[int, Option(min=1, max=200)]
 Cursor = Annotated[str | None, Option(help="Cursor from the previous page.")]
 NewPriority = Annotated[int | None, Option(help="New priority (default: unchanged).")]

@@ -23,7 +23,7 @@ from tasks_app.domain.tasks.submission import outbox_requests, submission
 from tasks_app.domain.upkeep.copies import CopyGuard
 from tasks_app.errors import InvalidArgument
 from tasks_app.instants import format_rfc3339
-from tasks_app.models import DatabaseIdentity, Inquiry, Namespace, Operation, Queue, Task
+from tasks_app.models import DatabaseIdentity, Inquiry, Namespace, Operation, Queue, Task, TaskTag
 from tasks_app.rules.attempt_items import Answer, Declaration, StepEvent
 from tasks_app.rules.endings import Report
 from tasks_app.rules.inquiries import Reply, Respondent
@@ -124,6 +124,12 @@ def test_a_task_that_was_not_due_is_in_doubt_only_if_it_could_be_woken(tenant):
     f.come_due(delayed)
     assert is_in_doubt(signaled)
     assert (f.state(sleeping), f.state(delayed)) == (S.SCHEDULED, S.READY)
+
+
+def test_a_lost_task_returns_with_its_tags(outbox):
+    lost = entry("lost", tags=["order:22"])
+    recover(outbox(lost))
+    assert TaskTag.objects.get(tag="order:22").task_id == lost.task_id
 
 
 def test_each_once_step_needs_one_decision(tenant):

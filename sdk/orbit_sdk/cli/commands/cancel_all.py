@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 from typer import BadParameter, Exit, Option, confirm
 
-from orbit_sdk.cli.options import FairnessKeyFilter, Queue, normalized_id
+from orbit_sdk.cli.options import FairnessKeyFilter, Queue, TagFilter, normalized_id, one_tag
 from orbit_sdk.cli.session import ExitCode, session
 from orbit_sdk.cli.times import as_rfc3339
 from orbit_sdk.errors import ConfigError, InvalidArgument, InvalidRequest, OrbitError
@@ -33,6 +33,7 @@ def cancel_all(
     priority: Annotated[int | None, Option(help="Only tasks with this priority.")] = None,
     resource_key: Annotated[str | None, Option(help="Only tasks with this resource key.")] = None,
     fairness_key: FairnessKeyFilter = None,
+    tag: TagFilter = None,
     parent: Annotated[str | None, Option(metavar="ID", help="Only the children of this task.")] = None,
     created_from: Annotated[str | None, Option(metavar="TIME", help="Only tasks accepted at or after TIME.")] = None,
     created_to: Annotated[str | None, Option(metavar="TIME", help="Only tasks accepted before TIME.")] = None,
@@ -50,6 +51,7 @@ def cancel_all(
         "priority": priority,
         "resource_key": resource_key,
         "fairness_key": fairness_key,
+        "tag": one_tag(tag),
         "parent_task_id": None if parent is None else normalized_id(parent),
         "created_from": _time(created_from, "--created-from"),
         "created_to": _time(created_to, "--created-to"),

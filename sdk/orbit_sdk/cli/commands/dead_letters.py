@@ -9,7 +9,7 @@ from typer import BadParameter, Exit, Option, Typer
 
 from orbit_sdk.cli.commands.submitting import BATCH_HEADERS, batch_exit_code, batch_row
 from orbit_sdk.cli.commands.tasks import LIST_HEADERS, summary_row
-from orbit_sdk.cli.options import Cursor, Limit, NewPriority, Queue
+from orbit_sdk.cli.options import Cursor, Limit, NewPriority, Queue, TagFilter, one_tag
 from orbit_sdk.cli.session import session
 from orbit_sdk.models.batches import BatchItemResult
 from orbit_sdk.states import BatchStatus, TaskState
@@ -20,9 +20,13 @@ REPLAY_BATCH_SIZE = 100  # tasks per request: each is a transaction of its own o
 
 
 @app.command("list")
-def list_(queue: Queue = None, handler: str | None = None, limit: Limit = 50, cursor: Cursor = None) -> None:
+def list_(
+    queue: Queue = None, handler: str | None = None, tag: TagFilter = None, limit: Limit = 50, cursor: Cursor = None
+) -> None:
     """List one page of dead letters, newest first."""
-    tasks = session.one_page.list_tasks(queue=queue, handler=handler, dead=True, page_size=limit, cursor=cursor)
+    tasks = session.one_page.list_tasks(
+        queue=queue, handler=handler, tag=one_tag(tag), dead=True, page_size=limit, cursor=cursor
+    )
     rows = [(*summary_row(task), task.error and task.error.code) for task in tasks]
     session.show_page((*LIST_HEADERS, "error"), rows)
 
@@ -33,6 +37,7 @@ def replay(
     all_: Annotated[bool, Option("--all", help="Replay every dead letter in the queue.")] = False,
     limit: Annotated[int | None, Option(min=1, max=500, help="Replay at most this many, oldest first.")] = None,
     handler: str | None = None,
+    tag: TagFilter = None,
     state: Annotated[
         list[TaskState] | None, Option(case_sensitive=False, help="States to replay (default: FAILED).")
     ] = None,
@@ -48,7 +53,7 @@ def replay(
         raise BadParameter("pass exactly one of --all and --limit")
     if all_ and key is not None:
         raise BadParameter("--key requires --limit and cannot be used with --all")
-    options: dict[str, Any] = {"states": state or None, "handler": handler, "priority": priority}
+    options: dict[str, Any] = {"states": state or None, "handler": handler, "tag": one_tag(tag), "priority": priority}
     if limit is None:
         items, data = _replay_all(queue, options)
     else:

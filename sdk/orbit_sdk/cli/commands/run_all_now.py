@@ -6,7 +6,7 @@ from typing import Annotated
 
 from typer import BadParameter, Exit, Option, confirm
 
-from orbit_sdk.cli.options import FairnessKeyFilter, Queue
+from orbit_sdk.cli.options import FairnessKeyFilter, Queue, TagFilter, one_tag
 from orbit_sdk.cli.session import ExitCode, session
 from orbit_sdk.errors import OrbitError
 from orbit_sdk.models.run_now import RunNowResult
@@ -16,6 +16,7 @@ def run_all_now(
     queue: Queue = None,
     handler: Annotated[str | None, Option(help="Only tasks with this full name, without @VERSION.")] = None,
     fairness_key: FairnessKeyFilter = None,
+    tag: TagFilter = None,
     error_code: Annotated[str | None, Option(help="Only tasks whose last error has this code.")] = None,
     delayed: Annotated[bool, Option("--delayed", help="Include tasks that wait for their first attempt.")] = False,
     reason: Annotated[str | None, Option(help="Reason to record in the audit log.")] = None,
@@ -30,6 +31,7 @@ def run_all_now(
         queue=queue,
         handler=handler,
         fairness_key=fairness_key,
+        tag=one_tag(tag),
         error_code=error_code,
         delayed=delayed,
         reason=reason,

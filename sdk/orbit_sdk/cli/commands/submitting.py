@@ -79,6 +79,7 @@ def submit(
     debounce_wait_ms: DebounceWaitMs = None,
     debounce_max_wait_ms: DebounceMaxWaitMs = None,
     unique_key: UniqueKey = None,
+    tag: Annotated[list[str] | None, Option(help="Add a tag to those in the file. Can be repeated.")] = None,
 ) -> None:
     """Submit a task from a file.
 
@@ -89,7 +90,7 @@ def submit(
     if unique_key is not None:
         options["unique_key"] = checked_name(unique_key, "--unique-key")
     key, task = read_task_file(file, key)
-    _submit(key, replace(task, **options), wait)
+    _submit(key, replace(task, tags=(*task.tags, *(tag or ())), **options), wait)
 
 
 def _key_options(

@@ -11,7 +11,18 @@ from orbit_sdk.cli.commands.cancel_all import cancel_all
 from orbit_sdk.cli.commands.run_all_now import run_all_now
 from orbit_sdk.cli.commands.unknown import reconcile_all, unknown
 from orbit_sdk.cli.documents import parse_json
-from orbit_sdk.cli.options import Cursor, FairnessKeyFilter, Key, Limit, NewPriority, Queue, checked_wait, normalized_id
+from orbit_sdk.cli.options import (
+    Cursor,
+    FairnessKeyFilter,
+    Key,
+    Limit,
+    NewPriority,
+    Queue,
+    TagFilter,
+    checked_wait,
+    normalized_id,
+    one_tag,
+)
 from orbit_sdk.cli.session import ExitCode, session
 from orbit_sdk.cli.tables import cell_text
 from orbit_sdk.encoding.jsoncodec import encode_text
@@ -65,6 +76,7 @@ def _task_text(task: Task, *, with_history: bool = False) -> str:
         "resource key": task.resource_key,
         "unique key": task.unique_key,
         "fairness key": task.fairness_key,
+        "tags": ", ".join(task.tags) or None,
         "losses": task.losses or None,
         "yields": task.yields or None,
         "cancel requested": "yes" if task.cancel_requested else None,
@@ -139,6 +151,7 @@ def list_(
     handler: Annotated[str | None, Option(help="Filter by the task's name, without @VERSION.")] = None,
     priority: int | None = None,
     fairness_key: FairnessKeyFilter = None,
+    tag: TagFilter = None,
     limit: Limit = 50,
     cursor: Cursor = None,
 ) -> None:
@@ -149,6 +162,7 @@ def list_(
         handler=handler,
         priority=priority,
         fairness_key=fairness_key,
+        tag=one_tag(tag),
         page_size=limit,
         cursor=cursor,
     )

@@ -7,7 +7,7 @@ from typing import Annotated
 
 from typer import Argument, BadParameter, Exit, Option, confirm
 
-from orbit_sdk.cli.options import Queue, normalized_id
+from orbit_sdk.cli.options import Queue, TagFilter, normalized_id, one_tag
 from orbit_sdk.cli.session import ExitCode, session
 from orbit_sdk.client.reconciliations import DECISIONS
 from orbit_sdk.errors import InvalidArgument, InvalidRequest, OrbitError, PermissionDenied
@@ -22,9 +22,9 @@ _HEADERS = ("incident", "handler", "tasks", "cause", "worker", "since", "open st
 _REJECTED_AT_ONCE = (InvalidArgument, InvalidRequest, PermissionDenied)
 
 
-def unknown(incident: Incident = None, handler: Handler = None, queue: Queue = None) -> None:
+def unknown(incident: Incident = None, handler: Handler = None, queue: Queue = None, tag: TagFilter = None) -> None:
     """List the UNKNOWN tasks, grouped by incident and handler. With --json, list each task."""
-    _show_groups(_matching(incident, handler, queue))
+    _show_groups(_matching(incident, handler, queue, one_tag(tag)))
 
 
 def reconcile_all(
@@ -36,6 +36,7 @@ def reconcile_all(
     incident: Incident = None,
     handler: Handler = None,
     queue: Queue = None,
+    tag: TagFilter = None,
     all_: Annotated[bool, Option("--all", help="Allow resolving without IDs or a filter.")] = False,
     automatic: Annotated[
         bool, Option("--include-automatic", help="Include tasks that Orbit is still resolving automatically.")
@@ -48,12 +49,14 @@ def reconcile_all(
         raise BadParameter(
             f"CONTINUE needs each step's result; use `{session.program} task reconcile`", param_hint="--decision"
         )
-    if not (all_ or task_ids) and (incident, handler, queue) == (None, None, None):
+    filters = incident, handler, queue, one_tag(tag)
+    has_filter = any(value is not None for value in filters)
+    if not (all_ or task_ids or has_filter):
         raise BadParameter("pass task IDs, a filter such as --incident, or --all to resolve every UNKNOWN task")
     if not (yes or dry_run or sys.stdin.isatty()):
         raise BadParameter("pass --yes to resolve without confirmation, or --dry-run to see the selection")
-    tasks, left_out = _select(_matching(incident, handler, queue), task_ids or (), automatic=automatic)
-    if not (tasks or left_out) and (incident, handler, queue) != (None, None, None):
+    tasks, left_out = _select(_matching(*filters), task_ids or (), automatic=automatic)
+    if not (tasks or left_out) and has_filter:
         _explain_no_match()
         if session.json and dry_run:
             _show_groups(())
@@ -77,16 +80,18 @@ def reconcile_all(
     raise Exit(ExitCode.REFUSED if skipped else ExitCode.OK)
 
 
-def _matching(incident: str | None, handler: str | None, queue: str | None) -> list[UnknownTask]:
+def _matching(incident: str | None, handler: str | None, queue: str | None, tag: str | None) -> list[UnknownTask]:
     incident_id = None if incident is None else normalized_id(incident)
     client = session.client
     return list(
-        client.list_unknown_tasks(incident_id=incident_id, handler=handler, queue=queue, page_size=PAGE_LIMIT_MAX)
+        client.list_unknown_tasks(
+            incident_id=incident_id, handler=handler, queue=queue, tag=tag, page_size=PAGE_LIMIT_MAX
+        )
     )
 
 
 def _explain_no_match() -> None:
-    counts = Counter(task.handler for task in _matching(None, None, None))
+    counts = Counter(task.handler for task in _matching(None, None, None, None))
     handlers = ", ".join(f"{handler} ({count})" for handler, count in sorted(counts.items()))
     others = f"Handlers with UNKNOWN tasks: {handlers}. `{session.program} task unknown` lists their incidents."
     session.warn(f"nothing matched the filters. {others if counts else 'There are no UNKNOWN tasks.'}")

@@ -1,0 +1,138 @@
+"""Tags through the API: submitting, inheriting, filtering and pruning."""
+
+import json
+from dataclasses import replace
+
+import pytest
+
+from tasks_app.domain.tasks import reads
+from tasks_app.domain.tasks.submission import submission
+from tasks_app.models import StandingCancel, Task, TaskTag
+from tasks_app.states import TaskState
+from tests.support.domain.query_costs import assert_not_more, statements, work_of
+from tests.support.domain.retention import in_days as in_days
+from tests.support.domain.retention import prune
+from tests.support.domain.retention import receipts_may_outlive_tasks as receipts_may_outlive_tasks
+from tests.tasks_app import factories as f
+from tests.tasks_app.api.callers import Caller
+
+pytestmark = pytest.mark.each_engine
+
+
+def found(caller, query, path="/v1/tasks"):
+    return [task["task_id"] for page in caller.pages(f"{path}?{query}") for task in page["items"]]
+
+
+def ten(prefix):
+    return tuple(f"{prefix}:{number}" for number in range(10))
+
+
+@pytest.mark.smoke
+def test_a_tag_finds_exactly_its_tasks_newest_first(tenant, caller, foreign_caller, monkeypatch):
+    monkeypatch.setattr(reads, "LIST_SCAN_ROWS", 2)
+    first = caller.submitted(tags=["a", "🚀", "a"], handler="first", sensitive=True)
+    later = [f.submit(tenant, tags=("a",), queue_id=tenant.queue()) for _ in range(4)]
+    caller.submitted(tags=["A", "á", "ab"])
+    foreign_caller.submitted(tags=["a"])
+
+    assert first["tags"] == caller.items("/v1/tasks?tag=%F0%9F%9A%80")[0]["tags"] == ["a", "🚀"]
+    assert "tags" not in caller.submitted(tags=[])
+    assert found(caller, "tag=a&limit=2") == [*reversed(later), first["task_id"]]
+    assert found(caller, "tag=a&handler=first&state=READY") == [first["task_id"]]
+    assert found(Caller.of(tenant, queue_ids=[tenant.queue_id]), "tag=a") == [first["task_id"]]
+    assert found(caller, "tag=a&dead=true") == []
+    cursor = caller.get("/v1/tasks?tag=a&limit=1").data["next_cursor"]
+    caller.get(f"/v1/tasks?tag=b&cursor={cursor}").expect(400)
+
+
+def test_invalid_tags_are_refused_and_spare_the_rest_of_a_batch(caller):
+    invalid = [[""], [" a"], ["a" * 129], [*ten("a"), "b"]]
+    for tags in (*invalid, "a", None, [1]):
+        assert caller.submit(tags=tags).expect(400).error["details"][0]["field"].startswith("tags")
+    caller.get("/v1/tasks?tag=").expect(400)
+    caller.post("/v1/tasks:cancel", {"tag": ""}).expect(400)
+
+    items = [
+        {"idempotency_key": f"k{n}", "task": caller.task_body(tags=tags)} for n, tags in enumerate([*invalid, ["a"]])
+    ]
+    results = caller.post("/v1/tasks:batch", {"items": items}).data["items"]
+    assert [item["status"] for item in results] == ["REJECTED"] * 4 + ["ACCEPTED"]
+    assert len(found(caller, "tag=a")) == 1
+
+
+def test_children_and_replays_inherit_more_tags_than_a_request_can_have(tenant, caller):
+    task = root = f.running(tenant, tags=ten(0))
+    for depth in range(1, 6):
+        task = f.running(tenant, tags=ten(depth), **f.child_of(task))
+    f.finish(task, f.Report.FAILED)
+
+    replay = caller.post(f"/v1/tasks/{f.id_of(task)}:replay", {}, key="again").expect(201).data["task"]
+
+    assert replay["tags"] == [tag for depth in (0, 1, 2, 3, 5) for tag in ten(depth)]
+    assert len(found(caller, "tag=0:9")) == 7
+    assert [len(found(caller, f"parent_task_id={f.id_of(root)}&tag={tag}")) for tag in ("1:0", "2:0")] == [1, 0]
+
+
+def test_unknown_tasks_and_bulk_replays_are_filtered(tenant, caller):
+    _, unknown = (f.in_state(tenant, TaskState.UNKNOWN, tags=(tag,)) for tag in "ba")
+    _, failed = (f.in_state(tenant, TaskState.FAILED, tags=(tag,)) for tag in "ba")
+    selection = {"queue_id": tenant.queue_id, "limit": 5, "tag": "a"}
+
+    replayed = caller.post("/v1/tasks:replay", selection, key="k").expect(200).data["items"]
+
+    assert [item["source_task_id"] for item in replayed] == [f.id_of(failed)]
+    caller.post("/v1/tasks:replay", selection | {"tag": "b"}, key="k").expect(409)
+    assert found(caller, "tag=a", "/v1/unknown-tasks") == [f.id_of(unknown)]
+
+
+def test_a_cancel_covers_the_tagged_calls_that_were_in_an_outbox(tenant, caller):
+    def arrive(enqueued_at, *tags):
+        call = replace(f.submission_of(tenant, tags=tags), enqueued_at=enqueued_at)
+        return f.state(submission.accept(tenant.principal, call).receipt.task_id)
+
+    before = f.now()
+    caller.post("/v1/tasks:cancel", {"tag": "a"}).expect(200)
+
+    assert arrive(before, "b", "a") is TaskState.CANCELED
+    assert {arrive(before), arrive(before, "b"), arrive(f.now(), "a")} == {TaskState.READY}
+    for_older_servers = json.loads(StandingCancel.objects.get().criteria)
+    assert "tag" not in for_older_servers and not isinstance(for_older_servers["fairness_key"], str | None)
+
+
+def test_a_plans_runs_have_its_tags(caller):
+    plan = caller.planned(task={"tags": ["a"]})
+    run = caller.post(f"/v1/plans/{plan['plan_id']}:trigger", {}, key="k").expect(201).data["task"]
+    assert found(caller, "tag=a") == [run["task_id"]]
+
+
+@pytest.mark.parametrize(("state", "days"), [(TaskState.SUCCEEDED, 8), (TaskState.CANCELED, 31)])
+def test_tags_are_pruned_with_their_task(tenant, in_days, state, days):
+    f.in_state(tenant, state, tags=("a", "b"))
+    unfinished = f.submit(tenant, tags=("a",))
+    in_days(days, prune)
+    assert [row.task_id for row in TaskTag.objects.all()] == [unfinished]
+
+
+def test_a_task_without_tags_never_touches_their_table(tenant, caller, in_days):
+    with statements() as sent:
+        parent = f.running(tenant)
+        f.finish(f.running(tenant, **f.child_of(parent)))
+        f.finish(parent)
+        caller.items("/v1/tasks")
+        in_days(31, prune)
+    assert not Task.objects.exists()
+    assert [sql for sql, _ in sent if "orbit_task_tag" in sql] == []
+
+
+def test_a_search_reads_only_the_tasks_of_its_tag(tenant):
+    def search():
+        wanted = reads.TaskFilter(tag="a", states=[TaskState.READY])
+        assert len(reads.page(tenant.principal, wanted, limit=20, before=None)[0]) == 3
+
+    f.submit_many(tenant, 3, tags=("a",))
+    alone = work_of(search)
+    f.backlog(f.submit(tenant), 1000)
+    f.execute(
+        "INSERT INTO orbit_task_tag (namespace_id, tag, task_id) SELECT namespace_id, 'b', task_id FROM orbit_task"
+    )
+    assert_not_more(work_of(search), alone)

@@ -51,6 +51,8 @@ class Control(Protocol):
 
     def cancel(self, reason: str | None) -> Task | None: ...
 
+    def cancel_tree(self, reason: str | None) -> Task | None: ...
+
     def signal(self, name: str, payload: Any) -> None: ...
 
     def id_in_orbit(self) -> str | None:
@@ -73,14 +75,18 @@ class Controls:
     async def _in_thread(self, function: Callable[[], T]) -> T:
         return await asyncio.to_thread(function)
 
+    @staticmethod
+    def _check_reason(reason: str | None) -> None:
+        if reason is not None and (not isinstance(reason, str) or not 1 <= len(reason) <= REASON_LENGTH_MAX):
+            raise InvalidRequest("reason", f"must be a string of 1 to {REASON_LENGTH_MAX} characters")
+
     def cancel(self, reason: str | None = None) -> Task | None:
         """Cancel the task, including the parts of a flow. A running task is asked to stop.
 
         Returns the task, or None if the request was stored in the outbox for a relay to deliver. Raises
         FailedPrecondition if the task has finished in another state or its outcome is unknown.
         """
-        if reason is not None and (not isinstance(reason, str) or not 1 <= len(reason) <= REASON_LENGTH_MAX):
-            raise InvalidRequest("reason", f"must be a string of 1 to {REASON_LENGTH_MAX} characters")
+        self._check_reason(reason)
         return self._control().cancel(reason)
 
     def signal(self, name: str, payload: Any = None) -> None:
@@ -137,6 +143,9 @@ class DirectControl:
             if task.state is TaskState.CANCELED:
                 return self.request_cancel(reason)
         return task
+
+    def cancel_tree(self, reason: str | None) -> Task:
+        return self._client.cancel_task_tree(self._task_id, reason=reason)
 
     def request_cancel(self, reason: str | None) -> Task:
         """Cancel the task at whichever revision it has."""

@@ -2,6 +2,7 @@
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.limits import PAGE_LIMIT_MAX
+from orbit_sdk.models.children import ChildCounts
 from orbit_sdk.models.tasks import Attempt, Task
 
 
@@ -21,6 +22,9 @@ class TaskReader:
     def attempts(self, task_id: str) -> list[Attempt]:
         """The task's attempts, oldest first."""
         return list(self.client.task_attempts(task_id, page_size=PAGE_LIMIT_MAX))
+
+    def child_counts(self, task_id: str) -> ChildCounts:
+        return self.client.task_child_counts(task_id)
 
     def wait(self, task_id: str, timeout: float | None) -> Task:
         """Wait until the task has ended or is UNKNOWN. Raises WaitTimeout."""

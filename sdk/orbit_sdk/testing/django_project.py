@@ -2,9 +2,13 @@
 
 from collections.abc import Callable
 from functools import partial
+from typing import Any
 
 from orbit_sdk.client import in_memory
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contrib.django import compat
+from orbit_sdk.contrib.django.defining.arguments import types_of
+from orbit_sdk.contrib.django.defining.payloads import read_payload
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
 from orbit_sdk.contrib.django.worker.failures import FailedTasks
@@ -12,6 +16,8 @@ from orbit_sdk.contrib.django.worker.schedules import find_schedules
 from orbit_sdk.contrib.django.worker.settled import SettledTasks
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 from orbit_sdk.contrib.django.worker.unknown import UnknownTasks
+from orbit_sdk.encoding.jsoncodec import decode, encode
+from orbit_sdk.encoding.typed_marks import wrapped_arguments
 from orbit_sdk.simulation.plans import ScheduleClock
 from orbit_sdk.worker.handling.handlers import Handlers
 
@@ -44,6 +50,17 @@ def relay_outbox(orbit: OrbitClient) -> None:
     relays = _relays(orbit)
     while _relay_batch(relays):
         pass
+
+
+def arguments_of(task: compat.DjangoTask, payload: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Return the arguments in a stored payload, with their annotated types. An erased payload has none."""
+    call = read_payload(decode(encode(payload)))  # The store keeps numbers as they were written.
+    if call is None:
+        return (), {}
+    if not call.typed:
+        return tuple(call.args), call.kwargs
+    args, kwargs = types_of(task).readable_arguments(*wrapped_arguments(call.args, call.kwargs, call.typed))
+    return tuple(args), dict(kwargs)
 
 
 def _watch_failures(orbit: OrbitClient, project: ProjectTasks) -> FailedTasks:

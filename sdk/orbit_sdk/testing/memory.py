@@ -3,6 +3,7 @@
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any, NamedTuple
 
 from orbit_sdk.app import App
 from orbit_sdk.client import in_memory
@@ -14,6 +15,13 @@ from orbit_sdk.worker.databases.django_connections import is_in_a_django_project
 from orbit_sdk.worker.handling.handlers import Handlers
 from orbit_sdk.worker.running.event_loops import is_in_event_loop
 from orbit_sdk.worker.worker import Worker
+
+
+class EnqueuedCall(NamedTuple):
+    """The arguments of one call, as they were passed to `enqueue()`."""
+
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
 
 
 class InMemoryOrbit(SimulatedOrbit):
@@ -41,6 +49,25 @@ class InMemoryOrbit(SimulatedOrbit):
 
             return run_project(self, self.run_pending, self._schedule_clock, limit=limit)
         return super().run_pending(handlers, limit=limit)
+
+    def enqueued(self, task: Any) -> list[EnqueuedCall]:
+        """Return the calls of a Django task as `(args, kwargs)`, oldest first, including those that have ended.
+
+        It sends the project's outbox, and runs nothing. Calls that were merged into one task appear once.
+        """
+        if not hasattr(task, "module_path"):
+            raise TypeError(f"task must be a Django task, not {type(task).__name__}")
+        if is_in_event_loop():
+            raise ConfigError("enqueued() reads the outbox: in an async test, call it through sync_to_async")
+        from orbit_sdk.testing.django_project import arguments_of  # not at the top: it needs Django
+
+        self._send_outbox()
+        with self.store.lock:
+            return [
+                EnqueuedCall(*arguments_of(task, row.document["payload"]))
+                for row in self.store.tasks.values()
+                if row.document["handler"] == task.module_path and not (row.replayed_from or row.superseded_by)
+            ]
 
     def advance(self, seconds: float) -> None:
         """Advance the clock used for delays, backoff, deadlines and schedules.

@@ -1,4 +1,4 @@
-"""The client's methods that read events, steps, attempts and logs."""
+"""The client's methods that read events, steps, attempts, logs and the numbers of children."""
 
 from collections.abc import Iterator
 
@@ -7,6 +7,7 @@ from orbit_sdk.client.answers import one, page
 from orbit_sdk.client.blocking_base import BlockingBase
 from orbit_sdk.client.resources.tasks import task_path
 from orbit_sdk.encoding.wire import get
+from orbit_sdk.models.children import ChildCounts
 from orbit_sdk.models.events import AttemptLog, Event, EventPage
 from orbit_sdk.models.tasks import Attempt, Step
 
@@ -25,6 +26,10 @@ class HistoryMethods(BlockingBase):
     ) -> Iterator[Attempt]:
         """The attempts of a task, oldest first, each with the error that its worker reported."""
         return self._items(page(task_path(task_id, "/attempts"), Attempt, page_size, cursor))
+
+    def task_child_counts(self, task_id: str) -> ChildCounts:
+        """Count the direct children of a task by outcome."""
+        return self.call(get(task_path(task_id, "/child-counts"), one(ChildCounts, "counts")))
 
     def task_logs(self, task_id: str) -> tuple[AttemptLog, ...]:
         """The lines that the task's handler wrote with `ctx.log`, grouped by attempt, oldest first."""

@@ -13,6 +13,7 @@ from . import statements
 from .commands import COMMANDS_PER_ROUND, IS_CANCELING, Command, record_refusal
 from .erasures import Database
 from .table import COMMAND_TABLE, ENTRY_TABLE
+from .tree_cancels import is_tree
 
 PLACEHOLDERS_MAX = 32  # in one request
 TOO_LATE = "FAILED_PRECONDITION"
@@ -33,7 +34,7 @@ class BulkCancels(ABC):
         self._destination = destination
 
     def send(self, references: Sequence[str]) -> Result:
-        """Deliver the cancels that precede the first signal, because several references can name one unique task."""
+        """Deliver the plain cancels that precede any other command, because references can share a unique task."""
         cancels = self._cancels(references) if len(references) > 1 else []
         sent, refused = [], {}
         for command, refusal in self._outcomes(cancels):
@@ -54,8 +55,8 @@ class BulkCancels(ABC):
         statement = f"SELECT {is_pending}, {columns} FROM {COMMAND_TABLE} WHERE reference IN ({listed})"
         rows = self._database.execute(statement, self._destination, *references)
         pending = sorted(Command._make(row[1:]) for row in rows if row[0])
-        signaled = {command.reference for command in pending if command.action != "CANCEL"}
-        first = set(takewhile(lambda reference: reference not in signaled, references))
+        one_by_one = {one.reference for one in pending if one.action != "CANCEL" or is_tree(one.payload)}
+        first = set(takewhile(lambda reference: reference not in one_by_one, references))
         return [command for command in pending if command.reference in first]
 
     def _outcomes(self, cancels: Sequence[Command]) -> Iterator[tuple[Command, str | None]]:

@@ -11,6 +11,7 @@ from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxState
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
 from orbit_sdk.encoding.jsoncodec import encode_text
+from orbit_sdk.shared.outbox import tree_cancels
 from orbit_sdk.shared.outbox.statements import by_index, id_list
 from orbit_sdk.shared.outbox.table import COMMAND_TABLE, ENTRY_TABLE
 
@@ -47,7 +48,7 @@ def find_entries(references: Collection[str]) -> dict[str, Entry]:
         return {reference: Entry(*row) for reference, *row in cursor.fetchall()}
 
 
-def store(tasks: Mapping[str, Entry | None], reason: str | None, destination: str) -> None:
+def store(tasks: Mapping[str, Entry | None], reason: str | tree_cancels.Payload | None, destination: str) -> None:
     """`tasks` has the entry of each reference or task ID. `destination` is for those without one."""
     if not tasks:
         return

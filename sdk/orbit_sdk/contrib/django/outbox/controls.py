@@ -17,6 +17,7 @@ from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
 from orbit_sdk.errors import FailedPrecondition, OrbitError, PermissionDenied
 from orbit_sdk.models.tasks import Task
+from orbit_sdk.shared.outbox import tree_cancels
 from orbit_sdk.tasks.controls import Refusal, already_signaled
 
 _log = logging.getLogger("orbit_sdk.outbox")
@@ -36,14 +37,20 @@ class OutboxControl:
         self._alias = entries.database()
 
     def cancel(self, reason: str | None) -> Task | None:
+        return self._cancel(reason)
+
+    def cancel_tree(self, reason: str | None) -> Task | None:
+        return self._cancel(tree_cancels.payload_of(reason))
+
+    def _cancel(self, payload: str | tree_cancels.Payload | None) -> Task | None:
         is_autocommit = self._is_autocommit()
         with transaction.atomic(using=self._alias):
             entries.begin_writing(self._alias)
             entry = self._entry_to_cancel()
             if not is_autocommit or (entry is not None and entry.state != OutboxState.SENT):
-                cancels.store({self._reference: entry}, reason, self._destination)
+                cancels.store({self._reference: entry}, payload, self._destination)
                 return None
-            command = self._store(entry, action=OutboxCommand.Action.CANCEL, payload=encode_text(reason))
+            command = self._store(entry, action=OutboxCommand.Action.CANCEL, payload=encode_text(payload))
         return self._deliver_now(entry, command)
 
     def signal(self, name: str, payload: Any) -> None:

@@ -24,6 +24,7 @@ from orbit_sdk.contrib.django.server.models import NodeDatabase
 from orbit_sdk.contrib.django.server.options import NodeOptions
 from orbit_sdk.encoding.wire import check_id, get
 from orbit_sdk.errors import ConfigError, ConnectionLost, NotFound, OrbitError, WaitTimeout, whole_wait_timeout
+from orbit_sdk.models.children import ChildCounts
 from orbit_sdk.models.tasks import Attempt, Task
 from orbit_sdk.shared.messages import NO_SUCH_TASK
 from orbit_sdk.states import TaskState
@@ -52,6 +53,9 @@ class DatabaseReader(TaskReader):
 
     def attempts(self, task_id: str) -> list[Attempt]:
         return self._read(task_id, StoredTasks.attempts, self._api.attempts)
+
+    def child_counts(self, task_id: str) -> ChildCounts:
+        return self._read(task_id, StoredTasks.child_counts, self._api.child_counts)
 
     def wait(self, task_id: str, timeout: float | None) -> Task:
         deadline = math.inf if timeout is None else time.monotonic() + timeout

@@ -14,7 +14,9 @@ from orbit_sdk.contrib.django.compat import DjangoTask, Subscriptable, TaskError
 from orbit_sdk.contrib.django.deferred import DeferredFields
 from orbit_sdk.contrib.django.defining.arguments import types_of
 from orbit_sdk.contrib.django.destinations import SendsToOrbit, destination_of
-from orbit_sdk.errors import ApiError
+from orbit_sdk.errors import ApiError, InvalidRequest
+from orbit_sdk.models.children import ChildCounts
+from orbit_sdk.models.tasks import Task
 from orbit_sdk.tasks.controls import Control, Controls, DirectControl
 from orbit_sdk.tasks.reading import TaskReader
 
@@ -91,6 +93,34 @@ class OrbitTaskResult(Controls, _DeferrableResult):  # type: ignore[misc]  # The
     async def wait_async(self, timeout: float | None = None) -> Self:  # noqa: ASYNC109 (as in `wait`)
         """The async form of `wait`. It polls at least once a second, and occupies no thread between polls."""
         return await poll_task(self.id, lambda: self._in_thread(lambda: self.wait(0)), timeout)
+
+    def cancel(self, reason: str | None = None, *, children: bool = False) -> Task | None:
+        """Cancel the task. A running task is asked to stop.
+
+        Returns the task, or None if the request was stored in the outbox for a relay to deliver. Raises
+        FailedPrecondition if the task has finished in another state or its outcome is unknown.
+
+        With `children`, all its descendants are canceled too, and it is no error if the task itself has finished.
+        """
+        if not isinstance(children, bool):
+            raise InvalidRequest("children", "must be True or False")
+        if not children:
+            return Controls.cancel(self, reason)
+        self._check_reason(reason)
+        return self._control().cancel_tree(reason)
+
+    async def acancel(self, reason: str | None = None, *, children: bool = False) -> Task | None:
+        """The async form of `cancel`."""
+        return await self._in_thread(lambda: self.cancel(reason, children=children))
+
+    def child_counts(self) -> ChildCounts:
+        """Count the task's direct children by outcome, without loading them."""
+        task_id = self._control().id_in_orbit()
+        return ChildCounts(0, 0, 0, 0) if task_id is None else self._reader().child_counts(task_id)
+
+    async def achild_counts(self) -> ChildCounts:
+        """The async form of `child_counts`."""
+        return await self._in_thread(self.child_counts)
 
     def _control(self) -> Control:
         backend = self._backend()

@@ -11,7 +11,9 @@ from orbit_sdk.encoding.instants import format_instant
 from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.encoding.typed_json import read
 from orbit_sdk.encoding.wire import without_none
+from orbit_sdk.models.children import ChildCounts
 from orbit_sdk.models.tasks import Attempt, Task
+from orbit_sdk.shared.child_counts import count_children
 from orbit_sdk.states import Policy, RetryMode
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -71,6 +73,17 @@ class StoredTasks:
             return None
         rows = self._tables.rows(_ATTEMPTS, task["task_id"])
         return [read(Attempt, _attempt_document(row), "attempt") for row in rows]
+
+    def child_counts(self, task_id: str) -> ChildCounts | None:
+        task = self._find(_TASK_ID, task_id)
+        if task is None:
+            return None
+        counts = count_children(
+            lambda sql, values: (row.values() for row in self._tables.rows(sql, *values)),
+            task["task_id"],
+            table_prefix="{orbit}",
+        )
+        return ChildCounts(**counts)
 
     def states(self, task_ids: list[str]) -> list[Row]:
         """The ID, state, number of attempts, replay and origin of those tasks that exist."""

@@ -83,6 +83,11 @@ class _ResumingControl(DirectControl):
         self._orbit.run_root()
         return task
 
+    def cancel_tree(self, reason: str | None) -> Task:
+        task = super().cancel_tree(reason)
+        self._orbit.run_root()
+        return task
+
     def signal(self, name: str, payload: Any) -> None:
         super().signal(name, payload)
         self._orbit.run_root()
@@ -93,6 +98,9 @@ class _FinishedControl:
 
     def cancel(self, reason: str | None) -> None:
         self._refuse()
+
+    def cancel_tree(self, reason: str | None) -> None:
+        """Do nothing, because such a task has no children."""
 
     def signal(self, name: str, payload: Any) -> None:
         self._refuse()

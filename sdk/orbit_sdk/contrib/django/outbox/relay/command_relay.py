@@ -35,6 +35,7 @@ from orbit_sdk.models.tasks import SubmitTask, Task
 from orbit_sdk.shared.outbox import commands, schedules
 from orbit_sdk.shared.outbox.bulk_cancels import TOO_LATE, BulkCancels
 from orbit_sdk.shared.outbox.commands import Command, Delivery
+from orbit_sdk.shared.outbox.tree_cancels import is_tree, reason_in
 from orbit_sdk.tasks.controls import DirectControl
 from orbit_sdk.tasks.named_schedules import ScheduleChange
 
@@ -156,6 +157,8 @@ class CommandRelay(Delivery[Task]):
         DirectControl(self._client, task_id).signal(name, decode(payload, numbers=Numbers.LITERAL))
 
     def _cancel(self, task_id: str, payload: str) -> Task:
+        if is_tree(payload):
+            return self._client.cancel_task_tree(task_id, reason=reason_in(payload))
         return DirectControl(self._client, task_id).cancel(decode(payload))
 
     def _not_found(self, message: str) -> Exception:

@@ -1,0 +1,32 @@
+"""Counts a task's children, and cancels it with all its descendants, in the in-memory Orbit."""
+
+from collections import Counter
+
+from orbit_sdk.shared.child_counts import by_outcome
+from orbit_sdk.simulation.store import Store, TaskRow
+from orbit_sdk.simulation.submissions import Refused
+from orbit_sdk.states import ENDS, TaskState
+
+
+def child_counts(store: Store, task: TaskRow) -> dict[str, int]:
+    return by_outcome(Counter(one.state.value for one in _children_and_replays(store, task) if not one.replayed_as))
+
+
+def cancel_tree(store: Store, root: TaskRow) -> TaskRow:
+    if root.state is TaskState.UNKNOWN:
+        raise Refused("FAILED_PRECONDITION", f"the task is {root.state}")
+    left = [root]
+    while left:
+        task = left.pop(0)
+        if task.state not in ENDS and task.state is not TaskState.UNKNOWN:
+            store.stop(task)
+        left += _children_and_replays(store, task)
+    return root
+
+
+def _children_and_replays(store: Store, task: TaskRow) -> list[TaskRow]:
+    found = [child for child in store.children(task) if child.replayed_from is None]
+    latest = found
+    while latest := [store.tasks[one.replayed_as] for one in latest if one.replayed_as]:
+        found += latest
+    return found

@@ -19,6 +19,7 @@ EXAMPLES: Final[dict[str, dict[str, Any]]] = {
     "TaskRequest": _TASK,
     "BatchRequest": {"items": [{"idempotency_key": key, "task": _TASK} for key in ("greeting-1", "greeting-2")]},
     "CancelRequest": {"revision": "1", "reason": "The order was withdrawn."},
+    "CancelTreeRequest": {"reason": "The import was withdrawn."},
     "CancelSelection": {"handler": "echo", "dry_run": True},
     "RunNowRequest": {"revision": "1", "reason": "The mail server is back."},
     "RunNowSelection": {"handler": "echo", "dry_run": True},

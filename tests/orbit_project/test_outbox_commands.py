@@ -95,6 +95,20 @@ def test_a_task_canceled_in_its_transaction_is_never_runnable(world: World, enqu
     assert not OutboxCommand.objects.exists()
 
 
+def test_cancels_with_children_are_delivered_among_plain_ones(tasks: Any, world: World) -> None:
+    sent = tasks.add.enqueue(1)
+    world.send()
+    with transaction.atomic():
+        tasks.add.enqueue(2).cancel('{"tree" is only a reason here')
+        tasks.add.enqueue(3).cancel(children=True)
+        sent.cancel("withdrawn", children=True)
+
+    world.send()
+
+    assert world.states() == ["CANCELED"] * 3
+    assert not OutboxCommand.objects.exists()
+
+
 def test_run_now_skips_what_a_relay_left_when_it_died_before_the_cancels(tasks: Any, monkeypatch) -> None:
     tenant = make_tenant()
     namespace = Namespace.objects.get(pk=tenant.namespace_id)

@@ -16,7 +16,7 @@ from tasks_app.domain.tasks import cancellation, reads, references
 from tasks_app.domain.tasks.bulk_cancellation import cancel_for_relay
 from tasks_app.domain.tasks.submission.outbox_requests import submission_of
 from tasks_app.domain.tasks.submission.submission import Accepted, Outcome, accept_some
-from tasks_app.domain.tasks.workflows import children, signals
+from tasks_app.domain.tasks.workflows import children, signals, trees
 from tasks_app.domain.tenants.applications import queues_by_name
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import (
@@ -35,6 +35,7 @@ from tasks_app.shared.messages import NO_SUCH_TASK
 from tasks_app.shared.outbox import commands, schedules
 from tasks_app.shared.outbox.bulk_cancels import TOO_LATE, BulkCancels
 from tasks_app.shared.outbox.erasures import DUE_ERASURES, Database, erase_due
+from tasks_app.shared.outbox.tree_cancels import is_tree, reason_in
 from tasks_app.states import FINAL_STATES
 from tasks_app.wire.strict_json import parse_document
 
@@ -161,6 +162,9 @@ class _Delivery(commands.Delivery[None]):
             raise AlreadyExists(f"the signal {name!r} was already sent to this task with another payload") from None
 
     def _cancel(self, task_id: str, payload: str) -> None:
+        if is_tree(payload):
+            trees.cancel_tree(self._principal, task_id, reason=reason_in(payload), actor=SYSTEM)
+            return
         principal, reason = self._principal, json.loads(payload)
         cancel = children.cancel_family if children.is_flow(principal.namespace_id, task_id) else cancellation.cancel
         while True:

@@ -1,6 +1,6 @@
 """Cancels a task, or asks the worker that runs it to stop."""
 
-from typing import Final
+from typing import Any, Final
 
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.audit import Actor
@@ -31,8 +31,16 @@ def cancel_locked(tx: Tx, row: TaskRow, *, revision: int, reason: str | None, ac
     return row
 
 
-def add_cancel(ledger: Ledger, row: TaskRow, *, revision: int, reason: str | None, actor: Actor) -> None:
-    """Cancels a locked task with the ledger's next flush."""
+def add_cancel(
+    ledger: Ledger,
+    row: TaskRow,
+    *,
+    revision: int,
+    reason: str | None,
+    actor: Actor,
+    request_data: dict[str, Any] | None = None,
+) -> None:
+    """Cancels a locked task with the ledger's next flush. `request_data` is added to the event of a running task."""
     if row.state is TaskState.CANCELED or (row.state is TaskState.RUNNING and row.cancel_requested_at is not None):
         return
     if row.state is TaskState.UNKNOWN:
@@ -45,6 +53,8 @@ def add_cancel(ledger: Ledger, row: TaskRow, *, revision: int, reason: str | Non
     data = {"reason": reason} if reason else None
     if row.state is TaskState.RUNNING:
         ledger.notify_holder(row, HintKind.CANCEL_REQUESTED, "REQUESTED")
+        if request_data:
+            data = (data or {}) | request_data
         ledger.note(row, event=EventType.CANCEL_REQUESTED, data=data, changes={"cancel_requested_at": ledger.tx.now_us})
     else:
         ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "CANCELED")

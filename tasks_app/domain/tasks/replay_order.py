@@ -9,6 +9,7 @@ from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.tasks.reads import children_sql
 from tasks_app.models import Task
+from tasks_app.states import TaskState
 
 IDS_PER_QUERY: Final = 500
 
@@ -22,6 +23,15 @@ def children_first(tx: Tx, task_ids: Sequence[str]) -> list[str]:
             children |= _unsuccessful_children(tx, batch)
         level = {child for parent in level for child in children[parent]} - children.keys()
     return _depth_first(task_ids, children)
+
+
+def first_dead_child(tx: Tx, task_id: str) -> str | None:
+    """Returns the oldest child, or replay of a child, that is a dead letter and should be replayed before the task."""
+    for batch in in_batches(_unsuccessful_children(tx, [task_id])[task_id]):
+        rows = with_ids(Task, batch).values_list("task_id", "state", "dismissed_at")
+        if dead := [child for child, state, dismissed_at in rows if state == TaskState.FAILED and not dismissed_at]:
+            return str(min(dead))
+    return None
 
 
 def in_batches(task_ids: Sequence[str], size: int = IDS_PER_QUERY) -> Iterator[Sequence[str]]:

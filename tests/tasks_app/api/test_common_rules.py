@@ -70,6 +70,8 @@ CASES = [
     Case("GET", "/v1/tasks", Action.TASKS_READ, 200),
     *(Case("GET", "/v1/tasks/{task}" + part, Action.TASKS_READ, 200) for part in ("", "/events", "/steps", "/logs")),
     Case("GET", "/v1/tasks/{task}/attempts", Action.TASKS_READ, 200),
+    Case("GET", "/v1/tasks/{task}/child-counts", Action.TASKS_READ, 200),
+    Case("POST", "/v1/tasks/{task}:cancel-tree", Action.TASKS_CANCEL, 200, {"reason": "withdrawn"}),
     Case("POST", "/v1/tasks/{task}:signal", Action.TASKS_SIGNAL, 200, {"name": "approved"}, key="k"),
     CANCEL := Case("POST", "/v1/tasks/{task}:cancel", Action.TASKS_CANCEL, 200, {"revision": "1"}),
     Case("POST", "/v1/tasks:cancel", Action.TASKS_CANCEL, 200, {"all": True}, further_actions=(Action.TASKS_READ,)),

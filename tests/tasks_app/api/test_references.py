@@ -22,9 +22,11 @@ REQUESTS: dict[str, tuple[TaskState, dict[str, Any] | None]] = {
     "": (TaskState.READY, None),
     "/steps": (TaskState.READY, None),
     "/attempts": (TaskState.FAILED, None),
+    "/child-counts": (TaskState.READY, None),
     "/events": (TaskState.READY, None),
     "/logs": (TaskState.READY, None),
     ":cancel": (TaskState.READY, {}),
+    ":cancel-tree": (TaskState.READY, {}),
     ":run-now": (TaskState.READY, {}),
     ":signal": (TaskState.READY, {"name": "approved"}),
     ":reconcile": (TaskState.UNKNOWN, {"decision": "SUCCEEDED", "reason": "checked"}),
@@ -41,7 +43,7 @@ def send(caller: Caller, suffix: str, task_id: str):
     body = REQUESTS[suffix][1]
     if body is None:
         return caller.get(PATH + suffix)
-    if suffix in (":signal", ":replay"):
+    if suffix in (":signal", ":replay", ":cancel-tree"):
         return caller.post(PATH + suffix, body, key="request-1")
     return caller.post(PATH + suffix, {**body, "revision": str(f.row(task_id).revision)})
 

@@ -86,7 +86,7 @@ def requests_of(tenant: Tenant, queue: str, **task: Any) -> list[Request]:
     listed = {"task_id": f.id_of(unknown), "revision": str(f.row(unknown).revision)}
     return [
         *(Request("GET", tasks + part) for part in ("", "/events", "/steps", "/logs")),
-        *(Request("GET", f"/v1/tasks/{f.id_of(unknown)}{part}") for part in ("", "/attempts")),
+        *(Request("GET", f"/v1/tasks/{f.id_of(unknown)}{part}") for part in ("", "/attempts", "/child-counts")),
         *(Request("GET", path) for path in ("/v1/tasks", "/v1/events?limit=200", "/v1/queues", "/v1/plans")),
         *(Request("GET", f"/v1/queues/{queue}{part}") for part in ("", "/stats", "/keys")),
         *(Request("GET", plan + part) for part in ("", "/versions", "/firings")),
@@ -95,6 +95,7 @@ def requests_of(tenant: Tenant, queue: str, **task: Any) -> list[Request]:
         Request("POST", "/v1/tasks", body, f"{queue}-new"),
         Request("POST", "/v1/tasks:batch", {"items": [{"idempotency_key": f"{queue}-done", "task": body}]}),
         change(running, "cancel"),
+        Request("POST", f"{tasks}:cancel-tree", {"reason": "checked"}),
         Request("POST", f"/v1/tasks/{f.id_of(unknown)}:signal", {"name": "go"}, f"{queue}-signal"),
         Request("POST", f"/v1/tasks/{f.id_of(running)}:signal", {"name": "go"}, f"{queue}-signal-2"),
         Request("POST", "/v1/tasks:due", {"worker_name": "w", "queue_ids": [queue], "handlers": []}),

@@ -1,11 +1,14 @@
-"""Counts the unfinished descendants of a task, with a limit on the work, so that a page can show the number."""
+"""Counts a task's children, and its unfinished descendants with a limit on the work, so that a page can show them."""
 
 from collections import Counter
 from typing import Final, NamedTuple
 
 from tasks_app.databases import dialect
 from tasks_app.databases.transactions import reading
+from tasks_app.domain.tasks import reads
 from tasks_app.domain.tasks.cancellation import CANCELABLE
+from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.shared.child_counts import count_children
 from tasks_app.states import TaskState
 
 EXAMINED_MAX: Final = 2_000
@@ -17,6 +20,13 @@ class Unfinished(NamedTuple):
     cancelable: int
     unknown: int  # These cannot be canceled.
     is_complete: bool  # False if the counts are lower bounds
+
+
+def child_counts(principal: Principal, task_id: str) -> dict[str, int]:
+    """Counts the direct children by outcome. Raises NotFound and PermissionDenied."""
+    reads.get(principal, task_id)
+    with reading() as tx:
+        return count_children(tx.rows, task_id)
 
 
 def count_unfinished(task_id: str) -> Unfinished:

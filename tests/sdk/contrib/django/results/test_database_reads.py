@@ -15,7 +15,7 @@ from django.db import connections, transaction
 from django.db.backends.signals import connection_created
 from django.db.models.functions import Now
 
-from orbit_sdk import ConnectionLost, NotFound, RetryPolicy, SubmitTask, WaitTimeout
+from orbit_sdk import ChildCounts, ConnectionLost, NotFound, RetryPolicy, SubmitTask, WaitTimeout
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.compat import TaskResultDoesNotExist
 from orbit_sdk.contrib.django.models import OutboxEntry
@@ -131,6 +131,25 @@ def test_a_result_follows_its_task(tasks, start):
     assert result.wait().return_value == 5
     finishing.join()
     assert result.started_at <= result.finished_at
+
+
+def test_a_result_counts_and_cancels_its_children(tasks, orbit, start):
+    result, other = tasks.add.enqueue(1), tasks.send.enqueue("ada")
+    assert result.child_counts() == ChildCounts(0, 0, 0, 0)
+    token = start(result.id).offer["fencing_token"]
+    link = {"parent_task_id": orbit.get_task(result.id).task_id, "parent_fencing_token": token}
+    done, failed, _ = (submit(orbit, **link) for _ in range(3))
+    start(done).finish(result=1)
+    start(failed).finish("FAILED", error=ERROR)
+    orbit.replay_task(failed, failed)
+    assert result.child_counts() == ChildCounts(total=3, succeeded=1, failed=0, unfinished=2)
+
+    with transaction.atomic(using=PROJECT):
+        other.cancel()  # Plain cancels are delivered together.
+        result.cancel(TEXT, children=True)
+    Relay(orbit).run_once()
+
+    assert async_to_sync(result.achild_counts)() == ChildCounts(total=3, succeeded=1, failed=2, unfinished=0)
 
 
 def test_a_failure_is_read_after_its_outbox_entry_was_pruned(tasks, start):

@@ -1,0 +1,82 @@
+"""Counting a task's children, and canceling its whole tree."""
+
+import pytest
+
+from tasks_app.models import Event, Task
+from tasks_app.rules.endings import Report
+from tests.tasks_app import factories as f
+from tests.tasks_app.api.callers import Caller
+
+pytestmark = pytest.mark.each_engine
+
+
+def counts(caller, task):
+    found = caller.get(f"/v1/tasks/{f.id_of(task)}/child-counts").expect(200).data["counts"]
+    return found["total"], found["succeeded"], found["failed"], found["unfinished"]
+
+
+def cancel_tree(caller, task):
+    return caller.post(f"/v1/tasks/{f.id_of(task)}:cancel-tree", {"reason": "withdrawn"})
+
+
+def replay(caller, task):
+    return caller.post(f"/v1/tasks/{f.id_of(task)}:replay", {}, key=f.id_of(task)).expect(201).data["task"]["task_id"]
+
+
+def running_child(tenant, parent):
+    f.submit_child(tenant, parent)
+    return f.run_one(tenant)
+
+
+@pytest.fixture
+def parent(caller):
+    f.submit(caller.tenant)
+    return f.run_one(caller.tenant)
+
+
+def test_the_tree_of_an_ended_parent_includes_replays_and_grandchildren(caller, parent):
+    tenant = caller.tenant
+    done, failed, unknown = (running_child(tenant, parent) for _ in range(3))
+    f.lose(unknown)
+    f.finish(failed, Report.FAILED)
+    linked = replay(caller, failed)
+    grandchild = f.submit_child(tenant, done)
+    f.finish(done)
+    assert counts(caller, parent) == (3, 1, 0, 2)
+    f.finish(parent)
+    f.cancel(tenant, linked)
+    unlinked = replay(caller, linked)
+    assert counts(caller, parent) == (3, 1, 0, 2)
+
+    cancel_tree(caller, parent).expect(200)
+
+    states = [f.state(one) for one in (parent, unknown, unlinked, grandchild)]
+    assert states == ["SUCCEEDED", "UNKNOWN", "CANCELED", "CANCELED"]
+    assert counts(caller, parent) == (3, 1, 1, 1)
+
+
+@pytest.mark.parametrize("was_asked_before", [False, True])
+def test_later_children_are_canceled_on_arrival(caller, parent, was_asked_before):
+    child = running_child(caller.tenant, parent)
+    if was_asked_before:
+        f.cancel(caller.tenant, parent, reason="withdrawn")
+        assert f.state(f.submit_child(caller.tenant, parent)) == "READY"
+
+    cancel_tree(caller, parent).expect(200)
+    with f.nothing_changes():
+        cancel_tree(caller, parent).expect(200)
+
+    for late in (f.submit_child(caller.tenant, one) for one in (parent, child)):
+        assert "withdrawn" in Event.objects.get(task_id=late, type="CANCELED").data
+    assert not Task.objects.filter(queue_id=caller.tenant.queue_id, state="READY").exists()
+
+
+def test_a_refusal_changes_nothing(caller, parent):
+    child = f.submit_child(caller.tenant, parent, queue_id=f.make_queue(caller.tenant))
+
+    cancel_tree(Caller.of(caller.tenant, queue_ids=[caller.tenant.queue_id]), parent).expect(403)
+    assert f.row(parent).cancel_requested_at is None
+    f.lose(parent)
+    cancel_tree(caller, parent).expect(409)
+
+    assert f.state(child) == "READY"

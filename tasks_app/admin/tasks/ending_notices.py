@@ -1,0 +1,40 @@
+"""Finds what a task's page says about its cancellation, and about the child that made it fail."""
+
+import json
+from typing import NamedTuple
+
+from tasks_app.admin.task_actions.available import is_dead_letter
+from tasks_app.admin.tasks.task_children import Children
+from tasks_app.admin.tasks.task_summary import task_address
+from tasks_app.databases.transactions import reading
+from tasks_app.domain.tasks.replay_order import first_dead_child
+from tasks_app.domain.tasks.workflows.descendants import count_unfinished
+from tasks_app.models import Event, Task
+from tasks_app.states import FINAL_STATES, EventType, TaskState
+
+
+class Cancellation(NamedTuple):
+    reason: str | None
+    has_unfinished_children: bool
+
+
+def cancellation(task: Task, children: Children) -> Cancellation | None:
+    """Returns None unless the task was canceled, or is being canceled."""
+    is_stopping = task.state == TaskState.RUNNING and task.cancel_requested_at is not None
+    if task.state != TaskState.CANCELED and not is_stopping:
+        return None
+    events = Event.objects.filter(task_id=task.task_id, type__in=[EventType.CANCEL_REQUESTED, EventType.CANCELED])
+    newest_first = events.order_by("-revision").values_list("data", flat=True)
+    reason = next(filter(None, (json.loads(data or "{}").get("reason") for data in newest_first)), None)
+    if not children.counts.keys() <= FINAL_STATES:
+        return Cancellation(reason, True)
+    return Cancellation(reason, children.total > 0 and count_unfinished(task.task_id).cancelable > 0)
+
+
+def failed_child_address(task: Task, children: Children) -> str | None:
+    """Returns the page of the child to retry before this task. A replay has the children of its original."""
+    if not is_dead_letter(task) or not (children.total or task.replayed_from):
+        return None
+    with reading() as tx:
+        child_id = first_dead_child(tx, task.task_id)
+    return child_id and task_address(child_id)

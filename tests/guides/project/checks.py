@@ -16,6 +16,9 @@ import mail
 import shop
 from django.conf import settings
 from django.core import mail as django_mail
+from django.core.files.base import ContentFile
+from django.core.files.storage import default_storage
+from django.template import Context, Engine
 from django.test import RequestFactory, override_settings
 from django.utils import timezone, translation
 from reader import (
@@ -203,6 +206,15 @@ def failed_tasks(page):
     equal([export.reason for export in Export.objects.order_by("pk")], ["the disk is full", "CANCELED"])
 
 
+def imports(page):
+    name = default_storage.save("orders.csv", ContentFile("email,total\n" + "a@example.com,5\n" * 501))
+    ended(result := tasks.import_orders.enqueue(name, "ada@example.com"))
+    worker_lines("501 orders were imported")
+    template = Engine().from_string(page.guide.code("<progress"))
+    contains(template.render(Context({"result": result, "parts": result.child_counts()})), "2 of 2 parts")
+    page.guide.code("def show_import")  # The views need a login. tests/browser/test_recipes.py runs them.
+
+
 def retries(page):
     guide = tasks.retried
     for task in (guide.fetch_rates, guide.sync_customer, guide.notify_partner, guide.send_login_code):
@@ -257,6 +269,8 @@ def steps(page):
 
 
 def testing(page):
+    with as_in_a_test_case():
+        page.run("orbit.enqueued", orbit_in_memory=orbit_in_memory)
     with as_in_a_test_case():
         page.run("die_before_report", orbit_in_memory=orbit_in_memory)
     with as_in_a_test_case():

@@ -10,6 +10,7 @@ from lifecycle_app.evidence import Kind
 from lifecycle_app.states import Decision
 from lifecycle_app.statuses import DISPLAY_STATUSES, NodeStatus
 from tasks_app.admin.actions import StrOrPromise
+from tasks_app.admin.columns import exact_time
 from tasks_app.admin.json_viewer import HIDDEN
 from tasks_app.instants import parse_rfc3339, to_datetime
 
@@ -56,7 +57,7 @@ _VALUES: dict[tuple[str, object], StrOrPromise] = {
 
 
 class EvidenceLine(NamedTuple):
-    """One entry of the evidence. `at` is in UTC, without fractions of a second."""
+    """One entry of the evidence. `at` is in the site's time zone, without fractions of a second."""
 
     at: str
     title: StrOrPromise
@@ -77,7 +78,7 @@ def line(entry: Entry, *, may_read_payload: bool) -> EvidenceLine:
         facts.insert(place, (_("HTTP status"), str(entry["status"])))
     facts += [(name, str(value)) for name, value in entry.items() if name not in (*_FACTS, "kind", "at", "status")]
     at = to_datetime(parse_rfc3339(entry["at"]))
-    return EvidenceLine(f"{at:%Y-%m-%d %H:%M:%S}", _KINDS.get(kind, kind), facts)
+    return EvidenceLine(exact_time(at), _KINDS.get(kind, kind), facts)
 
 
 def _value(name: str, value: Any) -> StrOrPromise:

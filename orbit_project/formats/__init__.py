@@ -1,1 +1,1 @@
-"""Date formats of the admin site: the same in every language, sortable, to the second, in UTC."""
+"""Date formats of the admin site: the same in every language, sortable, to the second, with the time zone."""

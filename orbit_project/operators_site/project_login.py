@@ -4,12 +4,15 @@ See docs/internals/decisions/project-logins.md.
 """
 
 from collections.abc import Callable
+from datetime import UTC, tzinfo
 from typing import Final
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import structlog
 from django.conf import settings
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseForbidden
 from django.shortcuts import redirect
+from django.utils import timezone
 
 from orbit_project.operators_site.prefix import apply_prefix
 from tasks_app.admin.project_user import ProjectUser
@@ -31,10 +34,11 @@ class ProjectLoginMiddleware:
         if not request.path_info.startswith("/admin/") or logins.HEADER not in request.headers:
             return self._get_response(request)
         try:
-            _authenticate(request)
+            login = _authenticate(request)
         except logins.LoginRefused as error:
             return _refuse(request, error.refusal)
-        response = self._get_response(request)
+        with timezone.override(_time_zone(login)):
+            response = self._get_response(request)
         response[logins.RESULT_HEADER] = logins.ACCEPTED
         return response
 
@@ -47,7 +51,7 @@ class ProjectLoginMiddleware:
         raise Http404
 
 
-def _authenticate(request: HttpRequest) -> None:
+def _authenticate(request: HttpRequest) -> logins.Login:
     applications = {one.key: one.application for one in settings.ORBIT.login_keys}
     query = request.META.get("QUERY_STRING", "")
     received = logins.Request(request.method or "", request.path_info, query, request.body)
@@ -60,6 +64,15 @@ def _authenticate(request: HttpRequest) -> None:
     # Likewise, Django returns to the referring page only if it has the node's host, or none.
     if (referer := request.headers.get("Referer", "")).startswith(f"{login.origin}/"):
         request.META["HTTP_REFERER"] = referer.removeprefix(login.origin)
+    return login
+
+
+def _time_zone(login: logins.Login) -> tzinfo:
+    """Returns the project's time zone, or UTC if this server does not know it. Pages name the zone in use."""
+    try:
+        return ZoneInfo(login.time_zone)
+    except (ZoneInfoNotFoundError, ValueError, OSError):
+        return UTC
 
 
 def _comes_from(request: HttpRequest, origin: str) -> bool:

@@ -12,7 +12,7 @@ from django.utils.html import format_html
 from django.utils.translation import gettext_lazy as _
 from django.views.decorators.http import require_GET
 
-from tasks_app.admin import audit_references, export, filters
+from tasks_app.admin import audit_references, columns, export, filters
 from tasks_app.admin.actions import operator_of_request
 from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.columns import clipped
@@ -69,9 +69,9 @@ class AuditEntryAdmin(OrbitModelAdmin):
             entry.actor_link = links.get(("credential", entry.actor)) if is_credential else None
         return change_list
 
-    @admin.display(description=_("Time (UTC)"))
+    @admin.display(description=_("Time"))
     def time(self, entry: AuditEntry) -> str:
-        return format_html('<span class="orbit-time">{}</span>', f"{entry.created_at:%Y-%m-%d %H:%M:%S}")
+        return format_html('<span class="orbit-time">{}</span>', columns.exact_time(entry.created_at))
 
     @admin.display(description=_("Action"))
     def shown_action(self, entry: AuditEntry) -> str:

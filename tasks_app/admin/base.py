@@ -26,6 +26,7 @@ from unfold.admin import ModelAdmin
 
 from tasks_app.admin import error_messages, stale_forms
 from tasks_app.admin.actions import ActionForm, AdminAction, Outcome, StrOrPromise, operator_of_request
+from tasks_app.admin.columns import keep_last_day_in_utc
 from tasks_app.admin.dashboard.index import clear_attention_cache
 from tasks_app.admin.json_viewer import with_member_hidden
 from tasks_app.admin.labels import apply_labels
@@ -90,7 +91,10 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Any:
         """Returns the row without the `payload_members` that the user may not read. Admin pages never save a row."""
         row = super().get_object(request, object_id, from_field)
-        if row is not None and self.payload_members and not operator_of_request(request).may(Right.READ_PAYLOAD):
+        if row is None:
+            return None
+        keep_last_day_in_utc(row)
+        if self.payload_members and not operator_of_request(request).may(Right.READ_PAYLOAD):
             for column, member in self.payload_members.items():
                 setattr(row, column, with_member_hidden(getattr(row, column), member))
         return row

@@ -1,10 +1,11 @@
 """Reusable cells for admin lists: relative times, and long text that cannot widen a table."""
 
 from collections.abc import Callable
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any
 
 from django.contrib import admin
+from django.db.models import Model
 from django.urls import reverse
 from django.utils import timezone
 from django.utils.html import format_html
@@ -14,6 +15,7 @@ from django.utils.translation import gettext
 from tasks_app.instants import US_PER_SECOND, format_rfc3339, from_datetime, process_now_us
 
 EMPTY = "–"
+_LAST_DAY = datetime(9999, 12, 31, tzinfo=UTC)  # East of UTC, it ends in a year that Python cannot represent.
 
 
 def time_column(field: str, label: Any) -> Callable[..., str]:
@@ -41,11 +43,24 @@ def relative_time(at: datetime | None, now_us: int | None = None) -> str:
     if at is None:
         return EMPTY
     text = relative_text(from_datetime(at), process_now_us() if now_us is None else now_us)
-    try:
-        exact = f"{timezone.localtime(at):%Y-%m-%d %H:%M:%S %Z}"
-    except OverflowError:  # The local time is after the year 9999.
-        exact = format_rfc3339(at)
+    exact = exact_time(at)
     return format_html('<time class="orbit-time" datetime="{}" title="{}">{}</time>', format_rfc3339(at), exact, text)
+
+
+def exact_time(at: datetime) -> str:
+    """Formats a time in the site's time zone, with that zone's abbreviation."""
+    return f"{at if at >= _LAST_DAY else timezone.localtime(at):%Y-%m-%d %H:%M:%S %Z}"
+
+
+class _UtcTime(datetime):
+    convert_to_local_time = False
+
+
+def keep_last_day_in_utc(row: Model) -> None:
+    """Keeps templates from converting times that could overflow, such as that of a wait without a timeout."""
+    for name, value in vars(row).items():
+        if isinstance(value, datetime) and value >= _LAST_DAY:
+            vars(row)[name] = _UtcTime.combine(value.date(), value.timetz())
 
 
 def relative_text(at_us: int, now_us: int) -> str:

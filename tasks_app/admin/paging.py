@@ -20,7 +20,7 @@ from unfold.paginator import InfinitePaginator
 from unfold.views import ChangeList
 
 from tasks_app.admin import empty_lists
-from tasks_app.admin.columns import relative_text
+from tasks_app.admin.columns import keep_last_day_in_utc, relative_text
 from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.fields import AsciiField
@@ -197,6 +197,7 @@ class KeysetChangeList(ChangeList):
         now_us = database_now_us()
         self.searched_until = _creation_time(boundary, now_us) if is_incomplete else None
         for row in rows:
+            keep_last_day_in_utc(row)
             row.listed_at_us = now_us  # Relative times use the database's clock (see `columns.py`).
         self.model_admin.complete(rows)
         self.result_list = rows

@@ -4,6 +4,7 @@ import re
 import time
 from dataclasses import replace
 from urllib.parse import unquote, urlencode
+from zoneinfo import ZoneInfo
 
 import pytest
 from django.contrib import admin
@@ -336,3 +337,25 @@ class TestSetting:
             with pytest.raises(ConfigurationError, match="ORBIT_LOGIN_KEYS") as refused:
                 load({"ORBIT_DEBUG": "1", "ORBIT_LOGIN_KEYS": value})
             assert KEY[1:] not in str(refused.value)
+
+
+class TestTimeZone:
+    def test_pages_and_filters_use_that_of_the_project(self, world: World, viewer):
+        task, project = world.failed(), Project(time_zone="Asia/Kolkata")
+        local = f"{task.created_at.astimezone(ZoneInfo('Asia/Kolkata')):%Y-%m-%d %H:%M:%S}"
+
+        assert f"Submitted (Asia/Kolkata)</dt><dd>{local}" in project.get(detail(task)).text
+        assert f"{local} IST" in project.get(TASKS, {"created_from": local}).text
+        others = (url("auditentry_changelist"), url("functions"), detail(world.queue()), detail(world.webhook()))
+        for page in (START, TASKS, detail(task), f"{detail(task)}?tab=events", *others):
+            assert not re.findall(r".{0,40}\bUTC\b", project.get(page).text), page
+        assert "Submitted (UTC)" in viewer.get(detail(task)).text
+
+    def test_the_last_representable_time_does_not_overflow(self, world: World):
+        task, project = world.waiting(), Project(time_zone="Pacific/Kiritimati")
+        assert "9999-12-31" in project.get(detail(task)).text and task.pk in project.get(TASKS).text
+
+    def test_an_unknown_one_gives_way_to_utc(self, world: World):
+        world.ready()
+        for name in ("Mars/Olympus", "Europe", ""):
+            assert "Time zone: UTC" in Project(time_zone=name).get(TASKS).text

@@ -11,7 +11,7 @@ import json
 import re
 import time
 from collections.abc import Iterable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from enum import StrEnum
 from typing import Final
 from urllib.parse import unquote_to_bytes
@@ -58,6 +58,7 @@ class Login:
     role: Role
     prefix: str  # such as /orbit
     origin: str  # such as https://shop.example.com
+    time_zone: str = "UTC"  # Releases up to 1.8.0 neither send nor read it.
 
 
 @dataclass(frozen=True)
@@ -102,6 +103,7 @@ def _read(encoded: str, request: Request) -> Login:
     try:
         claims = json.loads(base64.urlsafe_b64decode(encoded))
         login = Login(claims["user_id"], claims["user_name"], Role(claims["role"]), claims["prefix"], claims["origin"])
+        login = replace(login, time_zone=claims.get("time_zone", login.time_zone))
         age, digest = time.time() - int(claims["signed_at"]), claims["request"]
     except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
         raise LoginRefused(Refusal.MALFORMED) from None

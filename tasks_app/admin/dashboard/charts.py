@@ -2,13 +2,15 @@
 
 import json
 from dataclasses import asdict, dataclass
+from datetime import UTC
 from typing import Any, Final
 
+from django.utils import timezone
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app.admin.actions import StrOrPromise
 from tasks_app.domain.reports.throughput import Figures, Overview
-from tasks_app.instants import US_PER_MS, US_PER_SECOND, to_datetime
+from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime, to_datetime
 from tasks_app.observability.tallies import WAIT_BUCKETS_MS
 from tasks_app.states import EventType
 
@@ -59,7 +61,10 @@ def charts(found: Overview) -> dict[str, Any]:
     return {
         "graphs": [_throughput_chart(found), _wait_chart(found)],
         "columns": COLUMNS,
-        "rows": [(f"{to_datetime(at):%m-%d %H:%M}", cells(figures)) for at, figures in reversed(found.points)],
+        "rows": [
+            (f"{timezone.localtime(to_datetime(at)):%m-%d %H:%M}", cells(figures))
+            for at, figures in reversed(found.points)
+        ],
         "until": to_datetime(last_start + found.period.span_seconds * US_PER_SECOND),
         "is_empty": not any(found.total.now.numbers),
     }
@@ -115,9 +120,15 @@ def _chart(
     name: str, title: StrOrPromise, subtitle: StrOrPromise, found: Overview, series: list[Series], **options: Any
 ) -> dict[str, Any]:
     data = {
-        "times": [at // US_PER_MS for at, _figures in found.points],
+        "times": [_wall_clock_ms(at) for at, _figures in found.points],
+        "zone": timezone.get_current_timezone_name(),
         "intervalMs": found.period.span_seconds * 1000,
         "series": [asdict(one) for one in series],
         **options,
     }
     return {"name": name, "title": title, "subtitle": subtitle, "series": series, "json": json.dumps(data)}
+
+
+def _wall_clock_ms(at_us: int) -> int:
+    """Shifts a time by the offset of the site's time zone, so that the browser need not know that zone."""
+    return from_datetime(timezone.localtime(to_datetime(at_us)).replace(tzinfo=UTC)) // US_PER_MS

@@ -6,6 +6,7 @@ from datetime import datetime
 from typing import Any, Final
 
 from django import forms
+from django.utils.timezone import get_current_timezone_name
 from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 from unfold.widgets import UnfoldAdminTextInputWidget
@@ -35,7 +36,7 @@ _CRON_SHAPE_ERROR: Final = _("Enter five fields separated by spaces, such as 0 3
 
 @dataclass(frozen=True)
 class Upcoming:
-    """A schedule in words and its next times, each in UTC and, unless that is the same, in the schedule's time zone."""
+    """A schedule in words and its next times, in the site's time zone and, if it differs, in the schedule's."""
 
     description: str
     timezone: str | None
@@ -43,7 +44,7 @@ class Upcoming:
 
     @classmethod
     def of(cls, schedule: Schedule, times: Iterable[int]) -> "Upcoming":
-        if isinstance(schedule, Interval) or schedule.timezone.upper() == "UTC":
+        if isinstance(schedule, Interval) or schedule.timezone.upper() == get_current_timezone_name().upper():
             return cls(describe(schedule), None, [(to_datetime(at), None) for at in times])
         # Local times are formatted here, because templates convert every datetime to the site's time zone.
         both = [(to_datetime(at), f"{schedule.local_time(at):%Y-%m-%d %H:%M}") for at in times]

@@ -2,12 +2,12 @@
 
 import json
 from collections.abc import Mapping, Sequence
-from datetime import datetime
 from typing import Any, Final
 
 from django.db.models import Exists, OuterRef
 from django.utils.translation import gettext as _
 
+from tasks_app.admin.columns import exact_time
 from tasks_app.domain.tasks.wait_reasons import Reason, Waiting
 from tasks_app.instants import parse_rfc3339, to_datetime
 from tasks_app.models import Attempt, Task, Wait
@@ -23,7 +23,7 @@ def sentence(waiting: Waiting) -> str:
     detail = dict(waiting.detail)
     for name, value in detail.items():
         if name.endswith("_at") and isinstance(value, int):
-            detail[name] = utc_text(to_datetime(value))
+            detail[name] = exact_time(to_datetime(value))
     paused = _("The queue is paused: %(pause_reason)s") if detail.get("pause_reason") else _("The queue is paused.")
     texts = {
         Reason.NOT_DUE: _("Scheduled to start at %(available_at)s."),
@@ -70,10 +70,6 @@ def suspended_ids(tasks: Sequence[Task]) -> set[str]:
     return {task_id for task_id, attempt in waits if attempt == attempts[task_id]}
 
 
-def utc_text(moment: datetime) -> str:
-    return f"{moment:%Y-%m-%d %H:%M:%S} UTC"
-
-
 def _queue_position(detail: Mapping[str, Any]) -> str:
     if detail.get("scope") != "key":
         if detail.get("more"):
@@ -89,7 +85,7 @@ def _queue_position(detail: Mapping[str, Any]) -> str:
 
 
 def _phrase(task: Task, wait: Wait | None, *, is_snoozed: bool) -> str:
-    due = {"time": utc_text(task.available_at)}
+    due = {"time": exact_time(task.available_at)}
     if is_snoozed:
         return _("Snoozed until %(time)s") % due
     if wait is None or wait.attempt != task.attempts or task.lane == Lane.BACK_OFF:
@@ -111,7 +107,7 @@ def _suspension(detail: Mapping[str, Any]) -> str:
         sentences.append(_("Resolve the child tasks with an unknown outcome first."))
     if detail.get("until"):
         text = _("Resumes at %(time)s at the latest.") if sentences else _("Sleeping until %(time)s.")
-        sentences.append(text % {"time": utc_text(to_datetime(parse_rfc3339(detail["until"])))})
+        sentences.append(text % {"time": exact_time(to_datetime(parse_rfc3339(detail["until"])))})
     return " ".join(sentences) or _("The wait is over. The task is about to resume.")
 
 

@@ -11,9 +11,9 @@ from django.core.paginator import Paginator
 from django.db.models import Count, Exists, Max, Q
 from django.utils.translation import gettext as _
 
-from tasks_app.admin.columns import shortened
+from tasks_app.admin.columns import exact_time, shortened
 from tasks_app.admin.json_viewer import Excerpt, excerpt
-from tasks_app.admin.tasks.reasons import suspended_ids, utc_text
+from tasks_app.admin.tasks.reasons import suspended_ids
 from tasks_app.admin.tasks.task_children import Children, child_caption, children_address
 from tasks_app.admin.tasks.task_summary import (
     ERROR_SHOWN_MAX,
@@ -182,7 +182,7 @@ class Timeline:
             data = json.loads(entry.data or "{}")
             if data["attempt"] == attempt:
                 planned = _("Was scheduled for %(time)s") % {
-                    "time": utc_text(datetime.fromisoformat(data["was_due_at"]))
+                    "time": exact_time(datetime.fromisoformat(data["was_due_at"]))
                 }
                 author = " · ".join(filter(None, (entry.actor, entry.reason)))
                 yield Row("state", _("Run now"), _("Made due"), "info", entry.created_at, notes=[planned, author])
@@ -226,7 +226,7 @@ class Timeline:
         note = _("Reported “%(outcome)s” at %(time)s, after the lease had expired. Orbit did not apply the report.")
         if report.get("outcome") == self.task.state == TaskState.SUCCEEDED and attempt.number == self.task.attempts:
             note = _("Reported “%(outcome)s” at %(time)s, after the lease had expired.")
-        row.notes.append(note % {"outcome": _(str(outcome)), "time": utc_text(reported_at)})
+        row.notes.append(note % {"outcome": _(str(outcome)), "time": exact_time(reported_at)})
         address = document_address(self.task.task_id, "late-report", attempt.attempt_id)
         row.result = excerpt(report.get("result") or report.get("error"), RESULT_SHOWN_MAX, address)
 
@@ -331,7 +331,7 @@ class Timeline:
         """A wait that has not ended, or that the end of the task interrupted."""
         if self.has_ended:
             return Row(kind, name, _("Interrupted"), "neutral", start, self.end)
-        notes = [] if until is None else [_("Until %(time)s") % {"time": utc_text(until)}]
+        notes = [] if until is None else [_("Until %(time)s") % {"time": exact_time(until)}]
         return Row(kind, name, _("Waiting"), "waiting", start, self.end, notes=notes)
 
     def _unrecorded_waits(self) -> Iterator[Row]:

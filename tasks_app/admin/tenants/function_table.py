@@ -7,6 +7,7 @@ from urllib.parse import urlencode
 from django.core.paginator import Paginator
 from django.http import HttpRequest
 from django.urls import reverse
+from django.utils import timezone
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app.admin.actions import StrOrPromise
@@ -61,7 +62,7 @@ def context(request: HttpRequest) -> dict[str, object]:
     return {
         "periods": PERIODS,
         "period": period.name,
-        "since": f"{to_datetime(report.since):%Y-%m-%d %H:%M} UTC",
+        "since": f"{timezone.localtime(to_datetime(report.since)):%Y-%m-%d %H:%M %Z}",
         "columns": {name: column.title for name, column in COLUMNS.items()},
         "sort": sort,
         "search": search,

@@ -8,6 +8,7 @@
   // A live refresh replaces the elements. Their charts are reused, so that tooltips and hidden series survive it.
   const charts = new Map();
 
+  // The server has already shifted the times to the site's time zone.
   const format = (time, options) =>
     new Date(time).toLocaleString(document.documentElement.lang, { timeZone: "UTC", hourCycle: "h23", ...options });
   const clock = (time) => format(time, { hour: "2-digit", minute: "2-digit" });
@@ -22,13 +23,13 @@
       border: { color: colors.axis },
       afterBuildTicks(axis) {
         const step = TICK_STEPS_MS.find((one) => fits(one, axis.chart.width)) ?? TICK_STEPS_MS.at(-1);
-        axis.ticks = axis.ticks.filter((tick) => times[tick.value] % step === 0);
+        axis.ticks = axis.ticks.filter((tick) => times[tick.value] % step < intervalMs);
       },
       ticks: {
         color: colors.text,
         autoSkip: false,
         maxRotation: 0,
-        callback: (index) => (times[index] % DAY_MS ? clock(times[index]) : day(times[index])),
+        callback: (index) => (times[index] % DAY_MS >= intervalMs ? clock(times[index]) : day(times[index])),
       },
     };
   }
@@ -73,8 +74,8 @@
     };
   }
 
-  function tooltip({ times, intervalMs }, colors) {
-    const interval = (start) => `${day(start)}, ${clock(start)}–${clock(start + intervalMs)} UTC`;
+  function tooltip({ times, intervalMs, zone }, colors) {
+    const interval = (start) => `${day(start)}, ${clock(start)}–${clock(start + intervalMs)} ${zone}`;
     return {
       position: "nearest",
       backgroundColor: colors.tooltip,

@@ -10,6 +10,7 @@ from django.db import transaction
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseBase, HttpResponseRedirect
 from django.template import Context, Engine
 from django.utils.cache import add_never_cache_headers
+from django.utils.timezone import get_current_timezone_name
 from django.utils.translation import gettext as _
 from django.views.decorators.csrf import csrf_exempt
 from django.views.decorators.debug import sensitive_post_parameters, sensitive_variables
@@ -47,7 +48,8 @@ def serve(request: HttpRequest, path: str = "", backend: str | None = None, **ca
     if not path.isprintable() or "\\" in path or {".", ".."} & set(path.split("/")):
         raise Http404
     prefix = address.removesuffix(path).rstrip("/")
-    login = Login(str(request.user.pk), name, role, prefix, browser_origin(request))
+    time_zone = get_current_timezone_name() if settings.TIME_ZONE else "UTC"
+    login = Login(str(request.user.pk), name, role, prefix, browser_origin(request), time_zone)
     try:
         return browser_response(request, send(backend, login, *node_request(request, path)), prefix)
     except Unavailable as error:

@@ -20,19 +20,20 @@ from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
 from django.template.response import TemplateResponse
 from django.urls import URLPattern, path, reverse
+from django.utils.html import format_html
 from django.utils.text import capfirst
 from django.utils.translation import gettext_lazy as _
 from unfold.admin import ModelAdmin
 
 from tasks_app.admin import error_messages, stale_forms
 from tasks_app.admin.actions import ActionForm, AdminAction, Outcome, StrOrPromise, operator_of_request
-from tasks_app.admin.columns import keep_last_day_in_utc
+from tasks_app.admin.columns import EMPTY, keep_last_day_in_utc
 from tasks_app.admin.dashboard.index import clear_attention_cache
 from tasks_app.admin.json_viewer import with_member_hidden
 from tasks_app.admin.labels import apply_labels
 from tasks_app.admin.paging import KeysetChangeList, KeysetPaginator, Scanned, UnpagedChangeList
 from tasks_app.admin.search import SearchMixin
-from tasks_app.admin.tenant_scope import application_ids, filter_by_tenant
+from tasks_app.admin.tenant_scope import application_ids, filter_by_tenant, has_one_namespace
 from tasks_app.databases.index_hints import PRIMARY
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.errors import OrbitError, RevisionConflict
@@ -118,6 +119,10 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[KeysetChangeList]:
         return UnpagedChangeList if _UNPAGED in vars(request) else KeysetChangeList
+
+    def get_list_display(self, request: HttpRequest) -> tuple[str, ...]:
+        first, *others = self.list_display
+        return (first, *(name for name in others if name != "namespace" or not has_one_namespace(request)))
 
     def get_sortable_by(self, request: HttpRequest) -> tuple[str, ...]:
         return ()
@@ -238,6 +243,14 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
 
     def action_address(self, target: models.Model, action: AdminAction) -> str:
         return self.address("action", target.pk, action.name)
+
+    def row_button(self, row: models.Model, *names: str) -> str:
+        """Links to the page of the first of these actions that applies to a list's row."""
+        for action in self.object_actions:
+            if action.name in names and action.applies_to(row):
+                link = '<a class="orbit-button orbit-button-small" href="{}">{}</a>'
+                return format_html(link, self.action_address(row, action), action.title)
+        return EMPTY
 
     def authorize(self, request: HttpRequest, *rights: Enum) -> None:
         """Raises PermissionDenied unless the user can view this model and has all of `rights`."""

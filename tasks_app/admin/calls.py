@@ -19,7 +19,7 @@ from tasks_app.admin.json_viewer import TOKEN
 from tasks_app.admin.typed_values import unmarked
 from tasks_app.models import Handler, Task
 from tasks_app.shared.celery_calls import SHOWN_MARK, VERSION, celery_call
-from tasks_app.shared.generated_keys import label_of
+from tasks_app.shared.generated_keys import is_direct_key, is_outbox_key, label_of
 
 READ_CHARACTERS_MAX: Final = 2000
 VALUE_CHARACTERS_MAX: Final = 40  # A UUID fits.
@@ -27,6 +27,8 @@ SHOWN_CHARACTERS_MAX: Final = 160
 _ESCAPES: Final = re.compile(r"(?:\\u[0-9a-fA-F]{4})+|\\.")
 _REPR_TOKEN: Final = re.compile(r"'(?:[^'\\]|\\.)*'|.", re.DOTALL)
 _REPR_MEMBER: Final = re.compile(r"'(\w+)': (.*)", re.DOTALL)
+# The keys of children, of the calls of `on_settled` and `on_failure`, and of sensitive tasks.
+_DERIVED_KEY: Final = re.compile(r"(?:child|settled|failed|key):[0-9a-f]{32}(?::=(?P<chosen>.+)|:.+)?")
 _SPACED: Final = {",": ", ", ":": ": "}
 _CALL_BRACKETS: Final = {"args": "[", "kwargs": "{"}
 
@@ -80,6 +82,14 @@ def arguments_text(start: str) -> str:
         arguments = [] if tokens == ["null"] else [_value(tokens)]
     text = ", ".join(arguments)
     return shortened(text.removesuffix("…") + "…" if is_cut else text, SHOWN_CHARACTERS_MAX)
+
+
+def chosen_key(key: str | None) -> str | None:
+    """Returns the idempotency key as its caller wrote it, or None if Orbit generated it."""
+    if not key or is_direct_key(key) or is_outbox_key(key):
+        return None
+    derived = _DERIVED_KEY.fullmatch(key)
+    return derived["chosen"] if derived else key
 
 
 def celery_id(handler: Handler, key: str | None, payload: str) -> str | None:

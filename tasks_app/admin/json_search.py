@@ -65,11 +65,15 @@ def json_contains_in_any_case(field: str, text: str) -> Q:
 
 
 def _in_any_spelling(lookup: str, text: str) -> Q:
-    """`text` may be a part of a document, or of a string in it, where its quotes are escaped."""
+    return Q(*((lookup, one) for one in spellings_of(text)), _connector=Q.OR)
+
+
+def spellings_of(text: str) -> list[str]:
+    """Returns the forms of `text` as a part of a document, or of a string in it, where its quotes are escaped."""
     spellings: set[str] = set()
     for plain in (text, json.dumps(text, ensure_ascii=False)[1:-1]):
         escaped = re.sub(r"[^\x00-\x7e]+", lambda letters: json.dumps(letters[0])[1:-1], plain)
         upper_case_hex = re.sub(r"(?<=\\u)[0-9a-f]{4}", lambda digits: digits[0].upper(), escaped)
         spellings |= {plain, escaped, upper_case_hex, escaped.replace("/", "\\/")}
     # JSON never contains a raw NUL, and SQLite would cut the pattern there.
-    return Q(*((lookup, one) for one in sorted(spellings) if "\0" not in one), _connector=Q.OR)
+    return [one for one in sorted(spellings) if "\0" not in one]

@@ -91,6 +91,7 @@ class KeysetChangeList(ChangeList):
     previous_address: str | None = None
     continue_address: str | None = None
     scanned_rows: int | None = None
+    empty_search_notes: Sequence[str] = ()
 
     def get_filters_params(self, params: Any = None) -> Any:
         found = super().get_filters_params(params)

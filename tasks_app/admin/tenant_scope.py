@@ -34,6 +34,13 @@ def namespace_ids(request: HttpRequest) -> list[str]:
     return list(found.values_list("namespace_id", flat=True))
 
 
+def has_one_namespace(request: HttpRequest) -> bool:
+    """Returns whether the user sees a single namespace, which lists then need not name. Cached on the request."""
+    if "orbit_has_one_namespace" not in vars(request):
+        vars(request)["orbit_has_one_namespace"] = len(namespace_ids(request)) == 1
+    return bool(vars(request)["orbit_has_one_namespace"])
+
+
 def filter_by_tenant(request: HttpRequest, rows: QuerySet[Any], path: str) -> QuerySet[Any]:
     """Keeps the rows whose `path` leads to one of the user's namespaces or applications."""
     allowed_ids = application_ids(request)

@@ -99,8 +99,13 @@ def test_every_list_shows_only_arguments_that_may_be_read(world: World, operator
 
 def test_a_generated_key_gives_way_to_the_arguments(world: World, operator, viewer):
     key = new_outbox_key()
-    world.ready(key=key, payload=CALL)
-    assert key not in operator.get(TASKS).text and key in viewer.get(TASKS).text
+    task = world.ready(key=key, payload=CALL)
+    derived = [f"child:{task.pk}:1", f"settled:{task.pk}:3", f"failed:{task.pk}", f"child:{task.pk}:=row-7"]
+    for one in derived:
+        world.ready(key=one, payload=CALL)
+    full, restricted = operator.get(TASKS).text, viewer.get(TASKS).text
+    assert not [one for one in (key, *derived) if one in full + restricted]
+    assert ">row-7<" in full and f">{task.pk}<" in restricted and f">{task.pk}<" not in full
 
 
 @pytest.mark.each_engine

@@ -16,7 +16,7 @@ def test_schedules_mention_beat(viewer):
 
 
 def test_every_tab_of_the_task_list_explains_itself(world: World, viewer):
-    for label, address, _is_current in viewer.get(TASKS).context["tabs"]:
+    for label, address, _is_current, _total in viewer.get(TASKS).context["tabs"]:
         page = text(viewer.get(TASKS + address))
         assert EXPLAINED in page and "Nothing matches" not in page, label
 

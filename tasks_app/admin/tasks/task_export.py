@@ -14,7 +14,7 @@ from tasks_app.admin import export, fields
 from tasks_app.admin.actions import operator_of_request
 from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.tasks.task_filters import PayloadFilter
-from tasks_app.admin.tasks.task_search import ERROR_MODE, JSON_MODE
+from tasks_app.admin.tasks.task_search import CONTENT_MODES
 from tasks_app.domain.operators.exports import record_task_export
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.tasks.submitted_keys import idempotency_keys
@@ -73,7 +73,7 @@ class TaskExport(OrbitModelAdmin):
 def _audited(request: HttpRequest, search_mode: str | None) -> dict[str, str]:
     """Returns the filters for the audit log, which must not contain parts of payloads or errors."""
     hidden = {*PAYLOAD_COLUMNS, PayloadFilter.parameter_name}
-    if search_mode in (ERROR_MODE, JSON_MODE):
+    if search_mode in CONTENT_MODES:
         hidden.add(SEARCH_VAR)
     return {
         name: "(hidden)" if name.partition("__")[0] in hidden else ",".join(values)

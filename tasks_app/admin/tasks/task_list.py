@@ -16,32 +16,20 @@ from tasks_app.admin.actions import operator_of_request
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.paging import KeysetChangeList, Scanned
 from tasks_app.admin.search import SearchMode
-from tasks_app.admin.tasks import reasons, run_times, task_filters, task_search
+from tasks_app.admin.tasks import list_tabs, reasons, run_times, task_filters, task_search
 from tasks_app.admin.tasks.task_summary import error_message, state_badge
 from tasks_app.admin.tasks.unknown_outcomes import IncidentFilter, list_details
+from tasks_app.admin.tenant_scope import has_one_namespace
 from tasks_app.databases.index_hints import PRIMARY
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.tasks.placeholders import is_placeholder
 from tasks_app.domain.tasks.submitted_keys import idempotency_keys
-from tasks_app.models import Task
-from tasks_app.shared.generated_keys import is_direct_key, is_outbox_key
-from tasks_app.states import LEASED, REPLAYABLE, UNFINISHED, TaskState
+from tasks_app.models import Task, Wait
+from tasks_app.shared import celery_calls
+from tasks_app.states import LEASED, REPLAYABLE, UNFINISHED, Lane, TaskState
 
 _TOOLTIP_CHARACTERS_MAX: Final = 500
 _LEASED_CONDITIONS: Final = ("held", "slow", "stopping")
-_TAB_PARAMETERS: Final = ("state__exact", "attention", "question")
-_TABS: Final[tuple[tuple[Any, dict[str, str]], ...]] = (
-    (_("All"), {}),
-    (_("Scheduled or waiting"), {"state__exact": TaskState.SCHEDULED}),
-    (_("Retrying"), {"question": "retrying"}),
-    (_("Ready"), {"state__exact": TaskState.READY}),
-    (_("Running"), {"question": "held"}),
-    (_("Succeeded"), {"state__exact": TaskState.SUCCEEDED}),
-    (_("Failed"), {"state__exact": TaskState.FAILED}),
-    (_("Canceled"), {"state__exact": TaskState.CANCELED}),
-    (_("Dead letters"), {"attention": "DEAD"}),
-    (_("Unknown outcomes"), {"attention": "UNKNOWN"}),
-)
 # The URL name of each bulk action, its label and permission, and the states that it applies to.
 _BULK_ACTIONS: Final = (
     ("resolve", _("Resolve all that match"), Right.RECONCILE, {TaskState.UNKNOWN}),
@@ -74,7 +62,7 @@ class TaskList(OrbitModelAdmin):
     )
     list_filter_submit = True
     search_fields = ("=task_id",)
-    search_help_text = _("ID, key, key prefix, handler or error")
+    search_help_text = _("ID, key, tag, handler, argument or error")
     list_before_template = "orbit/task_list.html"
 
     def search_modes(self, request: HttpRequest) -> list[SearchMode]:
@@ -92,7 +80,8 @@ class TaskList(OrbitModelAdmin):
         response: HttpResponse = super().changelist_view(request, extra_context)
         context = response.context_data if isinstance(response, TemplateResponse) else None
         if context and "cl" in context:
-            context["tabs"] = _tabs(request, context["cl"])
+            context["tabs"] = list_tabs.tabs(request, context["cl"])
+            context["cl"].empty_search_notes = task_search.empty_search_notes(request, context["cl"])
             usable = _usable_actions(request, context["cl"])
             context["list_buttons"] = _buttons(request, context["cl"], usable)
             _offer_for_selection(context, usable)
@@ -112,8 +101,10 @@ class TaskList(OrbitModelAdmin):
         may_read = operator_of_request(request).may(Right.READ_PAYLOAD)
         details, time = "details_with_message" if may_read else "details", "created"
         error = "error_with_message" if may_read else "error_without_message"
+        queue = "queue_name" if has_one_namespace(request) else "queue_and_owner"
+        action = ("row_action",) if operator_of_request(request).may(Right.RUN_NOW) else ()
         if request.GET.getlist("question") == ["retrying"]:
-            return ("handler_and_key", error, "queue_and_owner", "attempt_count", "priority", "next_attempt")
+            return ("handler_and_key", error, queue, "attempt_count", "priority", "next_attempt", *action)
         if states == {TaskState.FAILED}:
             details, time = error, "updated"
         elif states == {TaskState.UNKNOWN}:
@@ -124,11 +115,12 @@ class TaskList(OrbitModelAdmin):
             "handler_and_key",
             details,
             "shown_state",
-            "queue_and_owner",
+            queue,
             "attempt_count",
             "priority",
             "run_time",
             time,
+            *action,
         )
 
     def page_rows(self, request: HttpRequest, rows: QuerySet[Any]) -> QuerySet[Any]:
@@ -140,23 +132,23 @@ class TaskList(OrbitModelAdmin):
         waits = reasons.waiting_for(rows)
         suspended = reasons.suspended_ids(rows)
         waits |= list_details(rows)
+        have_waited = set(Wait.objects.filter(pk__in=[task.pk for task in rows]).values_list("pk", flat=True))
         for task in rows:
+            task.has_waited = task.pk in have_waited
             task.submitted_key, task.waiting_for = keys.get(task.task_id), waits.get(task.task_id)
             task.is_suspended = task.task_id in suspended
 
     @admin.display(description=_("task"))
     def handler_and_key(self, task: Any) -> SafeString:
-        """Except for Celery's, a random key or ID is shown only in place of hidden arguments."""
+        """Except for Celery's, an ID is shown only in place of hidden arguments."""
         key = task.submitted_key
         below = SafeString()
         if task.payload_start:
             arguments = calls.arguments_text(task.payload_start)
             below += format_html('<span class="orbit-arguments" title="{0}">({0})</span>', arguments)
-        is_random = not key or is_direct_key(key) or is_outbox_key(key)
-        celery_id = calls.celery_id(task.handler, key, task.payload_start)
-        if celery_id or not (is_random and task.payload_start):
-            name = celery_id or key or task.task_id
-            below += format_html('<span class="orbit-line-more">{}</span>', columns.clipped(name))
+        name = calls.celery_id(task.handler, key, task.payload_start) or calls.chosen_key(key)
+        if name or not task.payload_start:
+            below += format_html('<span class="orbit-line-more">{}</span>', columns.clipped(name or task.task_id))
         handler = format_html('<span class="orbit-call" title="{0}"><bdi>{0}</bdi></span>', task.handler.handler)
         return format_html('{}<span class="orbit-call-details">{}</span>', handler, below)
 
@@ -188,9 +180,20 @@ class TaskList(OrbitModelAdmin):
     def queue_and_owner(self, task: Task) -> SafeString:
         return columns.two_lines(task.queue.name, str(task.queue.namespace))
 
+    @admin.display(description=_("queue"))
+    def queue_name(self, task: Task) -> SafeString:
+        return columns.two_lines(task.queue.name, None)
+
     @admin.display(description=_("attempts"))
-    def attempt_count(self, task: Task) -> int:
-        return task.attempts
+    def attempt_count(self, task: Any) -> str:
+        """Shows the limit only if it is fixed. Each wait raises it, and Celery keeps its own."""
+        if task.has_waited or task.handler.handler_version == celery_calls.VERSION:
+            return str(task.attempts)
+        return _("%(attempts)d of %(limit)d") % {"attempts": task.attempts, "limit": task.max_attempts}
+
+    @admin.display(description=_("Action"))
+    def row_action(self, task: Task) -> str:
+        return self.row_button(task, "run-now") if task.lane == Lane.BACK_OFF else columns.EMPTY
 
 
 def _details(task: Any, *, message: str) -> SafeString:
@@ -212,6 +215,8 @@ def _remove_empty_columns(change_list: KeysetChangeList) -> None:
         empty |= {"details", "details_with_message"}
     if all(task.run_us is None and task.started_at is None for task in tasks):
         empty.add("run_time")
+    if not any(task.lane == Lane.BACK_OFF for task in tasks):
+        empty.add("row_action")
     change_list.list_display = [name for name in change_list.list_display if name not in empty]
 
 
@@ -231,13 +236,6 @@ def _possible_states(request: HttpRequest) -> set[str]:
     if params.get("question") == "retrying":
         return {TaskState.SCHEDULED}
     return set(UNFINISHED if params.get("question") == "overdue" else TaskState)
-
-
-def _tabs(request: HttpRequest, change_list: KeysetChangeList) -> list[tuple[Any, str, bool]]:
-    """Returns the label and query string of each tab, and whether it is selected. Tabs keep the other filters."""
-    current = {name: request.GET[name] for name in _TAB_PARAMETERS if request.GET.get(name)}
-    cleared = dict.fromkeys([*_TAB_PARAMETERS, IncidentFilter.parameter_name])
-    return [(label, change_list.get_query_string(cleared | params), params == current) for label, params in _TABS]
 
 
 def _usable_actions(request: HttpRequest, change_list: KeysetChangeList) -> set[str]:

@@ -1,18 +1,24 @@
-"""Searches tasks by ID, idempotency key, resource key, handler, payload or error."""
+"""Searches tasks by ID, idempotency key, resource key, handler, argument, payload or error."""
 
 import re
 from typing import Final
 
 from django.db.models import Q, QuerySet
 from django.http import HttpRequest
+from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin import filters
+from tasks_app.admin import argument_search, filters
 from tasks_app.admin.actions import operator_of_request
 from tasks_app.admin.json_search import json_contains, json_contains_in_any_case, payload_contains
-from tasks_app.admin.paging import SEARCH_MODE, scan_of
+from tasks_app.admin.paging import SEARCH_MODE, KeysetChangeList, scan_of
 from tasks_app.admin.search import Match, SearchMode, few_values, match_any, span_of
-from tasks_app.admin.tasks.task_filters import payload_search_range
+from tasks_app.admin.tasks.task_filters import (
+    CreatedBeforeFilter,
+    CreatedFromFilter,
+    PayloadFilter,
+    payload_search_range,
+)
 from tasks_app.admin.tenant_scope import filter_by_tenant, namespace_ids
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.tasks.submitted_keys import LARGEST_GAP_MS, id_prefix, idempotency_keys, timestamp_ms
@@ -22,6 +28,10 @@ from tasks_app.models.records import Operation
 
 ERROR_MODE: Final = "error"
 JSON_MODE: Final = "json"
+_ARGUMENT_MODE: Final = "argument"
+_TEXT_MODE: Final = "text"
+CONTENT_MODES: Final = (ERROR_MODE, JSON_MODE, _ARGUMENT_MODE, _TEXT_MODE)  # their terms quote payloads or errors
+_TIME_FILTERS: Final = (filters.CreatedFilter, CreatedFromFilter, CreatedBeforeFilter)
 _JSON_MEMBER: Final = re.compile(r'[\s{\[]*"[^"]*"\s*:')
 CANDIDATES_MAX: Final = 500  # up to this many filtered tasks, looking up their keys is faster than a scan
 _AFTER_EVERY_KEY: Final = "\x7f"  # keys are printable ASCII
@@ -29,13 +39,32 @@ _AFTER_EVERY_KEY: Final = "\x7f"  # keys are printable ASCII
 
 def search_modes(request: HttpRequest) -> list[SearchMode]:
     """Returns the modes in the order in which they are tried."""
+    may_read = _may_read_errors(request)
     return [
         SearchMode("exact", _("ID or exact key"), _by_id_or_key),
         SearchMode("handler", _("Handler"), _by_handler),
+        *([SearchMode(_ARGUMENT_MODE, _("Argument"), _by_argument)] if may_read else []),
         SearchMode("prefix", _("Key prefix"), _by_key_prefix),
-        *([SearchMode(JSON_MODE, "JSON", _by_json)] if _may_read_errors(request) else []),
-        SearchMode(ERROR_MODE, _("Error") if _may_read_errors(request) else _("Error code"), _by_error),
+        *([SearchMode(JSON_MODE, "JSON", _by_json)] if may_read else []),
+        *([SearchMode(_TEXT_MODE, _("Argument or error"), _by_argument_or_error)] if may_read else []),
+        SearchMode(ERROR_MODE, _("Error") if may_read else _("Error code"), _by_error),
     ]
+
+
+def empty_search_notes(request: HttpRequest, listing: KeysetChangeList) -> list[str]:
+    """Says what a search without results has covered, unless a notice on the page already does, and suggests tags."""
+    scan, notes = listing.scan, []
+    if listing.result_list or scan.errors or not (listing.query or request.GET.get(PayloadFilter.parameter_name)):
+        return []
+    if not listing.scanned_rows and not scan.notes:
+        if any(request.GET.get(one.parameter_name) for one in _TIME_FILTERS):
+            notes.append(gettext("The search covered only the period that the filters above show."))
+        else:
+            notes.append(gettext("The search covered the whole period for which tasks are retained."))
+    if scan.search_mode in (_ARGUMENT_MODE, _TEXT_MODE):
+        limit = gettext("It looked for a whole argument in the first %(count)s characters of each payload.")
+        notes.append(limit % {"count": f"{argument_search.PAYLOAD_CHARACTERS_MAX:,}"})
+    return [*notes, gettext("To find all tasks of one order or user, give them a tag such as “order:22”.")]
 
 
 def _by_id_or_key(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
@@ -56,6 +85,22 @@ def _by_id_or_key(request: HttpRequest, rows: QuerySet[Task], term: str) -> Matc
 def _by_handler(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
     handlers = filters.handlers_named(request, term, in_any_module=True)
     return Match(Q(handler__in=handlers)) if handlers else None
+
+
+def _by_argument(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
+    if request.GET.get(SEARCH_MODE) != _ARGUMENT_MODE and not argument_search.looks_like_argument(term):
+        return None
+    if len(term) > argument_search.TERM_CHARACTERS_MAX:
+        message = gettext("To search by argument, enter at most %(count)s characters.")
+        return Match(filters.reject(request, message % {"count": argument_search.TERM_CHARACTERS_MAX}))
+    return Match(argument_search.has_argument(term))
+
+
+def _by_argument_or_error(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
+    """Finds both in one scan, because no index can tell which of them a text is."""
+    if len(term) > argument_search.TERM_CHARACTERS_MAX:
+        return None
+    return Match(argument_search.has_argument(term) | _by_error(request, rows, term).condition)
 
 
 def _by_key_prefix(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:

@@ -12,7 +12,7 @@ from django.utils.translation import gettext_lazy as _
 
 from tasks_app import limits
 from tasks_app.admin import columns, fields, filters
-from tasks_app.admin.actions import ActionForm, AdminActions, FormData, Outcome, StrOrPromise
+from tasks_app.admin.actions import ActionForm, AdminActions, FormData, Outcome, StrOrPromise, operator_of_request
 from tasks_app.admin.creation import CreateForm, CreatingAdmin
 from tasks_app.admin.dashboard import getting_started
 from tasks_app.admin.dashboard.charts import charts, short_duration
@@ -232,7 +232,8 @@ class QueueAdmin(CreatingAdmin, BacklogPage):
 
     def get_list_display(self, request: HttpRequest) -> tuple[str, ...]:
         retrying = "retrying_link" if request.user.has_perm("tasks_app.view_task") else "retrying"
-        return tuple(retrying if name == "retrying" else name for name in self.list_display)
+        shown = tuple(retrying if name == "retrying" else name for name in super().get_list_display(request))
+        return (*shown, "row_action") if operator_of_request(request).may(Right.PAUSE_QUEUE) else shown
 
     def complete(self, rows: list[Any]) -> None:
         waits = queue_waits.of_queues(rows)
@@ -287,6 +288,10 @@ class QueueAdmin(CreatingAdmin, BacklogPage):
     @admin.display(description=_("Start rate"))
     def rate(self, queue: Queue) -> str:
         return limit_forms.start_rate_text(queue.start_rate)
+
+    @admin.display(description=_("Action"))
+    def row_action(self, queue: Queue) -> str:
+        return self.row_button(queue, "pause", "resume")
 
     def panel(self, target: Queue, operator: Operator) -> dict[str, Any]:
         found = statistics.of_queue(operator_of(target.namespace_id), target.queue_id, states=sorted(UNFINISHED))

@@ -1,0 +1,90 @@
+"""Finds tasks by a whole argument, as lists show it: `order_id=22`, or `22` in any position and under any name.
+
+Payloads are stored as text, and the engines' JSON functions each refuse some valid documents. So the search is a
+regular expression, in the syntax that all engines share.
+"""
+
+import re
+from typing import Final
+
+from django.db.models import Q
+from django.db.models.functions import Substr
+from django.db.models.lookups import Regex
+
+from tasks_app.admin.json_search import HAS_SHOWN_PAYLOAD, spellings_of
+from tasks_app.fields import LongTextField
+
+# The engines limit the size of a pattern, and MySQL the work of one match.
+TERM_CHARACTERS_MAX: Final = 500
+PAYLOAD_CHARACTERS_MAX: Final = 10_000
+_DEPTH_MAX: Final = 8
+
+_NAMED: Final = re.compile(r"([^\W\d][\w-]*)\s*=\s*([^=].*)")
+_NUMBER: Final = re.compile(r"-?[0-9]+(\.[0-9]+)?")
+_QUOTED: Final = re.compile(r"""(["'])(.*)\1""")
+_UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_CONSTANTS: Final = {"true": "true", "false": "false", "null": "null", "none": "null"}
+_STRING: Final = r'"[^"\\]*(?:\\.[^"\\]*)*"'
+_PLAIN: Final = r'[^"\[\]\{\}]*'
+_TYPE_MARK: Final = r'\{\s*(?:"\$orbit\.typed"|"__type__"\s*:\s*"[^"]*"\s*,\s*"__value__")\s*:\s*'
+
+
+def has_argument(term: str) -> Q:
+    """Matches the tasks with this argument. The members of a payload that is not a call count as keyword arguments."""
+    named = _NAMED.fullmatch(term)
+    literals = _literals(named[2] if named else term)
+    value, others = _value_pattern(literals), _balanced(_DEPTH_MAX)
+    name = _any_of(_strings(named[1])) if named else _STRING
+    member = rf"\{{{others}{name}\s*:\s*{value}\s*[,\}}]"
+    in_call, in_other = rf'"kwargs"\s*:\s*{member}', member
+    if not named:
+        in_call += rf'|"args"\s*:\s*\[(?:{others},)?\s*{value}\s*[,\]]'
+        in_other += rf"|{value}\s*$"
+    is_call = Q(payload__contains='"args"') & Q(payload__contains='"kwargs"')
+    # This cheaper condition spares most payloads the patterns.
+    has_text = Q(*(("payload__contains", one) for one in literals), _connector=Q.OR)
+    matches = _starts_with(rf"\{{{_balanced(_DEPTH_MAX + 1)}(?:{in_call})") | (~is_call & _starts_with(in_other))
+    return has_text & HAS_SHOWN_PAYLOAD & matches
+
+
+def looks_like_argument(term: str) -> bool:
+    return bool(_NUMBER.fullmatch(term) or _NAMED.fullmatch(term))
+
+
+def _literals(typed: str) -> list[str]:
+    """Returns the JSON texts that a typed value can stand for. Quotes limit it to strings."""
+    quoted = _QUOTED.fullmatch(typed)
+    text = quoted[2] if quoted else typed
+    literals = _strings(text)
+    if _UUID.fullmatch(text):
+        literals += _strings(text.replace("-", ""))  # as Celery writes it
+    elif _NUMBER.fullmatch(typed):
+        literals.append(typed)
+    elif typed.lower() in _CONSTANTS:
+        literals.append(_CONSTANTS[typed.lower()])
+    return literals
+
+
+def _value_pattern(literals: list[str]) -> str:
+    """Also matches a literal within the marks that `typed_values.py` removes."""
+    plain = f"{_any_of(literals)}(?:E-0)?"
+    return rf'(?:{plain}|{_TYPE_MARK}(?:\{{\s*"hex"\s*:\s*)?{plain}\s*\}}(?:\s*\}})?)'
+
+
+def _balanced(depth: int) -> str:
+    """Returns a pattern for JSON text that closes every string, array and object that it opens."""
+    nested = rf"|[\[\{{]{_balanced(depth - 1)}[\]\}}]" if depth else ""
+    return f"{_PLAIN}(?:(?:{_STRING}{nested}){_PLAIN})*"
+
+
+def _strings(text: str) -> list[str]:
+    return [f'"{one}"' for one in spellings_of(text)]
+
+
+def _any_of(texts: list[str]) -> str:
+    return f"(?:{'|'.join(map(re.escape, texts))})"
+
+
+def _starts_with(pattern: str) -> Q:
+    start = Substr("payload", 1, PAYLOAD_CHARACTERS_MAX, output_field=LongTextField())
+    return Q(Regex(start, rf"^\s*(?:{pattern})"))

@@ -1,0 +1,75 @@
+"""The tabs of the task list, and their counts."""
+
+from typing import Any, Final, NamedTuple
+
+from django.db.models import Q, Value
+from django.http import HttpRequest
+from django.utils.translation import gettext_lazy as _
+
+from tasks_app.admin.paging import KeysetChangeList
+from tasks_app.admin.tasks.unknown_outcomes import IncidentFilter
+from tasks_app.admin.tenant_scope import filter_by_tenant
+from tasks_app.databases.index_hints import using_index
+from tasks_app.domain.reports import queue_waits
+from tasks_app.models import Queue, Task
+from tasks_app.states import LEASED, TaskState
+
+_QUEUE_FILTER: Final = "queue__queue_id__exact"
+_OWNER_FILTERS: Final = {"namespace__namespace_id__exact": "namespace_id__in", _QUEUE_FILTER: "queue_id__in"}
+_TAB_PARAMETERS: Final = ("state__exact", "attention", "question")
+_TABS: Final[tuple[tuple[Any, dict[str, str]], ...]] = (
+    (_("All"), {}),
+    (_("Scheduled or waiting"), {"state__exact": TaskState.SCHEDULED}),
+    (_("Retrying"), {"question": "retrying"}),
+    (_("Ready"), {"state__exact": TaskState.READY}),
+    (_("Running"), {"question": "held"}),
+    (_("Succeeded"), {"state__exact": TaskState.SUCCEEDED}),
+    (_("Failed"), {"state__exact": TaskState.FAILED}),
+    (_("Canceled"), {"state__exact": TaskState.CANCELED}),
+    (_("Dead letters"), {"attention": "DEAD"}),
+    (_("Unknown outcomes"), {"attention": "UNKNOWN"}),
+)
+
+
+class Tab(NamedTuple):
+    label: Any
+    address: str
+    is_current: bool
+    total: str | None
+
+
+def tabs(request: HttpRequest, change_list: KeysetChangeList) -> list[Tab]:
+    """Returns the tabs. They keep the other filters, and have counts if an index alone can answer those."""
+    current = {name: request.GET[name] for name in _TAB_PARAMETERS if request.GET.get(name)}
+    cleared = dict.fromkeys([*_TAB_PARAMETERS, IncidentFilter.parameter_name])
+    kept = change_list.get_filters_params().keys() - cleared.keys()
+    queues = _listed_queues(request) if not change_list.query and kept <= _OWNER_FILTERS.keys() else {}
+    found = []
+    for label, params in _TABS:
+        # The index of dead letters does not have the queue.
+        is_counted = queues and not (_QUEUE_FILTER in kept and params.get("attention") == "DEAD")
+        total = queue_waits.count_text(_count(params, queues)) if is_counted else None
+        found.append(Tab(label, change_list.get_query_string(cleared | params), params == current, total))
+    return found
+
+
+def _listed_queues(request: HttpRequest) -> dict[str, str]:
+    """Maps the ID of each queue that the list covers to that of its namespace."""
+    chosen = {lookup: request.GET.getlist(name) for name, lookup in _OWNER_FILTERS.items() if name in request.GET}
+    queues = filter_by_tenant(request, Queue.objects.filter(**chosen), "application_id")
+    return dict(queues.values_list("queue_id", "namespace_id"))
+
+
+def _count(params: dict[str, str], queues: dict[str, str]) -> int:
+    index, entries = "task_in_state", Q(queue_id__in=list(queues))
+    match params:
+        case {"question": "retrying"}:
+            return queue_waits.count_retrying(list(queues))
+        case {"question": "held"}:
+            entries &= Q(state__in=sorted(LEASED))
+        case {"attention": "DEAD"}:
+            index, entries = "task_needing_attention", Q(namespace_id__in=set(queues.values()), attention="DEAD")
+        case {"state__exact": state} | {"attention": state}:
+            entries &= Q(state=state)
+    tasks = using_index(Task.objects.filter(entries), index).order_by()
+    return tasks.values(one=Value(1))[: queue_waits.COUNTED_MAX + 1].count()  # Without the ID, no row is read.

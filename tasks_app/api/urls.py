@@ -17,6 +17,7 @@ from tasks_app.api import (
     run_now_views,
     service_views,
     task_views,
+    tree_views,
     unknown_views,
 )
 from tasks_app.api.errors import unknown_path, unserved_socket
@@ -51,6 +52,7 @@ urlpatterns = [
     path("v1/tasks:run-now", run_now_views.TasksRunNow.as_view()),
     path("v1/tasks/<segment:task_id>", task_views.Task.as_view()),
     path("v1/tasks/<segment:task_id>:cancel", task_views.TaskCancel.as_view()),
+    path("v1/tasks/<segment:task_id>:cancel-tree", tree_views.TaskCancelTree.as_view()),
     path("v1/tasks/<segment:task_id>:signal", task_views.TaskSignal.as_view()),
     path("v1/tasks/<segment:task_id>:reconcile", task_views.TaskReconcile.as_view()),
     path("v1/tasks/<segment:task_id>:replay", replay_views.TaskReplay.as_view()),
@@ -58,6 +60,7 @@ urlpatterns = [
     path("v1/tasks/<segment:task_id>:run-now", run_now_views.TaskRunNow.as_view()),
     path("v1/tasks/<segment:task_id>/steps", task_views.TaskSteps.as_view()),
     path("v1/tasks/<segment:task_id>/attempts", task_views.TaskAttempts.as_view()),
+    path("v1/tasks/<segment:task_id>/child-counts", tree_views.TaskChildCounts.as_view()),
     path("v1/tasks/<segment:task_id>/events", event_views.TaskEvents.as_view()),
     path("v1/tasks/<segment:task_id>/logs", event_views.TaskLogs.as_view()),
     path("v1/unknown-tasks", unknown_views.UnknownTasks.as_view()),

@@ -109,6 +109,7 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
     wait_task = _awaitable(OrbitClient.wait_task)
     list_tasks = _iterable(OrbitClient.list_tasks)
     cancel_task = _awaitable(OrbitClient.cancel_task)
+    cancel_task_tree = _awaitable(OrbitClient.cancel_task_tree)
     reconcile_task = _awaitable(OrbitClient.reconcile_task)
     list_unknown_tasks = _iterable(OrbitClient.list_unknown_tasks)
     reconcile_tasks = _awaitable(OrbitClient.reconcile_tasks)
@@ -122,6 +123,7 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
 
     task_events = _iterable(OrbitClient.task_events)
     task_steps = _awaitable(OrbitClient.task_steps)
+    task_child_counts = _awaitable(OrbitClient.task_child_counts)
     task_attempts = _iterable(OrbitClient.task_attempts)
     task_logs = _awaitable(OrbitClient.task_logs)
     events = _awaitable(OrbitClient.events)

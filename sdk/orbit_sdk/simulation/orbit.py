@@ -36,6 +36,7 @@ from orbit_sdk.simulation.queue_keys import check_key_limits, list_keys, set_key
 from orbit_sdk.simulation.run_now import run_matching_now, run_now
 from orbit_sdk.simulation.store import QueueRow, Store, TaskRow, as_json
 from orbit_sdk.simulation.submissions import Refused, check_name
+from orbit_sdk.simulation.trees import cancel_tree, child_counts
 from orbit_sdk.simulation.unknown_tasks import UnknownTasks
 from orbit_sdk.states import BatchStatus, Policy, TaskState
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, built_in_handler
@@ -283,6 +284,10 @@ class _MemoryTransport:
                 if document.get("children") or task.document["handler"] == FLOW_HANDLER:
                     store.cancel_children(task)
                 return _task(task)
+            case "POST /v1/tasks/{id}:cancel-tree":
+                return _task(cancel_tree(store, store.task(task_id)))
+            case "GET /v1/tasks/{id}/child-counts":
+                return {"counts": child_counts(store, store.task(task_id))}
             case "POST /v1/tasks/{id}:run-now":
                 return _task(run_now(store, task_id, document["revision"]))
             case "POST /v1/tasks:run-now":

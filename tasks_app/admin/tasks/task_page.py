@@ -22,6 +22,7 @@ from tasks_app.admin.task_actions.available import (
 )
 from tasks_app.admin.tasks import reasons, task_tabs
 from tasks_app.admin.tasks.as_calls import as_curl, as_python
+from tasks_app.admin.tasks.ending_notices import cancellation, failed_child_address
 from tasks_app.admin.tasks.inquiry_notice import inquiry_notice
 from tasks_app.admin.tasks.task_children import Children
 from tasks_app.admin.tasks.task_summary import document_address, error_message, state_badge
@@ -47,6 +48,9 @@ _RELATED_DOCUMENTS: Final[Mapping[str, tuple[Any, str]]] = {
 }
 # The first of these actions that is available gets the primary button.
 _NEXT_ACTIONS: Final = ("decide", "reconcile", "signal", "retry", "undo-retry", "replay")
+_CHILDREN_FIRST: Final = _(
+    "Retry the failed child tasks first. Retrying this task does not repeat the children that it waited for."
+)
 _LAST_PAGE: Final = 0  # Django's paginator returns the last page for a number that is out of range.
 
 
@@ -117,6 +121,7 @@ class TaskPage(OrbitModelAdmin):
             "open_step": unresolved_step,
             "left_open": open_step(target) if has_ended else None,
             "children": children,
+            "cancellation": cancellation(target, children),
             "timeline": Timeline(target, children, now=now, may_read=may_read, page=_LAST_PAGE),
             **(_contents(target, unresolved_step) if may_read else {}),
         }
@@ -127,6 +132,9 @@ class TaskPage(OrbitModelAdmin):
         available = {action.name for action, _address, _form in context["action_buttons"]}
         context["main_action"] = next((name for name in _NEXT_ACTIONS if name in available), None)
         context["retry_or_replay"] = RETRY_OR_REPLAY if {"retry", "replay"} <= available else None
+        if address := failed_child_address(task, context["children"]):
+            context["main_link"] = {"title": _("Go to the failed child"), "address": address}
+            context["main_action"], context["retry_or_replay"] = None, _CHILDREN_FIRST
         context["related"] = _related(task)
         context["plan"] = task.plan_id and Plan.objects.filter(plan_id=task.plan_id).first()
         context["calls"] = _calls(task) if context["may_read"] else []

@@ -32,6 +32,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
             BOOLEAN, "Whether to also cancel unfinished descendants. Defaults to false. Always applies to a flow."
         ),
     ),
+    "CancelTreeRequest": request_object(reason=REASON),
     "Canceled": response_object(
         ["children_canceled"],
         task=ref("Task"),

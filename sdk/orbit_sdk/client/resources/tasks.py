@@ -118,6 +118,10 @@ class TaskMethods(BlockingBase):
         """
         return self.call(_task_action(task_id, ":cancel", revision=revision, reason=reason, children=children or None))
 
+    def cancel_task_tree(self, task_id: str, *, reason: str | None = None) -> Task:
+        """Cancel a task unless it has ended, and all its descendants, including later ones. Safe to retry."""
+        return self.call(_task_action(task_id, ":cancel-tree", reason=reason))
+
     @looks_up_queues
     def cancel_tasks(
         self,

@@ -31,6 +31,7 @@ from tasks_app.domain.tasks.submission.values import (
     Submission,
 )
 from tasks_app.domain.tasks.workflows.children import is_flow
+from tasks_app.domain.tasks.workflows.trees import cancel_of_late_child
 from tasks_app.domain.tenants.credentials import Principal, current_query, principal_of
 from tasks_app.domain.tenants.queues import queue_deleted
 from tasks_app.errors import OrbitError
@@ -151,7 +152,7 @@ def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
     parent = _require_running_parent(tx, snapshot, request)
 
     task = _build_task(tx, submission, _priority(snapshot, request, parent), parent, burst)
-    canceled_by = _covering_cancel(snapshot, submission, task)
+    canceled_by = cancel_of_late_child(parent) or _covering_cancel(snapshot, submission, task)
     receipt = snapshot.unique_keys.receipt_to_join(submission, is_canceled=canceled_by is not None)
     if receipt is not None:
         return Accepted(receipt, task=None, has_joined=True)

@@ -123,7 +123,7 @@ def test_the_page_says_how_it_interpreted_the_search_and_offers_the_alternatives
     exact, longer = (submit(world.tenant, key=key) for key in ("order-1", "order-10"))
     page = listed(viewer, "?q=order-1")
     links = {str(label): (address, is_current) for label, address, is_current in page.search_links}
-    assert ids_of(page) == [exact] and links["ID or exact key"][1]
+    assert ids_of(page) == [exact] and links["ID, key or tag"][1]
     assert found(viewer, links["Key prefix"][0]) == [longer, exact]
 
 
@@ -196,7 +196,7 @@ def test_an_unsupported_lookup_is_reported(world: World, operator):
 @pytest.mark.parametrize("value", ["😀\0", "9" * 10_000, "0001-01-01T00:00+23:59"], ids=["emoji", "long", "ancient"])
 def test_no_value_causes_a_server_error(world: World, administrator, value: str):
     world.failed()
-    texts = ("q", "handler_name", "worker", "code", "payload_text", "queue__queue_id__exact", "_after")
+    texts = ("q", "handler_name", "worker", "code", "tag", "payload_text", "queue__queue_id__exact", "_after")
     queries = [dict.fromkeys(texts[:-1], value), {"q": value, "_after": value}, {"created_before": value}]
     queries += [{name: value} for name in ("task_id__startswith", "created_at__year", "created_at__gt", "priority")]
     for query in queries:

@@ -8,9 +8,11 @@ from typing import Any
 import pytest
 
 from tasks_app.admin import paging, search
+from tasks_app.rules.endings import Report
+from tasks_app.rules.retries import RetryPolicy
 from tests.admin.world import TASKS, World
 from tests.browser.conftest import overflow
-from tests.tasks_app.factories import submit
+from tests.tasks_app.factories import finish, submit
 
 pytestmark = pytest.mark.database
 
@@ -91,3 +93,23 @@ def test_a_long_key_pushes_no_column_off_the_screen(world: World, log_in, pictur
         ):
             assert right_edge(page, cell) <= width, cell
     assert page.get_attribute(".field-handler_and_key .orbit-line-more [title]", "title") == "k" * 128
+
+
+def test_an_operator_follows_a_tag_and_runs_a_retry_from_its_row(world: World, log_in, picture):
+    offer = world.started(retry=RetryPolicy.safe(), payload='{"order_id": 22}', tags=("order:22", "t" * 128))
+    finish(offer, Report.FAILED, retry_after_ms=3_600_000)
+    world.failed(payload='{"order_id": 122}'), world.ready(tags=("order:22",))
+    page = log_in("operator", TASKS + "?q=22")
+    for width in (390, 1280):
+        page.set_viewport_size({"width": width, "height": 900})
+        page.reload()
+        picture(page, f"task-list-tags-{width}")
+        assert overflow(page) == 0 and right_edge(page, ".field-row_action a") <= width
+
+    page.click(".orbit-tag:text-is('order:22')")
+    page.wait_for_url("**/?tag=*")
+    assert page.locator(ROWS).count() == 2
+    page.click(f"{ROWS} a:text-is('Run now')")
+    page.get_by_label("Reason").fill("The mail server is back")
+    page.click("button:text-is('Run now')")
+    page.wait_for_selector("text=The task is due now.")

@@ -16,7 +16,7 @@ from tasks_app.admin.actions import operator_of_request
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.paging import KeysetChangeList, Scanned
 from tasks_app.admin.search import SearchMode
-from tasks_app.admin.tasks import list_tabs, reasons, run_times, task_filters, task_search
+from tasks_app.admin.tasks import list_tabs, reasons, run_times, task_filters, task_search, task_tags
 from tasks_app.admin.tasks.task_summary import error_message, state_badge
 from tasks_app.admin.tasks.unknown_outcomes import IncidentFilter, list_details
 from tasks_app.admin.tenant_scope import has_one_namespace
@@ -59,6 +59,7 @@ class TaskList(OrbitModelAdmin):
         task_filters.SituationFilter,
         task_filters.WorkerFilter,
         task_filters.PriorityFilter,
+        task_tags.TagFilter,  # last, because it replaces the index that other filters have chosen
     )
     list_filter_submit = True
     search_fields = ("=task_id",)
@@ -104,7 +105,7 @@ class TaskList(OrbitModelAdmin):
         queue = "queue_name" if has_one_namespace(request) else "queue_and_owner"
         action = ("row_action",) if operator_of_request(request).may(Right.RUN_NOW) else ()
         if request.GET.getlist("question") == ["retrying"]:
-            return ("handler_and_key", error, queue, "attempt_count", "priority", "next_attempt", *action)
+            return ("handler_and_key", error, "tag_links", queue, "attempt_count", "priority", "next_attempt", *action)
         if states == {TaskState.FAILED}:
             details, time = error, "updated"
         elif states == {TaskState.UNKNOWN}:
@@ -115,6 +116,7 @@ class TaskList(OrbitModelAdmin):
             "handler_and_key",
             details,
             "shown_state",
+            "tag_links",
             queue,
             "attempt_count",
             "priority",
@@ -133,7 +135,9 @@ class TaskList(OrbitModelAdmin):
         suspended = reasons.suspended_ids(rows)
         waits |= list_details(rows)
         have_waited = set(Wait.objects.filter(pk__in=[task.pk for task in rows]).values_list("pk", flat=True))
+        tags = task_tags.tags_of([task.pk for task in rows])
         for task in rows:
+            task.tag_names = tags[task.pk]
             task.has_waited = task.pk in have_waited
             task.submitted_key, task.waiting_for = keys.get(task.task_id), waits.get(task.task_id)
             task.is_suspended = task.task_id in suspended
@@ -151,6 +155,10 @@ class TaskList(OrbitModelAdmin):
             below += format_html('<span class="orbit-line-more">{}</span>', columns.clipped(name or task.task_id))
         handler = format_html('<span class="orbit-call" title="{0}"><bdi>{0}</bdi></span>', task.handler.handler)
         return format_html('{}<span class="orbit-call-details">{}</span>', handler, below)
+
+    @admin.display(description=_("Tags"))
+    def tag_links(self, task: Any) -> str:
+        return task_tags.links(task.tag_names) or columns.EMPTY
 
     @admin.display(description=_("Run time"))
     def run_time(self, task: Any) -> str:
@@ -215,6 +223,8 @@ def _remove_empty_columns(change_list: KeysetChangeList) -> None:
         empty |= {"details", "details_with_message"}
     if all(task.run_us is None and task.started_at is None for task in tasks):
         empty.add("run_time")
+    if not any(task.tag_names for task in tasks):
+        empty.add("tag_links")
     if not any(task.lane == Lane.BACK_OFF for task in tasks):
         empty.add("row_action")
     change_list.list_display = [name for name in change_list.list_display if name not in empty]

@@ -20,7 +20,7 @@ from tasks_app.admin.task_actions.available import (
     is_dead_letter,
     open_step,
 )
-from tasks_app.admin.tasks import reasons, task_tabs
+from tasks_app.admin.tasks import reasons, task_tabs, task_tags
 from tasks_app.admin.tasks.as_calls import as_curl, as_python
 from tasks_app.admin.tasks.ending_notices import cancellation, failed_child_address
 from tasks_app.admin.tasks.inquiry_notice import inquiry_notice
@@ -135,6 +135,7 @@ class TaskPage(OrbitModelAdmin):
         if address := failed_child_address(task, context["children"]):
             context["main_link"] = {"title": _("Go to the failed child"), "address": address}
             context["main_action"], context["retry_or_replay"] = None, _CHILDREN_FIRST
+        context["tag_links"] = task_tags.links(task_tags.tags_of([task.pk])[task.pk])
         context["related"] = _related(task)
         context["plan"] = task.plan_id and Plan.objects.filter(plan_id=task.plan_id).first()
         context["calls"] = _calls(task) if context["may_read"] else []

@@ -1,4 +1,4 @@
-"""Searches tasks by ID, idempotency key, resource key, handler, argument, payload or error."""
+"""Searches tasks by ID, idempotency key, resource key, tag, handler, argument, payload or error."""
 
 import re
 from typing import Final
@@ -19,6 +19,7 @@ from tasks_app.admin.tasks.task_filters import (
     PayloadFilter,
     payload_search_range,
 )
+from tasks_app.admin.tasks.task_tags import tag_entries
 from tasks_app.admin.tenant_scope import filter_by_tenant, namespace_ids
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.tasks.submitted_keys import LARGEST_GAP_MS, id_prefix, idempotency_keys, timestamp_ms
@@ -41,7 +42,7 @@ def search_modes(request: HttpRequest) -> list[SearchMode]:
     """Returns the modes in the order in which they are tried."""
     may_read = _may_read_errors(request)
     return [
-        SearchMode("exact", _("ID or exact key"), _by_id_or_key),
+        SearchMode("exact", _("ID, key or tag"), _by_id_or_key),
         SearchMode("handler", _("Handler"), _by_handler),
         *([SearchMode(_ARGUMENT_MODE, _("Argument"), _by_argument)] if may_read else []),
         SearchMode("prefix", _("Key prefix"), _by_key_prefix),
@@ -74,6 +75,7 @@ def _by_id_or_key(request: HttpRequest, rows: QuerySet[Task], term: str) -> Matc
     conditions = [
         Q(pk__in=list(records.values_list("task_id", flat=True))),
         Q(resource__in=list(resources.values_list("pk", flat=True))),
+        Q(pk__in=tag_entries(namespaces, term).values("task_id")),
     ]
     if is_id(term):
         of_attempt = Attempt.objects.filter(attempt_id=term).values_list("task_id", flat=True)

@@ -54,7 +54,7 @@ from tasks_app.shared.outbox.commands import prune_refused
 from tasks_app.shared.outbox.exports import ExportedEntry
 from tasks_app.shared.outbox.key_rotation import KeyRotation, counts_from_acceptance
 from tasks_app.shared.outbox.pruning import Pruner, SentEntry, sent_query
-from tasks_app.shared.outbox.statements import BURST_INDEX, Changes, by_index, delete, update_pending
+from tasks_app.shared.outbox.statements import BURST_INDEX, Changes, by_index, delete, delete_tags, update_pending
 from tasks_app.shared.outbox.table import COMMAND_TABLE
 from tasks_app.shared.outbox.table import ENTRY_TABLE as TABLE
 from tasks_app.states import NOT_STARTED
@@ -258,6 +258,7 @@ class Outbox:
         return [SentEntry._make(row) for row in rows]
 
     def delete(self, ids: Sequence[int]) -> None:
+        delete_tags(self.connection, ids)
         delete(self.connection, ids)
 
     @property

@@ -101,6 +101,8 @@ class AppTask(Schedulable, Generic[P, R]):
             )
             if self.options.on_failure is not None:
                 raise ConfigError("on_failure is only for Django tasks")
+            if self.options.tags is not None:
+                raise ConfigError("tags is only for Django tasks and Celery tasks")
             if self.options.step_retry is not None:
                 raise ConfigError("step_retry is only for Django tasks: use ctx.using(retry=...).step(...)")
             self.options.check_for(function, takes_context=self._takes_context)

@@ -3,6 +3,7 @@
 The fields of rows have the names of the client's models, so that `as_json` can write what those models read.
 """
 
+import itertools
 import secrets
 import threading
 from collections.abc import Callable
@@ -31,6 +32,7 @@ from orbit_sdk.worker.outcomes import Report
 NO_RETRIES_LEFT = {"code": "WORKER_LOST", "message": "the worker was lost and the task has no retries left"}
 _KEY_REUSED = "the idempotency key was already used with different content"
 _RETRIED_LOSS = {"code": "WORKER_LOST", "message": "the worker was lost, so the task was queued again"}
+_TASK_NUMBERS = itertools.count(1)
 _NEVER = datetime(9999, 12, 31, tzinfo=UTC)
 _IMMEDIATE_SNOOZES_MAX = 5  # Later ones are throttled, as on the server, so that `run_pending` returns.
 _NOT_STARTED = (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED)
@@ -383,7 +385,7 @@ class Store:
         inherited = None if parent is None else parent.priority
         priorities = submission["priority"], inherited, queue.default_priority, self.default_priority
         return TaskRow(
-            task_id=secrets.token_hex(16),
+            task_id=f"{next(_TASK_NUMBERS):08x}{secrets.token_hex(12)}",  # IDs increase, as on a server.
             queue_id=queue.queue_id,
             document=document,
             retry=submission["retry"],

@@ -75,18 +75,13 @@ class Controls:
     async def _in_thread(self, function: Callable[[], T]) -> T:
         return await asyncio.to_thread(function)
 
-    @staticmethod
-    def _check_reason(reason: str | None) -> None:
-        if reason is not None and (not isinstance(reason, str) or not 1 <= len(reason) <= REASON_LENGTH_MAX):
-            raise InvalidRequest("reason", f"must be a string of 1 to {REASON_LENGTH_MAX} characters")
-
     def cancel(self, reason: str | None = None) -> Task | None:
         """Cancel the task, including the parts of a flow. A running task is asked to stop.
 
         Returns the task, or None if the request was stored in the outbox for a relay to deliver. Raises
         FailedPrecondition if the task has finished in another state or its outcome is unknown.
         """
-        self._check_reason(reason)
+        check_reason(reason)
         return self._control().cancel(reason)
 
     def signal(self, name: str, payload: Any = None) -> None:
@@ -176,6 +171,12 @@ def signal_key(task_id: str, name: str) -> str:
 def already_signaled(name: str) -> AlreadyExists:
     message = f"the signal {name!r} was already sent to this task with another payload"
     return AlreadyExists(code="ALREADY_EXISTS", status=409, message=message)
+
+
+def check_reason(reason: object) -> None:
+    """Raise InvalidRequest unless a cancel can have this reason."""
+    if reason is not None and (not isinstance(reason, str) or not 1 <= len(reason) <= REASON_LENGTH_MAX):
+        raise InvalidRequest("reason", f"must be a string of 1 to {REASON_LENGTH_MAX} characters")
 
 
 def _check_signal(name: str, payload: Any) -> None:

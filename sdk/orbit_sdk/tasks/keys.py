@@ -32,13 +32,16 @@ class KeyedCall(NamedTuple):
         return self.result_of(option, name, check) if callable(option) else option
 
     def result_of(self, function: Callable[..., str], name: str, check: Check = checked_name) -> str:
+        return check(self.value_of(function, name), f"the result of the {name} function")
+
+    def value_of(self, function: Callable[..., object], name: str) -> object:
+        """Call the function of the option `name`, without checking its result. Raises ConfigError."""
         try:
-            value = self._apply(function)
+            return self._apply(function)
         except TypeError as error:
             raise ConfigError(f"the {name} function failed with the task's arguments: {error}") from error
-        return check(value, f"the result of the {name} function")
 
-    def arguments_for(self, function: Callable[..., str]) -> Arguments | None:
+    def arguments_for(self, function: Callable[..., object]) -> Arguments | None:
         """The first way to write this call that a key function accepts, if there is one."""
         try:
             signature = signature_of(function)
@@ -50,7 +53,7 @@ class KeyedCall(NamedTuple):
                 return args, kwargs
         return None
 
-    def _apply(self, function: Callable[..., str]) -> str:
+    def _apply(self, function: Callable[..., object]) -> object:
         """Most calls fit as they are, so the function's signature is read only after a failure."""
         args, kwargs = self._as_passed
         try:

@@ -26,6 +26,7 @@ from orbit_sdk.tasks.parameters import NO_PARAMETERS, Parameters, parameters_of,
 from orbit_sdk.tasks.schedule_option import Schedule, checked_schedule, checked_time_zone
 from orbit_sdk.tasks.settled import can_take_calls
 from orbit_sdk.tasks.settled import signature_of as task_signature
+from orbit_sdk.tasks.tags import TagSources, checked_sources, tags_of
 from orbit_sdk.worker.handling.atomic import checked_database
 from orbit_sdk.worker.workflows.reconciling import AFTER_MS_MAX
 
@@ -103,6 +104,7 @@ class TaskOptions:
     ignore_in_keys: tuple[str, ...] | None = None
     sensitive: bool | None = None
     step_retry: RetryPolicy | None = None
+    tags: TagSources | None = None
 
     def __post_init__(self) -> None:
         for name, value in self.given().items():
@@ -118,7 +120,7 @@ class TaskOptions:
     def of_call(cls, given: Mapping[str, Any], *, other_names: Iterable[str] = ()) -> Self:
         """Like `of`, but refuses the options that a submission cannot carry to the worker."""
         for name in given:
-            if name in NAMES and name not in CALL_NAMES:
+            if name in NAMES and name not in (*CALL_NAMES, "tags"):
                 raise ConfigError(
                     f"{name} cannot be set for one call, because workers read it from the task's definition"
                 )
@@ -255,6 +257,7 @@ class TaskOptions:
             "debounce": self._debounce_for(call),
             "unique_key": self._unique_key_for(call),
             "sensitive": self.sensitive or None,
+            "tags": self.tags_for(args, kwargs, parameters) or None,
         }
         return replace(submission, **{name: value for name, value in members.items() if value is not None})
 
@@ -263,6 +266,10 @@ class TaskOptions:
     ) -> str | None:
         """The idempotency key of a call with these arguments, if the task has one. Raises ConfigError."""
         return self._call(args, kwargs, parameters).key(self.key, "key", _idempotency_key)
+
+    def tags_for(self, args: Sequence[Any], kwargs: Mapping[str, Any], parameters: Parameters) -> tuple[str, ...]:
+        """The tags of a call with these arguments. Raises ConfigError."""
+        return tags_of(self.tags, self._call(args, kwargs, parameters)) if self.tags else ()
 
     def _debounce_for(self, call: KeyedCall) -> Debounce | None:
         if self.debounce is None or not callable(self.debounce.key):
@@ -283,16 +290,16 @@ class TaskOptions:
 
     @property
     def depends_on_arguments(self) -> bool:
-        """Whether `apply` derives a key from the task's arguments."""
+        """Whether `apply` derives a key or a tag from the task's arguments."""
         return self.unique is True or bool(self._key_functions)
 
     def keys_that_need_arguments(self, parameters: Parameters) -> list[str]:
         """The names of the options that `apply` cannot evaluate for a scheduled run, which has no arguments."""
         call = self._call((), {}, parameters)
-        return [name for name, function in self._key_functions.items() if call.arguments_for(function) is None]
+        return [name for name, function in self._key_functions if call.arguments_for(function) is None]
 
     @property
-    def _key_functions(self) -> dict[str, Callable[..., str]]:
+    def _key_functions(self) -> list[tuple[str, Callable[..., object]]]:
         debounce_key = None if self.debounce is None else self.debounce.key
         keys: dict[str, bool | Key | None] = {
             "resource_key": self.resource_key,
@@ -300,7 +307,8 @@ class TaskOptions:
             "debounce.key": debounce_key,
             "unique": self.unique,
         }
-        return {name: key for name, key in keys.items() if callable(key)}
+        tags = [("tags", source) for source in self.tags or () if callable(source)]
+        return [*((name, key) for name, key in keys.items() if callable(key)), *tags]
 
     def _start_delay(self, submission: SubmitTask) -> timedelta:
         if self.debounce is not None:
@@ -419,6 +427,7 @@ _CHECKS: dict[str, Callable[[Any, str], Any]] = {
     "fairness_key": partial(string_or_function, checked_name),
     "debounce": _debounce,
     "unique": _unique,
+    "tags": checked_sources,
     "ignore_in_keys": _keywords,
     "process": _boolean,
     "steps": _boolean,

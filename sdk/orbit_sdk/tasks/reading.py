@@ -1,13 +1,23 @@
 """Reads a task for Django results and App handles alike."""
 
+import heapq
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import timedelta
+from itertools import islice
+
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.errors import NotFound
 from orbit_sdk.limits import PAGE_LIMIT_MAX
 from orbit_sdk.models.children import ChildCounts
 from orbit_sdk.models.tasks import Attempt, Task
+from orbit_sdk.tasks.tag_search import CANCELABLE, FoundTask, TagSearch
+
+_ID_LEAD = timedelta(seconds=2)  # more than the time in a task's ID can be ahead of its `created_at`
 
 
 class TaskReader:
-    """Reads through the HTTP API. Each method takes a task's ID or its reference, and raises NotFound."""
+    """Reads through the HTTP API. A method for one task takes its ID or its reference, and raises NotFound."""
 
     def __init__(self, client: OrbitClient) -> None:
         self.client = client
@@ -29,3 +39,26 @@ class TaskReader:
     def wait(self, task_id: str, timeout: float | None) -> Task:
         """Wait until the task has ended or is UNKNOWN. Raises WaitTimeout."""
         return self.client.wait_task(task_id, timeout=timeout)
+
+    def with_tag(self, search: TagSearch) -> list[FoundTask]:
+        """The newest tasks that match, with their progress and attempts."""
+        return list(islice(self._matching(search), search.limit))
+
+    def cancelable_with_tag(self, tag: str) -> dict[str, str | None]:
+        """The ID of each task that has the tag and can be canceled, with the ID of its parent."""
+        tasks = self.client.list_tasks(tag=tag, states=CANCELABLE, page_size=PAGE_LIMIT_MAX)
+        return {task.task_id: task.parent_task_id for task in tasks}
+
+    def _matching(self, search: TagSearch) -> Iterator[FoundTask]:
+        lists = [self._matching_ids(search, handler) for handler in search.handlers]
+        for task_id in heapq.merge(*lists, reverse=True) if lists else self._matching_ids(search, None):
+            with suppress(NotFound):  # Retention has just deleted it.
+                task = self.task(task_id)
+                if not search.states or task.state in search.states:
+                    yield FoundTask(task, self.attempts(task_id) if task.attempts else [])
+
+    def _matching_ids(self, search: TagSearch, handler: str | None) -> Iterator[str]:
+        before = search.before
+        until = before.created_at + _ID_LEAD if isinstance(before, Task) else before
+        tasks = self.client.list_tasks(tag=search.tag, handler=handler, states=search.states, created_to=until)
+        return (task.task_id for task in tasks if not isinstance(before, Task) or task.task_id < before.task_id)

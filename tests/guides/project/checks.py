@@ -199,6 +199,22 @@ def results(page):
     eventually(lambda: json.loads(tasks.export_status(None, export.id).content) == finished, SECONDS)
 
 
+def tags(page):
+    page.run("def my_jobs")
+    template = Engine().from_string(page.guide.code("<ul>"))
+    page.names["render"] = lambda request, template, context: context["jobs"]
+    request = RequestFactory().post("/", {"id": [1, 2]})
+    request.user = SimpleNamespace(pk=7, is_authenticated=True)
+    page["start_export"](request)
+    (job,) = page["my_jobs"](request)
+    equal((job.args, job.tags), ([["1", "2"]], ("user:7",)))
+    ended(job)
+    contains(template.render(Context({"jobs": page["my_jobs"](request)})), "Successful")
+    packing = delayed(tasks.pack, page["order"].pk)
+    page.run("cancel_all")
+    ended(packing, "CANCELED")
+
+
 def failed_tasks(page):
     tasks.build_export.using(retry=1).enqueue(Export.objects.create().pk)
     delayed(tasks.build_export, Export.objects.create().pk).cancel()

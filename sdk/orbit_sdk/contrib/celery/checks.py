@@ -149,7 +149,7 @@ def _check_unused_options(app: Celery, tasks: Mapping[str, Task]) -> Iterator[Ch
     for task in tasks.values():
         for name, value in vars(type(task)).items():
             is_retry_method = name == "retry" and callable(value)
-            if name in NAMES and not is_retry_method:
+            if name in NAMES and name != "tags" and not is_retry_method:  # Projects have their own uses for `tags`.
                 hint = f"If it is meant for Orbit, write orbit={{{name!r}: ...}}."
                 yield Warning(f"{task.name}: Orbit ignores the attribute {name}.", hint=hint, id="orbit_celery.W006")
     for annotation in app.annotations:

@@ -12,7 +12,17 @@ from orbit_sdk.models.tasks import RetryPolicy
 from orbit_sdk.states import RetryMode
 from orbit_sdk.tasks.options import TaskOptions, refuse_unknown
 
-NAMES = ("retry", "atomic", "unique", "reconcile", "reconcile_after", "fairness_key", "resource_key", "sensitive")
+NAMES = (
+    "retry",
+    "atomic",
+    "unique",
+    "reconcile",
+    "reconcile_after",
+    "fairness_key",
+    "resource_key",
+    "sensitive",
+    "tags",
+)
 CHORD_UNLOCK = "celery.chord_unlock"
 _SAFE_TO_REPEAT = (CHORD_UNLOCK, "celery.accumulate", "celery.backend_cleanup")
 

@@ -23,7 +23,7 @@ SUCCESSFUL or FAILED (FAILED, CANCELED, EXPIRED, and a refused outbox entry). `r
 Orbit's own state.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, ClassVar
@@ -53,19 +53,20 @@ from orbit_sdk.contrib.django.defining.task import (
     copy_task,
 )
 from orbit_sdk.contrib.django.destinations import MAIN, alias_in, destination_of
-from orbit_sdk.contrib.django.results import building
+from orbit_sdk.contrib.django.results import building, finding
 from orbit_sdk.contrib.django.results.building import class_path, worker_ids
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult, ResultBackend, update_result
 from orbit_sdk.contrib.django.server.connection import create_client, has_development_entries, is_configured
 from orbit_sdk.contrib.django.server.login_keys import configured_keys
 from orbit_sdk.contrib.django.server.options import node_options
-from orbit_sdk.encoding.names import is_id
+from orbit_sdk.encoding.names import checked_name, is_id
 from orbit_sdk.errors import ApiError, ConfigError, IdempotencyConflict
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.shared.generated_keys import new_direct_key
 from orbit_sdk.shared.messages import NO_SUCH_TASK
 from orbit_sdk.states import Policy
 from orbit_sdk.tasks.batches import Calls
+from orbit_sdk.tasks.controls import check_reason
 from orbit_sdk.tasks.named_schedules import named_plan, schedule_change
 from orbit_sdk.tasks.options import HORIZON, TaskOptions
 from orbit_sdk.tasks.reading import TaskReader
@@ -279,7 +280,7 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
         return await sync_to_async(self.enqueue_many)(task, calls)
 
     def _write_to_outbox(self, result: OrbitTaskResult, given_key: str | None, options: TaskOptions) -> None:
-        from orbit_sdk.contrib.django.outbox import batches, entries
+        from orbit_sdk.contrib.django.outbox import batches, entries, tags
 
         key = given_key or entries.new_key()
         reference = entries.reference_of(key)
@@ -290,6 +291,7 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
         if given_key is None:
             enqueued_at = batches.add_new(key, request, backend=self.alias)
             update_result(result, id=reference, enqueued_at=enqueued_at, metadata={"orbit_state": "PENDING"})
+            building.set_tags(result, request.tags)
             return
         try:
             entry = entries.add(key, request, backend=self.alias)
@@ -299,6 +301,7 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
             entry, forms = conflict.entry, [request, *submissions.other_forms(key, request)]
             entries.require_same_call(entry, forms, submissions.definition_of(result.task, options))
         update_result(result, id=reference, enqueued_at=entry.created_at, metadata={"orbit_state": str(entry.state)})
+        building.set_tags(result, tags.tags_in(entry.request))
         building.read_refusal(result, entry)
 
     def _submit(self, result: OrbitTaskResult, given_key: str | None, options: TaskOptions) -> None:
@@ -354,6 +357,55 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
         submission = submissions.submission_of(task, Call(result.args, result.kwargs, task.priority), policy, options)
         names = [task.module_path, *(options.aliases or ())]
         return named_plan(schedule, submission, options, names, settings.TIME_ZONE or "UTC")
+
+    # -- Tags
+
+    def find_results(
+        self,
+        *,
+        tag: str,
+        task: DjangoTask | Collection[DjangoTask] | None = None,
+        status: str | Collection[str] | None = None,
+        before: str | None = None,
+        limit: int = 20,
+    ) -> list[OrbitTaskResult]:
+        """Return up to `limit` results that have the tag, newest first, including calls that are still in the outbox.
+
+        `task` and `status` each take one value or a list. `before` is the id of the last result of the previous page.
+        Raises ConfigError for an invalid argument, and TaskResultDoesNotExist for an unknown `before`.
+        """
+        return finding.find_results(self, tag, task, status, before, limit)
+
+    async def afind_results(
+        self,
+        *,
+        tag: str,
+        task: DjangoTask | Collection[DjangoTask] | None = None,
+        status: str | Collection[str] | None = None,
+        before: str | None = None,
+        limit: int = 20,
+    ) -> list[OrbitTaskResult]:
+        """The async form of `find_results`."""
+        return await sync_to_async(self.find_results)(tag=tag, task=task, status=status, before=before, limit=limit)
+
+    def cancel_all(self, *, tag: str, reason: str | None = None) -> None:
+        """Cancel the unfinished tasks that have the tag, and their descendants, if the current transaction commits.
+
+        It covers calls that are still in the outbox, but not UNKNOWN tasks or those that are enqueued later.
+        Raises ConfigError for an invalid tag, and InvalidRequest for an invalid reason.
+        """
+        checked_name(tag, "tag")
+        check_reason(reason)
+        if self.uses_outbox:
+            from orbit_sdk.contrib.django.outbox import tag_cancels
+
+            tag_cancels.cancel_all(self.reader, tag, reason, destination_of(self.alias))
+        else:
+            self.client.cancel_tasks(tag=tag, reason=reason, children=True)
+
+    async def acancel_all(self, *, tag: str, reason: str | None = None) -> None:
+        """The async form of `cancel_all`."""
+        await sync_to_async(self.cancel_all)(tag=tag, reason=reason)
 
     # -- Results
 

@@ -51,6 +51,7 @@ class _ManyCalls:
     def write_to_outbox(self, calls: Calls) -> list[OrbitTaskResult]:
         from orbit_sdk.contrib.django.outbox import batches  # Their models need the app registry.
         from orbit_sdk.contrib.django.outbox import entries as outbox
+        from orbit_sdk.contrib.django.outbox.tags import tags_in
 
         template = self._template()
         check_submission(template)
@@ -69,7 +70,8 @@ class _ManyCalls:
 
         entries = for_each_call(calls, new_entry)
         written = batches.add_many(entries, other_forms, self._definition, backend=self._backend.alias)
-        for result, earlier in zip(self._results, written.earlier, strict=True):
+        for result, entry, earlier in zip(self._results, entries, written.earlier, strict=True):
+            building.set_tags(result, tags_in((earlier or entry).request))
             update_result(result, enqueued_at=written.created_at if earlier is None else earlier.created_at)
             result.metadata["orbit_state"] = "PENDING" if earlier is None else str(earlier.state)
             if earlier is not None:
@@ -92,8 +94,10 @@ class _ManyCalls:
                     raise
                 return holder
 
-        receipts = submit_many(client, for_each_call(calls, new_item), submit_one, seconds=seconds)
-        for result, accepted in zip(self._results, receipts, strict=True):
+        items = for_each_call(calls, new_item)
+        receipts = submit_many(client, items, submit_one, seconds=seconds)
+        for result, item, accepted in zip(self._results, items, receipts, strict=True):
+            building.set_tags(result, item.task.tags)
             update_result(result, id=accepted.task_id, enqueued_at=building.project_time(accepted.receipt.created_at))
             result.metadata.update(task_id=accepted.task_id)
         return self._results
@@ -115,7 +119,7 @@ class _ManyCalls:
         """The submission without what depends on a call's arguments."""
         options = self._options
         if options.depends_on_arguments:
-            options = replace(options, resource_key=None, fairness_key=None, debounce=None, unique=None)
+            options = replace(options, resource_key=None, fairness_key=None, debounce=None, unique=None, tags=None)
         return submissions.submission_of(self._task, Call([], {}, self._task.priority), self._policy, options)
 
     def _submission(self, call: Call) -> SubmitTask:

@@ -8,6 +8,7 @@ from orbit_sdk.contrib.django.compat import DjangoBackend, DjangoTask
 from orbit_sdk.contrib.django.defining.task import TEST_BACKEND_MODULES, OrbitTask
 from orbit_sdk.models.tasks import RetryPolicy
 from orbit_sdk.tasks.options import DefinitionOptions, NamedTask
+from orbit_sdk.tasks.tags import Tags
 
 if TYPE_CHECKING:
     from orbit_sdk.contrib.django.task_types import ContextDecorator, ContextTask, Decorator, Task
@@ -20,6 +21,7 @@ C = TypeVar("C")
 class _OrbitOptions(DefinitionOptions, total=False):
     on_failure: NamedTask | str | None
     step_retry: RetryPolicy | int | None
+    tags: Tags | None
 
 
 class DecoratorOptions(_OrbitOptions, total=False):
@@ -92,6 +94,7 @@ def task(
     - `unique`: while a task is unfinished, a further call creates nothing and follows it. True compares the arguments.
       A string, or a function as for `key`, gives the key to compare.
     - `ignore_in_keys`: keyword arguments, such as a request id, that `unique=True` and key functions do not see.
+    - `tags`: up to ten names by which to find the task: a string, a list, or a function that returns either.
     - `sensitive`: hide the arguments, and erase them once the task can no longer run or be replayed.
     - `process`: run the function in a child process.
     - `steps`: the task can use steps, waits and children. It is safe to repeat unless you set `retry`.

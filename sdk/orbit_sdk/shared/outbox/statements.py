@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from .table import COMMAND_TABLE, ENTRY_TABLE, BurstEntry
+from .table import COMMAND_TABLE, ENTRY_TABLE, TAG_TABLE, BurstEntry
 
 BURST_INDEX = "orbit_outbox_burst"  # the last thing that migration 0006 creates
 # An entry stays CANCELING if its cancel is refused, and must then not hold up its burst.
@@ -54,6 +54,17 @@ def delete(database: Any, ids: Iterable[int], name: str = ENTRY_TABLE) -> int:
     with database.cursor() as cursor:
         cursor.execute(statement)
         return int(cursor.rowcount)
+
+
+def delete_tags(database: Any, entry_ids: Iterable[int]) -> None:
+    """Delete the tags of these entries, of which there is at least one. The project may not have that table yet."""
+    with database.cursor() as cursor:
+        if TAG_TABLE not in database.introspection.table_names(cursor):
+            return
+        cursor.execute(f"SELECT id FROM {TAG_TABLE} WHERE entry_id IN ({id_list(entry_ids)})")
+        ids = [tag_id for (tag_id,) in cursor.fetchall()]
+    if ids:
+        delete(database, ids, TAG_TABLE)
 
 
 def burst_entries(database: Any, destination: str, burst: str, limit: int) -> list[BurstEntry]:

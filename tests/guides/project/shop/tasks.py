@@ -126,6 +126,7 @@ define(globals(), "queues-and-limits", "def send_newsletter", "def sync_account"
 define(globals(), "results", "def export(", "def export_now")
 define(globals(), "schedules", "def purge_sessions", "def sync_stock", "def build_report")
 define(globals(), "steps", "def fulfil(context", until="result_id =")
+define(globals(), "tags", "def pack")
 define(globals(), "unknown-outcomes", "def find_charge", "def charge_settled")
 workflow("pay(context, order)", "steps", "except CardDeclined", "payment")
 workflow("ask(context, order_id)", "unknown-outcomes", "payment_id =", "payment_id")

@@ -2,6 +2,7 @@
 
 from collections import ChainMap
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
 from fnmatch import fnmatchcase
 from inspect import iscoroutinefunction
 from typing import TYPE_CHECKING, Any, Protocol
@@ -35,7 +36,9 @@ def options_of(task: "DjangoTask", backend: HasOptions | None = None) -> TaskOpt
     """
     settings = (backend or task.get_backend()).options
     options = _before_defaults(task, settings)
-    return _with_defaults(options, _defaults(settings), task).without(getattr(task, "_cleared", ()))
+    options = _with_defaults(options, _defaults(settings), task).without(getattr(task, "_cleared", ()))
+    added_tags = getattr(task, "_added_tags", ())
+    return replace(options, tags=(*(options.tags or ()), *added_tags)) if added_tags else options
 
 
 def retry_on_applies_on_request(task: "DjangoTask", backend: HasOptions) -> bool:

@@ -28,6 +28,7 @@ from orbit_sdk.tasks.celery_names import DJANGO_TASK_METHODS
 from orbit_sdk.tasks.named_schedules import Schedulable
 from orbit_sdk.tasks.options import CALL_NAMES, CallOptions, TaskOptions, UnknownOption, cleared_by, refuse_unknown
 from orbit_sdk.tasks.schedule_option import Schedule
+from orbit_sdk.tasks.tags import Tags, TagSources, checked_sources
 
 T = TypeVar("T", bound=DjangoTask)
 
@@ -35,7 +36,7 @@ _DJANGO_CALL_NAMES = ("priority", "queue_name", "run_after", "backend")
 TEST_BACKEND_MODULES = frozenset(
     f"{package}.backends.{module}" for package in ("django.tasks", BACKPORT) for module in ("immediate", "dummy")
 )
-_SET_BY_DECORATOR = ("func", "run_after", "_cleared")
+_SET_BY_DECORATOR = ("func", "run_after", "_cleared", "_added_tags")
 
 
 class UsingOptions(CallOptions, total=False):
@@ -45,6 +46,7 @@ class UsingOptions(CallOptions, total=False):
     queue_name: str | None
     run_after: datetime | None
     backend: str | None
+    tags: Tags | None
 
 
 class OrbitTaskFailed(Exception):
@@ -93,6 +95,8 @@ class OrbitTask(_DeferrableTask, Schedulable):
     step_retry: Any = None
     on_failure: Any = None
     _cleared: tuple[str, ...] = field(default=(), repr=False)  # turned off by `using`, whatever the settings say
+    tags: Any = None
+    _added_tags: TagSources = field(default=(), repr=False)  # by `using`
 
     def __new__(cls, *args: Any, **given: Any) -> Self:
         # Django's own decorator passes its keywords on, and Python's error would not list the valid ones.
@@ -110,6 +114,7 @@ class OrbitTask(_DeferrableTask, Schedulable):
         object.__setattr__(self, "aliases", options.aliases)
         object.__setattr__(self, "schedule", options.schedule)
         object.__setattr__(self, "ignore_in_keys", options.ignore_in_keys)
+        object.__setattr__(self, "tags", options.tags)
         # Not `super()`: a dataclass with slots is not the class that this function was written in.
         Task.__post_init__(self)
 
@@ -125,18 +130,20 @@ class OrbitTask(_DeferrableTask, Schedulable):
 
         It takes Django's `priority`, `queue_name`, `run_after` and `backend`, and Orbit's `retry`, `timeout`,
         `expires_in`, `key`, `resource_key`, `fairness_key`, `debounce`, `unique` and `sensitive`. None turns off
-        `debounce`, and keeps the task's value of any other option.
+        `debounce`, and keeps the task's value of any other option. `tags` adds to the task's tags.
         Raises InvalidTaskError, or TypeError for an unknown option.
         """
         changes: dict[str, Any] = dict(options)
         for_django = {name: changes.pop(name) for name in _DJANGO_CALL_NAMES if name in changes}
         with as_invalid_task(self):
-            TaskOptions.of_call(changes, other_names=_DJANGO_CALL_NAMES)
+            tags = changes.pop("tags", None)
+            added_tags = self._added_tags + (() if tags is None else checked_sources(tags, "tags"))
+            TaskOptions.of_call(changes, other_names=(*_DJANGO_CALL_NAMES, "tags"))
             if not isinstance(run_after := for_django.get("run_after"), datetime | None):
                 raise ConfigError(f"run_after must be a datetime, such as timezone.now() + delay, not {run_after!r}")
         own = {name: changes[name] for name in CALL_NAMES if changes.get(name) is not None}
         cleared = cleared_by(dict.fromkeys(self._cleared) | changes)
-        own |= {**dict.fromkeys(cleared), "_cleared": cleared}
+        own |= {**dict.fromkeys(cleared), "_cleared": cleared, "_added_tags": added_tags}
         return cast(Self, replace(Task.using(self, **for_django), **own))
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> Any:

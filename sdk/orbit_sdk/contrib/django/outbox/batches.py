@@ -12,6 +12,7 @@ from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.keys import NO_KEYS, EntryKeys, keys_of
+from orbit_sdk.contrib.django.outbox.tags import index_tags, tags_in
 from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode_text
 from orbit_sdk.encoding.trace_context import current_traceparent
@@ -88,6 +89,8 @@ def add_many(
         holders |= _insert_unless_taken(missing, alias, destination, now)
         if sensitive := [entry.key for entry in missing if entry.key not in holders and is_sensitive(entry.request)]:
             outbox.schedule_erasures(_stored(sensitive, alias).values(), alias)
+        if tagged := [entry.key for entry in missing if entry.key not in holders and tags_in(entry.request)]:
+            index_tags(_stored(tagged, alias).values(), alias)
         earlier: list[OutboxEntry | None] = []
         for index, entry in enumerate(entries):
             holder = holders.get(entry.key)
@@ -107,7 +110,7 @@ def add_many(
 
 def add_new(key: str, task: SubmitTask, *, backend: str | None = None) -> datetime:
     """A faster `outbox.add` for a generated key. It returns only the time of the entry. Raises InvalidRequest."""
-    if task.sensitive:
+    if task.sensitive or task.tags:
         return outbox.add(key, task, is_new=True, backend=backend).created_at
     alias, destination, now = outbox.database(), destination_of(backend), timezone.now()
     entry = NewEntry(key, True, outbox.encode_request(task), outbox.sending_priority(task), keys_of(task))

@@ -36,6 +36,7 @@ def different_members(stored: str, request: str, destination: str) -> list[str]:
 def _with_defaults(members: dict[str, Any], policy: Policy | None) -> dict[str, Any]:
     complete = {**members, "retry": _complete_retry(members.get("retry", {"mode": RetryMode.NEVER.value}))}
     complete.pop("restore_token", None)
+    complete.pop("tags", None)
     if is_derived(members.get("unique_key")):
         complete["unique_key"] = True
     if ERASED in complete:

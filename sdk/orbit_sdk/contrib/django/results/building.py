@@ -1,7 +1,7 @@
 """Builds the results of `django.tasks` from outbox entries, from Orbit's tasks and from running attempts."""
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
@@ -29,12 +29,14 @@ from orbit_sdk.contrib.django.destinations import SendsToOrbit
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_result
 from orbit_sdk.encoding.instants import parse_instant
 from orbit_sdk.encoding.jsoncodec import decode
+from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.errors import NotFound, OrbitError
 from orbit_sdk.internals.django import set_return_value
 from orbit_sdk.models.tasks import Attempt, RetryPolicy, Task, TaskError
 from orbit_sdk.shared.messages import NO_SUCH_TASK
 from orbit_sdk.states import EventType, RetryMode, TaskState
 from orbit_sdk.tasks.reading import TaskReader
+from orbit_sdk.tasks.tag_search import FoundTask
 from orbit_sdk.worker.databases.guard import own_statements
 
 if TYPE_CHECKING:
@@ -107,6 +109,7 @@ def running_result(alias: str, task: DjangoTask, ctx: "Context", call: Call) -> 
     result = _result_of_call(_with_options(task, **known), result_id, call, alias, must_fit=True)
     now = timezone.now()
     result.metadata.update(orbit_state=str(TaskState.RUNNING), priority=ctx.priority, task_id=offered.task_id)
+    set_tags(result, offered.tags)
     update_result(
         result,
         status=TaskResultStatus.RUNNING,
@@ -179,22 +182,53 @@ def result_of_entry(
     result = _stored_result(backend.alias, result_id, request["handler"], request["handler_version"], payload)
     _apply_enqueue(result, _enqueue_of_entry(entry))
     result.metadata.update(orbit_state=str(entry.state))
+    set_tags(result, request.get("tags"))
     if not entry.task_id:
         read_refusal(result, entry)
     elif refresh:
-        _read_outcome(result, backend.reader, _get_task(backend.reader, entry.task_id, result_id))
+        _read_outcome(result, backend.reader, get_task(backend.reader, entry.task_id, result_id))
     return result
 
 
 def result_of_task(backend: SendsToOrbit, result_id: str) -> OrbitTaskResult:
     """The result of a task that has no outbox entry, or none any more. Raises TaskResultDoesNotExist."""
-    row = _get_task(backend.reader, result_id, result_id)
+    row = get_task(backend.reader, result_id, result_id)
+    result = _result_of_submission(backend, result_id, row)
+    _read_outcome(result, backend.reader, row)
+    return result
+
+
+def result_of_found(backend: SendsToOrbit, found: FoundTask, entry: "OutboxEntry | None") -> OrbitTaskResult:
+    """The result of a task that a search has read, with its progress. Raises TaskResultDoesNotExist."""
+    row = found.task
+    if entry is None:
+        result = _result_of_submission(backend, reference_in(row) or row.task_id, row)
+    else:
+        result = result_of_entry(backend, reference_of(entry.key), entry, refresh=False)
+    _read_outcome(result, backend.reader, row, found.attempts)
+    result.metadata.update(progress=row.raw.get("progress"))
+    return result
+
+
+def reference_in(row: Task) -> str | None:
+    """The id that `enqueue()` returned for the task, if its payload shows it. A replay has its original's payload."""
+    call = None if row.replayed_from else read_payload(row.payload)
+    return None if call is None else call.reference
+
+
+def _result_of_submission(backend: SendsToOrbit, result_id: str, row: Task) -> OrbitTaskResult:
     result = _stored_result(
         backend.alias, result_id, row.handler, row.handler_version, _HIDDEN if row.sensitive else row.payload
     )
     _apply_enqueue(result, _enqueue_of_submission(result.task, backend.client, row))
-    _read_outcome(result, backend.reader, row)
     return result
+
+
+def set_tags(result: OrbitTaskResult, tags: Collection[str] | None) -> None:
+    if tags:
+        result.metadata["tags"] = list(tags)
+    else:
+        result.metadata.pop("tags", None)
 
 
 def find_entry(reference: str) -> "OutboxEntry | None":
@@ -237,6 +271,7 @@ def read_state(result: OrbitTaskResult, row: Task) -> None:
     result.metadata.update(
         orbit_state=str(row.state), priority=row.priority, revision=row.revision, task_id=row.task_id
     )
+    set_tags(result, row.tags)
     if row.superseded_by:
         result.metadata.update(superseded_by=row.superseded_by)
     if row.replayed_as:
@@ -253,7 +288,8 @@ def read_state(result: OrbitTaskResult, row: Task) -> None:
         update_result(result, errors=[_final_error(row)])
 
 
-def _get_task(reader: TaskReader, task_id: str, result_id: str) -> Task:
+def get_task(reader: TaskReader, task_id: str, result_id: str) -> Task:
+    """Read the task of a result. Raises TaskResultDoesNotExist."""
     try:
         return reader.task(task_id)
     except NotFound:
@@ -315,13 +351,13 @@ def _apply_enqueue(result: OrbitTaskResult, values: dict[str, Any]) -> None:
     update_result(result, task=_with_options(result.task, **options), enqueued_at=values["enqueued_at"])
 
 
-def _read_outcome(result: OrbitTaskResult, reader: TaskReader, row: Task) -> None:
-    """Copy the state of Orbit's task and the history of its attempts."""
+def _read_outcome(result: OrbitTaskResult, reader: TaskReader, row: Task, known: list[Attempt] | None = None) -> None:
+    """Copy the state of Orbit's task and the history of its attempts, which are read unless they are `known`."""
     read_state(result, row)
     if not row.attempts:
         return
     # An attempt may have started or ended since `row` was read. The result describes the moment of `row`.
-    listed = _attempts(reader, row.task_id)
+    listed = _attempts(reader, row.task_id) if known is None else known
     attempts = [item for item in listed or [] if item.attempt <= row.attempts]
     starts = _starts_in_events(reader.client, row.task_id) if listed is None else [item.started_at for item in attempts]
     if starts:

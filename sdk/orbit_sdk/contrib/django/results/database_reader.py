@@ -29,9 +29,11 @@ from orbit_sdk.models.tasks import Attempt, Task
 from orbit_sdk.shared.messages import NO_SUCH_TASK
 from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.reading import TaskReader
+from orbit_sdk.tasks.tag_search import FoundTask, TagSearch
 from orbit_sdk.worker.databases.guard import own_statements
 
 T = TypeVar("T")
+Q = TypeVar("Q")
 _log = logging.getLogger("orbit_sdk.tasks")
 POLL_SECONDS_MAX = 0.25
 WAIT_REASON_SECONDS = 1.0  # how long a node may take to say why a task is waiting
@@ -56,6 +58,12 @@ class DatabaseReader(TaskReader):
 
     def child_counts(self, task_id: str) -> ChildCounts:
         return self._read(task_id, StoredTasks.child_counts, self._api.child_counts)
+
+    def with_tag(self, search: TagSearch) -> list[FoundTask]:
+        return self._look_up(search, StoredTasks.with_tag, self._api.with_tag) or []
+
+    def cancelable_with_tag(self, tag: str) -> dict[str, str | None]:
+        return self._look_up(tag, StoredTasks.cancelable_with_tag, self._api.cancelable_with_tag) or {}
 
     def wait(self, task_id: str, timeout: float | None) -> Task:
         deadline = math.inf if timeout is None else time.monotonic() + timeout
@@ -85,10 +93,17 @@ class DatabaseReader(TaskReader):
         self, task_id: str, from_tables: Callable[[StoredTasks, str], T | None], from_node: Callable[[str], T]
     ) -> T:
         check_id(task_id, place="task_id")
+        if (found := self._look_up(task_id, from_tables, from_node)) is None:
+            raise NotFound(code="NOT_FOUND", status=404, message=NO_SUCH_TASK)
+        return found
+
+    def _look_up(
+        self, wanted: Q, from_tables: Callable[[StoredTasks, Q], T | None], from_node: Callable[[Q], T]
+    ) -> T | None:
         try:
             with own_statements(), orbit_tables() as tables:
                 stored = StoredTasks(tables, self._node.application, self._node.namespace)
-                if (found := from_tables(stored, task_id)) is not None:
+                if (found := from_tables(stored, wanted)) is not None:
                     return found
                 database_id = stored.database_id()
             problem = "they are not those of the database that has the project's tasks"
@@ -96,10 +111,10 @@ class DatabaseReader(TaskReader):
             database_id, problem = None, str(error)
         # Until its first node has created the tables, a project has no database on record, and no task in Orbit.
         if self._recorded_database_id() in (None, database_id):
-            raise NotFound(code="NOT_FOUND", status=404, message=NO_SUCH_TASK)
-        _log.info("Asking a node for task %s, because Orbit's tables cannot be read: %s", task_id, problem)
+            return None
+        _log.info("Asking a node, because Orbit's tables cannot be read: %s", problem)
         try:
-            return from_node(task_id)
+            return from_node(wanted)
         except ConnectionLost as error:
             raise ConnectionLost(f"Orbit's tables cannot be read ({problem}), and {error}") from error
 

@@ -17,7 +17,7 @@ from orbit_sdk.contrib.django.destinations import SendsToOrbit, destination_of
 from orbit_sdk.errors import ApiError, InvalidRequest
 from orbit_sdk.models.children import ChildCounts
 from orbit_sdk.models.tasks import Task
-from orbit_sdk.tasks.controls import Control, Controls, DirectControl
+from orbit_sdk.tasks.controls import Control, Controls, DirectControl, Progress, check_reason
 from orbit_sdk.tasks.reading import TaskReader
 
 T = TypeVar("T")
@@ -63,6 +63,22 @@ class OrbitTaskResult(Controls, _DeferrableResult):  # type: ignore[misc]  # The
         stored = super(OrbitTaskResult, self).return_value  # With `slots`, super() needs its arguments.
         return types_of(self.task).result(stored)
 
+    @property
+    def tags(self) -> tuple[str, ...]:
+        """The task's tags, including those that it has inherited."""
+        return tuple(self.metadata.get("tags", ()))
+
+    @property
+    def progress(self) -> Progress | None:
+        """The task's latest progress, or None before its first report.
+
+        Each access reads it again, except that `find_results()` loads it in advance, until the next `refresh()`.
+        """
+        if "progress" not in self.metadata:
+            return super(OrbitTaskResult, self).progress
+        loaded = self.metadata["progress"]
+        return None if loaded is None else Progress(loaded["percent"], loaded.get("message"))
+
     def refresh(self) -> None:
         """Reload the task's state."""
         self._update_from(self.task.get_backend().get_result(self.id))
@@ -106,7 +122,7 @@ class OrbitTaskResult(Controls, _DeferrableResult):  # type: ignore[misc]  # The
             raise InvalidRequest("children", "must be True or False")
         if not children:
             return Controls.cancel(self, reason)
-        self._check_reason(reason)
+        check_reason(reason)
         return self._control().cancel_tree(reason)
 
     async def acancel(self, reason: str | None = None, *, children: bool = False) -> Task | None:

@@ -3,6 +3,8 @@
 The documents must equal those of the server's `api/documents.py`.
 """
 
+from collections import defaultdict
+from collections.abc import Sized
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -15,9 +17,10 @@ from orbit_sdk.models.children import ChildCounts
 from orbit_sdk.models.tasks import Attempt, Task
 from orbit_sdk.shared.child_counts import count_children
 from orbit_sdk.states import Policy, RetryMode
+from orbit_sdk.tasks.tag_search import CANCELABLE, FoundTask, TagSearch
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-_JSON_COLUMNS = ("payload", "result", "error")
+_JSON_COLUMNS = ("payload", "result", "error", "tags")
 # A subquery and not a join, so that stale statistics cannot make the planner scan all tasks of the namespace.
 _IN_NAMESPACE = """(
     SELECT COUNT(*) FROM {orbit}orbit_namespace own
@@ -30,7 +33,7 @@ _TASK = """
         k.resource_key, t.fairness_key, t.unique_key, t.created_at, t.updated_at, t.finished_at, t.result, t.error,
         t.cancel_requested_at, t.replayed_from, t.replayed_as, t.superseded_by, t.plan_id, t.parent_task_id, t.yields,
         t.retry_mode, t.initial_backoff_ms, t.max_backoff_ms, t.multiplier, n.policy, t.is_sensitive, t.erased_at,
-        t.retry_on_request
+        t.retry_on_request, t.tags
     FROM {orbit}orbit_task t
     LEFT JOIN {orbit}orbit_namespace n ON n.namespace_id = t.namespace_id
     LEFT JOIN {orbit}orbit_handler h ON h.handler_ref = t.handler_ref
@@ -45,9 +48,18 @@ _PROGRESS = """
 """
 _ATTEMPTS = """
     SELECT attempt_id, number AS attempt, state, worker_name, started_at, finished_at, error,
-        late_report, late_report_at
-    FROM {orbit}orbit_attempt WHERE task_id = %s ORDER BY number
+        task_id, progress_percent, progress_message, late_report, late_report_at
+    FROM {orbit}orbit_attempt
 """
+_WITH_TAG = """
+    SELECT t.task_id, t.parent_task_id, t.reference FROM {orbit}orbit_task_tag g
+    JOIN {orbit}orbit_task t ON t.task_id = g.task_id
+    WHERE g.tag = %s AND g.namespace_id = (
+        SELECT own.namespace_id FROM {orbit}orbit_namespace own
+        JOIN {orbit}orbit_application a ON a.application_id = own.application_id WHERE a.name = %s AND own.name = %s
+    )
+"""
+_HANDLER = "(SELECT h.handler FROM {orbit}orbit_handler h WHERE h.handler_ref = t.handler_ref)"
 
 
 class StoredTasks:
@@ -71,8 +83,36 @@ class StoredTasks:
         task = self._find(_TASK_ID, task_id)
         if task is None:
             return None
-        rows = self._tables.rows(_ATTEMPTS, task["task_id"])
-        return [read(Attempt, _attempt_document(row), "attempt") for row in rows]
+        return _attempts(self._tables.rows(f"{_ATTEMPTS} WHERE task_id = %s ORDER BY number", task["task_id"]))
+
+    def with_tag(self, search: TagSearch) -> list[FoundTask] | None:
+        matching = self._matching(search, f"ORDER BY g.task_id DESC LIMIT {search.limit:d}")
+        references = {row["task_id"]: row["reference"] for row in matching}
+        if not references:
+            return None
+        listed = f"task_id IN ({_marks(references)})"
+        rows = self._tables.rows(f"{_TASK} WHERE t.{listed} ORDER BY t.task_id DESC", *references)
+        attempts = defaultdict(list)
+        for attempt in self._tables.rows(f"{_ATTEMPTS} WHERE {listed} ORDER BY number", *references):
+            attempts[attempt["task_id"]].append(attempt)
+        return [_found_task(row, attempts[row["task_id"]], references[row["task_id"]]) for row in rows]
+
+    def cancelable_with_tag(self, tag: str) -> dict[str, str | None] | None:
+        rows = self._matching(TagSearch(tag, limit=0, states=CANCELABLE), "ORDER BY g.task_id")
+        return {row["task_id"]: row["parent_task_id"] for row in rows} or None
+
+    def _matching(self, search: TagSearch, ending: str) -> list[Row]:
+        sql, values = _WITH_TAG, [search.tag, *self._names]
+        for column, wanted in ((_HANDLER, search.handlers), ("t.state", search.states)):
+            if wanted:
+                sql += f" AND {column} IN ({_marks(wanted)})"
+                values += map(str, wanted)
+        if isinstance(search.before, Task):
+            sql += " AND g.task_id < %s"
+            values.append(search.before.task_id)
+        elif search.before is not None:
+            sql += f" AND t.created_at < {(search.before - _EPOCH) // timedelta(microseconds=1):d}"
+        return self._tables.rows(f"{sql} {ending}", *values)
 
     def child_counts(self, task_id: str) -> ChildCounts | None:
         task = self._find(_TASK_ID, task_id)
@@ -107,6 +147,22 @@ class StoredTasks:
         return self._tables.rows(f"{select} WHERE t.{column} = %s AND {_IN_NAMESPACE}", value, *self._names)
 
 
+def _marks(values: Sized) -> str:
+    return ", ".join(["%s"] * len(values))
+
+
+def _found_task(row: Row, attempts: list[Row], reference: str | None) -> FoundTask:
+    document = _task_document(row)
+    for attempt in attempts:
+        if (percent := attempt["progress_percent"]) is not None:
+            document["progress"] = without_none({"percent": percent, "message": attempt["progress_message"]})
+    return FoundTask(read(Task, document, "task"), _attempts(attempts), reference)
+
+
+def _attempts(rows: list[Row]) -> list[Attempt]:
+    return [read(Attempt, _attempt_document(row), "attempt") for row in rows]
+
+
 def _task_document(row: Row) -> dict[str, Any]:
     columns = dict(row)
     backoff = {name: columns.pop(name) for name in ("initial_backoff_ms", "max_backoff_ms", "multiplier")}
@@ -131,6 +187,7 @@ def _task_document(row: Row) -> dict[str, Any]:
 
 def _attempt_document(row: Row) -> dict[str, Any]:
     columns = dict(row)
+    del columns["task_id"], columns["progress_percent"], columns["progress_message"]
     received_at = columns.pop("late_report_at")
     if row["late_report"] is not None:
         report = decode(row["late_report"])  # its result and error are strings of JSON text

@@ -29,6 +29,7 @@ from orbit_sdk.encoding.wire import Answer, post
 from orbit_sdk.errors import ConfigError, IdempotencyConflict, InvalidRequest, NotFound, OrbitError, PermissionDenied
 from orbit_sdk.models.tasks import Task
 from orbit_sdk.shared.failures import FAILURES_MAX, HANDLERS_MAX
+from orbit_sdk.tasks.tags import inherited
 from orbit_sdk.worker.reporting.masking.scopes import masking
 
 _log = logging.getLogger("orbit_sdk.settled")
@@ -41,6 +42,7 @@ class _Failure(NamedTuple):
     handler: str
     payload: Any
     sensitive: bool
+    tags: Collection[str]
     state: str
     error: dict[str, str] | None
 
@@ -129,8 +131,9 @@ class FailedTasks:
         details = {"state": failure.state, "error": failure.error, "result_id": call.reference or failure.id}
         args, kwargs = types_of(follower).readable_arguments(*wrapped_arguments(call.args, call.kwargs, call.typed))
         kwargs = {name: details[name] for name in details_for(task, follower)} | kwargs
+        follower = follower.using(key=failure.key, sensitive=failure.sensitive or None, tags=inherited(failure.tags))
         with unchecked_arguments():
-            follower.using(key=failure.key, sensitive=failure.sensitive or None).enqueue(*args, **kwargs)
+            follower.enqueue(*args, **kwargs)
 
 
 def _read_task_ids(answer: Answer) -> list[str]:
@@ -145,6 +148,7 @@ def _failure_of_task(task: Task) -> _Failure:
         handler=task.handler,
         payload=task.payload,
         sensitive=bool(task.sensitive),
+        tags=task.tags,
         state=str(task.state),
         error=None if task.error is None else {"code": task.error.code, "message": task.error.message},
     )
@@ -159,6 +163,7 @@ def _failure_of_entry(entry: OutboxEntry) -> _Failure:
         handler=request["handler"],
         payload=request["payload"],
         sensitive=bool(request.get("sensitive")),
+        tags=request.get("tags", ()),
         state="CANCELED" if is_canceled else "REFUSED",
         error=None if is_canceled else {"code": entry.error_code, "message": entry.error_message},
     )

@@ -18,6 +18,8 @@ from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.contrib.django.defining.arguments import types_of
 from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.defining.payloads import VERSION, Call
+from orbit_sdk.contrib.django.defining.submissions import task_parameters
+from orbit_sdk.contrib.django.defining.task import as_invalid_task
 from orbit_sdk.contrib.django.results import building
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_result
 from orbit_sdk.contrib.django.worker.execution import run_attempt
@@ -121,12 +123,15 @@ def enqueue(
     """Replaces `ImmediateBackend.enqueue`. Django itself runs a task that needs nothing of Orbit."""
     backend.validate_task(task)
     result = _new_result(backend, task, secrets.token_hex(16), args, kwargs)
-    if not task.takes_context and not backend.options.get("MIDDLEWARE") and not options_of(task, backend).atomic:
+    options = options_of(task, backend)
+    with as_invalid_task(task):
+        building.set_tags(result, options.tags_for(result.args, result.kwargs, task_parameters(task)))
+    if not task.takes_context and not backend.options.get("MIDDLEWARE") and not options.atomic:
         run_immediately(backend, result)
         return result
     orbit = _ImmediateOrbit(backend, result)
     payload = Call([], {}, task.priority).as_payload()  # The arguments are in `result`.
-    accepted = orbit.submit_task(result.id, SubmitTask(task.queue_name, task.module_path, payload))
+    accepted = orbit.submit_task(result.id, SubmitTask(task.queue_name, task.module_path, payload, tags=result.tags))
     result.metadata.update(task_id=accepted.task_id)
     result.attach(orbit)
     update_result(result, enqueued_at=_now())
@@ -222,6 +227,7 @@ class _ImmediateOrbit(SimulatedOrbit):
             stored = wrapped_arguments(payload["args"], payload["kwargs"], payload.get("typed", ()))
             child = _new_result(self._backend, task, task_id, *types_of(task).arguments(*stored))
             result = self._results.setdefault(task_id, child)
+            building.set_tags(result, ctx.tags)
         now = _now()
         AttemptState(ctx).forbid_retry()
         result.worker_ids.append(self._backend.worker_id)

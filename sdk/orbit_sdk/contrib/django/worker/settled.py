@@ -41,6 +41,7 @@ from orbit_sdk.models.events import Event
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.states import EventType
 from orbit_sdk.tasks.settled import follower_key, follower_kwargs, is_too_late, pause_after, read_feed, settled_task
+from orbit_sdk.tasks.tags import inherited
 from orbit_sdk.worker.reporting.masking.scopes import masking
 
 _log = logging.getLogger("orbit_sdk.settled")
@@ -162,7 +163,8 @@ class SettledTasks:
         kwargs = follower_kwargs(follower.func, args, kwargs, settled, takes_context=follower.takes_context)
         as_json = payload_of(args, kwargs)
         args, kwargs = types_of(follower).readable_arguments(args, kwargs)
-        return follower.using(key=follower_key(event), sensitive=settled.sensitive or None), args, kwargs, as_json
+        key, tags = follower_key(event), inherited(settled.tags)
+        return follower.using(key=key, sensitive=settled.sensitive or None, tags=tags), args, kwargs, as_json
 
 
 def _position_of(destination: str) -> FeedPosition:

@@ -14,6 +14,7 @@ from asgiref.sync import async_to_sync
 from django.db import connections, transaction
 from django.db.backends.signals import connection_created
 from django.db.models.functions import Now
+from django.test.utils import CaptureQueriesContext
 
 from orbit_sdk import ChildCounts, ConnectionLost, NotFound, RetryPolicy, SubmitTask, WaitTimeout
 from orbit_sdk.contrib.django.backend import OrbitBackend
@@ -21,6 +22,7 @@ from orbit_sdk.contrib.django.compat import TaskResultDoesNotExist
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox.entries import reference_of
 from orbit_sdk.contrib.django.relay import Relay
+from orbit_sdk.contrib.django.results.orbit_tables import OrbitTables
 from orbit_sdk.contrib.django.server.derived import derived_database
 from orbit_sdk.contrib.django.server.models import NodeAddress, NodeDatabase
 from orbit_sdk.contrib.django.site.task_states import TaskStatus, task_statuses
@@ -113,6 +115,55 @@ def reachable(site):
 def submit(orbit, payload=None, *, key=None, **options):
     task = SubmitTask("documents", secrets.token_hex(4), payload, **options)
     return orbit.submit_task(key or secrets.token_hex(8), task).task_id
+
+
+def test_results_are_found_and_canceled_by_tag(tasks, start, orbit):
+    tag, backend = f"{TEXT} a{secrets.token_hex(4)}", tasks.add.get_backend()
+    tagged = tasks.add.using(tags=tag)
+
+    def find(**filters):
+        return [result.id for result in backend.find_results(tag=tag, **filters)]
+
+    assert find() == []
+    done = tagged.enqueue(1, 2)
+    running = start(done.id)
+    running.report(percent=40, message=TEXT)
+    running.finish(result=3)
+    tasks.add.using(tags=tag.upper()).enqueue(0, 0)
+    debounced = tagged.using(debounce=Debounce(tag, 600), sensitive=True)
+    superseded, hidden = debounced.enqueue(3, 4), debounced.enqueue(5, 6)
+    Relay(orbit).run_once()
+    unsent = tagged.enqueue(7, 8)
+    newest = [unsent.id, hidden.id, superseded.id, done.id]
+
+    found = backend.find_results(tag=tag, task=tasks.add)
+    assert [result.progress for result in found] == [None, None, None, (40, TEXT)]
+    for result in found:
+        del result.metadata["progress"]
+    assert found == [backend.get_result(result_id) for result_id in newest]
+    assert [find(before=before, limit=1) for before in newest] == [[hidden.id], [superseded.id], [done.id], []]
+
+    with transaction.atomic(using=PROJECT):
+        backend.cancel_all(tag=tag, reason=TEXT)
+        later = tagged.enqueue(9, 10)
+    Relay(orbit).run_once()
+    assert (find(status="READY"), find(status="FAILED")) == ([later.id], newest[:3])
+
+
+@without_node
+def test_a_page_of_results_by_tag_takes_few_queries(tasks, orbit):
+    tasks.add.using(tags="page").enqueue_many([((1, 2), {})] * 40)
+    Relay(orbit).run_once()
+
+    with (
+        patch.object(OrbitTables, "rows", autospec=True, side_effect=OrbitTables.rows) as in_orbit,
+        CaptureQueriesContext(connections[PROJECT]) as queries,
+    ):
+        found = tasks.add.get_backend().find_results(tag="page", limit=30)
+        assert [(result.tags, result.progress) for result in found] == [(("page",), None)] * 30
+
+    assert in_orbit.call_count + sum("orbit_outbox" in query["sql"] for query in queries) <= 8
+    Relay(orbit).run_once()
 
 
 def test_a_result_follows_its_task(tasks, start):

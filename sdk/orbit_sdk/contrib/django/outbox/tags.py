@@ -1,0 +1,24 @@
+"""Indexes outbox entries by their tags. Relays do not read the index, because an entry's request has the tags too."""
+
+from collections.abc import Iterable
+
+from django.db.models import QuerySet
+
+from orbit_sdk.contrib.django.models import OutboxEntry, OutboxTag
+from orbit_sdk.encoding.jsoncodec import decode
+from orbit_sdk.encoding.references import reference_of
+
+
+def tags_in(request: str) -> list[str]:
+    return list(decode(request).get("tags", ())) if '"tags"' in request else []
+
+
+def index_tags(entries: Iterable[OutboxEntry], alias: str) -> None:
+    """Add the entries to the index. Call it in the transaction that writes them."""
+    rows = [OutboxTag(digest=reference_of(tag), entry_id=one.pk) for one in entries for tag in tags_in(one.request)]
+    OutboxTag.objects.using(alias).bulk_create(rows, batch_size=1000)
+
+
+def entries_with_tag(tag: str, alias: str, destination: str) -> QuerySet[OutboxEntry]:
+    entry_ids = OutboxTag.objects.using(alias).filter(digest=reference_of(tag)).values("entry_id")
+    return OutboxEntry.objects.using(alias).filter(pk__in=entry_ids, destination=destination)

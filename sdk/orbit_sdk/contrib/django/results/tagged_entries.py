@@ -1,0 +1,75 @@
+"""Reads the outbox's part of a search by tag."""
+
+from collections.abc import Iterator, Sequence
+from datetime import datetime
+from itertools import count
+
+from django.db.models import Q, QuerySet
+
+from orbit_sdk.contrib.django.models import CANCELING, OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.outbox import cancels, entries
+from orbit_sdk.contrib.django.outbox.tags import entries_with_tag
+from orbit_sdk.contrib.django.results.building import project_time, reference_in
+from orbit_sdk.encoding.jsoncodec import decode, encode_text
+from orbit_sdk.states import TaskState
+from orbit_sdk.tasks.tag_search import FoundTask, TagSearch
+
+
+def is_waiting(entry: OutboxEntry) -> bool:
+    """Whether the entry is still on its way to Orbit."""
+    return entry.state == OutboxState.PENDING or entry.error_code == CANCELING
+
+
+class TaggedEntries:
+    """The entries that match a search. `before` is the entry of the last result seen, if that is unsent."""
+
+    def __init__(self, search: TagSearch, destination: str, before: OutboxEntry | None) -> None:
+        self._search = search
+        self._before = before
+        self._tagged = entries_with_tag(search.tag, entries.database(), destination)
+
+    def waiting(self) -> Iterator[OutboxEntry]:
+        """Yield those that are on their way to Orbit, newest first."""
+        if self._search.before is None and self._wants(TaskState.READY):
+            waiting = Q(state=OutboxState.PENDING) | Q(state=OutboxState.REFUSED, error_code=CANCELING)
+            yield from self._newest_first(self._tagged.filter(waiting, self._earlier_entries()))
+
+    def failed(self) -> Iterator[OutboxEntry]:
+        """Yield those that have ended without a task in Orbit, newest first."""
+        failed = self._tagged.filter(state=OutboxState.REFUSED).exclude(error_code=CANCELING)
+        if isinstance(before := self._search.before, datetime):
+            failed = failed.filter(self._earlier_entries())
+        elif before is not None:
+            failed = failed.filter(created_at__lte=project_time(before.created_at))
+        if self._wants(TaskState.FAILED):
+            yield from self._newest_first(failed)
+
+    def of_tasks(self, found: Sequence[FoundTask]) -> dict[str, OutboxEntry]:
+        """Return the entries that created these tasks, by task ID."""
+        task_ids = {name: one.task.task_id for one in found if (name := one.reference or reference_in(one.task))}
+        by_entry = {entry.pk: task_ids[reference] for reference, entry in cancels.find_entries(task_ids).items()}
+        stored = OutboxEntry.objects.using(self._tagged.db).filter(pk__in=by_entry)
+        known = {by_entry[one.pk]: one for one in stored if is_waiting(one) or one.task_id == by_entry[one.pk]}
+        # A sensitive task hides the payload that has its reference. Of calls that joined, the first one counts.
+        hidden = [one.task.task_id for one in found if one.task.sensitive and one.reference is None]
+        return known | {entry.task_id: entry for entry in self._tagged.filter(task_id__in=hidden).order_by("-pk")}
+
+    def _wants(self, state: TaskState) -> bool:
+        return not self._search.states or state in self._search.states
+
+    def _earlier_entries(self) -> Q:
+        if self._before is None:
+            return Q()
+        return Q(created_at__lt=self._before.created_at) | Q(created_at=self._before.created_at, pk__lt=self._before.pk)
+
+    def _newest_first(self, matching: QuerySet[OutboxEntry]) -> Iterator[OutboxEntry]:
+        handlers, size = self._search.handlers, self._search.limit
+        names_handler = Q()
+        for handler in handlers:  # This only narrows the query, because a payload can contain the name too.
+            names_handler |= Q(request__contains=encode_text(handler))
+        ordered = matching.filter(names_handler).order_by("-created_at", "-pk")
+        for first in count(0, size):
+            page = list(ordered[first : first + size])
+            yield from (entry for entry in page if not handlers or decode(entry.request)["handler"] in handlers)
+            if len(page) < size:
+                return

@@ -1,0 +1,45 @@
+"""Validates the option `tags`, and derives the tags of a call from it."""
+
+from collections.abc import Callable, Collection, Iterable
+
+from orbit_sdk.encoding.names import checked_name, string_or_function
+from orbit_sdk.models.tags import checked_tags
+from orbit_sdk.shared.tags import TAGS_MAX
+from orbit_sdk.tasks.keys import KeyedCall
+
+TagFunction = Callable[..., str | Iterable[str] | None]
+Tags = str | Collection[str] | TagFunction
+TagSources = tuple[str | TagFunction, ...]
+
+
+class _Inherited(str):
+    """A tag that a call gets only if its own tags leave room."""
+
+    __slots__ = ()
+
+
+def inherited(tags: Iterable[str]) -> list[str]:
+    """Mark another task's tags for `using(tags=...)`, so that the limit cannot fail the call."""
+    return [_Inherited(tag) for tag in tags]
+
+
+def checked_sources(value: object, name: str) -> TagSources:
+    """Return the option as a tuple of tags and functions. Raises ConfigError."""
+    if not (callable(value) or isinstance(value, list | tuple)):
+        return checked_tags(value, name)
+    listed = value if isinstance(value, list | tuple) else [value]
+    checked_tags([one for one in listed if not callable(one) and not isinstance(one, _Inherited)], name)
+    return tuple(string_or_function(checked_name, one, name) for one in listed)
+
+
+def tags_of(sources: TagSources, call: KeyedCall) -> tuple[str, ...]:
+    """Return the call's tags, the inherited ones first. Raises ConfigError."""
+    given: list[str] = []
+    for source in sources:
+        if callable(source):
+            given += checked_tags(call.value_of(source, "tags"), "the tags function's result")
+        elif not isinstance(source, _Inherited):
+            given.append(source)
+    own = checked_tags(given)
+    further = [str(source) for source in sources if isinstance(source, _Inherited) and source not in own]
+    return (*further[: TAGS_MAX - len(own)], *own)

@@ -1,0 +1,237 @@
+"""Tags of Django tasks in the in-memory Orbit. `test_database_reads.py` has a real server."""
+
+from datetime import timedelta
+
+import django
+import pytest
+from asgiref.sync import async_to_sync
+from django.db import transaction
+from django.test import override_settings
+from django.utils import timezone
+
+from orbit_sdk import App, Config, ConfigError, Debounce, SubmitTask, Unknown
+from orbit_sdk.contrib.django import outbox, task
+from orbit_sdk.contrib.django.backend import OrbitBackend
+from orbit_sdk.contrib.django.compat import InvalidTaskError, TaskResultDoesNotExist, task_backends
+from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxTag
+from orbit_sdk.contrib.django.relay import Relay
+from orbit_sdk.testing import orbit_in_memory
+from tasks_app.models import TaskTag
+from tests.support.sdk.backend import sent, settings_of
+from tests.support.sdk.relays import node  # noqa: F401 (a fixture)
+
+pytestmark = [pytest.mark.django_db, pytest.mark.each_engine]
+TEN = [f"t{number}" for number in range(10)]
+CHILD_TAGS = []
+
+
+def pack(context, order):
+    if order == "unknown":
+        raise Unknown
+    context.progress(50, "half")
+    return [context.tags, context.task_result.tags]
+
+
+def follow(order=None, outcome=None): ...
+
+
+def parent(context):
+    context.gather([context.child(task(follow).using(tags=CHILD_TAGS), delay_ms=60_000)])
+
+
+@pytest.fixture(autouse=True)
+def orbit():
+    known = OrbitBackend.known_tasks.copy()
+    OrbitBackend.known_tasks.clear()
+    CHILD_TAGS.clear()
+    with orbit_in_memory() as orbit, override_settings(TASKS=settings_of()):
+        yield orbit
+    OrbitBackend.known_tasks.clear()
+    OrbitBackend.known_tasks.update(known)
+
+
+@pytest.fixture
+def packing():
+    return task(pack, takes_context=True, tags=lambda order: f"order:{order}")
+
+
+def find(tag, **filters):
+    return task_backends["default"].find_results(tag=tag, **filters)
+
+
+def ids(results):
+    return [result.id for result in results]
+
+
+def states(tag):
+    return [result.metadata["orbit_state"] for result in find(tag)]
+
+
+@pytest.mark.smoke
+@pytest.mark.parametrize("has_outbox", [True, False])
+def test_a_call_is_found_before_and_after_it_runs(orbit, packing, settings, has_outbox):
+    settings.TASKS = settings_of() if has_outbox else settings_of(CLIENT=orbit)
+    tags = ("order:1", "user:7", "a")
+    result = packing.using(tags="user:7").using(tags=["a", "a"]).enqueue(order=1)
+    packing.using(tags="USER:7").enqueue(2)
+    assert result.tags == tags
+    assert [(one.id, one.status, one.tags) for one in find("user:7")] == [(result.id, "READY", tags)]
+
+    async_to_sync(packing.get_backend().acancel_all)(tag="order:2")
+    orbit.run_pending()
+
+    (found,) = async_to_sync(packing.get_backend().afind_results)(tag="user:7")
+    assert (found.id, found.return_value, found.progress) == (result.id, [list(tags)] * 2, (50, "half"))
+    assert states("order:2") == ["CANCELED"]
+
+
+def test_using_adds_to_the_settings_also_under_the_immediate_backend(settings):
+    immediate = f"{'django.tasks' if django.VERSION >= (6,) else 'django_tasks'}.backends.immediate.ImmediateBackend"
+    settings.TASKS = settings_of(immediate, DEFAULTS={"tags": "shop"})
+
+    assert task(pack, takes_context=True).using(tags="a").enqueue(1).return_value == [["shop", "a"]] * 2
+
+
+@pytest.mark.parametrize("use_tz", [True, False])
+def test_pages_cover_waiting_superseded_and_accepted_calls_and_skip_other_tasks(orbit, packing, settings, use_tz):
+    settings.USE_TZ = use_tz
+    mine, other = packing.using(tags="me"), task(follow, tags="me")
+    results = [*mine.enqueue_many([((1,), {}), ((2,), {})]), other.using(sensitive=True).enqueue()]
+    outbox.submit("sent", SubmitTask("default", "foreign", None, tags=["me"]))
+    orbit.run_pending()
+    results += [mine.using(debounce=Debounce("k", 60)).enqueue(order) for order in (3, 4, 5)]
+    orbit.run_pending()
+    results += other.enqueue_many([((), {})] * 2)
+    outbox.submit("unsent", SubmitTask("default", "foreign", None, tags=["me"]))
+    newest = ids(reversed(results))
+
+    for position, before in enumerate([None, *newest]):
+        assert ids(find("me", before=before, limit=2)) == newest[position : position + 2]
+    assert ids(find("me", task=[mine, other])) == newest
+    assert ids(find("me", task=other)) == [*newest[:2], newest[5]]
+    assert ids(find("me", status="READY")) == newest[:3]
+    assert ids(find("me", status=["FAILED", "SUCCESSFUL"])) == newest[3:]
+
+
+def test_a_call_whose_receipt_was_lost_is_listed_once(orbit, packing):
+    sent(orbit, result := packing.enqueue(1))
+    OutboxEntry.objects.update(state="PENDING", task_id="")
+
+    assert ids(find("order:1")) == [result.id]
+
+
+def test_a_replay_is_a_result_of_its_own(orbit, packing):
+    (result := packing.enqueue(1)).cancel()
+    replay = orbit.replay_task("again", sent(orbit, result))
+
+    assert ids(find("order:1")) == [replay.task_id, result.id]
+
+
+@pytest.mark.parametrize("option", [{"key": "k"}, {"unique": True}])
+def test_a_repeated_or_joined_call_keeps_the_first_tags(orbit, option):
+    first = task(follow, **option).using(tags="first").enqueue()
+    again = task(follow, **option).using(tags="second")
+    repeats = [again.enqueue(), *again.enqueue_many([((), {})])]
+
+    for repeat in repeats:
+        sent(orbit, repeat)
+        assert repeat.tags == ("first",)
+    assert (ids(find("first")), find("second")) == ([first.id], [])
+
+
+def test_cancel_all_commits_with_the_transaction_and_spares_later_calls(orbit, packing):
+    for order in ("kept", "withdrawn"):
+        sent(orbit, packing.enqueue(order))
+        packing.enqueue(order)
+        with transaction.atomic():
+            packing.get_backend().cancel_all(tag=f"order:{order}", reason="Withdrawn")
+            transaction.set_rollback(order == "kept")
+        packing.enqueue(order)
+        orbit.run_pending()
+
+    assert states("order:kept") == ["SUCCEEDED"] * 3
+    assert sorted(states("order:withdrawn")) == ["CANCELED", "CANCELED", "SUCCEEDED"]
+
+
+def test_cancel_all_covers_a_child_that_is_submitted_before_its_delivery(orbit):
+    task(follow)
+    sent(orbit, task(parent, steps=True, takes_context=True, tags="import").enqueue())
+    task_backends["default"].cancel_all(tag="import")
+    OutboxCommand.objects.update(next_attempt_at=timezone.now() + timedelta(days=1))
+    orbit.run_pending()
+    OutboxCommand.objects.update(next_attempt_at=timezone.now())
+
+    orbit.run_pending()
+
+    assert states("import") == ["CANCELED"] * 2
+
+
+def test_a_deploy_can_tag_the_children_of_a_waiting_workflow(orbit):
+    task(follow)
+    task(parent, steps=True, takes_context=True, tags="import").enqueue()
+    orbit.run_pending()
+    CHILD_TAGS.append("new")
+
+    orbit.advance(61)
+    orbit.run_pending()
+
+    assert states("import") == ["SUCCEEDED"] * 2
+
+
+def test_followers_inherit_as_many_tags_as_fit(orbit):
+    follower = task(follow, tags="x")
+    result = task(pack, takes_context=True, tags=TEN, on_failure=follower, on_settled=follower).enqueue("unknown")
+    orbit.run_pending()
+    row = orbit.get_task(result.id)
+
+    orbit.reconcile_task(row.task_id, row.revision, "FAILED", "There is no parcel.")
+    orbit.run_pending()
+
+    assert [one.tags for one in find("t0", task=follower)] == [(*TEN[:9], "x")] * 2
+
+
+def test_a_scheduled_run_has_the_tags(orbit):
+    task(follow, tags="nightly", schedule=timedelta(hours=1))
+    orbit.run_pending()
+    orbit.advance(3600)
+    orbit.run_pending()
+
+    assert states("nightly") == ["SUCCEEDED"]
+
+
+def test_a_task_is_found_after_its_entry_and_tags_are_pruned(orbit, packing):
+    sent(orbit, result := packing.enqueue(1))
+
+    Relay(orbit).prune_sent(timezone.now())
+
+    assert (OutboxTag.objects.count(), ids(find("order:1"))) == (0, [result.id])
+
+
+def test_the_relay_in_a_server_sends_and_prunes_tags(node, packing):  # noqa: F811
+    packing.enqueue(1)
+
+    node.send()
+    node.delete([OutboxEntry.objects.get(state="SENT").pk])
+
+    assert (TaskTag.objects.get().tag, OutboxTag.objects.count()) == ("order:1", 0)
+
+
+def test_a_call_without_tags_takes_one_statement(django_assert_max_num_queries):
+    with django_assert_max_num_queries(1):
+        assert task(follow, tags=lambda order: []).enqueue({"tags": ["a"]}).tags == ()
+
+
+def test_invalid_input_names_its_field(packing):
+    for tags in (7, [7], "", " a", {"a": 1}, TEN, lambda order: order, lambda order: [order], lambda: "a"):
+        with pytest.raises(InvalidTaskError, match="tags"):
+            packing.using(tags=tags).enqueue(1)
+    for name, value in (("tag", None), ("task", "pack"), ("task", []), ("status", "DONE"), ("limit", 201)):
+        with pytest.raises(ConfigError, match=f"^{name} must"):
+            find(**{"tag": "a", name: value})
+    for before in ("x", "0" * 32):
+        with pytest.raises(TaskResultDoesNotExist):
+            find("a", before=before)
+    with pytest.raises(ConfigError, match="tag must"):
+        packing.get_backend().cancel_all(tag=None)
+    with pytest.raises(ConfigError, match="only for Django"):
+        App(Config()).task(tags="a")(follow)

@@ -274,7 +274,7 @@ class WorkerSessionAdmin(OrbitModelAdmin):
         names = format_html_join(" ", "{}", ((columns.badge("neutral", columns.clipped(name)),) for name in shown))
         if rest := len(session.queue_names) - len(shown):
             names = format_html("{} {}", names, _("+%(number)s more") % {"number": rest})
-        return _with_note(names, columns.clipped(session.namespace))
+        return _with_note(names, columns.clipped(session.namespace)) if session.shows_namespace else names
 
     @admin.display(description=_("Version"))
     def version(self, session: WorkerSession) -> str:

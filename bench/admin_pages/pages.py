@@ -91,6 +91,7 @@ def _task_lists(request: HttpRequest, queue: Queue) -> Iterator[Page]:
     before = {"created_before": (task.created_at + timedelta(days=3)).isoformat()}
 
     single = [{}, {"_oldest": "1"}, {"_after": task.pk}, handler, rare, since, before, {"worker": NOTHING}]
+    single.append({"tag": NOTHING})
     for choices in _filter_choices(request, admin.site.get_model_admin(Task)):
         single += choices if len(choices) <= len(TaskState) else choices[:: len(choices) - 1]
     for query in single:
@@ -107,7 +108,7 @@ def _task_lists(request: HttpRequest, queue: Queue) -> Iterator[Page]:
             yield "Task list, several filters", _url(TASKS, scope, state)
         yield "Task list, several filters", _url(TASKS, scope, states[0], rare)
 
-    terms = (task.pk, key, key[:-2], key[:-4], key[:1], task.handler.handler, "mailbox full", NOTHING)
+    terms = (task.pk, key, key[:-2], key[:-4], key[:1], task.handler.handler, "mailbox full", "22", NOTHING)
     for term in terms:
         yield "Task search", _url(TASKS, {"q": term})
     for narrowed in (*_scopes(queue), conditions[0], states[0], rare):

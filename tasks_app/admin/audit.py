@@ -81,7 +81,7 @@ class AuditEntryAdmin(OrbitModelAdmin):
     def shown_object(self, entry: Any) -> str:
         name = entry.object_link or clipped(entry.object_id)
         kind = audit_references.type_label(entry.object_type)
-        return _with_caption(name, f"{kind} · {entry.namespace}" if entry.namespace else kind)
+        return _with_caption(name, f"{kind} · {entry.namespace}" if entry.namespace and entry.shows_namespace else kind)
 
     @admin.display(description=_("Actor"))
     def shown_actor(self, entry: Any) -> str:

@@ -21,6 +21,7 @@ from unfold.views import ChangeList
 
 from tasks_app.admin import empty_lists
 from tasks_app.admin.columns import keep_last_day_in_utc, relative_text
+from tasks_app.admin.tenant_scope import has_one_namespace
 from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.fields import AsciiField
@@ -199,6 +200,7 @@ class KeysetChangeList(ChangeList):
         self.searched_until = _creation_time(boundary, now_us) if is_incomplete else None
         for row in rows:
             keep_last_day_in_utc(row)
+            row.shows_namespace = not has_one_namespace(request)
             row.listed_at_us = now_us  # Relative times use the database's clock (see `columns.py`).
         self.model_admin.complete(rows)
         self.result_list = rows

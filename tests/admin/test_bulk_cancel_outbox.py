@@ -28,18 +28,19 @@ def emptied_outbox(world: World) -> Iterator[None]:
         ("", {"a", "b"}),
         ("queue__queue_id__exact={queue}&fairness_key=a&state__exact=READY&made=1h&urgency=2&code=", {"a"}),
         ("task_id__in={task}", set()),
+        ("tag=a", {"a"}),
         ("q={task}", set()),
     ],
 )
 def test_the_filters_apply_to_earlier_entries(world: World, operator, query: str, expected: set[str]) -> None:
     database = collected_database()
-    queue, listed = world.tenant.queue_id, world.ready(fairness_key="a", priority=2)
+    queue, listed = world.tenant.queue_id, world.ready(fairness_key="a", priority=2, tags=("a",))
     namespace = Namespace.objects.get(pk=world.tenant.namespace_id)
     for key in "ab":
-        outbox.add(key, SubmitTask(queue, "h", None, fairness_key=key, priority=2))
+        outbox.add(key, SubmitTask(queue, "h", None, fairness_key=key, priority=2, tags=(key,)))
     address = f"{url('bulk', 'cancel')}?{query.format(queue=queue, task=listed.task_id)}"
     drawn = operator.get(address).context["form"].initial["drawn"]
-    outbox.add("later", SubmitTask(queue, "h", None, fairness_key="a", priority=2))
+    outbox.add("later", SubmitTask(queue, "h", None, fairness_key="a", priority=2, tags=("a",)))
 
     assert operator.post(address, {"drawn": drawn, "reason": "wrong audience"}).status_code == 302
     Outbox(OutboxConfig(f"{namespace.application.name}/{namespace.name}", database)).send()

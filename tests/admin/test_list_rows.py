@@ -34,8 +34,8 @@ def test_a_tab_counts_what_it_lists(world: World, viewer, operator, monkeypatch)
         assert tab.total == str(len(found(viewer, tab.address))), tab.label
     assert totals(f"?queue__queue_id__exact={other.queue_id}")[0] == "1"
     assert {*totals("?q=22"), *totals("?code=BROKEN")} == {None}
-    monkeypatch.setattr(queue_waits, "COUNTED_MAX", 2)
-    assert totals("")[:2] == ["2+", "2"]
+    monkeypatch.setattr(queue_waits, "COUNTED_MAX", 3)
+    assert totals("")[:2] == ["3+", "3"]
 
 
 def test_a_retry_shows_its_attempts_and_can_be_run_from_its_row(world: World, operator, viewer):
@@ -55,12 +55,12 @@ def test_a_queue_can_be_paused_and_resumed_from_its_row(world: World, operator, 
 
 
 def test_rows_name_their_namespace_only_if_there_are_several(world: World, viewer):
-    world.ready(resource_key="r")
-    lists = ["task", "queue", "resourcekey", "idempotencyrecord"]
+    world.ready(resource_key="r"), world.fairness_key(weight=2)
+    lists = ["task", "queue", "resourcekey", "idempotencyrecord", "fairnesskey"]
 
     def rows(model: str) -> str:
         return viewer.get(url(f"{model}_changelist")).text.partition('id="result_list"')[2].partition("</table>")[0]
 
-    assert [model for model in lists if f">{world.namespace()}<" in rows(model)] == []
+    assert [model for model in lists if str(world.namespace()) in rows(model)] == []
     f.make_tenant()
-    assert [model for model in lists if f">{world.namespace()}<" in rows(model)] == lists
+    assert [model for model in lists if str(world.namespace()) in rows(model)] == lists

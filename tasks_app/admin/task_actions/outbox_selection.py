@@ -23,6 +23,7 @@ _ARRIVAL_FILTERS: Final = {
     "created_before",
     "handler_name",
     "fairness_key",
+    "tag",
 }
 
 
@@ -50,6 +51,7 @@ def cancel_on_arrival(request: HttpRequest, *, before: int, actor: Actor, reason
         priorities=None if priorities is None else list(map(int, priorities)),
         fairness_key=filters.pop("fairness_key", None),
         enqueued_from=start,
+        tag=filters.pop("tag", None),
     )
     namespaces = [one for one in namespace_ids(request) if chosen_namespaces is None or one in chosen_namespaces]
     standing_cancels.store(namespaces, Order(before if end is None else min(before, end), criteria, actor, reason))

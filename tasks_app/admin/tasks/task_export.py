@@ -16,12 +16,12 @@ from tasks_app.admin.actions import operator_of_request
 from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.tasks.task_filters import PayloadFilter
 from tasks_app.admin.tasks.task_search import CONTENT_MODES
-from tasks_app.admin.tasks.task_tags import tags_of
 from tasks_app.domain.operators.exports import record_task_export
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.tasks.submitted_keys import idempotency_keys
 from tasks_app.models import Handler, Queue, ResourceKey
 from tasks_app.shared.celery_calls import shown_payload
+from tasks_app.shared.tags import decode_tags
 
 _NAMES: Final = ("application", "namespace", "queue", "handler", "handler_version", "idempotency_key", "resource_key")
 _STORED: Final = (
@@ -31,8 +31,8 @@ _STORED: Final = (
 )
 COLUMNS: Final = ("task_id", *_NAMES, *_STORED)
 PAYLOAD_COLUMNS: Final = ("payload", "result", "error")
-# Programs read CSV by position, so further columns go at the end of a row.
-_LAST_COLUMNS: Final = ("fairness_key", "superseded_by")
+# Programs read CSV by position, so further columns go at the end of this tuple.
+_LAST_COLUMNS: Final = ("fairness_key", "superseded_by", "tags")
 _PAYLOAD_ROWS: Final = 50  # payloads can be large, so fewer of them are held in memory at once
 
 
@@ -68,7 +68,7 @@ class TaskExport(OrbitModelAdmin):
         payload_columns = PAYLOAD_COLUMNS if with_payloads else ()
         read = (*_STORED, "queue_id", "handler_id", "resource_id", "is_sensitive", *payload_columns, *_LAST_COLUMNS)
         batches = change_list.batches(request, *read, size=_PAYLOAD_ROWS if with_payloads else None)
-        columns = (*COLUMNS, *payload_columns, *_LAST_COLUMNS, "tags")
+        columns = (*COLUMNS, *payload_columns, *_LAST_COLUMNS)
         return export.download(_rows(batches), columns, name="orbit-tasks", file_format=file_format)
 
 
@@ -90,9 +90,8 @@ def _rows(batches: Iterable[list[dict[str, Any]]]) -> Iterator[export.Row]:
         queues = _by_pk(Queue, tasks, "queue_id", "namespace__application__name", "namespace__name", "name")
         handlers = _by_pk(Handler, tasks, "handler_id", "handler", "handler_version")
         resources = _by_pk(ResourceKey, tasks, "resource_id", "resource_key")
-        tags = tags_of([task["pk"] for task in tasks])
         for task in tasks:
-            task["tags"] = export.RawJson(json.dumps(tags[task["pk"]], ensure_ascii=False))
+            task["tags"] = export.RawJson(json.dumps(decode_tags(task["tags"]), ensure_ascii=False))
             if task["is_sensitive"]:
                 task["payload"] = None
             elif "payload" in task:

@@ -135,9 +135,7 @@ class TaskList(OrbitModelAdmin):
         suspended = reasons.suspended_ids(rows)
         waits |= list_details(rows)
         have_waited = set(Wait.objects.filter(pk__in=[task.pk for task in rows]).values_list("pk", flat=True))
-        tags = task_tags.tags_of([task.pk for task in rows])
         for task in rows:
-            task.tag_names = tags[task.pk]
             task.has_waited = task.pk in have_waited
             task.submitted_key, task.waiting_for = keys.get(task.task_id), waits.get(task.task_id)
             task.is_suspended = task.task_id in suspended
@@ -158,7 +156,7 @@ class TaskList(OrbitModelAdmin):
 
     @admin.display(description=_("Tags"))
     def tag_links(self, task: Any) -> str:
-        return task_tags.links(task.tag_names) or columns.EMPTY
+        return task_tags.links(task) or columns.EMPTY
 
     @admin.display(description=_("Run time"))
     def run_time(self, task: Any) -> str:
@@ -223,7 +221,7 @@ def _remove_empty_columns(change_list: KeysetChangeList) -> None:
         empty |= {"details", "details_with_message"}
     if all(task.run_us is None and task.started_at is None for task in tasks):
         empty.add("run_time")
-    if not any(task.tag_names for task in tasks):
+    if not any(task.tags for task in tasks):
         empty.add("tag_links")
     if not any(task.lane == Lane.BACK_OFF for task in tasks):
         empty.add("row_action")

@@ -135,7 +135,7 @@ class TaskPage(OrbitModelAdmin):
         if address := failed_child_address(task, context["children"]):
             context["main_link"] = {"title": _("Go to the failed child"), "address": address}
             context["main_action"], context["retry_or_replay"] = None, _CHILDREN_FIRST
-        context["tag_links"] = task_tags.links(task_tags.tags_of([task.pk])[task.pk])
+        context["tag_links"] = task_tags.links(task)
         context["related"] = _related(task)
         context["plan"] = task.plan_id and Plan.objects.filter(plan_id=task.plan_id).first()
         context["calls"] = _calls(task) if context["may_read"] else []

@@ -1,6 +1,5 @@
 """Shows the tags of tasks as links, and filters the task list by one."""
 
-from collections import defaultdict
 from collections.abc import Sequence
 from urllib.parse import urlencode
 
@@ -14,7 +13,8 @@ from tasks_app.admin.filters import NameFilter, within_keys
 from tasks_app.admin.paging import scan_of
 from tasks_app.admin.search import few_values
 from tasks_app.admin.tenant_scope import namespace_ids
-from tasks_app.models import TaskTag
+from tasks_app.models import Task, TaskTag
+from tasks_app.shared.tags import decode_tags
 
 
 class TagFilter(NameFilter):
@@ -35,16 +35,9 @@ def tag_entries(namespaces: Sequence[str], tag: str) -> QuerySet[TaskTag]:
     return TaskTag.objects.filter(namespace_id__in=namespaces, tag=tag)
 
 
-def tags_of(task_ids: Sequence[str]) -> defaultdict[str, list[str]]:
-    tags = defaultdict(list)
-    for task_id, tag in sorted(TaskTag.objects.filter(task_id__in=task_ids).values_list("task_id", "tag")):
-        tags[task_id].append(tag)
-    return tags
-
-
-def links(tags: Sequence[str]) -> str:
+def links(task: Task) -> str:
     """Links each tag to the list of its tasks. Returns "" if there are none."""
-    if not tags:
+    if not (tags := decode_tags(task.tags)):
         return ""
     address = reverse("admin:tasks_app_task_changelist")
     link = '<a class="orbit-tag" href="{0}?{1}" title="{2}">{2}</a>'

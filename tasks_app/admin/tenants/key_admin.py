@@ -39,7 +39,8 @@ class FairnessKeyAdmin(OrbitModelAdmin):
     """A key has a page whether or not it has a row. The `pk` of a shown key is therefore its `key_links.object_id`."""
 
     tenant_path = "queue__namespace_id"
-    list_display = ("name", "queue", "status", "weight", "concurrency_limit", "rate")
+    list_display = ("name", "shown_queue", "status", "weight", "concurrency_limit", "rate")
+    list_select_related = ("queue__namespace__application",)
     list_filter = (PausedFilter, ("queue", OwnerFilter))
     list_filter_submit = True
     list_before_template = "orbit/fairness_key_list.html"
@@ -50,6 +51,10 @@ class FairnessKeyAdmin(OrbitModelAdmin):
 
     def has_view_permission(self, request: HttpRequest, obj: FairnessKey | None = None) -> bool:
         return bool(self.admin_site.get_model_admin(Queue).has_view_permission(request))
+
+    @admin.display(description=_("queue"))
+    def shown_queue(self, key: Any) -> str:
+        return str(key.queue if key.shows_namespace else key.queue.name)
 
     def routes(self) -> list[Route]:
         return [

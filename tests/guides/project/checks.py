@@ -202,7 +202,7 @@ def results(page):
 def tags(page):
     page.run("def my_jobs")
     template = Engine().from_string(page.guide.code("<ul>"))
-    page.names["render"] = lambda request, template, context: context["jobs"]
+    page.names.update(redirect=str, render=lambda request, template, context: context["jobs"])
     request = RequestFactory().post("/", {"id": [1, 2]})
     request.user = SimpleNamespace(pk=7, is_authenticated=True)
     page["start_export"](request)

@@ -72,6 +72,10 @@ def echo(value):
 def annotated(self, name):
     pass
 
+@shared_task(orbit={"tags": lambda order: "order:" + order})
+def tagged(order):
+    pass
+
 @shared_task(bind=True)
 def invert(self, number):
     if not self.request.retries:

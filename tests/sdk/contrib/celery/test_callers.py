@@ -196,6 +196,10 @@ def test_sending_from_ready_applies_options_and_leaves_no_connection_to_inherit(
     assert web("len(sent('early'))") == 1
 
 
+def test_tags_are_derived_from_the_arguments(web):
+    assert web("sent(tagged.delay('22'))[0]['tags']") == ["order:22"]
+
+
 @pytest.mark.smoke
 def test_annotations_change_only_the_options_that_they_name(web):
     [named], [other] = web("sent(annotated.delay('key')), sent(echo.delay(1))")

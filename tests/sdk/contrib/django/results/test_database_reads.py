@@ -286,7 +286,13 @@ def same_document(orbit, task_id, **node):
 
 
 def test_every_field_equals_that_of_the_api(site, orbit, start):
-    options = {"resource_key": TEXT, "fairness_key": TEXT, "expires_in_ms": 10**7, "attempt_timeout_ms": 10**6}
+    options = {
+        "resource_key": TEXT,
+        "tags": [TEXT],
+        "fairness_key": TEXT,
+        "expires_in_ms": 10**7,
+        "attempt_timeout_ms": 10**6,
+    }
     payload = [TEXT, "\0", 10**30, Decimal("0.1000000000000000055")]
     retried = submit(orbit, payload, priority=3, retry=RetryPolicy.safe(2, initial_backoff_ms=100), **options)
     running = start(retried)

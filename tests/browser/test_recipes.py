@@ -1,0 +1,171 @@
+"""The manual's recipes for an import and for a user's own jobs, with their own code in a project with `NODE`."""
+
+import secrets
+from contextlib import ExitStack
+from types import SimpleNamespace
+
+import pytest
+
+from orbit_sdk.contrib.django.compat import package
+from tests.guides.examples import guide
+from tests.support.databases import private_database
+from tests.support.fixtures import copy_schema
+from tests.support.sdk.mounted_project import PASSWORD, mount_site
+from tests.support.sdk.node_project import project_on
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.postgresql_only("is what the guides address")]
+SECONDS = 60
+SETTINGS = """
+INSTALLED_APPS += ["shop"]
+EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
+"""
+MODELS = """
+import time
+from django.db import models
+
+class Order(models.Model):
+    email = models.TextField()
+    total = models.IntegerField()
+
+    def save(self, **options):
+        if self.email == "slow":  # A part with such rows outlasts the test, unless it is canceled.
+            time.sleep(1)
+        super().save(**options)
+"""
+URLS = """
+from django.http import HttpResponse
+from django.template import RequestContext, Template
+from shop import views
+
+FORM = '<form method="post" action="/export/">{% csrf_token %}<button name="id" value="1">Export</button></form>'
+urlpatterns += [
+    *views.urlpatterns,
+    path("", lambda request: HttpResponse(Template(FORM).render(RequestContext(request)))),
+    path("export/", views.start_export),
+    path("jobs/", views.my_jobs),
+]
+"""
+SHOP = "sys.modules['shop.tasks']"
+
+
+def append(path, *parts):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with path.open("a") as file:
+        file.write("\n".join(parts))
+
+
+def write_shop(folder):
+    imports, tags = guide("imports").code, guide("tags").code
+    export = guide("results").code("def export(")
+    views = imports("def show_import").replace("from django.tasks", f"from {package}")
+    append(folder / "__init__.py")
+    append(folder / "models.py", MODELS)
+    append(folder / "tasks.py", imports("def import_orders"), tags("def pack"), export, "export_one = print")
+    append(folder / "views.py", views, "from shop.tasks import export", tags("def my_jobs"))
+    append(folder / "templates/shop/import.html", imports("<progress"))
+    append(folder / "templates/shop/my_jobs.html", tags("for job in jobs"))
+
+
+@pytest.fixture(scope="module")
+def shop(tmp_path_factory, django_db_setup, django_db_blocker):
+    with ExitStack() as stack:
+        database, folder = stack.enter_context(private_database("recipes")), tmp_path_factory.mktemp("recipes")
+        with django_db_blocker.unblock():
+            copy_schema(database)
+        project = project_on(database, folder, stack)
+        write_shop(folder / "shop")
+        append(folder / "settings.py", SETTINGS)
+        mount_site(project)
+        append(folder / "urls.py", URLS)
+        orbit = project.start("orbit")
+        stack.callback(orbit.process.wait)
+        stack.callback(orbit.process.terminate)
+        orbit.wait_until_ready()
+        web = project.web(no_proxy="127.0.0.1")
+        yield SimpleNamespace(url=f"http://127.0.0.1:{web('server.server_port')}", web=web, output=orbit.output)
+
+
+@pytest.fixture
+def visit(browser, shop):
+    """Opens an address as a new user with these permissions."""
+    with ExitStack() as stack:
+
+        def start(address, *permissions):
+            page = stack.enter_context(browser.new_context(base_url=shop.url)).new_page()
+            page.set_default_timeout(SECONDS * 1000)
+            user = f"{secrets.token_hex(3)}@example.com"
+            shop.web(f"grant({user!r}, {permissions})")
+            page.goto(f"/admin/login/?next={address}")
+            page.fill("[name=username]", user)
+            page.fill("[name=password]", PASSWORD)
+            with page.expect_navigation():
+                page.click("[type=submit]")
+            return page
+
+        yield start
+
+
+def upload(page, rows):
+    file = {"name": "orders.csv", "mimeType": "text/csv", "buffer": f"email,total\n{rows}".encode()}
+    page.get_by_label("CSV file").set_input_files(file)
+    page.get_by_role("button", name="Import").click()
+
+
+def wait_for_mail(shop, subject):
+    eventually(lambda: f"Subject: {subject}" in shop.output(), SECONDS, describe=shop.output)
+
+
+def test_an_import_ends_with_a_mail_and_only_its_owner_sees_it(shop, visit):
+    page = visit("/imports/")
+
+    upload(page, "fast,1\n" * 501)
+
+    page.wait_for_selector("text=Succeeded")
+    assert "2 of 2 parts" in page.inner_text("body")
+    wait_for_mail(shop, "Your import is complete")
+    assert shop.web(f"{SHOP}.Order.objects.filter(total=1).count()") == 501
+    assert [visit("/").request.get(address).status for address in (page.url, "/imports/missing/")] == [404, 404]
+
+
+def test_the_cancel_button_stops_running_and_waiting_parts(shop, visit, picture):
+    page = visit("/imports/")
+    upload(page, "fast,2\n" * 500 + "slow,2\n" * 19_500)
+    page.wait_for_selector("progress[value='1'][max='40']")
+    picture(page, "recipe-import")
+
+    page.get_by_role("button", name="Cancel").click()
+
+    page.wait_for_selector("text=Canceled")
+    wait_for_mail(shop, "Your import was canceled")
+    assert shop.web(f"{SHOP}.Order.objects.filter(total=2).count()") == 500
+
+
+def test_users_see_only_their_own_jobs(visit):
+    page = visit("/")
+
+    with page.expect_navigation():
+        page.get_by_role("button", name="Export").click()
+
+    assert page.locator("li").inner_text().startswith("export,")
+    eventually(lambda: page.reload() and "Successful" in page.inner_text("li"), SECONDS)
+    assert visit("/jobs/").inner_text("li") == "You have no jobs."
+
+
+def test_an_operator_finds_the_tasks_of_one_order(shop, visit, picture):
+    page = visit("/orbit/admin/tasks_app/task/", "view_orbit", "operate_orbit")
+    for call in ("pack.enqueue(22)", "pack.enqueue(order_id=22)", "pack.enqueue(122)"):
+        shop.web(f"{SHOP}.{call}.wait({SECONDS}).id")
+    shop.web(f"{SHOP}.export.using(tags='order:22').enqueue([]).wait({SECONDS}).id")
+    rows = page.locator("#result_list .orbit-call")
+
+    for words, count in (("order:22", 3), ("22", 2), ("order_id=22", 1)):
+        page.fill("#searchbar", words)
+        with page.expect_navigation():
+            page.press("#searchbar", "Enter")
+        assert rows.count() == count, words
+
+    with page.expect_navigation():
+        page.get_by_role("link", name="order:22", exact=True).click()
+    assert rows.all_inner_texts() == ["shop.tasks.export", "shop.tasks.pack", "shop.tasks.pack"]
+    picture(page, "recipe-order")

@@ -18,7 +18,7 @@ def body_of(command: str) -> Any:
 
 
 def test_both_calls_submit_the_same_work(world: World):
-    keys = {"resource_key": "order's", "fairness_key": "O'Neil 😀"}
+    keys = {"resource_key": "order's", "fairness_key": "O'Neil 😀", "tags": ("order:22",)}
     seen = task(submit(world.tenant, payload=PAYLOAD, priority=3, attempt_timeout_ms=5000, **keys))
     said: dict[str, Any] = {}
     program = as_python(seen).partition("with OrbitClient")[0]
@@ -28,6 +28,6 @@ def test_both_calls_submit_the_same_work(world: World):
     written = encode_text(said["task"].as_json(Credentials("http://127.0.0.1", "t")))
     assert decode(written, numbers=Numbers.LITERAL) == body
     assert (body["payload"]["amount"], body["resource_key"]) == (decode("1.10", numbers=Numbers.LITERAL), "order's")
-    assert body["fairness_key"] == "O'Neil 😀"
+    assert body["fairness_key"] == "O'Neil 😀" and body["tags"] == ["order:22"]
     key = f"again-{seen.task_id}"
     assert key in as_curl(seen) and key in as_python(seen)

@@ -9,6 +9,7 @@ from typing import Any
 
 from tasks_app.models import Task
 from tasks_app.rules.retries import mode_of
+from tasks_app.shared.tags import decode_tags
 from tasks_app.states import RetryMode
 
 
@@ -64,6 +65,8 @@ def _members(task: Task) -> dict[str, Any]:
         members["fairness_key"] = task.fairness_key
     if task.unique_key is not None:
         members["unique_key"] = task.unique_key
+    if task.tags:
+        members["tags"] = list(decode_tags(task.tags))
     if (mode := mode_of(task.retry_mode, task.retry_on_request)) != RetryMode.NEVER:
         numbers = ("max_attempts", "initial_backoff_ms", "max_backoff_ms", "multiplier")
         members["retry"] = {"mode": str(mode), **{name: getattr(task, name) for name in numbers}}

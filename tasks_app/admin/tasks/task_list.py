@@ -223,6 +223,8 @@ def _remove_empty_columns(change_list: KeysetChangeList) -> None:
         empty.add("run_time")
     if not any(task.tags for task in tasks):
         empty.add("tag_links")
+    elif not any(task.priority for task in tasks):  # The tags need the space more than a column of zeros.
+        empty.add("priority")
     if not any(task.lane == Lane.BACK_OFF for task in tasks):
         empty.add("row_action")
     change_list.list_display = [name for name in change_list.list_display if name not in empty]

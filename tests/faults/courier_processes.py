@@ -1,15 +1,20 @@
 """Runs the Django project in `courier` during a fault run: its web process and workers, and their faults."""
 
 import random
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 
 from tests.faults.acts import Act, freeze
-from tests.faults.audit_failures import audit_failures, read_deliveries
-from tests.faults.auditor import Report
-from tests.faults.database_servers import DatabaseServer
+from tests.faults.audit_failures import TASKS, audit_failures, read_deliveries
+from tests.faults.auditor import ENDS, Report
+from tests.faults.courier.web import locked
+from tests.faults.database_servers import DatabaseServer, outage_errors
 from tests.faults.projects import WEB, WORKER, Project
 from tests.faults.stage import Stage, Tls
 from tests.support.server import bootstrap
+from tests.support.waiting import eventually
 
 NAME = "courier"  # of the project's database and of its application
 SLOTS = 4
@@ -40,6 +45,22 @@ class Courier(Project):
     def audit(self) -> Report:
         with self._stage.database() as orbit, self.database() as project:
             return audit_failures(*read_deliveries(orbit, project))
+
+    @contextmanager
+    def idle(self) -> Iterator[None]:
+        """No delivery is unfinished during the block. An old server's sweeps would end it without `on_failure`."""
+        with locked(self._folder):
+            eventually(self._is_idle, self._stage.patience)
+            yield
+
+    def _is_idle(self) -> bool:
+        time.sleep(0.5)  # The second query scans the tasks.
+        try:
+            with self._stage.database() as orbit, self.database() as project:
+                pending = project.value("SELECT COUNT(*) FROM orbit_outbox_outboxentry WHERE state = 'PENDING'")
+                return not pending and not orbit.value(f"SELECT COUNT(*) FROM {TASKS} AND t.state NOT IN {ENDS}")
+        except outage_errors():
+            return False
 
     def _kill_worker(self, dice: random.Random) -> None:
         self._restart(dice.choice(self.names(WORKER)), dice)

@@ -4,7 +4,7 @@ import contextlib
 import random
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import cached_property
 
@@ -29,6 +29,7 @@ class OldServer:
     def __init__(self, stage: Stage, samples: CountSamples, settings: Mapping[str, str]) -> None:
         self._stage, self._samples, self._settings = stage, samples, settings
         self.clients: list[Orders] = []  # On each visit, it gets a client like one of these.
+        self.without_new_features: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
         self.visits = 0
         self._ends = Counter[str]()
         self._seconds = 0.0
@@ -64,9 +65,12 @@ class OldServer:
         if stage.stopped.wait(CALM_BEFORE_SECONDS):
             return 0
         self.visits += 1
-        end, begin = "stopped" if self.visits % 2 else "killed", time.monotonic()
-        with self._samples.excused():
-            self._serve(end, dice)
+        end = "stopped" if self.visits % 2 else "killed"
+        with contextlib.ExitStack() as stack:
+            with self.without_new_features():
+                begin = time.monotonic()
+                stack.enter_context(self._samples.excused())
+                self._serve(end, dice)
             if end == "killed":
                 stage.stopped.wait(MISSED_AFTER_SECONDS)
         self._ends[end] += 1

@@ -179,6 +179,7 @@ class Torture(Stage):
             self.depot.start()
         if self.courier:
             self.courier.start()
+            self.old_server.without_new_features = self.courier.idle
         if self.teller:  # Its tenant has no operator.
             self.teller.start(transfers=sys.maxsize, rate=self.transfers, workers=WORKERS, slots=TELLER_SLOTS)
         loads = []

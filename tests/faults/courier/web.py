@@ -1,9 +1,12 @@
 """Enqueues, cancels and replays deliveries until the file `stop` exists. Run it in the folder of the fault run."""
 
+import fcntl
 import itertools
 import json
 import random
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -34,16 +37,25 @@ def main() -> None:
                     return
                 task = tasks.deliver_in_child if fate == "dies" else dice.choice([tasks.deliver, tasks.deliver_once])
                 task = task.using(fairness_key=f"carrier {dice.randrange(CARRIERS)}")
-                result = _enqueue(task, f"{round_number}.{number}", fate)
+                with locked(Path()):
+                    result = _enqueue(task, f"{round_number}.{number}", fate)
+                    if fate == "raises":
+                        _replay_newest_failure(task)
                 if fate == "is canceled":
                     to_cancel.append(result)
                 elif fate == "arrives" and to_cancel:
                     to_cancel.pop().cancel()
-                elif fate == "raises":
-                    _replay_newest_failure(task)
         except (Error, OrbitError) as error:  # The audit reads what was committed.
             tasks.history().write("round abandoned", error=repr(error))
             connection.close()
+
+
+@contextmanager
+def locked(folder: Path) -> Iterator[None]:
+    """Holds the lock without which no delivery is added."""
+    with (folder / "courier.lock").open("w") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        yield
 
 
 @transaction.atomic
@@ -53,7 +65,7 @@ def _enqueue(task: Any, parcel: str, fate: str) -> Any:
     if fate == "expires":
         task = task.using(expires_in=3)
     elif fate == "is canceled":
-        task = task.using(run_after=timezone.now() + timedelta(seconds=20))
+        task = task.using(run_after=timezone.now() + timedelta(seconds=10))
     result = task.enqueue(parcel, fate)
     if fate == "is withdrawn":
         result.cancel()

@@ -20,7 +20,7 @@ from tests.releases.archive import RECORDED, unpack
 from tools.environment import clean_environ
 from tools.steps import ROOT
 
-ROUNDS, TASKS = 16, 50
+ROUNDS, TASKS = 30, 100
 CALLER = """
 from pathlib import Path
 import django

@@ -10,6 +10,7 @@ repeated request gets its receipt however late it arrives.
 import hashlib
 import json
 import re
+import sys
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
@@ -108,7 +109,7 @@ def read_task(node: JsonNode, *, without: Collection[str] = ()) -> SubmitRequest
         debounce=read_debounce(fields),
         unique_key=fields.string("unique_key"),
         sensitive=fields.boolean("sensitive"),
-        tags=_read_tags(fields.node_of("tags")),
+        tags=_read_tags(fields),
         path=node.path,
         payload_digest=hashlib.sha256(canonical(payload)).digest(),
     )
@@ -280,13 +281,9 @@ def priority_range(policy: Policy) -> tuple[int, int]:
     return limits.AGED_PRIORITY_MIN, limits.AGED_PRIORITY_MAX
 
 
-def _read_tags(node: JsonNode | None) -> tuple[str, ...]:
+def _read_tags(fields: Fields) -> tuple[str, ...]:
     """Reads any number of tags, because too many must refuse only their own item of a batch."""
-    if node is None:
-        return ()
-    if node.kind != "array":
-        raise InvalidArgument.field(node.path, "must be an array")
-    return tuple(map(read_string, node.elements()))
+    return tuple(map(read_string, fields.elements("tags", at_most=sys.maxsize) or ()))
 
 
 def _check_tags(tags: Sequence[str], faults: Faults) -> None:

@@ -240,6 +240,7 @@ def _settings(definition: PlanDefinition, operator: Operator) -> dict[str, Any]:
     labels = {name: field.label for name, field in plan_forms.PlanForm.base_fields.items()}
     names = ("max_attempts", "priority", "resource_key", "fairness_key", "unique_key")
     options = [(labels[name], values[name]) for name in names]
+    options.append((_("Tags"), ", ".join(definition.task.tags) or None))
     durations = [name for name in ("attempt_timeout_ms", "expires_in_ms", "delay_ms") if values[name] is not None]
     options += [(labels[name], short_duration(values[name])) for name in durations]
     return {

@@ -246,6 +246,8 @@ def definition_of(data: FormData, current: PlanDefinition | None = None) -> Plan
         mode = RetryMode.ON_REQUEST if is_on_request else RetryMode.SAFE
         retry = {"mode": mode.value, "max_attempts": data["max_attempts"], **backoff}
     task = {"queue_id": data["queue"].pk, **{name: data[name] for name in _TASK_MEMBERS}, "retry": retry}
+    if current is not None and current.task.tags:
+        task["tags"] = current.task.tags
     schedule = {name: data[name] for name in ("cron", "timezone", "interval_ms") if data[name] is not None}
     rules = {name: data[name] for name in ("misfire", "catch_up_limit", "overlap")}
     text = _json_object({"schedule": schedule, **rules}, task=_json_object(task, payload=data["payload"]))

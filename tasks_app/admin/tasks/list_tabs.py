@@ -2,7 +2,7 @@
 
 from typing import Any, Final, NamedTuple
 
-from django.db.models import Q, Value
+from django.db.models import Q
 from django.http import HttpRequest
 from django.utils.translation import gettext_lazy as _
 
@@ -61,15 +61,16 @@ def _listed_queues(request: HttpRequest) -> dict[str, str]:
 
 
 def _count(params: dict[str, str], queues: dict[str, str]) -> int:
-    index, entries = "task_in_state", Q(queue_id__in=list(queues))
+    index, column, entries = "task_in_state", "state", Q(queue_id__in=list(queues))
     match params:
         case {"question": "retrying"}:
             return queue_waits.count_retrying(list(queues))
         case {"question": "held"}:
             entries &= Q(state__in=sorted(LEASED))
         case {"attention": "DEAD"}:
-            index, entries = "task_needing_attention", Q(namespace_id__in=set(queues.values()), attention="DEAD")
+            index, column = "task_needing_attention", "attention"
+            entries = Q(namespace_id__in=set(queues.values()), attention="DEAD")
         case {"state__exact": state} | {"attention": state}:
             entries &= Q(state=state)
     tasks = using_index(Task.objects.filter(entries), index).order_by()
-    return tasks.values(one=Value(1))[: queue_waits.COUNTED_MAX + 1].count()  # Without the ID, no row is read.
+    return tasks.values(column)[: queue_waits.COUNTED_MAX + 1].count()  # The index has this column, so no row is read.

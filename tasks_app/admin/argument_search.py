@@ -15,7 +15,7 @@ from tasks_app.admin.json_search import HAS_SHOWN_PAYLOAD, spellings_of
 from tasks_app.fields import LongTextField
 
 # The engines limit the size of a pattern, and MySQL the work of one match.
-TERM_CHARACTERS_MAX: Final = 500
+TERM_CHARACTERS_MAX: Final = 128
 PAYLOAD_CHARACTERS_MAX: Final = 10_000
 _DEPTH_MAX: Final = 8
 
@@ -35,11 +35,11 @@ def has_argument(term: str) -> Q:
     literals = _literals(named[2] if named else term)
     value, others = _value_pattern(literals), _balanced(_DEPTH_MAX)
     name = _any_of(_strings(named[1])) if named else _STRING
-    member = rf"\{{{others}{name}\s*:\s*{value}\s*[,\}}]"
+    member = rf"\{{{others}{name}\s*:\s*{value}[,\}}]"
     in_call, in_other = rf'"kwargs"\s*:\s*{member}', member
     if not named:
-        in_call += rf'|"args"\s*:\s*\[(?:{others},)?\s*{value}\s*[,\]]'
-        in_other += rf"|{value}\s*$"
+        in_call += rf'|"args"\s*:\s*\[(?:{others},)?\s*{value}[,\]\}}]'
+        in_other += rf"|{value}$"
     is_call = Q(payload__contains='"args"') & Q(payload__contains='"kwargs"')
     # This cheaper condition spares most payloads the patterns.
     has_text = Q(*(("payload__contains", one) for one in literals), _connector=Q.OR)
@@ -66,9 +66,8 @@ def _literals(typed: str) -> list[str]:
 
 
 def _value_pattern(literals: list[str]) -> str:
-    """Also matches a literal within the marks that `typed_values.py` removes."""
-    plain = f"{_any_of(literals)}(?:E-0)?"
-    return rf'(?:{plain}|{_TYPE_MARK}(?:\{{\s*"hex"\s*:\s*)?{plain}\s*\}}(?:\s*\}})?)'
+    """Returns a pattern for a literal, also after the start of a mark that `typed_values.py` removes."""
+    return rf'(?:{_TYPE_MARK}(?:\{{\s*"hex"\s*:\s*)?)?{_any_of(literals)}(?:E-0)?\s*'
 
 
 def _balanced(depth: int) -> str:

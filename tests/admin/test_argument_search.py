@@ -7,6 +7,7 @@ from uuid import UUID
 import pytest
 from kombu.utils import json as kombu_json
 
+from tasks_app.admin.argument_search import TERM_CHARACTERS_MAX
 from tasks_app.models import AuditEntry
 from tests.admin.world import TASKS, World, text
 from tests.support.admin.bulk import confirmation
@@ -46,7 +47,7 @@ def test_only_whole_arguments_match(world: World, operator):
         "19.90": {"decimal"},
         "张伟 (a+b)": {"typed", "raw"},
         "张伟": set(),
-        "😀" * 500: set(),
+        "😀" * (TERM_CHARACTERS_MAX - 2) + '"/': set(),
         **{term: {"typed"} for term in (str(UUID(int=10)), "paid=True", "on=2026-01-02")},
     }
     assert {term: {names[pk] for pk in found(operator, f"?{urlencode({'q': term})}")} for term in expected} == expected

@@ -275,7 +275,7 @@ class TestTaskPage:
     def test_a_search_that_finds_nothing_says_what_it_finds_and_offers_nothing_to_do(self, world: World, operator):
         world.failed(key="order-4711")
         page = text(operator.get(TASKS, {"q": "4711"}))
-        assert "key prefix" in page and "Nothing matches" in page
+        assert "argument or error" in page and "Nothing matches" in page
         assert "Replay all that match" not in page and "Create a new" not in page
 
     def test_it_links_to_its_replay(self, world: World, viewer):

@@ -37,7 +37,7 @@ class TaskCancelTree(TaskEndpoint):
             "Cancels the task unless it has ended, and its unfinished descendants and their replays, except UNKNOWN "
             "ones. Children that they submit later are canceled on arrival. You can safely repeat this request."
         ),
-        body="CancelTreeRequest",
+        optional_body="CancelTreeRequest",
         responses={200: Returns(response_object(task=ref("Task")), "The tasks were canceled or asked to stop.")},
         error_statuses=[409],
     )

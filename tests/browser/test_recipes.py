@@ -128,6 +128,7 @@ def test_an_import_ends_with_a_mail_and_only_its_owner_sees_it(shop, visit):
     assert [visit("/").request.get(address).status for address in (page.url, "/imports/missing/")] == [404, 404]
 
 
+@pytest.mark.smoke
 def test_the_cancel_button_stops_running_and_waiting_parts(shop, visit, picture):
     page = visit("/imports/")
     upload(page, "fast,2\n" * 500 + "slow,2\n" * 19_500)

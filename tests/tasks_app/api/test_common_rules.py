@@ -393,9 +393,9 @@ def test_the_body_is_an_object(case: Case, caller: Caller):
 
 @with_a_body
 def test_an_action_whose_fields_are_all_optional_takes_an_empty_object_or_nothing(case: Case, caller: Caller, things):
-    optional = case.path.endswith(
-        (":pause", ":resume", ":lift-hold", "}:replay", ":trigger", ":claim", f"{ABSENT}:confirm", "tasks:run-now")
-    )
+    verbs = (":pause", ":resume", ":lift-hold", ":cancel-tree", ":trigger", ":claim")
+    optional = case.path.endswith((*verbs, "}:replay", f"{ABSENT}:confirm", "tasks:run-now"))
+    things = {**things, "task": factories.submit(caller.tenant)}  # An earlier case may have canceled the shared one.
     for content in (None, "{}"):
         case.call(caller, things, content=content, key=case.key and f"k-{content}").expect(
             case.success if optional else 400

@@ -37,6 +37,12 @@ def chord_keeps_the_order_despite_a_retry():
     return done(chord([flaky.s(1), add.s(2, 2), add.s(3, 3)])(echo.s()))
 
 
+@expect(True)
+def chord_with_more_results_than_fit_into_a_payload():
+    texts = [letter * 100_000 for letter in "abc"]
+    return done(chord(echo.s(text) for text in texts)(echo.s())).result == texts
+
+
 @expect(0)
 def empty_chord():
     return done(chord([])(total.s()))

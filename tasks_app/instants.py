@@ -11,6 +11,8 @@ from functools import lru_cache
 
 US_PER_MS = 1_000
 US_PER_SECOND = 1_000_000
+# The `available_at` of a wait without a timeout: 9999-12-31. The task's deadline still applies.
+NEVER_AT = 253_402_214_400_000_000
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _RFC3339 = re.compile(
     r"(\d{4})-(\d{2})-(\d{2})T(\d{2}):(\d{2}):(\d{2})(?:\.(\d{1,6}))?(?:Z|([+-])(\d{2}):(\d{2}))", re.ASCII

@@ -17,11 +17,16 @@ _HANDLER = (
     f"CASE WHEN e.state = 'READY' THEN (SELECT CASE WHEN t.state = 'READY' THEN t.handler_ref END {_OF_TASK}) END"
 )
 _FREES_PERMIT = "e.state <> 'RUNNING' AND e.type <> 'ACCEPTED'"
-_RESOURCE = f"CASE WHEN {_FREES_PERMIT} THEN (SELECT t.resource_ref {_OF_TASK}) END"
+# The end of a task in a sequence counts as a freed key, because it can make a task of any queue ready.
+_KEY = "COALESCE(t.resource_ref, CASE WHEN t.sequence_key IS NOT NULL AND t.finished_at IS NOT NULL THEN 0 END)"
+_RESOURCE = f"CASE WHEN {_FREES_PERMIT} THEN (SELECT {_KEY} {_OF_TASK}) END"
 _WITH_DETAILS = f"{_COLUMNS}, {_APPLICATION} AS application_id, {_HANDLER} AS handler_ref, {_RESOURCE} AS resource_ref"
 _NO_DETAILS = f"{_COLUMNS}, '', NULLIF(0, 0), NULLIF(0, 0)"  # In a subquery, a plain NULL would count as text.
 _STOPS_ATTEMPT = "(e.type = 'CANCEL_REQUESTED' OR e.state IN ('CANCELED', 'EXPIRED'))"
-_KEYS_EXIST = "(SELECT MAX(resource_ref) FROM orbit_resource_key) IS NOT NULL"
+_KEYS_EXIST = (
+    "((SELECT MAX(resource_ref) FROM orbit_resource_key) IS NOT NULL"
+    " OR (SELECT MAX(sequence_id) FROM orbit_sequence) IS NOT NULL)"
+)
 
 
 class TailEvent(NamedTuple):
@@ -34,7 +39,7 @@ class TailEvent(NamedTuple):
     # The details are left out if the node cannot need them.
     application_id: str = ""
     ready_handler_ref: int | None = None  # None unless the event left the task ready, and it still is
-    resource_ref: int | None = None  # None unless the event may have freed a permit of the task's resource key
+    resource_ref: int | None = None  # None unless the event may have freed the task's resource key, or its sequence
 
 
 class Interest(NamedTuple):

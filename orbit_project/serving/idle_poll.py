@@ -57,6 +57,7 @@ def _due_times(tx: Tx) -> list[tuple[str, str]]:
         ("sweep", sweeps.next_sweep_sql(tx)),
         ("children", "SELECT 0 FROM orbit_wait WHERE child_id > '' ORDER BY child_id LIMIT 1"),
         ("resource keys", _earliest("orbit_resource_key", "recheck_at")),
+        ("resource keys", _earliest("orbit_sequence", "recheck_at")),
         ("fairness keys", _earliest("orbit_fairness_key", "expires_at")),
         ("fairness keys", "SELECT 0 FROM orbit_queue WHERE has_fairness_keys LIMIT 1"),
         ("plans", _earliest("orbit_plan", "next_fire_at")),

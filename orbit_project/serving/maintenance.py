@@ -22,6 +22,7 @@ from tasks_app.domain.plans import firing
 from tasks_app.domain.reports import throughput
 from tasks_app.domain.tasks.sweeps import sweeps
 from tasks_app.domain.tasks.sweeps.key_rechecks import RECHECK_BATCH, recheck_resource_keys
+from tasks_app.domain.tasks.sweeps.sequence_rechecks import recheck_sequences
 from tasks_app.domain.tasks.workflows.children import ParentWaker
 from tasks_app.domain.upkeep import count_parts, observation
 from tasks_app.domain.upkeep.erasure import erase_due
@@ -43,7 +44,7 @@ def loops(load: Load = UNLOADED) -> list[Loop]:
     jobs = [
         Loop("children", 1.0, parents.step, wake=parents.wakeup, load=load),
         Loop("sweep", 0.5, lambda: sweeps.sweep_due(load).more, load=load),
-        Loop("resource keys", 1.0, lambda: recheck_resource_keys() >= RECHECK_BATCH, load=load),
+        Loop("resource keys", 1.0, lambda: recheck_resource_keys() + recheck_sequences() >= RECHECK_BATCH, load=load),
         Loop("fairness keys", 2.0, KeyUpkeep().step, load=load),
         Loop("plans", 0.5, lambda: firing.fire_due(load) > 0, load=load),
         Loop("webhooks", 1.0, Deliveries().step, load=load),

@@ -19,6 +19,7 @@ from tasks_app.domain.tasks.wait_reasons import Waiting
 from tasks_app.instants import format_rfc3339
 from tasks_app.models import Attempt, Event, PlanFiring, PlanVersion, Queue, Step
 from tasks_app.rules.retries import RetryPolicy
+from tasks_app.rules.submission_request import CONTINUE
 from tasks_app.states import Policy, RetryMode, StepState, TaskState
 from tasks_app.wire.strict_json import JsonNode, parse_document
 
@@ -260,6 +261,8 @@ def _task(task: TaskView, policy: Policy, *, payload: Any, error: Any, waiting: 
         "resource_key": task.resource_key,
         "fairness_key": task.fairness_key,
         "unique_key": task.unique_key,
+        "sequence_key": task.sequence_key,
+        "sequence_on_failure": CONTINUE if task.sequence_continues else None,
         "tags": list(task.tags) or None,
         "sensitive": True if task.is_sensitive else None,
         "erased_at": _instant(task.erased_at),

@@ -66,6 +66,8 @@ def waiting(principal: Principal, wait_reason: Waiting | None) -> Waiting | None
         if hidden := set(task_ids) - _tasks_in_scope(principal, task_ids):
             detail[name] = [task_id for task_id in task_ids if task_id not in hidden]
             detail[f"{name}_hidden"] = len(hidden)
+    if "head_task_id" in detail and not _tasks_in_scope(principal, [detail["head_task_id"]]):
+        del detail["head_task_id"], detail["head_state"]
     return Waiting(wait_reason.reason, detail)
 
 

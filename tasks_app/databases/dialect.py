@@ -153,6 +153,10 @@ class Dialect(ABC):
         sums = dict.fromkeys(numbers, "{old} + {new}")
         return f"{sql} {self.on_conflict(table, key, sums)}", params
 
+    def delete_by_id(self, table: str, key: str, row_ids: Collection[str]) -> Query:
+        """Builds a DELETE that locks no other rows."""
+        return f"DELETE FROM {table} WHERE {key} IN ({placeholders(row_ids)})", sorted(row_ids)
+
     def update_by_id(
         self, table: str, key: str, row_ids: Sequence[Any], rows: Sequence[Mapping[str, Any]]
     ) -> tuple[str, list[Any]]:

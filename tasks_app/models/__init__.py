@@ -22,6 +22,7 @@ from tasks_app.models.records import (
     Operation,
     ShortHistory,
 )
+from tasks_app.models.sequences import SequencePlace, TaskSequence
 from tasks_app.models.tags import TaskTag
 from tasks_app.models.tasks import Attempt, Child, Step, Task, Wait
 from tasks_app.models.tenancy import (

@@ -96,6 +96,8 @@ class Task(models.Model):
     erased_at = InstantField(null=True, db_comment="when the sensitive payload was erased")
     retry_on_request = models.BooleanField(null=True, db_comment="true: NEVER stands for ON_REQUEST; else NULL")
     tags = LongTextField(null=True, db_comment="JSON list, indexed by orbit_task_tag; NULL: no tags")
+    sequence_key = ExactTextField(max_length=128, null=True, db_comment="tasks with one key run in order")
+    sequence_continues = models.BooleanField(null=True, db_comment="true: its failure halts no sequence; else NULL")
 
     class Meta:
         db_table = "orbit_task"

@@ -46,7 +46,11 @@ OPTIONAL: Final = (
     "unique_key",
     "sensitive",
     "tags",
+    "sequence_key",
+    "sequence_on_failure",
 )
+HALT: Final = "halt"
+CONTINUE: Final = "continue"
 _RETRY_OPTIONAL: Final = ("max_attempts", "initial_backoff_ms", "max_backoff_ms", "multiplier")
 _KEY: Final = re.compile(rf"[\x21-\x7e]{{1,{limits.REQUEST_HEADER_KEY_LENGTH_MAX}}}")
 _KEY_RULE: Final = f"must be 1 to {limits.REQUEST_HEADER_KEY_LENGTH_MAX} printable ASCII characters without spaces"
@@ -81,6 +85,8 @@ class SubmitRequest:
     restore_token: str | None = None  # not in the digest
     sensitive: bool | None = None
     tags: tuple[str, ...] = ()  # not in the digest
+    sequence_key: str | None = None
+    sequence_on_failure: str | None = None
     path: str = field(default="", compare=False)
     payload_digest: bytes = field(default=b"", compare=False, repr=False)
 
@@ -110,6 +116,8 @@ def read_task(node: JsonNode, *, without: Collection[str] = ()) -> SubmitRequest
         unique_key=fields.string("unique_key"),
         sensitive=fields.boolean("sensitive"),
         tags=_read_tags(fields),
+        sequence_key=fields.string("sequence_key"),
+        sequence_on_failure=fields.string("sequence_on_failure"),
         path=node.path,
         payload_digest=hashlib.sha256(canonical(payload)).digest(),
     )
@@ -160,6 +168,7 @@ def semantic_fault(request: SubmitRequest, policy: Policy) -> OrbitError | None:
         if value is not None and (reason := printable_fault(value, length_max=limits.NAME_LENGTH_MAX)):
             faults.add(name, reason)
     _check_tags(request.tags, faults)
+    _check_sequence(request, faults)
     faults.range("priority", request.priority, *priority_range(policy))
     faults.range("delay_ms", request.delay_ms, 0, limits.HORIZON_MS_MAX)
     faults.range("expires_in_ms", request.expires_in_ms, 1, limits.HORIZON_MS_MAX)
@@ -272,6 +281,10 @@ def _normalized(request: SubmitRequest, policy: Policy) -> dict[str, object]:
         normalized["unique_key"] = request.unique_key
     if request.sensitive:
         normalized["sensitive"] = True
+    if request.sequence_key is not None:
+        normalized["sequence_key"] = request.sequence_key
+    if request.sequence_on_failure not in (None, HALT):
+        normalized["sequence_on_failure"] = request.sequence_on_failure
     return normalized
 
 
@@ -293,6 +306,18 @@ def _check_tags(tags: Sequence[str], faults: Faults) -> None:
     for index, tag in enumerate(tags):
         if reason := printable_fault(tag, length_max=limits.NAME_LENGTH_MAX):
             faults.add("tags", f"element {index} {reason}")
+
+
+def _check_sequence(request: SubmitRequest, faults: Faults) -> None:
+    if request.sequence_on_failure not in (None, HALT, CONTINUE):
+        faults.add("sequence_on_failure", "must be halt or continue", allowed=[HALT, CONTINUE])
+    if request.sequence_key is None:
+        if request.sequence_on_failure is not None:
+            faults.add("sequence_on_failure", "must be given together with sequence_key")
+    elif reason := printable_fault(request.sequence_key, length_max=limits.NAME_LENGTH_MAX):
+        faults.add("sequence_key", reason)
+    elif request.debounce is not None:
+        faults.add("sequence_key", "must not be given together with debounce")
 
 
 def _read_retry(fields: Fields | None) -> RetryPolicy:

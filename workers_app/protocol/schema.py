@@ -389,6 +389,7 @@ def _task(attempt_description: str) -> Schema:
             "parent_task_id": ref("id"),
             "traceparent": STRING,
             "origin": STRING,
+            "sequence_key": ref("name"),
             "tags": {"type": "array", "items": ref("name")},
             "sensitive": described({"const": True}, "Keep the payload out of logs, errors and progress messages."),
             "repeatable": described({"const": True}, "The retry mode is SAFE: a lost lease can start another attempt."),

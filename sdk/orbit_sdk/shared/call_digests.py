@@ -12,7 +12,7 @@ from .derived_keys import is_derived
 # The members of a submission that a task's definition can set.
 OPTIONS = (
     "queue_id", "handler_version", "priority", "retry", "attempt_timeout_ms", "expires_in_ms", "resource_key",
-    "fairness_key", "debounce", "unique_key", "sensitive",
+    "fairness_key", "debounce", "unique_key", "sensitive", "sequence_key",
 )  # fmt: skip
 _CALL = ("handler", "payload_version", "available_at", "delay_ms", "parent_task_id")
 _CALL_DIGITS, _OPTION_DIGITS = 32, 8
@@ -30,6 +30,9 @@ def call_digest(submission: Mapping[str, object], payload: Mapping[str, str]) ->
     options["priority"] = payload.get("priority", options["priority"])  # One Django priority can have several levels.
     if is_derived(options["unique_key"]):
         options["unique_key"] = True
+    # The last hash is optional. It covers both options of a sequence, because it fills the digest's column.
+    if (sequence_key := options.pop("sequence_key")) is not None:
+        options["sequence_key"] = [sequence_key, submission.get("sequence_on_failure") == "continue"]
     return _hash(call, _CALL_DIGITS) + "".join(_hash(value, _OPTION_DIGITS) for value in options.values())
 
 
@@ -37,7 +40,8 @@ def different_options(first: str | None, second: str | None) -> list[str] | None
     """None unless both digests are of the same call."""
     if first is None or second is None or first[:_CALL_DIGITS] != second[:_CALL_DIGITS]:
         return None
-    parts = [slice(start, start + _OPTION_DIGITS) for start in range(_CALL_DIGITS, len(second), _OPTION_DIGITS)]
+    starts = (_CALL_DIGITS + index * _OPTION_DIGITS for index in range(len(OPTIONS)))
+    parts = [slice(start, start + _OPTION_DIGITS) for start in starts]
     return [name for name, part in zip(OPTIONS, parts, strict=True) if first[part] != second[part]]
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 from orbit_sdk.encoding.instants import format_instant
 from orbit_sdk.simulation.fairness import Key
+from orbit_sdk.simulation.sequences import halts, heads
 from orbit_sdk.simulation.store import QueueRow, Store, TaskRow
 from orbit_sdk.states import Policy, TaskState
 
@@ -33,8 +34,12 @@ def start_next(store: Store, can_run: Callable[[TaskRow], object]) -> TaskRow | 
 
 
 def waiting_reason(store: Store, task: TaskRow) -> dict[str, Any] | None:
-    """The task's waiting reason, if that is a snooze, a hold or its fairness key."""
+    """The task's waiting reason, if that is its sequence, a snooze, a hold or its fairness key."""
     queue = store.queues[task.queue_id]
+    if task.is_behind_head:
+        head = heads(store.tasks)[task.sequence_key]
+        detail = {"sequence_key": task.sequence_key, "head_task_id": head.task_id, "head_state": head.state.value}
+        return {"reason": "SEQUENCE", "detail": {**detail, "halted": halts(head)}}
     if task.is_snoozed:
         return {"reason": "SNOOZED", "detail": {"available_at": format_instant(task.available_at)}}
     if task.state is not TaskState.READY or queue.paused:

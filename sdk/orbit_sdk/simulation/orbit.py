@@ -48,6 +48,7 @@ from orbit_sdk.worker.workflows.publishing import ChildPublisher
 Json = dict[str, Any]
 
 _BATCH_STOPPED = {"code": "BATCH_STOPPED", "message": "not tried in this request"}
+_BEHIND_REFUSED = {"field": "sequence_key", "reason": "an earlier item of its sequence was refused"}
 _ID = re.compile("(?<=/)[0-9a-f]{32}")
 
 
@@ -390,15 +391,21 @@ class _MemoryTransport:
         times, exempt = enqueue_times(headers), headers.get(FROM_ACCEPTANCE_HEADER, "").split(",")
         results: list[Json] = []
         stopped = False
+        full: dict[str, Json] = {}  # the refusal that holds up each sequence
         for index, item in enumerate(items):
             key = item["idempotency_key"]
             result: Json = {"status": "NOT_ATTEMPTED", "error": _BATCH_STOPPED}
-            if not stopped:
+            sequence_key = item["task"].get("sequence_key")
+            if not stopped and sequence_key in full and ("task.submit", key) not in self._store.records:
+                result = {"status": "REJECTED", "error": full[sequence_key]}
+            elif not stopped:
                 try:
                     receipt = self._submit(key, item["task"], times.get(index), from_acceptance=str(index) in exempt)
                     result = {"status": "ACCEPTED", "receipt": receipt}
                 except Refused as refusal:
                     stopped = refusal.status == 503
+                    if refusal.status == 429 and sequence_key is not None:
+                        full[sequence_key] = {**refusal.error, "details": [_BEHIND_REFUSED]}
                     result = {"status": "UNKNOWN" if stopped else "REJECTED", "error": refusal.error}
             results.append({"index": index, "idempotency_key": key, **result})
         counts = Counter(result["status"] for result in results)

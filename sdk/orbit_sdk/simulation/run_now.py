@@ -16,6 +16,8 @@ def run_now(store: Store, task_id: str, revision: str) -> TaskRow:
         raise Refused("FAILED_PRECONDITION", message)
     if task.is_placeholder:
         raise Refused("FAILED_PRECONDITION", "the task was canceled before it left the outbox, and will not run")
+    if task.is_behind_head:
+        raise Refused("FAILED_PRECONDITION", "the task waits for an earlier task of its sequence")
     store.check_revision(task, revision)
     if task.state is TaskState.SCHEDULED and task.attempts and not _is_retrying(task):
         message = "the task's own code waits for a time, a signal or child tasks, and would only wait again"
@@ -35,6 +37,7 @@ def run_matching_now(store: Store, scheduled: Sequence[TaskRow], document: Mappi
         for task in scheduled
         if task.updated_at <= as_of < task.available_at
         and not task.is_placeholder
+        and not task.is_behind_head
         and (_is_retrying(task) if task.attempts else document.get("delayed"))
         and document.get("error_code") in (None, (task.error or {}).get("code"))
     ]

@@ -25,6 +25,7 @@ from orbit_sdk.shared.outbox.bursts import remaining_wait_ms
 from orbit_sdk.shared.tags import tags_of_child
 from orbit_sdk.simulation.erasure import erase_unneeded
 from orbit_sdk.simulation.fairness import KeySettings, QueueKeys
+from orbit_sdk.simulation.sequences import check_ancestors, halts, heads, wake_heads
 from orbit_sdk.simulation.submissions import ATTEMPTS_MAX, Refused, call_digest_of, digest_of, invalid, read_submission
 from orbit_sdk.states import ENDS, PRIORITY_RANGES, EventType, Policy, TaskState
 from orbit_sdk.worker.outcomes import Report
@@ -127,6 +128,14 @@ class TaskRow:
     progress: dict[str, Any] | None = None
     wait: dict[str, Any] | None = None
     history: list[dict[str, Any]] = field(default_factory=list)  # the attempts, as the API shows them
+    sequence_key: str | None = None
+    sequence_on_failure: str | None = None  # None stands for "halt".
+    place: int = 0  # in its sequence, if it has one
+    due_at_turn: datetime | None = None  # its own start time, until it is the head of its sequence
+
+    @property
+    def is_behind_head(self) -> bool:
+        return self.state is TaskState.SCHEDULED and self.due_at_turn is not None
 
     @property
     def is_placeholder(self) -> bool:
@@ -300,8 +309,9 @@ class Store:
         enqueued_at: datetime | None = None,
         *,
         from_acceptance: bool = False,
+        place: int = 0,
     ) -> dict[str, Any]:
-        """Returns the receipt."""
+        """Returns the receipt. A replay that takes the `place` of a halting task needs no room in its queue."""
         queue = self.queue(document["queue_id"])
         submission = read_submission(document, self.policy)
         call_digest = call_digest_of(submission) if operation == "task.submit" else None
@@ -317,6 +327,7 @@ class Store:
         replaced = self._replaced_by(submission)
         in_outbox = timedelta(0) if enqueued_at is None or from_acceptance else self._time_since(enqueued_at)
         task = self._new_task(queue, document, submission, replaced, in_outbox)
+        check_ancestors(self.tasks, task)
         has_expired = task.is_past_deadline(task.created_at)
         is_canceled = enqueued_at is not None and any(covers(task, enqueued_at) for covers in self.standing_cancels)
         if holder is not None and not is_canceled:
@@ -324,11 +335,15 @@ class Store:
             self.records[operation, key] = digest_of(submission), receipt
             return receipt
         is_full = queue.max_unfinished is not None and unfinished >= queue.max_unfinished
-        if is_full and replaced is None and not is_canceled and not has_expired:
+        if is_full and replaced is None and not is_canceled and not has_expired and not place:
             message = "queue unfinished task limit reached; retry later using the original identity"
             raise Refused("QUEUE_FULL", message, field="queue_id")
         if self._follows_stopping_task(task):
             task.state = TaskState.SCHEDULED
+        if task.sequence_key is not None and not task.is_placeholder:
+            task.place = place or len(self.tasks) + 1
+            if not place and task.sequence_key in heads(self.tasks):
+                task.state, task.due_at_turn, task.available_at = TaskState.SCHEDULED, task.available_at, _NEVER
         self.tasks[task.task_id] = task
         self.add_event(task, EventType.ACCEPTED)
         receipt = {**as_json(task, Receipt), "deduplicated": False}
@@ -402,6 +417,8 @@ class Store:
             burst_started_at=burst_started_at,
             sensitive=document.get("sensitive") or (None if parent is None else parent.sensitive),
             tags=tags_of_child(() if parent is None else parent.tags, submission["tags"]),
+            sequence_key=document.get("sequence_key"),
+            sequence_on_failure=submission["sequence_on_failure"],
         )
 
     def _parent(self, document: dict[str, Any]) -> TaskRow | None:
@@ -562,6 +579,7 @@ class Store:
                 self.move(task, TaskState.CANCELED)
             elif task.state in _NOT_STARTED and task.is_past_deadline(now):
                 self.move(task, TaskState.EXPIRED)
+        wake_heads(self.tasks, now)
         for task in self.tasks.values():
             if task.state is not TaskState.SCHEDULED:
                 continue
@@ -675,7 +693,7 @@ class Store:
         if ("task.replay", key) not in self.records and (holder := self._holder(resubmission)) is not None:
             detail = {"field": "unique_key", "reason": "is held by an unfinished task", "task_id": holder.task_id}
             raise Refused("FAILED_PRECONDITION", "an unfinished task has the same unique key", **detail)
-        receipt = self.accept("task.replay", key, resubmission | document)
+        receipt = self.accept("task.replay", key, resubmission | document, place=source.place if halts(source) else 0)
         if not receipt["deduplicated"]:
             task = self.tasks[receipt["task_id"]]
             task.replayed_from, task.tags = source.task_id, source.tags

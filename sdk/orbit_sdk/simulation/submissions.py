@@ -61,7 +61,7 @@ def read_submission(document: dict[str, Any], policy: Policy) -> dict[str, Any]:
     available_at = parse_instant(document["available_at"]) if "available_at" in document else None
     retry = _retry(document.get("retry", {"mode": "NEVER"}))
     normal = {"delay_ms": delay_ms, "available_at": available_at, "retry": retry, "debounce": _debounce(document)}
-    return {**document, **numbers, **normal, "tags": _tags(document)}
+    return {**document, **numbers, **normal, "tags": _tags(document), "sequence_on_failure": _on_failure(document)}
 
 
 def check_name(text: object, field: str) -> None:
@@ -107,6 +107,12 @@ def _tags(document: dict[str, Any]) -> tuple[str, ...]:
     except ConfigError as error:
         field, _, reason = str(error).partition(" ")
         raise invalid(field, reason) from None
+
+
+def _on_failure(document: dict[str, Any]) -> str | None:
+    """Check the sequence key, and return None for the default. `SubmitTask` has checked the rest."""
+    check_name(document.get("sequence_key", "-"), "sequence_key")
+    return "continue" if document.get("sequence_on_failure") == "continue" else None
 
 
 def _debounce(document: dict[str, Any]) -> dict[str, Any] | None:

@@ -10,7 +10,13 @@ from orbit_sdk.errors import IdempotencyConflict
 from orbit_sdk.models.tasks import Accepted, Receipt, SubmitTask
 from orbit_sdk.shared.call_digests import OPTIONS
 
-_MEMBERS = {"queue": "queue_id", "timeout": "attempt_timeout_ms", "expires_in": "expires_in_ms", "unique": "unique_key"}
+_MEMBERS = {
+    "queue": "queue_id",
+    "timeout": "attempt_timeout_ms",
+    "expires_in": "expires_in_ms",
+    "unique": "unique_key",
+    "sequence_on_failure": "sequence_key",
+}
 
 
 class Definition(NamedTuple):

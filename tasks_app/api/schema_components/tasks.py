@@ -6,6 +6,7 @@ from typing import Final
 from tasks_app import limits
 from tasks_app.api.schema_components.common import ANY, COUNT, KEY, OBJECT, POSITIVE, PRIORITY, REASON, STATE
 from tasks_app.domain.tasks.wait_reasons import Reason
+from tasks_app.rules.submission_request import CONTINUE, HALT
 from tasks_app.shared.tags import TAGS_MAX
 from tasks_app.states import REPLAYABLE, AttemptState, EventType
 from tasks_app.wire.json_schema import (
@@ -75,6 +76,14 @@ TASK_REQUEST: Final[Mapping[str, Schema]] = {
         {**array_of(ref("Name")), "maxItems": TAGS_MAX},
         "Names for the filter `tag`. Children and replays inherit them. A repeated submission does not change them.",
     ),
+    "sequence_key": described(
+        ref("Name"),
+        "A namespace's tasks with this key run one at a time, in the order of acceptance. Not allowed with `debounce`.",
+    ),
+    "sequence_on_failure": described(
+        one_of([HALT, CONTINUE]),
+        "With `halt`, the default, this task's failure stops its sequence until the task is replayed or dismissed.",
+    ),
     "parent_task_id": described(ref("Id"), "Must be sent together with `parent_fencing_token`."),
     "parent_fencing_token": STRING,
     "restore_token": described(
@@ -103,6 +112,8 @@ _TASK_RESPONSE: Final[Mapping[str, Schema]] = {
     "resource_key": ref("Name"),
     "fairness_key": ref("Name"),
     "unique_key": ref("Name"),
+    "sequence_key": ref("Name"),
+    "sequence_on_failure": described(one_of([HALT, CONTINUE]), "Omitted if it is `halt`."),
     "tags": described(array_of(ref("Name")), "Includes the inherited tags. Omitted if there are none."),
     "sensitive": described(BOOLEAN, "The payload is hidden, so `payload` is null."),
     "erased_at": described(ref("Instant"), "When the sensitive payload was erased."),
@@ -131,7 +142,7 @@ _TASK_RESPONSE: Final[Mapping[str, Schema]] = {
 _OPTIONAL_OF_TASK: Final = (
     "priority losses deadline_at attempt_timeout_ms resource_key fairness_key finished_at result error cancel_requested"
     " replayed_from replayed_as superseded_by plan_id parent_task_id yields waiting progress contents_hidden unique_key"
-    " sensitive erased_at tags"
+    " sensitive erased_at tags sequence_key sequence_on_failure"
 ).split()
 _NOT_IN_SUMMARY: Final = ("payload", "waiting", "progress", "contents_hidden")
 

@@ -6,7 +6,15 @@ from typing import TYPE_CHECKING, cast
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from tasks_app.databases.dialect import SUBSTITUTE_INDEXES, Dialect, Query, Rows, assignments, insert_statement
+from tasks_app.databases.dialect import (
+    SUBSTITUTE_INDEXES,
+    Dialect,
+    Query,
+    Rows,
+    assignments,
+    insert_statement,
+    placeholders,
+)
 
 if TYPE_CHECKING:
     from tasks_app.databases.mysql.base import DatabaseWrapper
@@ -51,6 +59,10 @@ class MySQLDialect(Dialect):
         rows = f"{listed} listed STRAIGHT_JOIN {table}{self.force_primary_key()} ON {key} = listed_id WHERE {where}"
         lock = f"FOR UPDATE /*!80000 OF {table} */ SKIP LOCKED"  # MySQL needs OF here, and MariaDB lacks it.
         return f"SELECT {columns} FROM {rows} LIMIT %s {lock}", [json.dumps(row_ids), count]
+
+    def delete_by_id(self, table: str, key: str, row_ids: Collection[str]) -> Query:
+        rows = f"{table}{self.force_primary_key()} WHERE {key} IN ({placeholders(row_ids)})"
+        return f"DELETE {table} FROM {rows}", sorted(row_ids)  # Only this form takes an index hint.
 
     def null_order(self, column: str) -> str:
         return ""

@@ -13,6 +13,7 @@ from tasks_app.domain.tasks.attempts.finishing import expire_lease
 from tasks_app.domain.tasks.placeholders import IS_PLACEHOLDER_SQL
 from tasks_app.domain.tasks.restored import make_unknown
 from tasks_app.domain.tasks.rows import TaskRow, lock
+from tasks_app.domain.tasks.sequences import IS_BEHIND_SQL, is_behind
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tasks.workflows.steps import open_step_as_details
 from tasks_app.domain.upkeep.checks import walk
@@ -21,20 +22,22 @@ from tasks_app.rules.restores import RESTORED
 from tasks_app.states import FINAL_STATES, AttemptState, EventType, Steps, StepState, TaskState
 
 BATCH_TASKS: Final = 100
-# A signal or the end of a child may have woken a task that was not due.
+# A signal, or the end of a child or of a sequence's head, may have woken a task that was not due.
 _AFFECTED: Final = (
     "SELECT t.task_id, t.state, t.retry_mode, t.steps FROM orbit_task t"
     " LEFT JOIN orbit_wait w ON w.task_id = t.task_id AND w.attempt = t.attempts"
+    " LEFT JOIN orbit_sequence_place p ON p.task_id = t.task_id"
     " WHERE t.task_id > %s AND t.task_id <= %s AND t.fencing_token < %s"
     " AND t.state <> 'SUCCEEDED' AND t.replayed_as IS NULL"
-    " AND (t.state <> 'SCHEDULED' OR t.available_at <= %s OR w.signals <> '[]' OR w.child_id IS NOT NULL)"
+    " AND (t.state <> 'SCHEDULED' OR t.available_at <= %s OR w.signals <> '[]' OR w.child_id IS NOT NULL"
+    f" OR ({IS_BEHIND_SQL} AND COALESCE(p.due_at, 0) <= %s))"
     f" AND (t.state <> 'SCHEDULED' OR NOT {IS_PLACEHOLDER_SQL})"
 )
 
 
 def recover(period: LostPeriod, *, dry_run: bool) -> Counter[Fate]:
     counts: Counter[Fate] = Counter()
-    rows = walk(_AFFECTED, period.token, period.ended_at)
+    rows = walk(_AFFECTED, period.token, period.ended_at, period.ended_at)
     while fates := {task_id: _fate(*columns) for task_id, *columns in islice(rows, BATCH_TASKS)}:
         counts.update(fates.values())
         if not dry_run:
@@ -58,6 +61,8 @@ def _recover_in(tx: Tx, *, fates: Mapping[str, Fate], token: int) -> None:
     # A step that had no effect before the backup may have been tried again, so it counts as new.
     Step.objects.filter(task_id__in=[row.task_id for row in rows], state=StepState.UNDONE).update(begun_at=None)
     for row in rows:
+        if is_behind(row):
+            continue  # A sweep sees its raised token when its turn has come.
         if fates[row.task_id] is Fate.UNKNOWN:
             details = open_step_as_details(row.task_id) if row.steps == Steps.OPEN else None
             make_unknown(ledger, row, step_details=details)

@@ -86,8 +86,8 @@ def recover(period: LostPeriod, entries: Sequence[Entry], *, dry_run: bool) -> t
         for entry in batch:
             try:
                 fate = _fate(period, entry)
-                if fate is Fate.NOT_DUE and not entry.task_id:
-                    continue  # Its relay sends it as usual.
+                if fate is Fate.NOT_DUE and not entry.task_id and _without_queue(entry).sequence_key is None:
+                    continue  # Its relay sends it as usual. In a sequence, later entries would pass it.
                 outcomes[entry.key] = fate
                 if not dry_run:
                     original = submission_of(principal, queue_ids, entry.key, entry.request)

@@ -11,7 +11,19 @@ from django.db.models import Case, Exists, F, OuterRef, Q, QuerySet, Subquery, V
 
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.tenants.credentials import Principal
-from tasks_app.models import Attempt, FairnessKey, Handler, HandlerPause, Inquiry, Namespace, Plan, Queue, Task, Wait
+from tasks_app.models import (
+    Attempt,
+    FairnessKey,
+    Handler,
+    HandlerPause,
+    Inquiry,
+    Namespace,
+    Plan,
+    Queue,
+    Task,
+    TaskSequence,
+    Wait,
+)
 from tasks_app.states import Lane, TaskState
 
 
@@ -57,6 +69,7 @@ def find(
 
     unswept = tasks.filter(application_id=namespace.application_id, wake_at__lte=now_us)
     plans = Plan.objects.filter(namespace=namespace, next_fire_at__lte=now_us)
+    sequences = TaskSequence.objects.filter(namespace_id=namespace.pk, recheck_at__lte=now_us)
     live_child = Task.objects.filter(pk=OuterRef("child_id"), finished_at=None)
     # Not a join, which could begin by reading every task of the queues.
     waits = Wait.objects.alias(queue=Subquery(Task.objects.filter(pk=OuterRef("task_id")).values("queue_id")))
@@ -68,7 +81,7 @@ def find(
 
     kind = Case(
         When(Exists(running) | Exists(reserved) | Exists(ready), then=Value(Due.TASKS.value)),
-        When(Exists(unswept) | Exists(plans) | Exists(parents), then=Value(Due.MAINTENANCE.value)),
+        When(Exists(unswept) | Exists(plans) | Exists(parents) | Exists(sequences), then=Value(Due.MAINTENANCE.value)),
         When(Exists(held_back), then=Value(Due.TASKS.value)),
         When(Exists(inquiries.filter(is_to_be_asked | is_being_asked)), then=Value(Due.INQUIRIES.value)),
         default=Value(Due.NOTHING.value),

@@ -12,6 +12,7 @@ from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.instants import US_PER_MS, from_datetime
 from tasks_app.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
 from tasks_app.models import Task
+from tasks_app.rules.submission_request import SubmitRequest
 
 _DELAY_US: Final = PLACEHOLDER_DELAY_MS * US_PER_MS
 _EXPIRES_IN_US: Final = PLACEHOLDER_EXPIRES_IN_MS * US_PER_MS
@@ -24,6 +25,10 @@ IS_PLACEHOLDER: Final = Q(
 IS_PLACEHOLDER_SQL: Final = (
     f"(t.available_at = t.created_at + {_DELAY_US} AND COALESCE(t.deadline_at, 0) = t.created_at + {_EXPIRES_IN_US})"
 )
+
+
+def is_placeholder_request(request: SubmitRequest) -> bool:
+    return (request.delay_ms, request.expires_in_ms) == (PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS)
 
 
 def is_placeholder(task: Task | TaskRow) -> bool:

@@ -51,6 +51,8 @@ class TaskView:
     unique_key: str | None = None
     is_sensitive: bool | None = None
     tags: tuple[str, ...] = ()
+    sequence_key: str | None = None
+    sequence_continues: bool | None = None
     # Fields that are empty for a new task:
     revision: int = 1
     attempts: int = 0
@@ -73,7 +75,7 @@ _COLUMNS: Final = (
     "t.task_id, t.queue_id, h.handler, h.handler_version, t.payload_version, {payload}, t.priority, t.state,"
     " t.available_at, t.deadline_at, t.attempt_timeout_ms, k.resource_key, t.plan_id, t.parent_task_id, t.created_at,"
     " t.updated_at, t.retry_mode, t.retry_on_request, t.max_attempts, t.initial_backoff_ms, t.max_backoff_ms,"
-    " t.multiplier, t.fairness_key, t.unique_key, t.is_sensitive, t.tags,"
+    " t.multiplier, t.fairness_key, t.unique_key, t.is_sensitive, t.tags, t.sequence_key, t.sequence_continues,"
     " t.revision, t.attempts, t.losses, t.yields, t.finished_at, t.cancel_requested_at,"
     " t.replayed_from, t.replayed_as, {result}, t.error, t.superseded_by, t.erased_at"
 )

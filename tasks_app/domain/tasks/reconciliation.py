@@ -10,6 +10,7 @@ from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction, run_transaction
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks.rows import TaskRow, lock_own, require_revision, wrong_state
+from tasks_app.domain.tasks.sequences import BEHIND_MESSAGE, is_behind
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tasks.workflows import steps
 from tasks_app.domain.tenants.credentials import Principal
@@ -138,6 +139,8 @@ def _outcome(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor) -> tu
         return TaskState.CANCELED, changes  # the cancellation was deferred while the outcome was unknown
     if is_automatic and row.is_past_deadline(ledger.tx.now_us):
         return TaskState.EXPIRED, changes
+    if is_behind(row):  # It was canceled or has expired after a restore.
+        raise wrong_state(row, "cannot be retried yet", BEHIND_MESSAGE)
     changes |= {"available_at": ledger.tx.now_us, "cancel_requested_at": None}
     changes["max_attempts"] = row.max_attempts + 1 if step_changes else max(row.max_attempts, row.attempts + 1)
     if row.is_past_deadline(ledger.tx.now_us):

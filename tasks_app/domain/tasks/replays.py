@@ -26,7 +26,7 @@ from tasks_app.databases.transactions import (
 )
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.tasks import idempotency_locks, restored
+from tasks_app.domain.tasks import idempotency_locks, restored, sequences
 from tasks_app.domain.tasks.cancellation import cancel_locked
 from tasks_app.domain.tasks.origins import origin_of
 from tasks_app.domain.tasks.reads import TaskView
@@ -53,7 +53,7 @@ from tasks_app.limits import (
 from tasks_app.models import Child, Failure, Handler, IdempotencyRecord, Operation, Task, Wait
 from tasks_app.observability import telemetry
 from tasks_app.rules.retries import NEVER, RetryPolicy, mode_of
-from tasks_app.rules.submission_request import SubmitRequest, priority_range, unique_key_after_edit
+from tasks_app.rules.submission_request import CONTINUE, SubmitRequest, priority_range, unique_key_after_edit
 from tasks_app.shared.messages import NO_SUCH_TASK
 from tasks_app.shared.tags import decode_tags
 from tasks_app.states import FINAL_STATES, NOT_STARTED, REPLAYABLE, Action, EventType, RetryMode, Steps, TaskState
@@ -136,6 +136,7 @@ def replay(
         handler_ref=handler_ref,
         fencing_token=restored.token_of_replay(source),
         if_held=IfHeld.REFUSE,
+        resumes_sequence=sequences.halts(source),
     )
     try:
         return accept(principal, submission).receipt
@@ -166,6 +167,8 @@ def _replay_request(task: Task, priority: int, delay_ms: int | None, payload: st
         resource_key=None if task.resource is None else task.resource.resource_key,
         fairness_key=task.fairness_key,
         unique_key=unique_key,
+        sequence_key=task.sequence_key,
+        sequence_on_failure=CONTINUE if task.sequence_continues else None,
         sensitive=bool(task.is_sensitive),
     )
 
@@ -267,6 +270,9 @@ def undo(principal: Principal, source_id: str, *, actor: Actor) -> None:
             raise errors.FailedPrecondition.about("task_id", "has started", message, task_id=new.task_id)
         if Child.objects.filter(child_id=new.task_id).exists():
             raise errors.FailedPrecondition("a parent task is waiting for the new task: cancel it instead")
+        if source.sequence_key is not None and sequences.halts(Task.objects.get(pk=source_id)):
+            sequences.lock(tx, [sequences.sequence_id(source.namespace_id, source.sequence_key)])
+            sequences.hand_over(tx, new.task_id, source_id)
         cancel_locked(tx, new, revision=new.revision, reason="the replay was undone", actor=actor)
         Failure.objects.filter(pk=new.task_id).delete()  # The original's failure stands, and has been reported.
         ledger = Ledger(tx)
@@ -294,6 +300,7 @@ def dismiss(principal: Principal, task_id: str, *, revision: int, reason: str, a
             require_revision(row, revision)
             ledger = Ledger(tx)
             ledger.note(row, event=EventType.DISMISSED, data={"reason": reason}, changes={"dismissed_at": tx.now_us})
+            ledger.sequences.note_end(row, leaves=True)
             ledger.write_audit(actor, "task.dismiss", row, revision=revision, reason=reason)
             ledger.flush()
 

@@ -62,6 +62,8 @@ class TaskRow:
     is_sensitive: bool | None
     retry_on_request: bool | None
     tags: str | None = None  # as stored; see `decode_tags`
+    sequence_key: str | None = None
+    sequence_continues: bool | None = None
 
     @property
     def attempt_timeout_at(self) -> int | None:

@@ -12,7 +12,7 @@ from tasks_app.databases.dialect import Query
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.tasks import reads, rows
+from tasks_app.domain.tasks import reads, rows, sequences
 from tasks_app.domain.tasks.placeholders import IS_PLACEHOLDER_SQL, is_placeholder
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tasks.workflows import waits
@@ -71,6 +71,8 @@ def _make_due(ledger: Ledger, row: rows.TaskRow, revision: int, reason: str | No
         raise rows.wrong_state(row, "cannot be run now", message)
     if is_placeholder(row):
         raise rows.wrong_state(row, "cannot be run now", _CANCELED)
+    if sequences.is_behind(row):
+        raise rows.wrong_state(row, "cannot be run now", sequences.BEHIND_MESSAGE)
     rows.require_revision(row, revision)  # A task that has failed again keeps its new backoff.
     if row.state is not TaskState.SCHEDULED or row.available_at <= now_us:
         return
@@ -112,7 +114,7 @@ def select_page(
     conditions: list[Query] = [
         ("(t.lane = %s OR t.attempts = 0)" if criteria.delayed else "t.lane = %s", [Lane.BACK_OFF.value]),
         ("t.available_at > %s", [as_of]),
-        (f"NOT {IS_PLACEHOLDER_SQL}", []),
+        (f"NOT {IS_PLACEHOLDER_SQL} AND NOT {sequences.IS_BEHIND_SQL}", []),
     ]
     if criteria.error_code is not None:
         conditions.append(("t.error_code = %s", [criteria.error_code]))

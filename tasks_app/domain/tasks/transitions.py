@@ -3,7 +3,7 @@
 Callers decide on the new state and call `Ledger.move`. The ledger collects the updates, events, attempts, permits and
 counters of all tasks in the transaction, and writes them in the documented lock order:
 
-    task rows (locked by the operation) -> [inserts] -> resource keys -> queue rows -> parts -> application rows
+    tasks (locked by the operation) -> sequences -> [inserts] -> resource keys -> queues -> parts -> applications
 
 The rows of fairness keys are protected by the lock on their queue's row. Changes to their order may be deferred.
 
@@ -31,7 +31,7 @@ from tasks_app.domain.fairness.changes import Group, KeyChanges
 from tasks_app.domain.limits import count_parts, resource_keys
 from tasks_app.domain.limits.holds import Holds
 from tasks_app.domain.limits.quotas import counter_statements
-from tasks_app.domain.tasks import failure_watches, inquiry_rows
+from tasks_app.domain.tasks import failure_watches, inquiry_rows, sequences
 from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.observability import tallies, telemetry
 from tasks_app.rules.attempt_items import UNDECLARED, Declaration, Starter
@@ -82,6 +82,7 @@ class Ledger:
         self._events: list[EventRow] = []
         self._begun: dict[str | None, Sequence[Any]] = {}  # by attempt
         self._resources = resource_keys.Changes()
+        self.sequences = sequences.Changes()
         self._hints: list[Hint] = []
         self._ended: list[TaskState] = []
         self._failed: list[str] = []
@@ -126,6 +127,7 @@ class Ledger:
             columns.setdefault("lane", (Lane.BACK_OFF if to is TaskState.SCHEDULED else Lane.OPEN).value)
         if to in FINAL_STATES:
             columns["finished_at"] = self.tx.now_us
+            self.sequences.note_end(task, leaves=to is not TaskState.FAILED or bool(task.sequence_continues))
             if task.parent_task_id is not None:
                 self.hint(Hint(HintKind.CHILD_ENDED, namespace_id=task.namespace_id, task_id=task.parent_task_id))
         if to in FINAL_STATES or to is TaskState.UNKNOWN:
@@ -237,14 +239,16 @@ class Ledger:
 
     @property
     def makes_tasks_claimable(self) -> bool:
-        """Whether the next flush requeues a task, or may hand a resource key to its next waiter."""
-        return bool(self._resources) or any(hint.kind is HintKind.WORK_ADDED for hint in self._hints)
+        """Whether the next flush requeues a task, or may wake the next one of a resource key or sequence."""
+        return bool(self._resources or self.sequences) or any(hint.kind is HintKind.WORK_ADDED for hint in self._hints)
 
     def flush(self, *, is_last: bool = True) -> None:
         """Writes everything collected so far. Raises StaleGuard, or RunningLimit from the counters and keys.
 
         The counters and fairness keys wait for the transaction's last flush: they come last in the lock order.
         """
+        if self.sequences:
+            self._advance_sequences()
         if self._audit_entries:
             self.also(*insert_statement("orbit_audit_entry", AUDIT_COLUMNS, self._audit_entries))
         update = [_update_tasks(self.tx, self._updates)] if self._updates else []
@@ -264,6 +268,15 @@ class Ledger:
             adds_work = any(hint.kind is HintKind.WORK_ADDED for hint in self._hints)
             self.tx.after_commit(partial(announcer.announce, adds_work=adds_work))
         self._reset()
+
+    def _advance_sequences(self) -> None:
+        turns, writes = sequences.advance(self.tx, self.sequences)
+        self._statements += writes
+        for task, available_at, is_ready in turns:
+            if is_ready:
+                self.move(task, TaskState.READY, changes={"available_at": available_at})
+            else:
+                self.note(task, changes={"available_at": available_at})
 
     def _history_writes(self) -> list[Query]:
         """Returns the statements that write the attempts, the events and the watched failures."""
@@ -356,6 +369,8 @@ class Ledger:
         if (task.state, task.fencing_token) != expected:
             raise StaleGuard(f"task {task.task_id} was changed through another copy of its row")
         update.columns.update(columns)
+        if task.sequence_key is not None:
+            self.sequences.tasks[task.task_id] = task
 
     def _count(self, task: TaskRow, before: TaskState, to: TaskState) -> None:
         unfinished = -1 if to in FINAL_STATES else 0

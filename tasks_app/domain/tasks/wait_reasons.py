@@ -10,17 +10,18 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Final
 
-from django.db.models import Count, Q
+from django.db.models import Count, Q, Subquery
 
 from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import Tx, database_now_us, reading
 from tasks_app.domain.limits import key_gates, paused_handlers
 from tasks_app.domain.limits.gates import Gate
 from tasks_app.domain.limits.key_gates import KeyHold
+from tasks_app.domain.tasks import sequences
 from tasks_app.domain.tenants.applications import budget_of
 from tasks_app.domain.tenants.handlers import pause_of
 from tasks_app.instants import format_rfc3339, from_datetime, to_datetime
-from tasks_app.models import Application, Attempt, Child, Queue, Task, Wait
+from tasks_app.models import Application, Attempt, Child, Queue, Task, TaskSequence, Wait
 from tasks_app.states import HOLDS_RESOURCE_KEY, LEASED, WAITING, Lane, Steps, TaskState
 
 AHEAD_MAX: Final = 1000  # tasks ahead are counted up to this number
@@ -30,6 +31,7 @@ HOLDERS_MAX: Final = 10
 class Reason(Enum):
     """The reasons for waiting, in the order in which they are checked."""
 
+    SEQUENCE = "SEQUENCE"
     WAITS = "WAITS"
     SNOOZED = "SNOOZED"
     NOT_DUE = "NOT_DUE"
@@ -99,6 +101,8 @@ def explain(task_id: str) -> Waiting | None:
     task = waiting.select_related(*related).defer("payload", "error").first()
     if task is None:
         return None
+    if task.sequence_key is not None and sequences.is_behind(task):
+        return _by_sequence(task.namespace_id, task.sequence_key)
     now_us = database_now_us()
     now = to_datetime(now_us)
     if task.available_at > now:
@@ -142,6 +146,16 @@ def explain(task_id: str) -> Waiting | None:
     if task.fairness_key is not None:
         place["fairness_key"] = task.fairness_key
     return Waiting(Reason.BEHIND_OTHERS, place)
+
+
+def _by_sequence(namespace_id: str, key: str) -> Waiting | None:
+    sequence = TaskSequence.objects.filter(pk=sequences.sequence_id(namespace_id, key))
+    head = Task.objects.filter(pk=Subquery(sequence.values("head_id"))).values_list("pk", "state").first()
+    if head is None:
+        return None
+    head_id, state = head
+    detail = {"sequence_key": key, "head_task_id": head_id, "head_state": state, "halted": state == TaskState.FAILED}
+    return Waiting(Reason.SEQUENCE, detail)
 
 
 def _is_snoozed(task: Task) -> bool:

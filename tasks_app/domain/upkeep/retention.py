@@ -12,6 +12,7 @@
     deleted plans  like dead tasks          the deletion          the deletion of its firings
     bursts     no time                      the end of the newest task of a debounced burst
     unique keys   no time                   the end of the task that held the key
+    sequences  no time                      the end of a head on a server that does not know sequences
     joined calls  ORBIT_RETAIN_TASKS        the call              the deletion of the task
     audit      ORBIT_RETAIN_AUDIT           the entry
       submissions  ORBIT_RETAIN_SUBMISSION_AUDIT  the entry       (like `audit` if the task is unfinished by then)
@@ -46,7 +47,7 @@ from tasks_app.domain import audit
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.reports import throughput
 from tasks_app.domain.tasks.stopping import with_key_of_stopping_task
-from tasks_app.domain.upkeep import deleted_plans, short_history
+from tasks_app.domain.upkeep import deleted_plans, sequences, short_history
 from tasks_app.domain.upkeep.checks import Row
 from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime
 from tasks_app.limits import MS_PER_DAY
@@ -56,6 +57,7 @@ from tasks_app.models import (
     Child,
     PlanFiring,
     RunTally,
+    SequencePlace,
     Task,
     Throughput,
     UniqueKey,
@@ -162,15 +164,17 @@ def dead_letters_days() -> int:
 def _find_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
     """Tasks that ended before the cutoff; only so many that their attempts fit into one statement too."""
     dead_cutoff = cutoff - (dead_letters_days() - settings.ORBIT.retain_tasks_days) * US_PER_DAY
-    columns = "finished_at, attempts, attention, replayed_as"
+    columns = "finished_at, attempts, attention, sequence_key, replayed_as"
     rows, last = _oldest(tx, "orbit_task", "task_id", columns, after, cutoff, size)
     # A task stays as long as its replay: projects delete the completion records that predate all of Orbit's tasks.
     replay_ids = [replay_id for *_, replay_id in rows if replay_id is not None]
     replays = set(with_ids(Task, replay_ids).values_list("pk", flat=True)) if replay_ids else set()
+    dead_ids = [task_id for task_id, *_, attention, sequence_key, _ in rows if attention and sequence_key]
+    halting = set(with_ids(SequencePlace, dead_ids).values_list("pk", flat=True)) if dead_ids else set()
     expired: list[str] = []
     attempts = 0
-    for task_id, finished_at, starts, attention, replay_id in rows:
-        if replay_id in replays:
+    for task_id, finished_at, starts, attention, _, replay_id in rows:
+        if replay_id in replays or task_id in halting:
             continue
         if finished_at is None or finished_at >= (cutoff if attention is None else dead_cutoff):
             continue
@@ -397,6 +401,7 @@ register(Kind("firings", lambda: settings.ORBIT.retain_tasks_days, _find_firings
 register(Kind("deleted plans", dead_letters_days, deleted_plans.find, deleted_plans.delete, scans_table=True))
 register(_keys_of_tasks("bursts", Burst, "orbit_burst", "burst_id"))
 register(_keys_of_tasks("unique keys", UniqueKey, "orbit_unique_key", "key_id"))
+register(Kind("sequences", lambda: 0, sequences.find_outdated, sequences.request_rechecks))
 register(Kind("joined calls", lambda: settings.ORBIT.retain_tasks_days, _find_joined_calls, _delete_joined_calls))
 register(aged("audit", "orbit_audit_entry", "audit_id", lambda: settings.ORBIT.retain_audit_days))
 register(

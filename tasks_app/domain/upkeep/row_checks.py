@@ -9,6 +9,7 @@ from django.conf import settings
 
 from tasks_app import ids
 from tasks_app.databases.transactions import reading
+from tasks_app.domain.upkeep import sequences
 from tasks_app.domain.upkeep.checks import Finding, register, sql_list, walk, walk_resource_keys
 from tasks_app.domain.upkeep.retention import cutoff_of, submissions_audited_from
 from tasks_app.instants import US_PER_MS
@@ -247,3 +248,4 @@ def feed() -> Iterator[Finding]:
 def register_checks() -> None:
     for check in (attempts, leases, ownership, debounce, revisions, receipts, lanes, feed):
         register(check.__name__, check)
+    register("sequences", sequences.check)

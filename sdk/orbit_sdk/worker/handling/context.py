@@ -66,6 +66,7 @@ class OfferedTask:
     priority: int = 0
     attempt_timeout_ms: int | None = None
     resource_key: str | None = None
+    sequence_key: str | None = None
     parent_task_id: str | None = None
     tags: Sequence[str] = ()
     origin: str | None = None  # identifies the work across replays, for the completion record of an atomic task

@@ -13,6 +13,7 @@ class CallingTask(Protocol):
     handler: str
     attempt: int
     origin: str | None
+    sequence_key: str | None
 
     @property
     def available_at(self) -> datetime: ...

@@ -11,7 +11,7 @@ from orbit_sdk.encoding.typed_marks import unwrapped
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.models.debounce import Debounce
 from orbit_sdk.models.tags import checked_tags
-from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
+from orbit_sdk.models.tasks import RetryPolicy, SequenceOnFailure, SubmitTask
 from orbit_sdk.worker.workflows.caller import Caller
 from orbit_sdk.worker.workflows.publishing import ChildOutcome, ChildPublisher
 
@@ -42,6 +42,8 @@ class ChildOptions(TypedDict, total=False):
     debounce: Debounce | None
     sensitive: bool
     tags: Sequence[str]
+    sequence_key: str | None
+    sequence_on_failure: SequenceOnFailure | None
 
 
 def build_child(parent: Parent, handler: str | TaskDefinition, payload: Any, options: ChildOptions) -> SubmitTask:
@@ -123,5 +125,8 @@ def adopt(parent: Parent, children: Iterable[SubmitTask]) -> list[SubmitTask]:
         if child.unique_key is not None:
             reason = "cannot be used in gather(), because the task that holds the key may not be a child of this one"
             raise InvalidRequest(f"children[{number}].unique_key", reason)
+        if child.sequence_key is not None and child.sequence_key == parent.task.sequence_key:
+            reason = "must differ from that of this task, because each would wait for the other"
+            raise InvalidRequest(f"children[{number}].sequence_key", reason)
         adopted.append(replace(child, parent_task_id=task_id, parent_fencing_token=parent.fencing_token))
     return adopted

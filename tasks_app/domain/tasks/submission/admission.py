@@ -18,7 +18,7 @@ from tasks_app.domain.tasks import idempotency_locks, standing_cancels, stopping
 from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.domain.tasks.rows import TaskRow, lock
 from tasks_app.domain.tasks.standing_cancels import Order
-from tasks_app.domain.tasks.submission import duplicates
+from tasks_app.domain.tasks.submission import duplicates, sequence_places
 from tasks_app.domain.tasks.submission.bursts import Bursts, lock_bursts
 from tasks_app.domain.tasks.submission.unique_keys import UniqueKeys, lock_unique_keys, new_task_id
 from tasks_app.domain.tasks.submission.values import (
@@ -37,7 +37,14 @@ from tasks_app.domain.tenants.queues import queue_deleted
 from tasks_app.errors import OrbitError
 from tasks_app.rules.debounce import OpenBurst
 from tasks_app.rules.restores import may_have_run
-from tasks_app.rules.submission_request import SubmitRequest, resolve_times, semantic_fault, time_fault, time_of_call
+from tasks_app.rules.submission_request import (
+    CONTINUE,
+    SubmitRequest,
+    resolve_times,
+    semantic_fault,
+    time_fault,
+    time_of_call,
+)
 from tasks_app.shared.tags import decode_tags, tags_of_child
 from tasks_app.states import Policy, TaskState
 
@@ -79,14 +86,14 @@ class Snapshot(NamedTuple):
 
 def to_candidates(principal: Principal, submissions: Sequence[Submission]) -> list[Candidate]:
     """Pairs each submission with its validation error, if it has one."""
-    return [Candidate(submission, semantic_fault(submission.request, principal.policy)) for submission in submissions]
+    return [Candidate(one, semantic_fault(one.request, principal.policy) or one.held_back) for one in submissions]
 
 
 def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> tuple[list[Outcome], list[NewTask]]:
     """Returns the outcomes of the first candidates, and the tasks to insert for them. Raises KeyTaken.
 
     It stops at a candidate whose outcome depends on whether an earlier one commits: one that repeats an earlier key, or
-    that no longer fits a quota because of the earlier ones.
+    that no longer fits a quota because of the earlier ones. It also stops at one behind a refusal in its sequence.
     """
     outcomes: list[Outcome] = []
     new_by_key: dict[str, NewTask] = {}
@@ -95,6 +102,8 @@ def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> tuple[
     for candidate in candidates:
         submission = candidate.submission
         if submission.key in new_by_key or submission.key in snapshot.unique_keys.joined:
+            break
+        if sequence_places.follows_refusal(submission, refused_with_unused_key):
             break
         try:
             accepted = _decide(tx, snapshot, candidate)
@@ -114,7 +123,7 @@ def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> tuple[
                 snapshot.bursts.add(expired)
         elif accepted.task is not None:
             queue_id = accepted.task.queue_id
-            if snapshot.bursts.open_for(submission.request) is None and submission.recovered_id is None:
+            if snapshot.bursts.open_for(submission.request) is None and not submission.ignores_quotas:
                 if snapshot.queues[queue_id].quota_error(added_by_queue[queue_id], added_by_queue.total()) is not None:
                     break
                 added_by_queue[queue_id] += 1
@@ -150,6 +159,7 @@ def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
     _raise_if_error(time_fault(request, time_of_call(tx.now_us, submission.periods_start_at), burst))
     _require_parent_in_scope(snapshot, request)
     parent = _require_running_parent(tx, snapshot, request)
+    sequence_places.require_other_key_than_ancestors(request, parent)
 
     task = _build_task(tx, submission, _priority(snapshot, request, parent), parent, burst)
     canceled_by = cancel_of_late_child(parent) or _covering_cancel(snapshot, submission, task)
@@ -163,7 +173,7 @@ def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
         submission.before_insert(tx, task)
     _raise_if_error(snapshot.unique_keys.refusal(submission))
     adds_unfinished_task = burst is None and canceled_by is None and not NewTask(submission, task).has_expired
-    if adds_unfinished_task and submission.recovered_id is None:
+    if adds_unfinished_task and not submission.ignores_quotas:
         _raise_if_error(queue.quota_error())
     return Accepted(Receipt(task.task_id, task.queue_id, task.created_at, deduplicated=False), task, canceled_by)
 
@@ -293,6 +303,8 @@ def _build_task(
         retry=request.retry,
         fairness_key=_fairness_key(request, parent),
         unique_key=request.unique_key,
+        sequence_key=request.sequence_key,
+        sequence_continues=request.sequence_on_failure == CONTINUE or None,
         is_sensitive=request.sensitive or (parent is not None and parent.is_sensitive),
         tags=submission.replayed_tags or tags_of_child(decode_tags(parent.tags) if parent else (), request.tags),
     )

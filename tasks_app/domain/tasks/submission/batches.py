@@ -11,6 +11,7 @@ from typing import Final, Self
 
 from tasks_app.databases.transactions import is_database_unavailable, seconds_left, transaction_deadline
 from tasks_app.domain.tasks.fallbacks import log_fallback
+from tasks_app.domain.tasks.submission.sequence_places import remaining_items
 from tasks_app.domain.tasks.submission.submission import Outcome, Receipt, Submission, accept_some
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import OrbitError, Unauthenticated, Unavailable
@@ -61,7 +62,7 @@ def accept_all(
     while len(results) < len(submissions):
         if any(result.ends_batch for result in results) or is_over():
             break
-        remaining = submissions[len(results) :]
+        remaining = remaining_items(submissions, [result.error for result in results])
         group = remaining[:1] if one_by_one else remaining
         try:
             outcomes = _accept_group(principal, group)

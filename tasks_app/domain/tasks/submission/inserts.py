@@ -16,7 +16,7 @@ from tasks_app.domain.tasks.origins import child_origin, new_origin
 from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.domain.tasks.references import reference_of
 from tasks_app.domain.tasks.rows import TaskRow, from_columns
-from tasks_app.domain.tasks.submission import duplicates
+from tasks_app.domain.tasks.submission import duplicates, sequence_places
 from tasks_app.domain.tasks.submission.admission import Snapshot
 from tasks_app.domain.tasks.submission.immediate_claim import ImmediateClaim
 from tasks_app.domain.tasks.submission.registry import References, require_references
@@ -32,7 +32,7 @@ from tasks_app.shared.tags import encode_tags
 from tasks_app.states import NOT_STARTED, EventType, Lane, Policy, RetryMode, Steps, TaskState
 
 _Row = Sequence[Any]
-_TASK_COLUMNS = (*TASK_INSERT_COLUMNS, "is_sensitive", "retry_on_request", "tags")
+_TASK_COLUMNS = (*TASK_INSERT_COLUMNS, "is_sensitive", "retry_on_request", "tags", "sequence_key", "sequence_continues")
 
 
 class _Rows(NamedTuple):
@@ -51,7 +51,7 @@ def write_tasks(tx: Tx, snapshot: Snapshot, new_tasks: Sequence[NewTask], claim:
     Raises Unregistered at the first use of a handler or resource key, KeyTaken after a race for a debounce key,
     QueueFull, ApplicationFull and ClaimFailed.
     """
-    ledger = Ledger(tx, checks_limits=not all(new.submission.recovered_id for new in new_tasks))
+    ledger = Ledger(tx, checks_limits=not all(new.submission.ignores_quotas for new in new_tasks))
     principal = snapshot.principal
     references = require_references(principal.namespace_id, [new.task for new in new_tasks], snapshot.resource_refs)
     added = _add_tasks(ledger, snapshot, new_tasks, references)
@@ -74,8 +74,9 @@ def _add_tasks(
     tx, principal, bursts = ledger.tx, snapshot.principal, snapshot.bursts
     tasks = [new.task for new in new_tasks]
     bursts.store(tx)
+    places = sequence_places.assign(tx, principal.namespace_id, new_tasks)
     rows = [_rows_of(tx, principal, new, references, _origin(tx, snapshot, new)) for new in new_tasks]
-    inserts = tx.dialect.combine_writes([*_task_inserts(tx, rows), *_related_inserts(principal, rows, tasks)])
+    inserts = tx.dialect.combine_writes([*_task_inserts(tx, rows), *_related_inserts(principal, rows, tasks), *places])
     added = {row.task["task_id"]: _as_stored(row.task) for row in rows}
     for task in added.values():
         ledger.add(task)
@@ -247,6 +248,8 @@ def _task_row(tx: Tx, principal: Principal, new: NewTask, references: References
         "parent_task_id": task.parent_task_id,
         "fairness_key": task.fairness_key,
         "unique_key": task.unique_key,
+        "sequence_key": task.sequence_key,
+        "sequence_continues": task.sequence_continues,
         "tags": encode_tags(task.tags),
         "is_sensitive": True if task.is_sensitive else None,
         "expires_in_ms": submission.request.expires_in_ms,

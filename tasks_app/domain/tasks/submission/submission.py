@@ -13,14 +13,15 @@ submission has an idempotency key, and one of these outcomes:
 from collections.abc import Sequence
 from contextlib import closing
 from functools import partial
+from itertools import takewhile
 
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import UNAVAILABLE_ERRORS, CommitOutcomeUnknown, Tx, run_insert_transaction
-from tasks_app.domain.tasks.submission import admission, inserts, registry
+from tasks_app.domain.tasks.submission import admission, inserts, registry, sequence_places
 from tasks_app.domain.tasks.submission.immediate_claim import ClaimFailed, ImmediateClaim
 from tasks_app.domain.tasks.submission.values import Accepted, Candidate, IfHeld, KeyTaken, Outcome, Receipt, Submission
 from tasks_app.domain.tenants.credentials import Principal
-from tasks_app.errors import OrbitError, PermissionDenied, Unauthenticated, Unavailable
+from tasks_app.errors import IdempotencyConflict, OrbitError, PermissionDenied, Unauthenticated, Unavailable
 from tasks_app.limits import PAYLOAD_BYTES_MAX
 from tasks_app.observability import telemetry
 
@@ -38,8 +39,9 @@ def accept(principal: Principal, submission: Submission) -> Accepted:
 def accept_some(principal: Principal, submissions: Sequence[Submission]) -> list[Outcome]:
     """Handles as many submissions as fit into one transaction, and returns `Accepted` or an error for each of those.
 
-    It handles at least the first, but large payloads, a repeated key or a nearly full queue can make it stop early.
-    Call it again with the rest. A database error is raised, because it says nothing about any single submission.
+    It handles at least the first, but large payloads, a repeated key, a nearly full queue or a refusal in a sequence
+    can make it stop early. Call it again with the rest. A database error is raised, because it says nothing about any
+    single submission.
     """
     candidates = admission.to_candidates(principal, _prefix_that_fits(submissions))
     with closing(ImmediateClaim()) as claim:
@@ -96,7 +98,7 @@ def _resolve_unknown_commit(principal: Principal, candidates: Sequence[Candidate
     The read of their idempotency keys waits for the lost transaction to end.
     """
     outcomes: list[Outcome] = []
-    while remaining := candidates[len(outcomes) :]:
+    while remaining := _unresolved(candidates, outcomes):
         try:
             outcomes += _accept_with_retries(principal, remaining)
         except UNAVAILABLE_ERRORS:
@@ -104,6 +106,14 @@ def _resolve_unknown_commit(principal: Principal, candidates: Sequence[Candidate
     # If the caller has lost access meanwhile, its task may exist, so a refusal would be wrong.
     lost_access = (Unauthenticated, PermissionDenied)
     return [Unavailable() if isinstance(outcome, lost_access) else outcome for outcome in outcomes]
+
+
+def _unresolved(candidates: Sequence[Candidate], outcomes: Sequence[Outcome]) -> list[Candidate]:
+    """Returns the candidates without an outcome, up to one at which `admit` stops because of its sequence."""
+    decided = zip(candidates, outcomes, strict=False)
+    refused = [one.submission for one, outcome in decided if not isinstance(outcome, Accepted | IdempotencyConflict)]
+    remaining = candidates[len(outcomes) :]
+    return list(takewhile(lambda one: not sequence_places.follows_refusal(one.submission, refused), remaining))
 
 
 def _any_accepted(outcomes: Sequence[Outcome]) -> bool:

@@ -15,12 +15,12 @@ from tasks_app import ids
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query, insert_statement
 from tasks_app.databases.transactions import Tx
+from tasks_app.domain.tasks.placeholders import is_placeholder_request
 from tasks_app.domain.tasks.references import reference_of
 from tasks_app.domain.tasks.stopping import with_key_of_stopping_task
 from tasks_app.domain.tasks.submission import duplicates
 from tasks_app.domain.tasks.submission.values import IfHeld, Receipt, Submission
 from tasks_app.errors import FailedPrecondition
-from tasks_app.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
 from tasks_app.models import Operation
 from tasks_app.rules.submission_request import SubmitRequest
 from tasks_app.states import UNFINISHED, Policy
@@ -165,8 +165,7 @@ def _read_tasks(tx: Tx, task_ids: Collection[str]) -> dict[str, _Task]:
 def _key_id(request: SubmitRequest) -> str | None:
     """The handler's version is left out, so that a key holds through a deploy. The format must never change."""
     # The placeholder of a canceled outbox entry never runs. Its cancel must not end a task that other calls wait for.
-    is_placeholder = (request.delay_ms, request.expires_in_ms) == (PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS)
-    if request.unique_key is None or is_placeholder:
+    if request.unique_key is None or is_placeholder_request(request):
         return None
     identity = json.dumps([request.queue_id, request.handler, request.unique_key])
     return hashlib.sha256(identity.encode("ascii")).hexdigest()[:32]

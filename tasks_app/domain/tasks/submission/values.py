@@ -52,6 +52,13 @@ class Submission:
     recovered_id: str | None = None  # the id of a task that a restore has erased; no quota refuses such a task
     if_held: IfHeld = IfHeld.JOIN
     from_acceptance: bool = False  # `enqueued_at` counts only for bulk cancels
+    resumes_sequence: bool = False  # It replays the dead letter that halts its sequence.
+    held_back: OrbitError | None = None  # refuses it unless it is a duplicate; see `sequence_places.remaining_items`
+
+    @property
+    def ignores_quotas(self) -> bool:
+        """Whether it is accepted into a full queue. The tasks of a halted sequence may be what fills it."""
+        return self.recovered_id is not None or self.resumes_sequence
 
     @property
     def periods_start_at(self) -> int | None:

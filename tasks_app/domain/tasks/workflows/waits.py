@@ -13,15 +13,13 @@ from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.domain.tasks.transitions import Ledger
-from tasks_app.instants import US_PER_MS, format_rfc3339
+from tasks_app.instants import NEVER_AT, US_PER_MS, format_rfc3339
 from tasks_app.limits import SIGNAL_PREFIX
 from tasks_app.observability import telemetry
 from tasks_app.rules.attempt_items import ErrorReport, Wait, error_json
 from tasks_app.runtime.hints import Hint, HintKind
 from tasks_app.states import AttemptState, EventType, Lane, Steps, TaskState
 
-# The `available_at` of a wait without a timeout: 9999-12-31. The task's deadline still applies.
-NEVER_AT: Final = 253_402_214_400_000_000
 # A task that restarts this often without progress is throttled, with exponential backoff between these intervals.
 IDLE_RESTARTS_FREE: Final = 5
 _FIRST_INTERVAL_US: Final = 100 * US_PER_MS

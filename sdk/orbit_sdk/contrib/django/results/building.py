@@ -59,7 +59,8 @@ STATUS = {
 }
 _PAGE_SIZE = 200
 _HIDDEN: dict[str, Any] = {"args": [], "kwargs": {}}  # stands for the payload of a sensitive task
-_ENQUEUE_OPTIONS = ("queue_name", "run_after", "retry", "key", "fairness_key")  # that an offer does not have
+# The options that an offer does not have.
+_ENQUEUE_OPTIONS = ("queue_name", "run_after", "retry", "key", "fairness_key", "sequence_on_failure")
 _INCOMPLETE = "The result of task %s is incomplete, because reading it failed: %s"
 
 
@@ -103,6 +104,7 @@ def running_result(alias: str, task: DjangoTask, ctx: "Context", call: Call) -> 
     """
     offered = ctx.task
     known = {"priority": call.priority, "backend": alias, "resource_key": offered.resource_key}
+    known["sequence_key"] = offered.sequence_key
     if offered.sensitive:
         known["sensitive"] = True
     result_id = call.reference or offered.task_id
@@ -326,7 +328,8 @@ def _enqueue_of_submission(task: DjangoTask, client: OrbitClient, row: Task) -> 
     # A retry moves `available_at`, so it is the requested time only until the first attempt has failed.
     was_rescheduled = row.attempts > 1 or (row.attempts == 1 and STATUS[row.state] is TaskResultStatus.READY)
     is_debounced = getattr(task, "debounce", None) is not None
-    is_deferred = row.available_at > row.created_at and not was_rescheduled and not is_debounced
+    has_own_time = not was_rescheduled and not is_debounced and row.sequence_key is None  # Its turn moves it too.
+    is_deferred = row.available_at > row.created_at and has_own_time
     queue_name = client.credentials.queue_name(row.queue_id)
     return {
         "enqueued_at": project_time(row.created_at),

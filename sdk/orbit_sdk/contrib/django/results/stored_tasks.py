@@ -33,7 +33,8 @@ _TASK = """
         k.resource_key, t.fairness_key, t.unique_key, t.created_at, t.updated_at, t.finished_at, t.result, t.error,
         t.cancel_requested_at, t.replayed_from, t.replayed_as, t.superseded_by, t.plan_id, t.parent_task_id, t.yields,
         t.retry_mode, t.initial_backoff_ms, t.max_backoff_ms, t.multiplier, n.policy, t.is_sensitive, t.erased_at,
-        t.retry_on_request, t.tags
+        t.retry_on_request, t.tags, t.sequence_key,
+        CASE WHEN t.sequence_continues THEN 'continue' END AS sequence_on_failure
     FROM {orbit}orbit_task t
     LEFT JOIN {orbit}orbit_namespace n ON n.namespace_id = t.namespace_id
     LEFT JOIN {orbit}orbit_handler h ON h.handler_ref = t.handler_ref

@@ -1,0 +1,41 @@
+"""Keeps the tasks of a sequence in order in the in-memory Orbit."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import datetime
+from typing import TYPE_CHECKING
+
+from orbit_sdk.simulation.submissions import invalid
+from orbit_sdk.states import ENDS, TaskState
+
+if TYPE_CHECKING:
+    from orbit_sdk.simulation.store import TaskRow
+
+
+def heads(tasks: Mapping[str, TaskRow]) -> dict[str | None, TaskRow]:
+    """Return the first task of each sequence, by its key."""
+    placed = (task for task in tasks.values() if task.place and (task.state not in ENDS or halts(task)))
+    return {task.sequence_key: task for task in sorted(placed, key=lambda task: -task.place)}
+
+
+def halts(task: TaskRow) -> bool:
+    is_dead = task.state is TaskState.FAILED and task.replayed_as is None and not task.dismissed
+    return is_dead and task.sequence_key is not None and task.sequence_on_failure is None
+
+
+def wake_heads(tasks: Mapping[str, TaskRow], now: datetime) -> None:
+    """Give a start time to each task whose turn has come."""
+    for head in heads(tasks).values():
+        if head.due_at_turn is not None:
+            head.available_at, head.due_at_turn = max(now, head.due_at_turn), None
+
+
+def check_ancestors(tasks: Mapping[str, TaskRow], task: TaskRow) -> None:
+    """Raise Refused if the task would wait behind a task that may wait for it."""
+    ancestor = task
+    while task.sequence_key is not None and ancestor.parent_task_id is not None:
+        ancestor = tasks[ancestor.parent_task_id]
+        if ancestor.sequence_key == task.sequence_key and ancestor.state not in ENDS:
+            others = "its parent and other unfinished ancestors"
+            raise invalid("sequence_key", f"must differ from that of {others}, which would wait for it forever")

@@ -1,0 +1,88 @@
+"""Gives new tasks their places in their sequences, and keeps a submission from passing a refused one."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from tasks_app.databases.dialect import Query, insert_statement
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain.tasks import sequences
+from tasks_app.domain.tasks.placeholders import is_placeholder_request
+from tasks_app.domain.tasks.rows import TaskRow
+from tasks_app.domain.tasks.sequences import Place, SequenceRow
+from tasks_app.domain.tasks.submission.values import NewTask, Submission
+from tasks_app.errors import Exhausted, InvalidArgument, OrbitError
+from tasks_app.instants import NEVER_AT
+from tasks_app.models import Task
+from tasks_app.rules.submission_request import SubmitRequest
+from tasks_app.states import TaskState
+from tasks_app.wire.strict_json import child_path
+
+
+def assign(tx: Tx, namespace_id: str, new_tasks: Sequence[NewTask]) -> list[Query]:
+    """Locks the tasks' sequences, and returns the writes that add them. A task that is not first becomes SCHEDULED."""
+    joining = [(new, key) for new in new_tasks if (key := new.task.sequence_key) is not None and _may_run(new)]
+    if not joining:
+        return []
+    ids_by_key = {key: sequences.sequence_id(namespace_id, key) for _, key in joining}
+    locked = _lock_or_create(tx, namespace_id, ids_by_key)
+    places = []
+    for (submission, task, _), key in joining:
+        sequence, original = locked[ids_by_key[key]], submission.replayed_from
+        due_at = task.available_at if task.state is TaskState.SCHEDULED else None
+        if original is None or not sequences.hand_over(tx, original, task.task_id, due_at):
+            sequence.last_position += 1
+            places.append(Place(task.task_id, sequence.sequence_id, sequence.last_position, due_at))
+        if sequence.head_id in ("", original):
+            sequence.head_id, sequence.halted_at = task.task_id, None
+        else:
+            task.state, task.available_at = TaskState.SCHEDULED, NEVER_AT
+    inserts = [insert_statement("orbit_sequence_place", Place._fields, places)] if places else []
+    return [*inserts, sequences.update_statement(tx, locked.values())]
+
+
+def _may_run(new: NewTask) -> bool:
+    """After a restore, a task that ends on arrival becomes UNKNOWN first, and an operator may retry it."""
+    ends_at_once = (new.canceled_by is not None or new.has_expired) and not new.submission.fencing_token
+    return not ends_at_once and not is_placeholder_request(new.submission.request)
+
+
+def _lock_or_create(tx: Tx, namespace_id: str, ids_by_key: Mapping[str, str]) -> dict[str, SequenceRow]:
+    """Locks the sequences. A new one has no head yet, and its positions start above those of deleted places."""
+    columns = ("sequence_id", "namespace_id", "sequence_key", "head_id", "head_position", "last_position")
+    rows = sorted((identity, namespace_id, key, "", tx.now_us + 1, tx.now_us) for key, identity in ids_by_key.items())
+    insert, params = insert_statement("orbit_sequence", columns, rows)
+    keep = tx.dialect.on_conflict("orbit_sequence", ["sequence_id"], {"head_id": "{old}"})
+    return sequences.lock(tx, ids_by_key.values(), after=[(f"{insert} {keep}", params)])
+
+
+def require_other_key_than_ancestors(request: SubmitRequest, parent: TaskRow | None) -> None:
+    """Raises InvalidArgument for a child that would wait behind a task that waits for it."""
+    if request.sequence_key is None:
+        return
+    ancestor: Task | TaskRow | None = parent
+    unfinished = Task.objects.filter(finished_at=None).only("sequence_key", "parent_task_id")
+    while ancestor is not None:
+        if ancestor.sequence_key == request.sequence_key:
+            rule = "must differ from that of its parent and other unfinished ancestors, which would wait for it forever"
+            raise InvalidArgument.field(child_path(request.path, "sequence_key"), rule)
+        ancestor = unfinished.filter(pk=ancestor.parent_task_id).first() if ancestor.parent_task_id else None
+
+
+def follows_refusal(submission: Submission, refused: Sequence[Submission]) -> bool:
+    """Whether accepting the submission could put it before a refused one that its sender will repeat."""
+    key = submission.request.sequence_key
+    return key is not None and submission.held_back is None and any(one.request.sequence_key == key for one in refused)
+
+
+def remaining_items(batch: Sequence[Submission], errors: Sequence[OrbitError | None]) -> list[Submission]:
+    """Returns the items after those with `errors`. Those whose sequence has had a temporary refusal get it too."""
+    reason = "an earlier item of its sequence was refused"
+    refusals: dict[str | None, OrbitError] = {
+        one.request.sequence_key: type(error).about("sequence_key", reason, f"{reason}: {error.default_message}")
+        for one, error in zip(batch, errors, strict=False)
+        if one.request.sequence_key is not None and isinstance(error, Exhausted)
+    }
+    return [
+        replace(one, held_back=refusals[key]) if (key := one.request.sequence_key) in refusals else one
+        for one in batch[len(errors) :]
+    ]

@@ -1,0 +1,61 @@
+"""Finds the sequences that disagree with their tasks, for `orbit_check` and for retention."""
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain.tasks.placeholders import IS_PLACEHOLDER_SQL
+from tasks_app.domain.tasks.sequences import IS_BEHIND_SQL, KEEPS_PLACE_SQL
+from tasks_app.domain.upkeep.checks import Finding, walk
+
+# A server before 1.9.0 ends a task without telling its sequence.
+_IS_OUTDATED: Final = (
+    f"(s.recheck_at IS NULL AND (NOT {KEEPS_PLACE_SQL} OR {IS_BEHIND_SQL}"
+    " OR (t.state = 'FAILED') <> (s.halted_at IS NOT NULL)))"
+)
+_WITH_HEAD: Final = "LEFT JOIN orbit_task t ON t.task_id = s.head_id"
+
+
+def check() -> Iterator[Finding]:
+    """Checks that the right tasks have places, that only heads can run, and that no sequence waits for nothing."""
+    tasks = walk(
+        f"SELECT t.task_id, t.state, {KEEPS_PLACE_SQL} AND NOT {IS_PLACEHOLDER_SQL}, s.head_id,"
+        f" {IS_BEHIND_SQL} OR t.state = 'FAILED' FROM orbit_task t"
+        " LEFT JOIN orbit_sequence_place p ON p.task_id = t.task_id"
+        " LEFT JOIN orbit_sequence s ON s.sequence_id = p.sequence_id"
+        " WHERE t.task_id > %s AND t.task_id <= %s AND t.sequence_key IS NOT NULL"
+    )
+    for task_id, state, needs_place, head_id, is_held in tasks:
+        if bool(needs_place) != (head_id is not None):
+            text = f"is {state}, but has {'no' if needs_place else 'a'} place in its sequence"
+            yield Finding("sequences", f"task {task_id}", text)
+        elif head_id not in (None, task_id) and not is_held:
+            yield Finding("sequences", f"task {task_id}", f"is {state}, and does not wait for the head {head_id}")
+    heads = walk(
+        f"SELECT s.sequence_key, s.head_id, t.state, {_IS_OUTDATED}, (SELECT p.task_id FROM orbit_sequence_place p"
+        f" WHERE p.sequence_id = s.sequence_id ORDER BY p.position LIMIT 1) FROM orbit_sequence s {_WITH_HEAD}"
+        " WHERE s.sequence_id > %s AND s.sequence_id <= %s",
+        table="orbit_sequence",
+        key="sequence_id",
+    )
+    for key, head_id, state, is_outdated, first_id in heads:
+        if head_id != first_id:
+            yield Finding("sequences", f"sequence {key}", f"has the head {head_id}, but its first task is {first_id}")
+        elif is_outdated:
+            yield Finding("sequences", f"sequence {key}", f"is stuck at {head_id}, which is {state or 'deleted'}")
+
+
+def find_outdated(tx: Tx, after: str, cutoff: int, size: int) -> tuple[list[str], str | None]:
+    """Returns the outdated ones among the next sequences, and the ID to continue after."""
+    rows = tx.rows(
+        f"SELECT s.sequence_id, {_IS_OUTDATED} FROM (SELECT * FROM orbit_sequence WHERE sequence_id > %s"
+        f" ORDER BY sequence_id LIMIT {size}) s {_WITH_HEAD} ORDER BY s.sequence_id",
+        [after],
+    )
+    return [sequence_id for sequence_id, is_outdated in rows if is_outdated], rows[-1][0] if len(rows) == size else None
+
+
+def request_rechecks(tx: Tx, sequence_ids: Sequence[str], cutoff: int) -> int:
+    """Leaves the sequences to a recheck, which deletes the places of ended tasks."""
+    changes = [{"recheck_at": tx.now_us}] * len(sequence_ids)
+    return tx.execute(*tx.dialect.update_by_id("orbit_sequence", "sequence_id", sequence_ids, changes))

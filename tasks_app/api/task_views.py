@@ -139,6 +139,11 @@ class Tasks(TaskEndpoint):
             Parameter("resource_key", STRING),
             Parameter("fairness_key", ref("Name")),
             Parameter("tag", ref("Name")),
+            Parameter(
+                "in_sequence",
+                ref("Name"),
+                "Return the head and the waiting tasks of this sequence key, in their order.",
+            ),
             Parameter("created_from", _INSTANT, "Return only tasks accepted at or after this time."),
             Parameter("created_to", _INSTANT, "Return only tasks accepted before this time."),
             Parameter(
@@ -165,6 +170,10 @@ class Tasks(TaskEndpoint):
         ]  # fmt: skip
         if filters.fairness_key is not None:  # only if set, so that nodes of earlier releases share other cursors
             binding.append(filters.fairness_key)
+        if filters.in_sequence is not None:
+            if filters.parent_task_id is not None:
+                raise InvalidArgument.field("in_sequence", "must not be given together with parent_task_id")
+            binding.append(["sequence", filters.in_sequence])
 
         def read(limit: int, before: str | None) -> tuple[Sequence[TaskView], str | None]:
             found, last = reads.page(self.principal, filters, limit=limit, before=before)
@@ -400,6 +409,7 @@ def _filter(query: Query) -> TaskFilter:
         with_results=with_results,
         fairness_key=query.name("fairness_key"),
         tag=query.name("tag"),
+        in_sequence=query.name("in_sequence"),
     )
 
 

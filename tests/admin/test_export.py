@@ -79,7 +79,7 @@ def test_columns_keep_their_positions(world: World, operator):
     )
     for options, payloads in (({}, []), ({"with_payloads": "on"}, ["payload", "result", "error"])):
         for row in (*csv_rows(operator, **options), json.loads(download(operator, format="jsonl", **options))):
-            assert list(row) == [*first.split(), *payloads, "fairness_key", "superseded_by", "tags"]
+            assert list(row) == [*first.split(), *payloads, "fairness_key", "superseded_by", "tags", "sequence_key"]
             assert row["fairness_key"] == "k"
 
 

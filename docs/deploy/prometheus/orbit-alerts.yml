@@ -19,6 +19,14 @@ groups:
           summary: '{{ $value }} operations have an unknown outcome'
           description: 'The response from the upstream service was lost. Orbit does not send the operation again.'
           runbook: docs/production/runbook.md#orbitunknownoperations
+      - alert: OrbitHaltedSequences
+        expr: 'max(orbit_needs_person{kind="halted_sequences"}) > 0'
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: '{{ $value }} sequences are halted'
+          description: 'A task failed, and the later tasks of its sequence wait until it is replayed or dismissed.'
+          runbook: docs/production/runbook.md#orbithaltedsequences
       - alert: OrbitDeadLetters
         expr: 'max(orbit_needs_person{kind="dead_letters"}) > 0'
         for: 1h

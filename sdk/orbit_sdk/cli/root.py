@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperGroup
 
-from orbit_sdk.cli.commands import dead_letters, plans, queues, setup, submitting, tasks, worker
+from orbit_sdk.cli.commands import dead_letters, plans, queues, sequences, setup, submitting, tasks, worker
 from orbit_sdk.cli.options import checked_duration
 from orbit_sdk.cli.project import Project
 from orbit_sdk.cli.session import ExitCode, print_json, session
@@ -72,6 +72,7 @@ def _create_app(connection: str, *, add_completion: bool) -> typer.Typer:
     app.command()(submitting.batch)
     app.add_typer(tasks.app, name="task")
     app.add_typer(dead_letters.app, name="dlq")
+    app.add_typer(sequences.app, name="sequence")
     app.command()(queues.status)
     app.add_typer(queues.app, name="queue")
     app.add_typer(plans.app, name="plan")

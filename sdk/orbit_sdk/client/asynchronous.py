@@ -108,6 +108,7 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
     get_task = _awaitable(OrbitClient.get_task)
     wait_task = _awaitable(OrbitClient.wait_task)
     list_tasks = _iterable(OrbitClient.list_tasks)
+    list_halted_sequences = _iterable(OrbitClient.list_halted_sequences)
     cancel_task = _awaitable(OrbitClient.cancel_task)
     cancel_task_tree = _awaitable(OrbitClient.cancel_task_tree)
     reconcile_task = _awaitable(OrbitClient.reconcile_task)

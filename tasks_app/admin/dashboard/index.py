@@ -18,7 +18,7 @@ from tasks_app.admin.dashboard.overview import overview
 from tasks_app.admin.dashboard.trend import current_trend
 from tasks_app.admin.tenant_scope import application_ids
 from tasks_app.databases.transactions import database_now_us
-from tasks_app.domain.reports import attention, snapshots
+from tasks_app.domain.reports import attention, halts, snapshots
 from tasks_app.domain.reports.attention import AttentionSummary, Tenants
 from tasks_app.instants import to_datetime
 
@@ -63,6 +63,7 @@ def add_tile(
 
 _TASK, _QUEUE = "tasks_app.task", "tasks_app.queue"
 add_tile("unknown", _("Unknown outcomes"), attention.unknown_tasks, _TASK, url="tasks_app_unknown")
+add_tile("halted", _("Halted sequences"), halts.halted_sequences, _TASK, url="tasks_app_halted_sequences")
 add_tile("dead", _("Dead letters"), attention.dead_letters, _TASK, url="tasks_app_dead_letters")
 add_tile("starving", _("Starving priorities"), attention.starving, _QUEUE, url="tasks_app_queue_backlog")
 add_tile("full", _("Queues at their limit"), attention.full_queues, _QUEUE, "?full=1")
@@ -81,10 +82,11 @@ add_tile("nodes", _("Unresponsive nodes"), attention.silent_nodes, "tasks_app.no
 add_tile("snapshots", _("Old database snapshots"), snapshots.old_snapshots, _QUEUE, url="tasks_app_queue_backlog")
 add_tile("cleanup", _("Overdue cleanup"), space.overdue_cleanup, "tasks_app.application", "#orbit-space", url="index")
 
-_TASK_ERRORS: Final = ("unknown", "dead")
+_TASK_ERRORS: Final = ("unknown", "halted", "dead")
 _NEVER_PASSED: Final = ("snapshots", "cleanup")  # these are not checked on every engine, or for every user
 _EXPLANATIONS: Final = {
     "unknown": _("These tasks were interrupted and may or may not have taken effect. Check each one and resolve it."),
+    "halted": _("The first task of each of these sequences failed, so the later ones cannot start."),
     "dead": _("These tasks failed and will not be retried automatically."),
     "starving": _("Due tasks of these priorities have waited too long for a worker."),
     "full": _("These queues have reached their limit of running or unfinished tasks."),
@@ -128,6 +130,7 @@ def _shown(tile: Tile, need: AttentionSummary, now_us: int) -> dict[str, Any]:
         "explanation": tile.explanation or _EXPLANATIONS.get(tile.name, ""),
         "tone": "danger" if tile.name in _TASK_ERRORS else "warning",
         "count": need.count_text,
+        "waiting": "" if need.waiting is None else AttentionSummary(need.waiting, None).count_text,
         "is_clear": need.count == 0,
         "oldest": age(need.oldest_at),
         "newest": age(need.latest[-1] if need.latest and need.count > 1 else None),

@@ -240,6 +240,7 @@ def _settings(definition: PlanDefinition, operator: Operator) -> dict[str, Any]:
     labels = {name: field.label for name, field in plan_forms.PlanForm.base_fields.items()}
     names = ("max_attempts", "priority", "resource_key", "fairness_key", "unique_key")
     options = [(labels[name], values[name]) for name in names]
+    options.append((_("Sequence"), definition.task.sequence_key))
     options.append((_("Tags"), ", ".join(definition.task.tags) or None))
     durations = [name for name in ("attempt_timeout_ms", "expires_in_ms", "delay_ms") if values[name] is not None]
     options += [(labels[name], short_duration(values[name])) for name in durations]
@@ -256,7 +257,8 @@ def _settings(definition: PlanDefinition, operator: Operator) -> dict[str, Any]:
 def _runs(firings: list[PlanFiring]) -> list[tuple[PlanFiring, str | None, str | None]]:
     """Each firing with its task's state, unless retention has deleted the task, and the reason if it was refused."""
     task_ids = [firing.task_id for firing in firings if firing.task_id]
-    tasks = list(Task.objects.filter(pk__in=task_ids).only("state", "attempts", "replayed_as", "dismissed_at"))
+    shown = ("state", "attempts", "replayed_as", "dismissed_at", "sequence_key", "available_at")
+    tasks = list(Task.objects.filter(pk__in=task_ids).only(*shown))
     suspended = suspended_ids(tasks)
     states = {task.pk: state_badge(task, is_suspended=task.pk in suspended) for task in tasks}
     return [(firing, states.get(firing.task_id or ""), _refusal(firing)) for firing in firings]

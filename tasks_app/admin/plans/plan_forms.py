@@ -248,6 +248,8 @@ def definition_of(data: FormData, current: PlanDefinition | None = None) -> Plan
     task = {"queue_id": data["queue"].pk, **{name: data[name] for name in _TASK_MEMBERS}, "retry": retry}
     if current is not None and current.task.tags:
         task["tags"] = current.task.tags
+    if current is not None and current.task.sequence_key is not None:
+        task |= {"sequence_key": current.task.sequence_key, "sequence_on_failure": current.task.sequence_on_failure}
     schedule = {name: data[name] for name in ("cron", "timezone", "interval_ms") if data[name] is not None}
     rules = {name: data[name] for name in ("misfire", "catch_up_limit", "overlap")}
     text = _json_object({"schedule": schedule, **rules}, task=_json_object(task, payload=data["payload"]))

@@ -39,6 +39,7 @@ from tasks_app.domain.operators import bulk
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.tasks.cancellation import CANCELABLE
 from tasks_app.domain.tasks.placeholders import IS_PLACEHOLDER
+from tasks_app.domain.tasks.sequences import IS_BEHIND
 from tasks_app.domain.tasks.workflows.children import FLOW_HANDLER
 from tasks_app.errors import IdempotencyConflict, OrbitError
 from tasks_app.instants import to_datetime
@@ -299,7 +300,9 @@ def _salt(request: HttpRequest) -> str:
 
 def _scheduled(request: HttpRequest, listing: KeysetChangeList) -> QuerySet[Task]:
     listed: QuerySet[Task] = listing.queryset.order_by()
-    return listed.filter(queue_id__in=_queue_ids(request), state=TaskState.SCHEDULED).exclude(IS_PLACEHOLDER)
+    return listed.filter(queue_id__in=_queue_ids(request), state=TaskState.SCHEDULED).exclude(
+        IS_PLACEHOLDER | IS_BEHIND
+    )
 
 
 def _queue_ids(request: HttpRequest) -> list[str]:

@@ -65,6 +65,10 @@ def _members(task: Task) -> dict[str, Any]:
         members["fairness_key"] = task.fairness_key
     if task.unique_key is not None:
         members["unique_key"] = task.unique_key
+    if task.sequence_key is not None:
+        members["sequence_key"] = task.sequence_key
+    if task.sequence_continues:
+        members["sequence_on_failure"] = "continue"
     if task.tags:
         members["tags"] = list(decode_tags(task.tags))
     if (mode := mode_of(task.retry_mode, task.retry_on_request)) != RetryMode.NEVER:

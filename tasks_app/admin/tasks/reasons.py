@@ -8,6 +8,7 @@ from django.db.models import Exists, OuterRef
 from django.utils.translation import gettext as _
 
 from tasks_app.admin.columns import exact_time
+from tasks_app.domain.tasks.sequences import is_behind
 from tasks_app.domain.tasks.wait_reasons import Reason, Waiting
 from tasks_app.instants import parse_rfc3339, to_datetime
 from tasks_app.models import Attempt, Task, Wait
@@ -27,6 +28,7 @@ def sentence(waiting: Waiting) -> str:
     paused = _("The queue is paused: %(pause_reason)s") if detail.get("pause_reason") else _("The queue is paused.")
     texts = {
         Reason.NOT_DUE: _("Scheduled to start at %(available_at)s."),
+        Reason.SEQUENCE: _sequence_wait(detail),
         Reason.SNOOZED: _("Snoozed until %(available_at)s. This uses no retry."),
         Reason.QUEUE_HELD: _("A snoozed task holds the queue until %(next_at)s."),
         Reason.KEY_HELD: _("A snoozed task holds the fairness key “%(fairness_key)s” until %(next_at)s."),
@@ -70,6 +72,12 @@ def suspended_ids(tasks: Sequence[Task]) -> set[str]:
     return {task_id for task_id, attempt in waits if attempt == attempts[task_id]}
 
 
+def _sequence_wait(detail: Mapping[str, Any]) -> str:
+    if detail.get("halted"):
+        return _("The sequence “%(sequence_key)s” is halted until this failed task is replayed or dismissed:")
+    return _("Waiting for earlier tasks of the sequence “%(sequence_key)s”. The first one is:")
+
+
 def _queue_position(detail: Mapping[str, Any]) -> str:
     if detail.get("scope") != "key":
         if detail.get("more"):
@@ -85,6 +93,8 @@ def _queue_position(detail: Mapping[str, Any]) -> str:
 
 
 def _phrase(task: Task, wait: Wait | None, *, is_snoozed: bool) -> str:
+    if is_behind(task):
+        return _("Waiting for earlier tasks of its sequence")
     due = {"time": exact_time(task.available_at)}
     if is_snoozed:
         return _("Snoozed until %(time)s") % due

@@ -12,6 +12,7 @@ from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.task_actions.available import ACTIONS
 from tasks_app.admin.task_actions.submit import SubmitPage
 from tasks_app.admin.tasks.dead_letters import DeadLetterPages
+from tasks_app.admin.tasks.sequences import HaltedSequencePages
 from tasks_app.admin.tasks.task_export import TaskExport
 from tasks_app.admin.tasks.task_list import TaskList
 from tasks_app.admin.tasks.task_page import TaskPage
@@ -23,7 +24,7 @@ from tasks_app.models.records import Operation
 
 
 @admin.register(Task)
-class TaskAdmin(SubmitPage, TaskExport, TaskList, TaskPage, UnknownOutcomePages, DeadLetterPages):
+class TaskAdmin(SubmitPage, TaskExport, TaskList, TaskPage, UnknownOutcomePages, DeadLetterPages, HaltedSequencePages):
     # Each of these only opens a confirmation page.
     actions = ("resolve_selected", "replay_selected", "dismiss_selected", "run_now_selected", "cancel_selected")
     object_actions = ACTIONS

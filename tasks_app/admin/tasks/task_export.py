@@ -32,7 +32,7 @@ _STORED: Final = (
 COLUMNS: Final = ("task_id", *_NAMES, *_STORED)
 PAYLOAD_COLUMNS: Final = ("payload", "result", "error")
 # Programs read CSV by position, so further columns go at the end of this tuple.
-_LAST_COLUMNS: Final = ("fairness_key", "superseded_by", "tags")
+_LAST_COLUMNS: Final = ("fairness_key", "superseded_by", "tags", "sequence_key")
 _PAYLOAD_ROWS: Final = 50  # payloads can be large, so fewer of them are held in memory at once
 
 

@@ -23,6 +23,7 @@ from tasks_app.admin.tenant_scope import has_one_namespace
 from tasks_app.databases.index_hints import PRIMARY
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.tasks.placeholders import is_placeholder
+from tasks_app.domain.tasks.sequences import is_behind
 from tasks_app.domain.tasks.submitted_keys import idempotency_keys
 from tasks_app.models import Task, Wait
 from tasks_app.shared import celery_calls
@@ -268,7 +269,7 @@ def _usable_actions(request: HttpRequest, change_list: KeysetChangeList) -> set[
 
 def _is_exempt(task: Any, action: str) -> bool:
     if action == "run-now":
-        return bool(task.is_suspended) or is_placeholder(task)
+        return bool(task.is_suspended) or is_placeholder(task) or is_behind(task)
     return bool(task.replayed_as or task.superseded_by or (action == "dismiss" and task.dismissed_at))
 
 

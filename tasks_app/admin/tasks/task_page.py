@@ -20,7 +20,7 @@ from tasks_app.admin.task_actions.available import (
     is_dead_letter,
     open_step,
 )
-from tasks_app.admin.tasks import reasons, task_tabs, task_tags
+from tasks_app.admin.tasks import reasons, sequences, task_tabs, task_tags
 from tasks_app.admin.tasks.as_calls import as_curl, as_python
 from tasks_app.admin.tasks.ending_notices import cancellation, failed_child_address
 from tasks_app.admin.tasks.inquiry_notice import inquiry_notice
@@ -67,6 +67,8 @@ class TaskPage(OrbitModelAdmin):
         "is_sensitive",
         "erased_at",
         "tags",
+        "sequence_key",
+        "sequence_continues",
     )
     panel_template = "orbit/task.html"
     evidence_template = "orbit/task/evidence.html"
@@ -97,6 +99,8 @@ class TaskPage(OrbitModelAdmin):
         unresolved_step = open_step(target) if is_unknown else None
         is_suspended = bool(reasons.suspended_ids([target]))
         blocker_ids = [] if why is None else [*why.detail.get("holders", ()), *why.detail.get("unknown_children", ())]
+        if why is not None and "head_task_id" in why.detail:
+            blocker_ids.append(why.detail["head_task_id"])
         key = idempotency_keys([target.task_id]).get(target.task_id)
         return {
             "has_own_header": True,
@@ -115,6 +119,7 @@ class TaskPage(OrbitModelAdmin):
             "key_tasks": target.fairness_key and key_links.tasks(target.queue_id, target.fairness_key),
             "blockers": _tasks(blocker_ids),
             "has_more_blockers": len(blocker_ids) >= wait_reasons.HOLDERS_MAX,
+            "halt": sequences.halt_by(target),
             "is_unknown": is_unknown,
             "still_running_on": target.losses and reporting_workers([target.task_id]).get(target.task_id),
             "inquiry": inquiry_notice(target.task_id, may_read=may_read) if is_unknown else None,
@@ -176,6 +181,8 @@ def _tabs(task: Task, panel: Mapping[str, Any], query: Mapping[str, Any]) -> dic
     tabs = {"timeline": _Tab(_("Timeline"), None)}
     if children.total or query.get("tab") == "children":
         tabs["children"] = _Tab(_("Child tasks"), children.total)
+    if task.sequence_key:
+        tabs["sequence"] = _Tab(_("Sequence"), sequences.places([task.namespace_id], task.sequence_key).count())
     if may_read:
         tabs["logs"] = _Tab(_("Logs"), task_tabs.logged_attempts(task).count())
     tabs["events"] = _Tab(_("Events"), task_tabs.events(task).count())
@@ -183,6 +190,8 @@ def _tabs(task: Task, panel: Mapping[str, Any], query: Mapping[str, Any]) -> dic
     found: dict[str, Any] = {"tabs": tabs, "tab": selected}
     if selected == "children":
         found["listing"] = task_tabs.children_tab(children, query, may_read=may_read)
+    elif selected == "sequence" and task.sequence_key:
+        found["listing"] = sequences.sequence_tab(task.namespace_id, task.sequence_key, query, may_read=may_read)
     elif selected == "logs":
         found["listing"] = task_tabs.logs_tab(task, query)
     elif selected == "events":

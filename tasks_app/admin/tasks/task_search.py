@@ -1,4 +1,4 @@
-"""Searches tasks by ID, idempotency key, resource key, tag, handler, argument, payload or error."""
+"""Searches tasks by ID, idempotency key, resource key, sequence key, tag, handler, argument, payload or error."""
 
 import re
 from typing import Final
@@ -13,6 +13,7 @@ from tasks_app.admin.actions import operator_of_request
 from tasks_app.admin.json_search import json_contains, json_contains_in_any_case, payload_contains
 from tasks_app.admin.paging import SEARCH_MODE, KeysetChangeList, scan_of
 from tasks_app.admin.search import Match, SearchMode, few_values, match_any, span_of
+from tasks_app.admin.tasks.sequences import places
 from tasks_app.admin.tasks.task_filters import (
     CreatedBeforeFilter,
     CreatedFromFilter,
@@ -76,6 +77,7 @@ def _by_id_or_key(request: HttpRequest, rows: QuerySet[Task], term: str) -> Matc
         Q(pk__in=list(records.values_list("task_id", flat=True))),
         Q(resource__in=list(resources.values_list("pk", flat=True))),
         Q(pk__in=tag_entries(namespaces, term).values("task_id")),
+        Q(pk__in=places(namespaces, term).values("task_id")),
     ]
     if is_id(term):
         of_attempt = Attempt.objects.filter(attempt_id=term).values_list("task_id", flat=True)

@@ -9,6 +9,7 @@ from django.utils.translation import gettext_lazy as _
 
 from tasks_app.admin.columns import shortened
 from tasks_app.admin.task_actions.available import is_dead_letter
+from tasks_app.domain.tasks.sequences import is_behind
 from tasks_app.models import Task
 from tasks_app.rules.endings import WORKER_LOST
 from tasks_app.states import TaskState
@@ -30,7 +31,7 @@ def state_badge(task: Task, *, is_suspended: bool = False) -> SafeString:
 
 
 def state_text(task: Task, *, is_suspended: bool = False) -> str:
-    if is_suspended:
+    if is_suspended or is_behind(task):
         return str(_("Waiting"))
     if task.state == TaskState.FAILED and not is_dead_letter(task):
         return str(_("Failed, replayed") if task.replayed_as else _("Failed, dismissed"))

@@ -10,14 +10,15 @@ from enum import StrEnum
 from typing import Final
 
 from django.conf import settings
-from django.db.models import Count, Max
+from django.db.models import Count, Max, QuerySet
 
 from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import database_now_us
+from tasks_app.domain.reports import halts
 from tasks_app.domain.tasks.incidents import PAGE_PATH, Cause, Incident, open_incidents
 from tasks_app.domain.upkeep import observation
 from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime, to_datetime
-from tasks_app.models import Namespace, Queue, Task
+from tasks_app.models import Namespace, Queue, Task, TaskSequence
 from tasks_app.states import TaskState
 
 GATHER_SECONDS: Final = 5
@@ -53,6 +54,7 @@ class Problem:
     path: str  # in the admin site
     times: Collection[int]  # when its items arose; only a newer item causes another alert
     gather_us: int = 0  # how long a new item waits for others
+    subjects: tuple[str, str] | None = None  # replace those of its kind, in an alert about this problem alone
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +66,8 @@ class Summary:
 
 def summarize(namespace_id: str, kind: Kind, problems: Sequence[Problem]) -> Summary:
     singular, plural, list_path = _WORDING[kind]
+    if len(problems) == 1 and problems[0].subjects:
+        singular, plural = problems[0].subjects
     count = sum(problem.count for problem in problems)
     paragraphs = [
         "\n".join(f"{name.capitalize()}: {value}" for name, value in problem.facts.items())
@@ -132,8 +136,31 @@ def _worker_holds_more(incident: Incident, lease_us: int) -> bool:
 
 
 def dead_letters(namespace_id: str, queue_scope: Collection[str] | None = None) -> list[Problem]:
+    """Those that halt a sequence are a separate problem, so that a recent alert about others does not delay it."""
     tasks = Task.objects.all() if queue_scope is None else Task.objects.filter(queue_id__in=queue_scope)
     dead = using_index(tasks.filter(namespace_id=namespace_id, attention="DEAD"), "task_needing_attention")
+    halted = halts.of_namespace(namespace_id, queue_scope)
+    if found := _halt_problems(halted):
+        dead = dead.exclude(pk__in=halted.values("head_id"))
+    return found + _dead_letter_problems(namespace_id, dead)
+
+
+def _halt_problems(halted: QuerySet[TaskSequence]) -> list[Problem]:
+    """Leaves out the keys, which are made from the tasks' arguments."""
+    heads = list(halted.values_list(halts.of_head("handler__handler"), "halted_at"))
+    if not heads:
+        return []
+    times = [from_datetime(at) for _, at in heads]
+    facts = {
+        "handler": _listed(Counter(handler for handler, _ in heads)),
+        "waiting tasks": str(halts.count_waiting(halted)),
+        "halted since": _time_text(min(times)),
+    }
+    path, subjects = "/admin/tasks_app/task/halted-sequences/", ("sequence is halted", "sequences are halted")
+    return [Problem("halted sequences", len(heads), facts, path, times, subjects=subjects)]
+
+
+def _dead_letter_problems(namespace_id: str, dead: QuerySet[Task]) -> list[Problem]:
     groups = list(dead.values_list("handler__handler").annotate(Count("pk"), Max("finished_at")))
     if not groups:
         return []

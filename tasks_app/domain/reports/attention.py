@@ -46,6 +46,7 @@ class AttentionSummary:
     names: tuple[str, ...] = ()
     latest: Sequence[int] = ()  # times of the newest `AGED_MAX` items, in order; empty if unknown
     is_minimum: bool = False  # there may be more than `count`
+    waiting: int | None = None  # tasks that these items keep from starting, capped like `count`
 
     @property
     def count_text(self) -> str:

@@ -13,6 +13,7 @@ from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx, reading
 from tasks_app.domain.tasks.references import newest_task_query
+from tasks_app.domain.tasks.sequences import sequence_id
 from tasks_app.domain.tasks.tags import TAG_INDEX, has_tag
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal
@@ -129,6 +130,7 @@ class TaskFilter:
     with_results: bool = False  # only with `parent_task_id`
     fairness_key: str | None = None
     tag: str | None = None
+    in_sequence: str | None = None  # only for `page`, which then has the order of the sequence
 
 
 def page(
@@ -146,7 +148,10 @@ def page(
         return [], None
     with reading() as tx:
         # Select the ids first, then read full rows only for the page.
-        if wanted.parent_task_id is not None:
+        if wanted.in_sequence is not None:
+            sequence = sequence_id(principal.namespace_id, wanted.in_sequence)
+            found, last = _in_sequence(tx, sequence, wanted.tag, plan, limit=limit, after=before)
+        elif wanted.parent_task_id is not None:
             found, last = _children(tx, principal.namespace_id, wanted, plan, limit=limit, before=before)
         else:
             is_scoped = principal.queue_scope is not None
@@ -154,13 +159,20 @@ def page(
             found, last = _search(tx, plan, _NEWEST_FIRST, start=before, count=limit + 1, is_scoped=is_scoped)
             if len(found) > limit:
                 found, last = found[:limit], found[limit - 1]
-        if not found:
-            return [], last
-        where, params = _where([_in_condition("t.task_id", found)])
-        columns = _COLUMNS.format(payload="NULL", result="t.result" if wanted.with_results else "NULL")
+    return summaries(found, with_results=wanted.with_results), last
+
+
+def summaries(task_ids: Sequence[str], *, with_results: bool = False) -> list[TaskView]:
+    """Returns the tasks that still exist, in the given order. The caller must have checked the namespace and scope."""
+    if not task_ids:
+        return []
+    where, params = _in_condition("t.task_id", task_ids)
+    columns = _COLUMNS.format(payload="NULL", result="t.result" if with_results else "NULL")
+    with reading() as tx:
         tasks = f"orbit_task t{tx.dialect.force_primary_key()}{_JOINS}"
-        rows = tx.rows(f"SELECT {columns} FROM {tasks} WHERE {where} ORDER BY t.task_id DESC", params)
-    return [_view(row) for row in rows], last
+        rows = tx.rows(f"SELECT {columns} FROM {tasks} WHERE {where}", params)
+    views = {view.task_id: view for view in map(_view, rows)}
+    return [views[task_id] for task_id in task_ids if task_id in views]
 
 
 def matching_ids(
@@ -251,6 +263,24 @@ def _children(
         if left <= 0:
             break
     return found, found[-1] if len(rows) > len(found) else None
+
+
+def _in_sequence(
+    tx: Tx, sequence: str, tag: str | None, plan: _Plan, *, limit: int, after: str | None
+) -> tuple[list[str], str | None]:
+    """Returns the IDs of a sequence's matching tasks, head first, and the position to continue after."""
+    matches, values = _where([*plan.scan, *plan.rest, *([] if tag is None else [has_tag(tag)])])
+    conditions: list[Query] = [
+        ("p.sequence_id = %s", [sequence]),
+        (f"(SELECT CASE WHEN {matches} THEN 1 END FROM orbit_task t WHERE t.task_id = p.task_id) = 1", values),
+    ]
+    if after is not None:
+        conditions.append(("p.position > %s", [int(after)]))
+    where, params = _where(conditions)
+    places = f"orbit_sequence_place p{tx.dialect.force_index('place_in_sequence')}"
+    sql = f"SELECT p.task_id, p.position FROM {places} WHERE {where} ORDER BY p.position LIMIT {limit + 1}"
+    rows = tx.rows(sql, params)
+    return [task_id for task_id, _ in rows[:limit]], str(rows[limit - 1][1]) if len(rows) > limit else None
 
 
 def _search(

@@ -19,7 +19,7 @@ from django.db.models.functions import RowNumber
 from tasks_app import models
 from tasks_app.databases.bookmarks import bookmarks
 from tasks_app.databases.transactions import Tx, reading, run_transaction
-from tasks_app.domain.reports import attention, snapshots, statistics
+from tasks_app.domain.reports import attention, halts, snapshots, statistics
 from tasks_app.domain.reports.attention import AttentionSummary, QueueLoad, Tier
 from tasks_app.domain.upkeep import checks
 from tasks_app.instants import US_PER_SECOND, from_datetime, to_datetime
@@ -44,6 +44,8 @@ LATE: Final = "late_applications"
 ATTENTION_KINDS: dict[str, Callable[[], AttentionSummary]] = {
     "unknown_tasks": attention.unknown_tasks,
     "dead_letters": attention.dead_letters,
+    "halted_sequences": halts.halted_sequences,
+    "halted_sequence_tasks": halts.waiting_tasks,
     "full_queues": attention.full_queues,
     "paused_queues": attention.paused_queues,
     "silent_nodes": attention.silent_nodes,

@@ -80,6 +80,7 @@ CASES = [
     Case("POST", "/v1/tasks:due", Action.WORKERS_CONSUME, 200, {"worker_name": "w", "queue_ids": [], "handlers": []}),
     Case("POST", "/v1/tasks:advance", Action.WORKERS_CONSUME, 200, {"queue_ids": [], "handler": "h"}),
     Case("GET", "/v1/unknown-tasks", Action.TASKS_READ, 200),
+    Case("GET", "/v1/halted-sequences", Action.TASKS_READ, 200),
     Case("GET", "/v1/ready-handlers", Action.TASKS_READ, 200),
     Case("POST", "/v1/tasks/{task}:replay", Action.TASKS_REPLAY, 409, {}, key="k"),
     Case("POST", "/v1/tasks:replay", Action.TASKS_REPLAY, 200, selection, key="k"),

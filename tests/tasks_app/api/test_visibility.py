@@ -101,6 +101,7 @@ def requests_of(tenant: Tenant, queue: str, **task: Any) -> list[Request]:
         Request("POST", "/v1/tasks:due", {"worker_name": "w", "queue_ids": [queue], "handlers": []}),
         Request("POST", "/v1/tasks:advance", {"queue_ids": [queue], "handler": "h"}),
         Request("GET", "/v1/unknown-tasks"),
+        Request("GET", "/v1/halted-sequences"),
         Request("GET", "/v1/ready-handlers"),
         Request("POST", "/v1/outbox:cancel", {"tasks": [{"task_id": f.id_of(running)}]}),
         Request("POST", "/v1/failures:watch", {"handlers": ["h"]}),

@@ -80,15 +80,23 @@ def submit(
     debounce_max_wait_ms: DebounceMaxWaitMs = None,
     unique_key: UniqueKey = None,
     tag: Annotated[list[str] | None, Option(help="Add a tag to those in the file. Can be repeated.")] = None,
+    sequence_key: Annotated[str | None, Option(help="Run after the earlier tasks with this sequence key.")] = None,
+    sequence_on_failure: Annotated[
+        str | None, Option(metavar="halt|continue", help="What the sequence does if this task fails (default: halt).")
+    ] = None,
 ) -> None:
     """Submit a task from a file.
 
-    The file holds the API's task object, with `queue` (a name) or `queue_id`. The fairness, debounce and unique
-    options replace those in the file.
+    The file holds the API's task object, with `queue` (a name) or `queue_id`. The fairness, debounce, unique and
+    sequence options replace those in the file.
     """
     options = _key_options(fairness_key, debounce_key, debounce_wait_ms, debounce_max_wait_ms)
     if unique_key is not None:
         options["unique_key"] = checked_name(unique_key, "--unique-key")
+    if sequence_key is not None:
+        options["sequence_key"] = checked_name(sequence_key, "--sequence-key")
+    if sequence_on_failure is not None:
+        options["sequence_on_failure"] = sequence_on_failure.lower()
     key, task = read_task_file(file, key)
     _submit(key, replace(task, tags=(*task.tags, *(tag or ())), **options), wait)
 

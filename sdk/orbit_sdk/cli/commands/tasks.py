@@ -76,6 +76,7 @@ def _task_text(task: Task, *, with_history: bool = False) -> str:
         "resource key": task.resource_key,
         "unique key": task.unique_key,
         "fairness key": task.fairness_key,
+        "sequence key": _sequence(task),
         "tags": ", ".join(task.tags) or None,
         "losses": task.losses or None,
         "yields": task.yields or None,
@@ -99,6 +100,11 @@ def _task_text(task: Task, *, with_history: bool = False) -> str:
         "result": encode_text(as_sent.get("result")) if task.state is TaskState.SUCCEEDED else None,
     }
     return "\n".join(f"{name + ':':<18}{cell_text(value)}" for name, value in lines.items() if value is not None)
+
+
+def _sequence(task: Task) -> str | None:
+    continues = task.sequence_on_failure == "continue"
+    return f"{task.sequence_key} (continues if this task fails)" if continues else task.sequence_key
 
 
 def _progress(reported: dict[str, Any] | None) -> str | None:

@@ -20,6 +20,7 @@ from orbit_sdk.encoding.wire import Call, check_id, long_poll, post, query_of, w
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.models.batches import BatchItem, BatchResult, batch_document, batch_headers, read_batch
 from orbit_sdk.models.cancellations import CancelResult
+from orbit_sdk.models.halts import HaltedSequence
 from orbit_sdk.models.run_now import RunNowResult
 from orbit_sdk.models.tasks import Accepted, SubmitTask, Task, TaskSummary
 from orbit_sdk.models.unknown import ReconcileResult, UnknownTask
@@ -84,6 +85,7 @@ class TaskMethods(BlockingBase):
         tag: str | None = None,
         created_from: datetime | None = None,
         created_to: datetime | None = None,
+        in_sequence: str | None = None,
         dead: bool | None = None,
         parent_task_id: str | None = None,
         results: bool | None = None,
@@ -94,6 +96,7 @@ class TaskMethods(BlockingBase):
 
         `dead` selects dead letters: FAILED tasks that were neither replayed nor dismissed. With `parent_task_id`,
         `results=True` adds each child's result to its `raw`. `cursor` resumes after an earlier page.
+        `in_sequence` is a sequence key, and selects its head and its waiting tasks, in their order.
         """
         query = query_of(
             queue_id=None if queue is None else self.credentials.queue_id(queue),
@@ -105,11 +108,18 @@ class TaskMethods(BlockingBase):
             tag=_one_tag(tag),
             created_from=created_from,
             created_to=created_to,
+            in_sequence=in_sequence,
             dead=dead,
             parent_task_id=parent_task_id,
             results=results,
         )
         return self._items(page("/v1/tasks", TaskSummary, page_size, cursor, query))
+
+    def list_halted_sequences(
+        self, *, page_size: int | None = None, cursor: str | None = None
+    ) -> Iterator[HaltedSequence]:
+        """Iterate over the sequences that a failed task has halted, oldest halt first."""
+        return self._items(page("/v1/halted-sequences", HaltedSequence, page_size, cursor))
 
     def cancel_task(self, task_id: str, revision: str, *, reason: str | None = None, children: bool = False) -> Task:
         """Cancel a task if it is still at `revision`. A running task is asked to stop. Safe to retry.

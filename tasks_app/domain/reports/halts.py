@@ -1,0 +1,87 @@
+"""Finds the sequences that a failed task has halted, and counts the tasks that wait in them."""
+
+from collections.abc import Collection, Iterable
+from typing import NamedTuple
+
+from django.db.models import Count, OuterRef, Q, QuerySet, Subquery
+
+from tasks_app.databases.index_hints import using_index
+from tasks_app.domain.reports.attention import COUNTED_MAX, AttentionSummary, Tenants, filter_by_tenants
+from tasks_app.instants import from_datetime
+from tasks_app.models import Namespace, SequencePlace, Task, TaskSequence
+
+Position = tuple[int, str]  # the time of a halt, and its head's ID
+
+
+class Halt(NamedTuple):
+    sequence_key: str
+    head_id: str
+    halted_at: int
+    waiting: int
+
+
+def of_tenants(tenants: Tenants = None) -> QuerySet[TaskSequence]:
+    """Returns the halted sequences, oldest halt first."""
+    halted = TaskSequence.objects.filter(halted_at__isnull=False).order_by("halted_at", "head_id")
+    if tenants is not None:
+        namespaces = filter_by_tenants(Namespace.objects.all(), "application_id", tenants)
+        halted = halted.filter(namespace_id__in=namespaces.values("pk"))
+    return using_index(halted, "sequence_halted")
+
+
+def of_namespace(namespace_id: str, queue_scope: Collection[str] | None) -> QuerySet[TaskSequence]:
+    """Like `of_tenants`, for the sequences whose head is in one of the queues."""
+    halted = of_tenants().filter(namespace_id=namespace_id)
+    if queue_scope is None:
+        return halted
+    return halted.alias(head_queue=of_head("queue_id")).filter(head_queue__in=sorted(queue_scope))
+
+
+def of_head(field: str) -> Subquery:
+    """Returns an expression for a field of a sequence's first task."""
+    return Subquery(Task.objects.filter(pk=OuterRef("head_id")).values(field))
+
+
+def page(halted: QuerySet[TaskSequence], *, limit: int, after: Position | None) -> tuple[list[Halt], Position | None]:
+    """Returns up to `limit` halts, and the position to continue after, which is None at the end."""
+    if after is not None:
+        at, head_id = after
+        halted = halted.filter(Q(halted_at__gt=at) | Q(halted_at=at, head_id__gt=head_id))
+    rows = list(halted[: limit + 1])
+    found = with_counts(rows[:limit])
+    return found, (found[-1].halted_at, found[-1].head_id) if len(rows) > limit else None
+
+
+def with_counts(sequences: Collection[TaskSequence]) -> list[Halt]:
+    """Counts the waiting tasks of each sequence that is halted."""
+    counts = dict(_places([one.pk for one in sequences]).values_list("sequence_id").annotate(Count("*")))
+    return [
+        Halt(one.sequence_key, one.head_id, from_datetime(one.halted_at), counts[one.pk] - 1)
+        for one in sequences
+        if one.halted_at is not None and one.pk in counts
+    ]
+
+
+def count_waiting(halted: QuerySet[TaskSequence], *, at_most: int | None = None) -> int:
+    """Counts the tasks behind the heads."""
+    heads = halted.count()
+    places = _places(halted.order_by().values_list("pk", flat=True)).values("position")
+    return max(0, (places if at_most is None else places[: heads + at_most]).count() - heads)
+
+
+def _places(sequence_ids: Iterable[str]) -> QuerySet[SequencePlace]:
+    return using_index(SequencePlace.objects.filter(sequence_id__in=sequence_ids), "place_in_sequence")
+
+
+def halted_sequences(tenants: Tenants = None) -> AttentionSummary:
+    halted = of_tenants(tenants)
+    found = list(halted.values_list("halted_at", "sequence_key")[: COUNTED_MAX + 1])
+    if not found:
+        return AttentionSummary(0, None)
+    waiting = count_waiting(halted, at_most=COUNTED_MAX + 1)
+    return AttentionSummary(len(found), from_datetime(found[0][0]), tuple(key for _at, key in found), waiting=waiting)
+
+
+def waiting_tasks() -> AttentionSummary:
+    """Counts the tasks behind all halted heads. Their age is not known."""
+    return AttentionSummary(halted_sequences().waiting or 0, None)

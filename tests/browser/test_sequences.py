@@ -1,0 +1,28 @@
+"""A halted sequence in a browser, from the dashboard to its tasks."""
+
+import pytest
+
+from tests.admin.world import World
+from tests.browser.conftest import overflow
+
+pytestmark = pytest.mark.database
+
+
+@pytest.mark.parametrize(("width", "language"), [("desktop", "en"), ("phone", "zh-hans")])
+def test_an_operator_follows_a_halt_to_its_tasks(world: World, log_in, picture, width: str, language: str):
+    for key in ("customer:42", "k" * 128):
+        world.failed(sequence_key=key, payload='{"event": "created"}')
+        world.ready(sequence_key=key, payload='{"event": "paid"}')
+    page = log_in("operator", width=width, language=language)
+    for name, link in (
+        ("dashboard", ".orbit-tile[href$='halted-sequences/']"),
+        ("halts", "td a:text-is('customer:42')"),
+        ("head", "#orbit-history td a:has-text('paid')"),
+        ("waiting", "#orbit-why a"),
+    ):
+        page.wait_for_selector(link)
+        page.wait_for_load_state()
+        picture(page, f"sequence-{name}-{width}")
+        assert overflow(page) == 0
+        page.click(link)
+    page.wait_for_selector("#orbit-halt")

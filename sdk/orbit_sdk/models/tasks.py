@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Annotated, Any, Self
+from typing import Annotated, Any, Literal, Self
 
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.names import Id, Revision
@@ -14,6 +14,8 @@ from orbit_sdk.models import attempt_scope
 from orbit_sdk.models.debounce import Debounce, read_debounce
 from orbit_sdk.models.tags import read_tags, tags_json
 from orbit_sdk.states import ENDS, RetryMode, TaskState
+
+SequenceOnFailure = Literal["halt", "continue"]
 
 
 @dataclass(frozen=True)
@@ -88,6 +90,10 @@ class SubmitTask:
     While a task with the same queue, handler and `unique_key` is unfinished, Orbit returns that task and creates none.
     `unique_key` is not allowed with `debounce` or a parent.
 
+    Tasks with the same `sequence_key` run one at a time, in the order of their acceptance. One that fails halts the
+    others until it is replayed or dismissed, unless its `sequence_on_failure` is "continue" (the default is "halt").
+    `sequence_key` is not allowed with `debounce`.
+
     `tags` are up to ten names by which you can find or cancel the task. A single string is one tag. Children and
     replays inherit them. They are not hidden on a sensitive task.
 
@@ -118,10 +124,13 @@ class SubmitTask:
     restore_token: str | None = None  # by default that of the running task, if it may have run before a restore
     sensitive: bool = False
     tags: Annotated[Sequence[str], ReadBy(read_tags)] = ()
+    sequence_key: str | None = None
+    sequence_on_failure: SequenceOnFailure | None = None
 
     def members(self, *, place: str = "task") -> dict[str, Any]:
         """The fields that were given, as JSON. Raises InvalidRequest."""
         self._check_unique_key(place)
+        self._check_sequence(place)
         if type(self.sensitive) is not bool:
             raise InvalidRequest(f"{place}.sensitive", "must be True or False")
         moment = self.available_at
@@ -151,6 +160,15 @@ class SubmitTask:
         if self.parent_task_id is not None:
             reason = "cannot be set for a child task: submit a unique task with enqueue() or delay()"
             raise InvalidRequest(f"{place}.unique_key", reason)
+
+    def _check_sequence(self, place: str) -> None:
+        if self.sequence_on_failure not in (None, "halt", "continue"):
+            reason = f'must be "halt" or "continue", not {self.sequence_on_failure!r}'
+            raise InvalidRequest(f"{place}.sequence_on_failure", reason)
+        if self.sequence_key is None and self.sequence_on_failure is not None:
+            raise InvalidRequest(f"{place}.sequence_on_failure", "needs sequence_key")
+        if self.sequence_key is not None and self.debounce is not None:
+            raise InvalidRequest(f"{place}.sequence_key", "cannot be combined with debounce")
 
     def _debounce_json(self, place: str) -> dict[str, Any] | None:
         debounce: object = self.debounce
@@ -283,6 +301,8 @@ class TaskSummary(RawModel):
     sensitive: bool = field(default=False, kw_only=True)  # The payload is hidden.
     erased_at: datetime | None = field(default=None, kw_only=True)
     tags: tuple[str, ...] = field(default=(), kw_only=True)
+    sequence_key: str | None = field(default=None, kw_only=True)
+    sequence_on_failure: str | None = field(default=None, kw_only=True)
 
     @property
     def ended(self) -> bool:

@@ -29,7 +29,7 @@ class HaltedSequences(Endpoint):
         "list_halted_sequences",
         action=Action.TASKS_READ,
         summary="List the sequences that a failed task has halted, oldest halt first",
-        description="Replay or dismiss `head` to let a sequence continue. `GET /v1/tasks?in_sequence=` lists its tasks.",
+        description="Replay or dismiss `head` to continue a sequence. `GET /v1/tasks?in_sequence=` lists its tasks.",
         parameters=[LIMIT, CURSOR],
         responses={200: Returns(page(_HALTED_SEQUENCE), "A page of sequences.")},
     )

@@ -34,8 +34,9 @@ from orbit_sdk.simulation.inquiries import Doubt, LocalInquiries
 from orbit_sdk.simulation.plans import ScheduleClock, StoredPlans
 from orbit_sdk.simulation.queue_keys import check_key_limits, list_keys, set_key
 from orbit_sdk.simulation.run_now import run_matching_now, run_now
+from orbit_sdk.simulation.sequences import halts, in_order
 from orbit_sdk.simulation.store import QueueRow, Store, TaskRow, as_json
-from orbit_sdk.simulation.submissions import Refused, check_name
+from orbit_sdk.simulation.submissions import Refused, check_name, invalid
 from orbit_sdk.simulation.trees import cancel_tree, child_counts
 from orbit_sdk.simulation.unknown_tasks import UnknownTasks
 from orbit_sdk.states import BatchStatus, Policy, TaskState
@@ -298,6 +299,8 @@ class _MemoryTransport:
                 return _task(store.reconcile(task_id, document))
             case "POST /v1/tasks:reconcile":
                 return UnknownTasks(store).reconcile(document)
+            case "GET /v1/halted-sequences":
+                return _page(self._halted_sequences(), query)
             case "GET /v1/unknown-tasks":
                 return UnknownTasks(store).page(query)
             case "POST /v1/tasks/{id}:signal":
@@ -413,13 +416,18 @@ class _MemoryTransport:
 
     def _find_tasks(self, filters: Mapping[str, str], states: Sequence[str]) -> list[Json]:
         query = dict(filters)
-        for name in ("handler", "resource_key", "fairness_key", "tag"):
+        for name in ("handler", "resource_key", "fairness_key", "tag", "in_sequence"):
             check_name(query.get(name, "-"), name)
         if "parent_task_id" in query:
             query["parent_task_id"] = self._resolve(query["parent_task_id"])
         equal = ("queue_id", "handler", "priority", "resource_key", "fairness_key", "parent_task_id")
         self._store.run_maintenance()
-        rows = [(task, as_json(task, Task)) for task in reversed(self._store.tasks.values())]
+        tasks = list(reversed(self._store.tasks.values()))
+        if "in_sequence" in query:
+            if "parent_task_id" in query:
+                raise invalid("in_sequence", "must not be given together with parent_task_id")
+            tasks = in_order(self._store.tasks).get(query["in_sequence"], [])
+        rows = [(task, as_json(task, Task)) for task in tasks]
         return [
             shown
             for task, shown in rows
@@ -429,6 +437,17 @@ class _MemoryTransport:
             and query.get("dead") in (None, "true" if self._store.is_dead(task) else "false")
             and query.get("created_from", "") <= shown["created_at"] < query.get("created_to", "9")
         ]
+
+    def _halted_sequences(self) -> list[Json]:
+        self._store.run_maintenance()
+        found: list[Json] = []
+        for key, (first, *rest) in in_order(self._store.tasks).items():
+            if halts(first):
+                head = as_json(first, Task)
+                found.append(
+                    {"sequence_key": key, "halted_at": head["finished_at"], "waiting": len(rest), "head": head}
+                )
+        return sorted(found, key=lambda halt: halt["halted_at"])
 
     def _stats(self, queue: QueueRow) -> Json:
         self._store.run_maintenance()

@@ -15,8 +15,16 @@ if TYPE_CHECKING:
 
 def heads(tasks: Mapping[str, TaskRow]) -> dict[str | None, TaskRow]:
     """Return the first task of each sequence, by its key."""
+    return {key: members[0] for key, members in in_order(tasks).items()}
+
+
+def in_order(tasks: Mapping[str, TaskRow]) -> dict[str | None, list[TaskRow]]:
+    """Return the head and the waiting tasks of each sequence, by its key."""
     placed = (task for task in tasks.values() if task.place and (task.state not in ENDS or halts(task)))
-    return {task.sequence_key: task for task in sorted(placed, key=lambda task: -task.place)}
+    found: dict[str | None, list[TaskRow]] = {}
+    for task in sorted(placed, key=lambda task: task.place):
+        found.setdefault(task.sequence_key, []).append(task)
+    return found
 
 
 def halts(task: TaskRow) -> bool:

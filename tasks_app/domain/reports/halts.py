@@ -54,7 +54,7 @@ def page(halted: QuerySet[TaskSequence], *, limit: int, after: Position | None) 
 
 def with_counts(sequences: Collection[TaskSequence]) -> list[Halt]:
     """Counts the waiting tasks of each sequence that is halted."""
-    counts = dict(_places([one.pk for one in sequences]).values_list("sequence_id").annotate(Count("*")))
+    counts = dict(_places([one.pk for one in sequences]).values_list("sequence_id").annotate(n=Count("*")))
     return [
         Halt(one.sequence_key, one.head_id, from_datetime(one.halted_at), counts[one.pk] - 1)
         for one in sequences

@@ -49,12 +49,19 @@ from tasks_app.observability import telemetry
 from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.runtime.periodic import Loop
 from tasks_app.shared.outbox.bursts import Bursts, NewerTask
-from tasks_app.shared.outbox.cancels import not_behind_cancels
 from tasks_app.shared.outbox.commands import prune_refused
 from tasks_app.shared.outbox.exports import ExportedEntry
 from tasks_app.shared.outbox.key_rotation import KeyRotation, counts_from_acceptance
 from tasks_app.shared.outbox.pruning import Pruner, SentEntry, sent_query
-from tasks_app.shared.outbox.statements import BURST_INDEX, Changes, by_index, delete, delete_tags, update_pending
+from tasks_app.shared.outbox.sequences import Sequences
+from tasks_app.shared.outbox.statements import (
+    BURST_INDEX,
+    Changes,
+    by_index,
+    delete,
+    delete_tags_and_places,
+    update_pending,
+)
 from tasks_app.shared.outbox.table import COMMAND_TABLE
 from tasks_app.shared.outbox.table import ENTRY_TABLE as TABLE
 from tasks_app.states import NOT_STARTED
@@ -130,6 +137,7 @@ class Outbox:
         self._table = EntryTable(self)
         self._rotation = KeyRotation(self._table)
         self._bursts = Bursts(self._table, self._read_newer_task)
+        self._sequences = Sequences(self._table, lambda: self.connection)
         self._pruner = Pruner(self, lambda keys: short_history.release(self._principal(), keys), self._expire)
 
     def send(self, *, was_woken: bool = False) -> bool:
@@ -166,7 +174,7 @@ class Outbox:
         self._detect_migrations()
         order = next(self._orders) if self._schema >= Schema.DESTINATIONS else BY_AGE
         entries = self._due(self._destination_filter, order)
-        sendable = not_behind_cancels(self._table, entries) if self._schema is Schema.KEYS else entries
+        sendable = self._sequences.choose(entries) if self._schema is Schema.KEYS else entries
         choice = self._bursts.choose(sendable)
         unsent = self._submit(choice.entries)
         self._rotation.put_back(unsent)
@@ -258,7 +266,7 @@ class Outbox:
         return [SentEntry._make(row) for row in rows]
 
     def delete(self, ids: Sequence[int]) -> None:
-        delete_tags(self.connection, ids)
+        delete_tags_and_places(self.connection, ids)
         delete(self.connection, ids)
 
     @property
@@ -275,6 +283,8 @@ class Outbox:
         changes: dict[int, Changes] = {}
         correction = clock_correction(from_datetime(datetime.now(UTC)))
         for entry_id, key, request, attempts, created_at, _, traceparent, fairness_hash in entries:
+            if self._sequences.must_wait(entry_id):
+                continue
             enqueued_at = from_datetime(created_at.replace(tzinfo=UTC)) + correction
             try:
                 submission = submission_of(principal, known, key, request)
@@ -297,6 +307,7 @@ class Outbox:
                 same_call = self._same_call(principal, known, submission.key, request) if is_conflict else None
                 changes[entry_id] = self._changes(entry_id, attempts, outcome if same_call is None else same_call)
         update_pending(self.connection, changes)
+        self._sequences.remove_sent(changes)
         return [entry.id for entry in entries if entry.id not in changes]
 
     def submit_one(self, principal: Principal, key: str, request: str, *, any_form: bool) -> Outcome:
@@ -344,6 +355,7 @@ class Outbox:
             changes = {"state": "REFUSED", "error_code": outcome.code, "error_message": outcome.message}
         else:
             telemetry.outbox_entry("later")
+            self._sequences.stop_at(entry_id)
             if attempts + 1 >= ATTEMPTS_BEFORE_WARNING and time.monotonic() >= self._warn_at:
                 self._warn_at = time.monotonic() + WARNING_SECONDS
                 telemetry.outbox_entries_postponed(self._config.namespace, outcome.code, outcome.message)

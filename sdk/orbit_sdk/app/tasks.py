@@ -103,6 +103,8 @@ class AppTask(Schedulable, Generic[P, R]):
                 raise ConfigError("on_failure is only for Django tasks")
             if self.options.tags is not None:
                 raise ConfigError("tags is only for Django tasks and Celery tasks")
+            if self.options.sequence_key or self.options.sequence_on_failure:
+                raise ConfigError("sequence_key and sequence_on_failure are only for Django tasks and SubmitTask")
             if self.options.step_retry is not None:
                 raise ConfigError("step_retry is only for Django tasks: use ctx.using(retry=...).step(...)")
             self.options.check_for(function, takes_context=self._takes_context)

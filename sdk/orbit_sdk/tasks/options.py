@@ -18,7 +18,7 @@ from orbit_sdk.errors import ConfigError, InvalidRequest
 from orbit_sdk.models.debounce import Debounce
 from orbit_sdk.models.key_functions import KeyFunction
 from orbit_sdk.models.retry_option import checked_retry
-from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
+from orbit_sdk.models.tasks import RetryPolicy, SequenceOnFailure, SubmitTask
 from orbit_sdk.states import RetryMode
 from orbit_sdk.tasks.celery_names import advice_on_option
 from orbit_sdk.tasks.keys import KeyedCall
@@ -57,6 +57,13 @@ class CallOptions(TypedDict, total=False):
     debounce: Debounce | None
     unique: bool | Key | None
     sensitive: bool | None
+
+
+class SequenceOptions(TypedDict, total=False):
+    """The options that put the calls of a Django task in order."""
+
+    sequence_key: Key | None
+    sequence_on_failure: SequenceOnFailure | None
 
 
 class DefinitionOptions(CallOptions, total=False):
@@ -105,6 +112,8 @@ class TaskOptions:
     sensitive: bool | None = None
     step_retry: RetryPolicy | None = None
     tags: TagSources | None = None
+    sequence_key: Key | None = None
+    sequence_on_failure: SequenceOnFailure | None = None
 
     def __post_init__(self) -> None:
         for name, value in self.given().items():
@@ -120,7 +129,7 @@ class TaskOptions:
     def of_call(cls, given: Mapping[str, Any], *, other_names: Iterable[str] = ()) -> Self:
         """Like `of`, but refuses the options that a submission cannot carry to the worker."""
         for name in given:
-            if name in NAMES and name not in (*CALL_NAMES, "tags"):
+            if name in NAMES and name not in (*CALL_NAMES, *SEQUENCE_NAMES, "tags"):
                 raise ConfigError(
                     f"{name} cannot be set for one call, because workers read it from the task's definition"
                 )
@@ -154,7 +163,7 @@ class TaskOptions:
             raise ConfigError("timezone needs schedule")
         if self.debounce is not None:
             self._check_expiry(self.debounce.wait)
-        self._check_unique()
+        self._check_debounce()
         if self.process and self.steps:
             raise ConfigError("process cannot be combined with steps")
         if self.process and inspect.iscoroutinefunction(function):
@@ -190,7 +199,9 @@ class TaskOptions:
             return
         raise ConfigError(f"a schedule cannot have {problem}. Schedule another task that enqueues this one")
 
-    def _check_unique(self) -> None:
+    def _check_debounce(self) -> None:
+        if self.sequence_key is not None and self.debounce is not None:
+            raise ConfigError("sequence_key cannot be combined with debounce: one runs every call, the other the last")
         if self.unique and self.debounce is not None:
             raise ConfigError("unique cannot be combined with debounce: one keeps the first call, the other the last")
 
@@ -241,7 +252,7 @@ class TaskOptions:
 
         Keys need the task's `parameters` to match positional and named arguments.
         """
-        self._check_unique()
+        self._check_debounce()
         self._check_reconcile_is_asked()
         if self.debounce is not None and (submission.available_at is not None or submission.delay_ms is not None):
             raise ConfigError("debounce sets the task's start time, so it cannot be combined with delay or run_after")
@@ -258,6 +269,9 @@ class TaskOptions:
             "unique_key": self._unique_key_for(call),
             "sensitive": self.sensitive or None,
             "tags": self.tags_for(args, kwargs, parameters) or None,
+            "sequence_key": call.key(self.sequence_key, "sequence_key"),
+            # A task can declare this for those of its calls that get a key from `using()`.
+            "sequence_on_failure": None if self.sequence_key is None else self.sequence_on_failure,
         }
         return replace(submission, **{name: value for name, value in members.items() if value is not None})
 
@@ -306,6 +320,7 @@ class TaskOptions:
             "fairness_key": self.fairness_key,
             "debounce.key": debounce_key,
             "unique": self.unique,
+            "sequence_key": self.sequence_key,
         }
         tags = [("tags", source) for source in self.tags or () if callable(source)]
         return [*((name, key) for name, key in keys.items() if callable(key)), *tags]
@@ -328,6 +343,7 @@ class TaskOptions:
 
 NAMES = tuple(member.name for member in fields(TaskOptions))
 CALL_NAMES = tuple(CallOptions.__annotations__)
+SEQUENCE_NAMES = tuple(SequenceOptions.__annotations__)
 
 
 def cleared_by(given: Mapping[str, object]) -> tuple[str, ...]:
@@ -375,6 +391,12 @@ def _unique(value: object, name: str) -> object:
     if not (isinstance(value, bool | str) or callable(value)):
         raise ConfigError(f"{name} must be True, False, a string or a function that returns one, not {value!r}")
     return value if isinstance(value, bool) else string_or_function(checked_name, value, name)
+
+
+def _halt_or_continue(value: object, name: str) -> object:
+    if value not in ("halt", "continue"):
+        raise ConfigError(f'{name} must be "halt" or "continue", not {value!r}')
+    return value
 
 
 def _boolean(value: object, name: str) -> bool:
@@ -428,6 +450,8 @@ _CHECKS: dict[str, Callable[[Any, str], Any]] = {
     "debounce": _debounce,
     "unique": _unique,
     "tags": checked_sources,
+    "sequence_key": partial(string_or_function, checked_name),
+    "sequence_on_failure": _halt_or_continue,
     "ignore_in_keys": _keywords,
     "process": _boolean,
     "steps": _boolean,

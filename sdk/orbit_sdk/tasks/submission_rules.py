@@ -27,7 +27,7 @@ def check_submission(task: SubmitTask, find_policy: Callable[[], Policy | None] 
     """
     for name in ("queue", "handler", "handler_version", "payload_version"):
         checked_name(getattr(task, name), name)
-    for name in ("resource_key", "fairness_key", "unique_key"):
+    for name in ("resource_key", "fairness_key", "unique_key", "sequence_key"):
         if (key := getattr(task, name)) is not None:
             checked_name(key, name)
     for name, (lowest, highest) in _RANGES.items():

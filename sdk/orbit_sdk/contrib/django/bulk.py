@@ -1,7 +1,6 @@
 """Enqueues many calls of one Django task."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from typing import Any
 
 from orbit_sdk.contrib.django import signals
@@ -119,7 +118,7 @@ class _ManyCalls:
         """The submission without what depends on a call's arguments."""
         options = self._options
         if options.depends_on_arguments:
-            options = replace(options, resource_key=None, fairness_key=None, debounce=None, unique=None, tags=None)
+            options = options.without(("resource_key", "fairness_key", "sequence_key", "debounce", "unique", "tags"))
         return submissions.submission_of(self._task, Call([], {}, self._task.priority), self._policy, options)
 
     def _submission(self, call: Call) -> SubmitTask:

@@ -7,7 +7,7 @@ from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.compat import DjangoBackend, DjangoTask
 from orbit_sdk.contrib.django.defining.task import TEST_BACKEND_MODULES, OrbitTask
 from orbit_sdk.models.tasks import RetryPolicy
-from orbit_sdk.tasks.options import DefinitionOptions, NamedTask
+from orbit_sdk.tasks.options import DefinitionOptions, NamedTask, SequenceOptions
 from orbit_sdk.tasks.tags import Tags
 
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ R = TypeVar("R")
 C = TypeVar("C")
 
 
-class _OrbitOptions(DefinitionOptions, total=False):
+class _OrbitOptions(DefinitionOptions, SequenceOptions, total=False):
     on_failure: NamedTask | str | None
     step_retry: RetryPolicy | int | None
     tags: Tags | None
@@ -90,6 +90,8 @@ def task(
       hold at once. Each is a string, or a function that receives the task's arguments and returns one.
     - `fairness_key`: the customer or other group for which the task runs, as a string or such a function. The keys of a
       queue share its slots.
+    - `sequence_key`: a string or such a function. Tasks with the same key run one at a time, in the order of the calls.
+    - `sequence_on_failure`: "halt" (the default) stops the sequence at a failed task, and "continue" runs the next.
     - `debounce`: a `Debounce(key, wait, max_wait)`. Only the last call of a burst runs.
     - `unique`: while a task is unfinished, a further call creates nothing and follows it. True compares the arguments.
       A string, or a function as for `key`, gives the key to compare.

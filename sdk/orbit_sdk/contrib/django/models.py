@@ -113,6 +113,18 @@ class OutboxTag(models.Model):
         indexes = [models.Index(fields=["digest", "entry_id"], name="orbit_outbox_by_tag")]
 
 
+class OutboxPlace(models.Model):
+    """The place of an unsent entry in its sequence (see `orbit_sdk.shared.outbox.sequences`)."""
+
+    id: models.BigIntegerField[int, int] = models.BigIntegerField(primary_key=True, help_text="of the entry")
+    digest: Text = models.CharField(max_length=32, help_text="of the destination and the sequence key")
+
+    objects: models.Manager[OutboxPlace] = models.Manager()
+
+    class Meta:
+        indexes = [models.Index(fields=["digest", "id"], name="orbit_outbox_by_sequence")]
+
+
 class OutboxCommand(models.Model):
     """A cancel or a signal that a relay still has to deliver, or that Orbit refused. Delivery deletes the row.
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from .table import COMMAND_TABLE, ENTRY_TABLE, TAG_TABLE, BurstEntry
+from .table import COMMAND_TABLE, ENTRY_TABLE, PLACE_TABLE, TAG_TABLE, BurstEntry
 
 BURST_INDEX = "orbit_outbox_burst"  # the last thing that migration 0006 creates
 # An entry stays CANCELING if its cancel is refused, and must then not hold up its burst.
@@ -56,15 +56,16 @@ def delete(database: Any, ids: Iterable[int], name: str = ENTRY_TABLE) -> int:
         return int(cursor.rowcount)
 
 
-def delete_tags(database: Any, entry_ids: Iterable[int]) -> None:
-    """Delete the tags of these entries, of which there is at least one. The project may not have that table yet."""
+def delete_tags_and_places(database: Any, entry_ids: Iterable[int]) -> None:
+    """Delete the rows that index these entries, of which there is at least one. A project may lack those tables."""
+    listed = id_list(entry_ids)
     with database.cursor() as cursor:
-        if TAG_TABLE not in database.introspection.table_names(cursor):
-            return
-        cursor.execute(f"SELECT id FROM {TAG_TABLE} WHERE entry_id IN ({id_list(entry_ids)})")
-        ids = [tag_id for (tag_id,) in cursor.fetchall()]
-    if ids:
-        delete(database, ids, TAG_TABLE)
+        existing = database.introspection.table_names(cursor)
+        for table, column in ((TAG_TABLE, "entry_id"), (PLACE_TABLE, "id")):
+            if table in existing:
+                cursor.execute(f"SELECT id FROM {table} WHERE {column} IN ({listed})")
+                if ids := [row_id for (row_id,) in cursor.fetchall()]:
+                    delete(database, ids, table)
 
 
 def burst_entries(database: Any, destination: str, burst: str, limit: int) -> list[BurstEntry]:

@@ -7,6 +7,7 @@ from typing import NamedTuple, Protocol, Self, TypeVar
 ENTRY_TABLE = "orbit_outbox_outboxentry"
 COMMAND_TABLE = "orbit_outbox_outboxcommand"
 TAG_TABLE = "orbit_outbox_outboxtag"
+PLACE_TABLE = "orbit_outbox_outboxplace"
 
 Timestamp = datetime | str | None  # as the database driver takes or returns it
 

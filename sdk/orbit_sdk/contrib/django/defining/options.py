@@ -102,10 +102,11 @@ def _with_defaults(options: TaskOptions, defaults: TaskOptions, task: "DjangoTas
         usable.pop("reconcile_after", None)
     elif not _retries_on_request(defaults):
         usable.pop("retry", None)  # With retries, a crash would repeat the task without asking.
-    if options.unique:
+    if options.unique or options.sequence_key is not None:
         usable.pop("debounce", None)
     if options.debounce is not None:
         usable.pop("unique", None)
+        usable.pop("sequence_key", None)
     if not (merged.get("retry") or has_steps or merged.get("atomic")):
         usable.pop("retry_on", None)
     if _retries_on_request(options) and not _retries_on_request(defaults):

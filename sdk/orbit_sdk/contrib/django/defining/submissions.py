@@ -26,7 +26,7 @@ from orbit_sdk.errors import IdempotencyConflict, InvalidArgument
 from orbit_sdk.models.tasks import Accepted, SubmitTask
 from orbit_sdk.shared.call_digests import is_call
 from orbit_sdk.states import Policy
-from orbit_sdk.tasks.options import CALL_NAMES, TaskOptions
+from orbit_sdk.tasks.options import CALL_NAMES, SEQUENCE_NAMES, TaskOptions
 from orbit_sdk.tasks.parameters import Parameters, parameters_of
 from orbit_sdk.tasks.repeated_calls import Definition, find_earlier_call
 
@@ -107,7 +107,7 @@ def definition_of(task: "DjangoTask", options: TaskOptions) -> Definition:
     """`options` are those in effect for `task`, which may be a copy from `using()`."""
     declared = declared_task(task.module_path) or task
     own = options_of(declared, task.get_backend())
-    overridden = [name for name in CALL_NAMES if getattr(options, name) != getattr(own, name)]
+    overridden = [name for name in (*CALL_NAMES, *SEQUENCE_NAMES) if getattr(options, name) != getattr(own, name)]
     if task.queue_name != declared.queue_name:
         overridden.append("queue")
     if task.priority != declared.priority:

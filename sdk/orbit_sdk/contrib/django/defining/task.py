@@ -26,7 +26,16 @@ from orbit_sdk.errors import ConfigError
 from orbit_sdk.tasks.batches import Calls, for_each_call
 from orbit_sdk.tasks.celery_names import DJANGO_TASK_METHODS
 from orbit_sdk.tasks.named_schedules import Schedulable
-from orbit_sdk.tasks.options import CALL_NAMES, CallOptions, TaskOptions, UnknownOption, cleared_by, refuse_unknown
+from orbit_sdk.tasks.options import (
+    CALL_NAMES,
+    SEQUENCE_NAMES,
+    CallOptions,
+    SequenceOptions,
+    TaskOptions,
+    UnknownOption,
+    cleared_by,
+    refuse_unknown,
+)
 from orbit_sdk.tasks.schedule_option import Schedule
 from orbit_sdk.tasks.tags import Tags, TagSources, checked_sources
 
@@ -39,7 +48,7 @@ TEST_BACKEND_MODULES = frozenset(
 _SET_BY_DECORATOR = ("func", "run_after", "_cleared", "_added_tags")
 
 
-class UsingOptions(CallOptions, total=False):
+class UsingOptions(CallOptions, SequenceOptions, total=False):
     """The keywords of `using`."""
 
     priority: int | None
@@ -97,6 +106,8 @@ class OrbitTask(_DeferrableTask, Schedulable):
     _cleared: tuple[str, ...] = field(default=(), repr=False)  # turned off by `using`, whatever the settings say
     tags: Any = None
     _added_tags: TagSources = field(default=(), repr=False)  # by `using`
+    sequence_key: Any = None
+    sequence_on_failure: Any = None
 
     def __new__(cls, *args: Any, **given: Any) -> Self:
         # Django's own decorator passes its keywords on, and Python's error would not list the valid ones.
@@ -129,8 +140,9 @@ class OrbitTask(_DeferrableTask, Schedulable):
         """Return a copy of the task with other options for its calls.
 
         It takes Django's `priority`, `queue_name`, `run_after` and `backend`, and Orbit's `retry`, `timeout`,
-        `expires_in`, `key`, `resource_key`, `fairness_key`, `debounce`, `unique` and `sensitive`. None turns off
-        `debounce`, and keeps the task's value of any other option. `tags` adds to the task's tags.
+        `expires_in`, `key`, `resource_key`, `fairness_key`, `sequence_key`, `sequence_on_failure`, `debounce`,
+        `unique` and `sensitive`. None turns off `debounce`, and keeps the task's value of any other option. `tags` adds
+        to the task's tags.
         Raises InvalidTaskError, or TypeError for an unknown option.
         """
         changes: dict[str, Any] = dict(options)
@@ -138,10 +150,10 @@ class OrbitTask(_DeferrableTask, Schedulable):
         with as_invalid_task(self):
             tags = changes.pop("tags", None)
             added_tags = self._added_tags + (() if tags is None else checked_sources(tags, "tags"))
-            TaskOptions.of_call(changes, other_names=(*_DJANGO_CALL_NAMES, "tags"))
+            TaskOptions.of_call(changes, other_names=(*_DJANGO_CALL_NAMES, *SEQUENCE_NAMES, "tags"))
             if not isinstance(run_after := for_django.get("run_after"), datetime | None):
                 raise ConfigError(f"run_after must be a datetime, such as timezone.now() + delay, not {run_after!r}")
-        own = {name: changes[name] for name in CALL_NAMES if changes.get(name) is not None}
+        own = {name: changes[name] for name in (*CALL_NAMES, *SEQUENCE_NAMES) if changes.get(name) is not None}
         cleared = cleared_by(dict.fromkeys(self._cleared) | changes)
         own |= {**dict.fromkeys(cleared), "_cleared": cleared, "_added_tags": added_tags}
         return cast(Self, replace(Task.using(self, **for_django), **own))

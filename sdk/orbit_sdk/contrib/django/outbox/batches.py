@@ -12,6 +12,7 @@ from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.outbox.keys import NO_KEYS, EntryKeys, keys_of
+from orbit_sdk.contrib.django.outbox.places import add_places
 from orbit_sdk.contrib.django.outbox.tags import index_tags, tags_in
 from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode_text
@@ -21,6 +22,7 @@ from orbit_sdk.limits import KIB, PAYLOAD_BYTES_MAX
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.shared.outbox.bursts import superseded_columns
 from orbit_sdk.shared.outbox.erasures import is_sensitive
+from orbit_sdk.shared.outbox.sequences import sequence_key_in
 from orbit_sdk.tasks.batches import prefix_call_index
 from orbit_sdk.tasks.repeated_calls import Definition
 
@@ -91,6 +93,8 @@ def add_many(
             outbox.schedule_erasures(_stored(sensitive, alias).values(), alias)
         if tagged := [entry.key for entry in missing if entry.key not in holders and tags_in(entry.request)]:
             index_tags(_stored(tagged, alias).values(), alias)
+        if ordered := [entry.key for entry in missing if entry.key not in holders and sequence_key_in(entry.request)]:
+            add_places(_stored(ordered, alias).values(), alias)
         earlier: list[OutboxEntry | None] = []
         for index, entry in enumerate(entries):
             holder = holders.get(entry.key)
@@ -110,7 +114,7 @@ def add_many(
 
 def add_new(key: str, task: SubmitTask, *, backend: str | None = None) -> datetime:
     """A faster `outbox.add` for a generated key. It returns only the time of the entry. Raises InvalidRequest."""
-    if task.sensitive or task.tags:
+    if task.sensitive or task.tags or task.sequence_key:
         return outbox.add(key, task, is_new=True, backend=backend).created_at
     alias, destination, now = outbox.database(), destination_of(backend), timezone.now()
     entry = NewEntry(key, True, outbox.encode_request(task), outbox.sending_priority(task), keys_of(task))
@@ -170,12 +174,13 @@ def _in_lock_order(entries: Sequence[NewEntry], now: datetime) -> list[NewEntry]
     """Sort as the unique index does, so that transactions with the same keys wait at the first and do not deadlock.
 
     The IDs then do not follow the calls. Due times that are a microsecond apart make relays send them in order.
+    The calls of a sequence stay together and in order, because their IDs are their places.
     """
     timed = [
         entry._replace(due_at=now - timedelta(microseconds=calls_after))
         for calls_after, entry in enumerate(reversed(entries))
     ]
-    return sorted(timed, key=lambda entry: outbox.digest_of(entry.key))
+    return sorted(timed, key=lambda entry: outbox.digest_of(sequence_key_in(entry.request) or entry.key))
 
 
 def _supersede_overtaking(inserted: Sequence[NewEntry], last_calls: Mapping[str, str], alias: str) -> None:

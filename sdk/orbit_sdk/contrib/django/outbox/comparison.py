@@ -37,6 +37,7 @@ def _with_defaults(members: dict[str, Any], policy: Policy | None) -> dict[str, 
     complete = {**members, "retry": _complete_retry(members.get("retry", {"mode": RetryMode.NEVER.value}))}
     complete.pop("restore_token", None)
     complete.pop("tags", None)
+    complete.setdefault("sequence_on_failure", "halt")
     if is_derived(members.get("unique_key")):
         complete["unique_key"] = True
     if ERASED in complete:

@@ -16,6 +16,7 @@ from orbit_sdk.contrib.django.destinations import MAIN, alias_in, destination_of
 from orbit_sdk.contrib.django.models import CANCEL_REFUSED, CANCELED, CANCELING, OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox.comparison import different_members
 from orbit_sdk.contrib.django.outbox.keys import NO_KEYS, EntryKeys, keys_of
+from orbit_sdk.contrib.django.outbox.places import add_places
 from orbit_sdk.contrib.django.outbox.tags import index_tags
 from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode_text, invalid_value_path
@@ -91,7 +92,7 @@ def get_or_add(
     alias = using or database()
     request, destination = encode_request(task), destination_of(backend)
     entry = new_entry(key, request, sending_priority(task), destination, timezone.now(), keys_of(task))
-    with transaction.atomic(using=alias) if task.sensitive or task.tags else nullcontext():
+    with transaction.atomic(using=alias) if task.sensitive or task.tags or task.sequence_key else nullcontext():
         if is_new:
             entry.save(using=alias, force_insert=True)
             stored = entry
@@ -102,6 +103,8 @@ def get_or_add(
             schedule_erasures([entry], alias)
         if task.tags and stored is entry:
             index_tags([entry], alias)
+        if task.sequence_key and stored is entry:
+            add_places([entry], alias)
     if stored is entry:
         wake_relay_on_commit(alias, entry.destination)
     return stored, stored is entry

@@ -319,6 +319,8 @@ def _enqueue_of_entry(entry: "OutboxEntry") -> dict[str, Any]:
         "retry": _retry_option(request.get("retry", {})),
         "resource_key": request.get("resource_key"),
         "fairness_key": request.get("fairness_key"),
+        "sequence_key": request.get("sequence_key"),
+        "sequence_on_failure": request.get("sequence_on_failure"),
         "key": None if entry.key.startswith(GENERATED_KEY_PREFIX) else entry.key,
     }
 
@@ -338,6 +340,8 @@ def _enqueue_of_submission(task: DjangoTask, client: OrbitClient, row: Task) -> 
         "retry": _retry_option({**row.retry, "max_attempts": row.max_attempts}),
         "resource_key": row.resource_key,
         "fairness_key": row.fairness_key,
+        "sequence_key": row.sequence_key,
+        "sequence_on_failure": row.sequence_on_failure,
     }
 
 

@@ -194,7 +194,7 @@ class OutboxTable(Table[DueEntry]):
         """Delete the entries, and return how many rows were deleted."""
         connection, entries = connections[self._using], OutboxEntry.objects.using(self._using).filter(id__in=ids)
         if ids:
-            statements.delete_tags(connection, ids)
+            statements.delete_tags_and_places(connection, ids)
         # The project may have foreign keys to the entries, or receivers of their deletion.
         if not ids or connection.vendor != "mysql" or not can_delete_in_sql(entries, self._using):
             return entries.delete()[0]

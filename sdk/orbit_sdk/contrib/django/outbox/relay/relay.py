@@ -5,7 +5,8 @@ with the same key and content, and Orbit returns the original receipt. For the s
 one entry without creating duplicates. No transaction is open during a request, and one statement records its outcomes.
 
 Entries are sent by priority. Every fourth batch takes those that have been due longest, so that none starves.
-Queues and fairness keys share a full batch, and the newest entry of a burst wins (see `orbit_sdk.shared.outbox`).
+Queues and fairness keys share a full batch, the newest entry of a burst wins, and a sequence keeps its order (see
+`orbit_sdk.shared.outbox`).
 Each round also delivers the stored cancels and signals (see `command_relay`).
 `orbit_project.serving.outboxes.relay` follows the same rules inside a node (docs/internals/decisions/two-relays.md).
 """
@@ -21,7 +22,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 
 from django.db import Error as DatabaseError
-from django.db import close_old_connections
+from django.db import close_old_connections, connections
 from django.utils import timezone
 
 from orbit_sdk.client.blocking import OrbitClient
@@ -53,10 +54,10 @@ from orbit_sdk.errors import (
 from orbit_sdk.limits import BATCH_BODY_BYTES_MAX, BATCH_ITEMS_MAX
 from orbit_sdk.models.batches import BatchItem, BatchItemResult
 from orbit_sdk.shared.outbox.bursts import Bursts, NewerTask
-from orbit_sdk.shared.outbox.cancels import not_behind_cancels
 from orbit_sdk.shared.outbox.erasures import erase_due, erase_ended
 from orbit_sdk.shared.outbox.key_rotation import KeyRotation, counts_from_acceptance
 from orbit_sdk.shared.outbox.pruning import Pruner, Release
+from orbit_sdk.shared.outbox.sequences import Sequences
 from orbit_sdk.shared.outbox.statements import Changes
 from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 
@@ -126,6 +127,7 @@ class Relay:
         self._rotation = KeyRotation(self._table)
         self._outage = Outage(client)
         self._bursts = Bursts(self._table, self._read_newer_task)
+        self._sequences = Sequences(self._table, lambda: connections[self._entries.db])
         self._pruner = Pruner(self._table, self._release, self._expire)
         self._batch = batch
         self._before_round = before_round
@@ -278,7 +280,7 @@ class Relay:
         entries = self._batch_of(work)
         self._is_retrying = bool(entries) and all(entry.attempts for entry in entries)
         done = RoundResult(seen=len(entries))
-        choice = self._bursts.choose(not_behind_cancels(self._table, entries))
+        choice = self._bursts.choose(self._sequences.choose(entries))
         self._send(choice.entries, done)
         self._send(self._bursts.followers(choice), done)
         recorded = done.sent + done.refused + done.later
@@ -346,8 +348,9 @@ class Relay:
             return
         changes: dict[int, Changes] = {}
         try:
-            # It takes several requests only if the entries chosen for bursts are larger than those in the batch.
-            while part := _first_that_fit(entries[len(changes) :]):
+            # It takes several requests only if the entries that were chosen are larger than those in the batch.
+            while part := _first_that_fit(entries):
+                entries = entries[len(part) :]
                 for entry, change in self._submit(part):
                     changes[entry.id] = change
         finally:
@@ -355,13 +358,17 @@ class Relay:
             self._table.update_pending(
                 {entry_id: {**new, "updated_at": updated_at} for entry_id, new in changes.items()}
             )
+        self._sequences.remove_sent(changes)
         states = [change.get("state") for change in changes.values()]
         done.sent += states.count(_SENT)
         done.refused += states.count(_REFUSED)
         done.later += states.count(None)
 
     def _submit(self, entries: Sequence[DueEntry]) -> Iterator[tuple[DueEntry, Changes]]:
-        """Yield each entry with the changes that record its outcome."""
+        """Yield each entry with the changes that record its outcome, except those that wait in their sequences."""
+        entries = [entry for entry in entries if not self._sequences.must_wait(entry.id)]
+        if not entries:
+            return
         release_pooled_connections()
         try:
             items = [
@@ -384,12 +391,14 @@ class Relay:
                     yield from self._submit([entry])
         except OrbitError as error:
             for entry in entries:
-                yield entry, self._postponed(entry, error)
+                if not self._sequences.must_wait(entry.id):
+                    yield entry, self._postponed(entry, error)
             if isinstance(error, ApiError) and not error.outcome_unknown and error.retry_after_ms is None:
                 raise
         else:
             for entry, item in zip(entries, result.items, strict=True):
-                yield entry, self._outcome(entry, item)
+                if not self._sequences.must_wait(entry.id):
+                    yield entry, self._outcome(entry, item)
 
     def _outcome(self, entry: DueEntry, item: BatchItemResult) -> Changes:
         if item.receipt is not None:
@@ -419,6 +428,7 @@ class Relay:
         return self._postponed(entry, deleted) if exists else _refused(entry, deleted.code, deleted.message)
 
     def _postponed(self, entry: DueEntry, error: OrbitError | None) -> Changes:
+        self._sequences.stop_at(entry.id)
         attempts, code = entry.attempts + 1, type(error).__name__
         delay = jittered(attempts, first=FIRST_DELAY_SECONDS, longest=LONGEST_DELAY_SECONDS)
         if isinstance(error, ApiError | BatchItemError):

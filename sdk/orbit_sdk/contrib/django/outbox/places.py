@@ -1,0 +1,16 @@
+"""Lists outbox entries under their sequences, so that relays can find the oldest entry of each."""
+
+from collections.abc import Iterable
+
+from orbit_sdk.contrib.django.models import OutboxEntry, OutboxPlace
+from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.shared.outbox.sequences import sequence_key_in
+
+
+def add_places(entries: Iterable[OutboxEntry], alias: str) -> None:
+    """Add entries that have sequence keys. Call it in the transaction that writes them."""
+    places = [
+        OutboxPlace(id=entry.pk, digest=reference_of(f"{entry.destination}\n{sequence_key_in(entry.request)}"))
+        for entry in entries
+    ]
+    OutboxPlace.objects.using(alias).bulk_create(places, batch_size=1000)

@@ -1,0 +1,174 @@
+"""Decides which entries of a sequence the relay sends, so that Orbit accepts them in the order of their IDs.
+
+A request always begins with a sequence's oldest pending entry, and leaves none out. Orbit accepts its items in order,
+and none after one that it refuses for now. Requests can therefore be repeated, overlap or arrive late, and relays need
+no lock. A row of `PLACE_TABLE` lists each entry under its sequence until it is sent.
+"""
+
+import json
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import takewhile
+from typing import Any, Generic, NamedTuple
+
+from .bursts import HOLD_SECONDS
+from .cancels import not_behind_cancels
+from .key_rotation import KEY_BITS
+from .statements import Changes, by_index, delete, id_list
+from .table import COMMAND_TABLE, ENTRY_TABLE, PLACE_TABLE, EntryT, Table, Timestamp
+
+_INDEX = "orbit_outbox_by_sequence"
+
+
+class _Place(NamedTuple):
+    id: int
+    state: str
+    queue_hash: int
+    next_attempt_at: Timestamp
+    is_due: bool
+    awaits_callback: bool  # An atomic task holds it until the turn of its `on_commit` callback.
+    is_cancel_due: bool | None  # None unless it is being canceled
+
+    @property
+    def is_occupied(self) -> bool:
+        """Until a cancel has taken the entry's key, a request in flight can still bring the entry to Orbit."""
+        return self.state == "PENDING" or self.is_cancel_due is not None
+
+    def can_go_with(self, first: "_Place") -> bool:
+        """Queues are not mixed: Orbit refuses an item of a deleted queue for good, but relays send it again."""
+        return self.state == "PENDING" and self.is_due and self.queue_hash == first.queue_hash
+
+
+class Sequences(Generic[EntryT]):
+    """The sequences in a relay's current batch. `connection` returns Django's connection to the outbox."""
+
+    def __init__(self, table: Table[EntryT], connection: Callable[[], Any]) -> None:
+        self._table = table
+        self._connection = connection
+        self._digests: dict[int, str] = {}  # by entry ID
+        self._stopped_at: dict[str, int] = {}  # by digest
+
+    def choose(self, batch: Sequence[EntryT]) -> list[EntryT]:
+        """Replace each sequence's entries with its oldest ones, and leave out all entries that wait for cancels."""
+        self._digests, self._stopped_at = self._digests_of(batch), {}
+        if not self._digests:
+            return not_behind_cancels(self._table, batch)
+        ids = list(self._in_order(batch))
+        entries = {entry.id: entry for entry in batch}
+        entries |= {entry.id: entry for entry in self._table.still_pending([one for one in ids if one not in entries])}
+        sendable = not_behind_cancels(self._table, [entries[one] for one in ids if one in entries])
+        for entry_id in set(ids) - {entry.id for entry in sendable}:
+            self.stop_at(entry_id)
+        return [entry for entry in sendable if not self.must_wait(entry.id)]
+
+    def stop_at(self, entry_id: int) -> None:
+        """Note that an entry of the batch stays pending."""
+        if (digest := self._digests.get(entry_id)) is not None:
+            self._stopped_at[digest] = min(entry_id, self._stopped_at.get(digest, entry_id))
+
+    def must_wait(self, entry_id: int) -> bool:
+        """Whether an earlier entry of its sequence stays pending. It is then not sent, and gets no backoff."""
+        return entry_id > self._stopped_at.get(self._digests.get(entry_id, ""), entry_id)
+
+    def remove_sent(self, changes: Mapping[int, Changes]) -> None:
+        """Delete the places of sent entries. A refused one keeps its row, so that it can be resent in order."""
+        self._remove([one for one, change in changes.items() if one in self._digests and change.get("state") == "SENT"])
+
+    def _digests_of(self, batch: Sequence[EntryT]) -> dict[int, str]:
+        """An entry without a place has been sent by another relay, so sending it again changes nothing."""
+        ids = [entry.id for entry in batch if sequence_key_in(entry.request) is not None]
+        return dict(self._rows(f"SELECT id, digest FROM {PLACE_TABLE} WHERE id IN ({id_list(ids)})")) if ids else {}
+
+    def _in_order(self, batch: Sequence[EntryT]) -> Iterator[int]:
+        """Yield the IDs to send. The entries of sequences that cannot go on are held, so that they fill no batch."""
+        oldest = self._oldest(Counter(self._digests.values()))
+        runs = {digest: _first_run(places) for digest, places in oldest.items()}
+        holds: dict[int, Changes] = {}
+        for entry in batch:
+            if (digest := self._digests.get(entry.id)) is None:
+                yield entry.id
+            elif (place := next(runs[digest], None)) is not None:
+                self._digests[place.id] = digest
+                yield place.id
+            elif oldest[digest] and (until := self._blocked_until(oldest[digest][0])) is not None:
+                holds[entry.id] = {"next_attempt_at": until}
+        self._table.update_pending(holds)
+
+    def _blocked_until(self, first: _Place) -> Timestamp:
+        """When to look at a sequence again, or None if its first entry is about to leave the outbox."""
+        if first.is_due if first.state == "PENDING" else first.is_cancel_due:
+            return None
+        if first.state == "PENDING" and not first.awaits_callback:
+            return first.next_attempt_at
+        return self._table.timestamp(seconds=HOLD_SECONDS)
+
+    def _oldest(self, counts: Mapping[str, int]) -> dict[str, list[_Place]]:
+        """Read the first occupied places of each sequence: at least as many as `counts` says, if it has them."""
+        found: dict[str, list[_Place]] = {}
+        limits = counts
+        while limits:
+            listed = self._list(limits)
+            places = self._read([entry_id for ids in listed.values() for entry_id in ids])
+            for digest in limits:
+                found[digest] = [places[one] for one in listed[digest] if one in places and places[one].is_occupied]
+            # A longer read begins at the start again, because a transaction may have committed lower IDs meanwhile.
+            limits = {
+                digest: limit * 4
+                for digest, limit in limits.items()
+                if len(listed[digest]) == limit and len(found[digest]) < counts[digest]
+            }
+        return found
+
+    def _list(self, limits: Mapping[str, int]) -> defaultdict[str, list[int]]:
+        source = f"SELECT id, digest FROM {by_index(self._connection(), _INDEX, PLACE_TABLE)} WHERE digest = %s"
+        statement = " UNION ALL ".join(
+            f"SELECT * FROM ({source} ORDER BY id LIMIT {limit:d}) part{number}"
+            for number, limit in enumerate(limits.values())
+        )
+        listed = defaultdict(list)
+        for entry_id, digest in sorted(self._rows(statement, limits)):
+            listed[digest].append(entry_id)
+        return listed
+
+    def _read(self, ids: Sequence[int]) -> dict[int, _Place]:
+        """Read the unsent entries among these, and delete the places of the others."""
+        if not ids:
+            return {}
+        cancels = (
+            f"SELECT MIN(c.next_attempt_at) <= %s FROM {COMMAND_TABLE} c"
+            f" WHERE c.reference = SUBSTR({ENTRY_TABLE}.key_digest, 1, 32) AND c.state = 'PENDING'"
+        )
+        statement = (
+            f"SELECT id, state, fairness_hash >> {KEY_BITS}, next_attempt_at, next_attempt_at <= %s, created_at > %s,"
+            f" CASE WHEN error_code = 'CANCELING' THEN ({cancels}) END"
+            f" FROM {by_index(self._connection(), 'PRIMARY')} WHERE id IN ({id_list(ids)})"
+        )
+        places = map(_Place._make, self._rows(statement, [self._table.timestamp()] * 3))
+        unsent = {place.id: place for place in places if place.state != "SENT"}
+        self._remove([entry_id for entry_id in ids if entry_id not in unsent])
+        return unsent
+
+    def _remove(self, ids: Sequence[int]) -> None:
+        if ids:
+            delete(self._connection(), ids, PLACE_TABLE)
+
+    def _rows(self, statement: str, values: Iterable[object] = ()) -> list[Any]:
+        with self._connection().cursor() as cursor:
+            cursor.execute(statement, list(values))
+            return list(cursor.fetchall())
+
+
+def sequence_key_in(request: str) -> str | None:
+    """Return the sequence key of an entry's request, if it has one."""
+    if '"sequence_key"' not in request:
+        return None
+    try:
+        members = json.loads(request, parse_int=float)  # Python limits the digits of an integer.
+    except ValueError:  # The relay refuses a damaged entry when it sends it.
+        return None
+    key = members.get("sequence_key") if isinstance(members, dict) else None
+    return key if isinstance(key, str) else None
+
+
+def _first_run(places: Sequence[_Place]) -> Iterator[_Place]:
+    return takewhile(lambda place: place.can_go_with(places[0]), places)

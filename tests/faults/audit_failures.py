@@ -7,7 +7,9 @@ from typing import NamedTuple
 from tests.faults.auditor import Database, Report
 
 MODULE = "tests.faults.courier.tasks"
-TASKS = f"orbit_task t JOIN orbit_handler h ON h.handler_ref = t.handler_ref WHERE h.handler LIKE '{MODULE}.%'"
+ALL_TASKS = f"orbit_task t JOIN orbit_handler h ON h.handler_ref = t.handler_ref WHERE h.handler LIKE '{MODULE}.%'"
+SCANS = f"{ALL_TASKS} AND h.handler LIKE '%.scan%'"  # `audit_sequences` checks these.
+TASKS = f"{ALL_TASKS} AND h.handler NOT LIKE '%.scan%'"
 
 FAILURES, CALLS, REPEATED = "failures with on_failure", "calls of on_failure", "failures of a replay"
 BY_STATE = {state: f"failures as {state}" for state in ("FAILED", "CANCELED", "EXPIRED", "REFUSED")}
@@ -57,7 +59,7 @@ def audit_failures(deliveries: list[Delivery], calls: list[Call]) -> Report:
 
 
 def courier_task_ids(orbit: Database) -> set[str]:
-    return set(orbit.column(f"SELECT t.task_id FROM {TASKS}"))
+    return set(orbit.column(f"SELECT t.task_id FROM {ALL_TASKS}"))
 
 
 def read_deliveries(orbit: Database, project: Database) -> tuple[list[Delivery], list[Call]]:
@@ -73,7 +75,7 @@ def read_deliveries(orbit: Database, project: Database) -> tuple[list[Delivery],
     accepted = {one.parcel for one in deliveries}
     for text, code in project.rows("SELECT request, error_code FROM orbit_outbox_outboxentry WHERE state = 'REFUSED'"):
         parcel, fate = json.loads(text)["payload"]["args"]
-        if parcel not in accepted:
+        if parcel not in accepted and "sequence_key" not in json.loads(text):
             deliveries.append(Delivery(parcel, fate, "CANCELED" if code.startswith("CANCEL") else "REFUSED", code))
     return deliveries, calls
 

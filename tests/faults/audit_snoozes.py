@@ -1,4 +1,4 @@
-"""Checks the snoozes and holds of `courier`, which has one queue. Imports nothing of Orbit.
+"""Checks the snoozes and holds of `courier`, whose deliveries share one queue. Imports nothing of Orbit.
 
 A frozen server can commit long after the time that it records, so a hold counts from when the feed showed its snooze.
 """

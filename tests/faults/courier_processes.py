@@ -1,5 +1,6 @@
-"""Runs the Django project in `courier` during a fault run: its web process and workers, and their faults."""
+"""Runs the Django project in `courier` during a fault run: its web processes, relay and workers, and their faults."""
 
+import json
 import random
 import time
 from collections.abc import Iterator
@@ -7,17 +8,21 @@ from contextlib import contextmanager
 from functools import partial
 
 from tests.faults.acts import Act, freeze
-from tests.faults.audit_failures import TASKS, audit_failures, read_deliveries
+from tests.faults.audit_failures import ALL_TASKS, audit_failures, read_deliveries
 from tests.faults.auditor import ENDS, Report
 from tests.faults.courier.web import locked
 from tests.faults.database_servers import DatabaseServer, outage_errors
-from tests.faults.projects import WEB, WORKER, Project
+from tests.faults.projects import RELAY, WEB, WORKER, Project
+from tests.faults.sequence_operator import SequenceOperator
 from tests.faults.stage import Stage, Tls
+from tests.support.api import Api
 from tests.support.server import bootstrap
 from tests.support.waiting import eventually
 
 NAME = "courier"  # of the project's database and of its application
 SLOTS = 4
+SCAN_QUEUES = {"wide": {}, "narrow": {"max_unfinished": 8}}
+SEQUENCE_ROWS = "SELECT COUNT(*) + (SELECT COUNT(*) FROM orbit_sequence_place) FROM orbit_sequence"
 FROZEN_SECONDS = 6.0, 14.0  # longer than a lease
 CALM_SECONDS = 8.0  # before each fault, so that a killed worker has started again
 
@@ -26,11 +31,17 @@ class Courier(Project):
     def __init__(self, server: DatabaseServer, stage: Stage, tls: Tls) -> None:
         super().__init__(NAME, bootstrap(server.url, application=NAME, namespace="one"), server, stage.folder, tls)
         self._stage = stage
+        self.operator = SequenceOperator(stage, self.tenant)
+        self.scan_queues: dict[str, str] = {}  # ids by name
 
-    def start(self) -> None:
+    def start(self, api: Api) -> None:
+        for name, limits in SCAN_QUEUES.items():
+            self.scan_queues[name] = api.make_queue(name=name, **limits)["queue_id"]
+        self._add("courier-relay", RELAY, self._stage.urls[-1], "django", "orbit_outbox_relay")  # beside the workers'
         self._add("courier-web", WEB, self._stage.urls[0], "tests.faults.courier.web")
         for number, url in enumerate(self._stage.urls):
             self._add(f"courier-worker-{number}", WORKER, url, "django", "orbit", f"--concurrency={SLOTS}")
+            self._add(f"scanner-{number}", WEB, url, "tests.faults.courier.scanner", json.dumps(self.scan_queues))
 
     def faults(self) -> dict[str, Act]:
         def inject(fault: Act, dice: random.Random) -> int | None:
@@ -40,6 +51,8 @@ class Courier(Project):
             "on_failure's worker killed": partial(inject, self._kill_worker),
             "on_failure's worker frozen": partial(inject, self._freeze_worker),
             "on_failure's COMMIT unanswered": partial(inject, partial(self._lose_commits, [b"tasks.notify"])),
+            "sequences' relay frozen": partial(inject, lambda dice: freeze(self.processes["courier-relay"].pid, dice)),
+            "sequences' COMMIT unanswered": partial(inject, partial(self._lose_commits, [b"tasks.scan", b"SENT"])),
         }
 
     def audit(self) -> Report:
@@ -48,17 +61,18 @@ class Courier(Project):
 
     @contextmanager
     def idle(self) -> Iterator[None]:
-        """No delivery is unfinished during the block. An old server's sweeps would end it without `on_failure`."""
+        """No task is unfinished during the block. An old server's sweeps know neither `on_failure` nor sequences."""
         with locked(self._folder):
             eventually(self._is_idle, self._stage.patience)
             yield
 
     def _is_idle(self) -> bool:
-        time.sleep(0.5)  # The second query scans the tasks.
+        time.sleep(0.5)  # The last query scans the tasks.
         try:
             with self._stage.database() as orbit, self.database() as project:
                 pending = project.value("SELECT COUNT(*) FROM orbit_outbox_outboxentry WHERE state = 'PENDING'")
-                return not pending and not orbit.value(f"SELECT COUNT(*) FROM {TASKS} AND t.state NOT IN {ENDS}")
+                unfinished = f"SELECT COUNT(*) FROM {ALL_TASKS} AND t.state NOT IN {ENDS}"
+                return not (pending or orbit.value(SEQUENCE_ROWS) or orbit.value(unfinished))
         except outage_errors():
             return False
 

@@ -15,6 +15,7 @@ from tests.faults.audit_celery import (
 from tests.faults.audit_failures import BY_FATE, BY_STATE, REPEATED
 from tests.faults.audit_outbox import AFTER_CANCEL
 from tests.faults.audit_outcomes import CHARGE, FROM_RECORD, IN_FLIGHT, ROLLED_BACK, TRANSFER
+from tests.faults.audit_sequences import ACCEPTED, FULL_BATCHES, LOOKS, RESENT, WAITED_FOR
 from tests.faults.audit_snoozes import BEYOND_ATTEMPTS, WAITED
 
 # How often the auditor must have seen each case in a run of 100,000 tasks.
@@ -56,6 +57,7 @@ OUTCOMES_MIN = {  # if the run has `atomic` and `reconcile` tasks
     IN_FLIGHT: 10,
 }
 COURIER_MIN = dict.fromkeys([*BY_STATE.values(), *BY_FATE.values(), REPEATED, BEYOND_ATTEMPTS, *WAITED.values()], 20)
+SEQUENCES_MIN = dict.fromkeys([*ACCEPTED.values(), *WAITED_FOR.values(), FULL_BATCHES, RESENT, LOOKS], 20)
 CELERY_CALLS_MIN = dict.fromkeys([*COMMITTED.values(), UNDONE], 30)
 CELERY_ENDS_MIN = dict.fromkeys(COMPLETED.values(), 15)
 CELERY_CRASHES_MIN = {BY_OPERATOR: 9, REPEATED_LATE: 1, REPEATED_PLAIN: 1, FAILED_BY_KILL: 1, REPORTED_LOSSES: 1}

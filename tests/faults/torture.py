@@ -36,6 +36,7 @@ from tests.faults.audit_keys import audit_key_rows, audit_keys
 from tests.faults.audit_outbox import LOSSES_MAX, audit_outbox
 from tests.faults.audit_outcomes import audit_outcomes, audited_task_ids, read_evidence
 from tests.faults.audit_retry_requests import audit_retry_requests
+from tests.faults.audit_sequences import LOOKS, audit_sequences, count_refusals, read_calls, read_tasks
 from tests.faults.audit_snoozes import audit_snoozes, read_attempts
 from tests.faults.audit_unique import audit_unique, unique_tasks
 from tests.faults.auditor import (
@@ -51,7 +52,7 @@ from tests.faults.auditor import (
     starts_with_a_finish,
 )
 from tests.faults.count_samples import CountSamples
-from tests.faults.courier_processes import Courier
+from tests.faults.courier_processes import SEQUENCE_ROWS, Courier
 from tests.faults.database_servers import DatabaseServer, outage_errors
 from tests.faults.depot_processes import KILLS, Depot
 from tests.faults.killable import CONCURRENCY, SAFE, SECRET, AnyNode, Orders
@@ -63,6 +64,7 @@ from tests.faults.load_minimums import (
     OLD_SERVER_MIN,
     OUTCOMES_MIN,
     PARTS_MIN,
+    SEQUENCES_MIN,
     celery_too_rare,
     too_rare,
 )
@@ -165,6 +167,8 @@ class Torture(Stage):
         self.poll_seconds = max(2.0, tasks / 10_000)  # each poll scans the tasks
         if self.has_keys:
             self.statements = (*self.statements, b"orbit_key_backlog", b"superseded_by =", b"orbit_unique_key")
+        if self.courier:
+            self.statements = (*self.statements, b"orbit_sequence_place")
         self.books = Books(self.folder)
         self.tenants = [
             bootstrap(server.url, application=f"tenant {number}", namespace="one") for number in range(TENANTS)
@@ -178,7 +182,9 @@ class Torture(Stage):
         if self.depot:  # First, because its workers are slow to start on a busy machine.
             self.depot.start()
         if self.courier:
-            self.courier.start()
+            self.courier.start(self.api(self.courier.tenant))
+            self.samples.changing.add(self.courier.scan_queues["narrow"])  # A head's replay may exceed its limit.
+            observers.append(self.courier.operator.run)
             self.old_server.without_new_features = self.courier.idle
         if self.teller:  # Its tenant has no operator.
             self.teller.start(transfers=sys.maxsize, rate=self.transfers, workers=WORKERS, slots=TELLER_SLOTS)
@@ -475,6 +481,7 @@ class Torture(Stage):
             if courier := self.courier:  # Its follower may not have seen the last failures yet.
                 self._await_zero("findings about on_failure", lambda: len(courier.audit().faults), pause=1)
                 self._empty_outbox(courier)  # A second call for a failure could still be there.
+                self._await_none("rows of sequences", database, SEQUENCE_ROWS)
             self._await_none("rows of idle keys", database, IDLE_KEYS)
         if len(self.checkouts) > 1:
             self._complete_upgrade()
@@ -581,6 +588,7 @@ class Torture(Stage):
             self._judge_celery(self.depot)
         if self.courier:
             self._judge_failures_and_snoozes(self.courier, history)
+            self._judge_sequences(self.courier, history)
         if self.takeovers:
             self.result.lines += self.takeovers.summary()
             self.result.broken += self.takeovers.too_rare(self.cases_min)
@@ -643,6 +651,13 @@ class Torture(Stage):
         self.result.lines += [f"{case}: {count:,}" for case, count in sorted(counts.items())]
         self.result.broken += failures.faults + snoozes.faults
         self.result.broken += too_rare(counts, COURIER_MIN, tasks=self.tasks, at_least=self.cases_min)
+
+    def _judge_sequences(self, courier: Courier, history: list[dict[str, Any]]) -> None:
+        with self.database() as database, courier.database() as project:
+            report = audit_sequences(read_calls(history), read_tasks(database, history))
+            counts = report.counts + count_refusals(project, history) + Counter({LOOKS: courier.operator.looks})
+        self.result.lines += [f"{case}: {count:,}" for case, count in sorted(counts.items())]
+        self.result.broken += report.faults + too_rare(counts, SEQUENCES_MIN, tasks=self.tasks, at_least=self.cases_min)
 
     def _list_faults(self, history: list[dict[str, Any]]) -> None:
         accepted_at = sorted(entry["at"] for entry in history if entry["event"] == "accepted")

@@ -1,7 +1,8 @@
-"""Deliveries that end as their argument `fate` says, and the task that is called when one fails."""
+"""Deliveries and scans that end as their argument `fate` says, and the task that is called when a delivery fails."""
 
 import functools
 import os
+import random
 import signal
 import time
 from datetime import UTC, datetime
@@ -39,6 +40,16 @@ def notify(context: Any, parcel: str, fate: str, state: str, error: dict[str, st
     _meet(context, "arrives")
 
 
+@task(takes_context=True, retry=TWICE)
+def scan(context: Any, name: str, fate: str) -> None:
+    _meet(context, fate)
+
+
+@task(takes_context=True, retry=TWICE, sequence_key="no route", sequence_on_failure="continue")
+def scan_or_skip(context: Any, name: str, fate: str) -> None:
+    _meet(context, fate)
+
+
 @functools.cache
 def history() -> History:
     return History(Path(os.environ["PROJECT_HISTORY"]))
@@ -50,6 +61,8 @@ def _meet(context: Any, fate: str) -> None:
     match fate:
         case "raises":
             raise RuntimeError("nobody is at home")
+        case "stumbles" if random.random() < 0.7:
+            raise RuntimeError("the label is unreadable")
         case "dies":
             os.kill(os.getpid(), signal.SIGKILL)
         case "vanishes":

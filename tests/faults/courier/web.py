@@ -37,8 +37,8 @@ def main() -> None:
                     return
                 task = tasks.deliver_in_child if fate == "dies" else dice.choice([tasks.deliver, tasks.deliver_once])
                 task = task.using(fairness_key=f"carrier {dice.randrange(CARRIERS)}")
-                with locked(Path()):
-                    result = _enqueue(task, f"{round_number}.{number}", fate)
+                with locked(Path(), fcntl.LOCK_SH):
+                    result = enqueue(task, f"{round_number}.{number}", fate)
                     if fate == "raises":
                         _replay_newest_failure(task)
                 if fate == "is canceled":
@@ -51,15 +51,15 @@ def main() -> None:
 
 
 @contextmanager
-def locked(folder: Path) -> Iterator[None]:
-    """Holds the lock without which no delivery is added."""
+def locked(folder: Path, mode: int = fcntl.LOCK_EX) -> Iterator[None]:
+    """Holds the lock without which no task is added. The processes that add tasks share it."""
     with (folder / "courier.lock").open("w") as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
+        fcntl.flock(file, mode)
         yield
 
 
 @transaction.atomic
-def _enqueue(task: Any, parcel: str, fate: str) -> Any:
+def enqueue(task: Any, parcel: str, fate: str) -> Any:
     from orbit_sdk.contrib.django.outbox import entries
 
     if fate == "expires":

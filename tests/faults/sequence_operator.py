@@ -1,0 +1,54 @@
+"""Watches the sequences of `courier` during a fault run, ends their halts, and cancels some of their tasks."""
+
+import contextlib
+import random
+
+import httpx2
+
+from tests.faults.audit_sequences import audit_heads, read_members
+from tests.faults.database_servers import outage_errors
+from tests.faults.killable import AnyNode
+from tests.faults.stage import Stage
+from tests.support.server import Credentials
+
+PAUSE_SECONDS = 1.0
+REPLAYED = 0.6  # the share of halts
+CANCELED = 0.15  # the share of rounds
+
+
+class SequenceOperator:
+    def __init__(self, stage: Stage, tenant: Credentials) -> None:
+        self._stage, self._namespace_id = stage, tenant.namespace_id
+        self._api = AnyNode(stage.urls, tenant.token, timeout=15)
+        self._dice = random.Random(f"{stage.seed} sequences")
+        self.looks = 0  # at which a task waited
+
+    def run(self) -> None:
+        while not self._stage.finished.wait(PAUSE_SECONDS):
+            with contextlib.suppress(httpx2.HTTPError, *outage_errors()):  # The next round finds what is left.
+                self._look_and_act()
+
+    def _look_and_act(self) -> None:
+        tasks = f"SELECT task_id, revision FROM orbit_task WHERE namespace_id = '{self._namespace_id}'"
+        tasks += " AND sequence_key IS NOT NULL"
+        with self._stage.database() as orbit:
+            members, rechecked = read_members(orbit, self._namespace_id)
+            halting = orbit.rows(f"{tasks} AND attention = 'DEAD' AND sequence_continues IS NULL")
+            unfinished = orbit.rows(f"{tasks} AND finished_at IS NULL")
+        self._stage.result.broken += [f"at work: {fault}" for fault in audit_heads(members, rechecked)]
+        self.looks += any(one.is_waiting for one in members)
+        for task_id, revision in halting:
+            # A task always gets the same decision. After a dismissal, a delayed replay would join the sequence's end.
+            self._post("replay" if random.Random(task_id).random() < REPLAYED else "dismiss", task_id, revision)
+        # After the last fault, a cancel could hide that a sequence is stuck.
+        if unfinished and self._dice.random() < CANCELED and not self._stage.stopped.is_set():
+            self._post("cancel", *self._dice.choice(unfinished))
+
+    def _post(self, action: str, task_id: str, revision: int) -> None:
+        path = f"/v1/tasks/{task_id}:{action}"
+        if action == "replay":
+            answer = self._api.post(path, {}, key=f"replay-{task_id}")
+        else:
+            answer = self._api.post(path, {"revision": str(revision), "reason": "checked"})
+        if answer.status not in (200, 201, 503) and (action, answer.status) != ("cancel", 409):
+            self._stage.result.broken.append(f"{path} was answered with {answer.status} {answer.code}")

@@ -66,6 +66,15 @@ def test_an_end_frees_a_resource_key_only_if_the_task_has_one(tail: EventTail, t
     assert [hint.resource_key for hint in freed] == [bool(key)]
 
 
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_an_end_in_a_sequence_wakes_the_workers_of_other_queues(tail: EventTail, tenant: Tenant, is_busy) -> None:
+    head = factories.running(tenant, sequence_key="k")
+    factories.submit(tenant, sequence_key="k", queue_id=tenant.queue())
+    factories.finish(head)
+    events = tail.read(database_now_us(), Interest(waiting_namespaces=[tenant.namespace_id]) if is_busy else None)
+    assert [hint.resource_key for hint in tail.to_hints(events) if hint.kind is HintKind.PERMIT_FREED] == [True]
+
+
 def test_each_event_is_reported_once_however_often_it_is_read(tail: EventTail, tenant: Tenant) -> None:
     factories.submit(tenant)
     assert news(tail)

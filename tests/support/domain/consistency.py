@@ -1,6 +1,8 @@
 """Runs every consistency check on the test database."""
 
-from tasks_app.domain.upkeep import checks
+from tasks_app.domain.upkeep import checks, row_checks
+
+row_checks.register_checks()  # Otherwise only a process that has loaded the command would run them.
 
 
 def assert_sound() -> None:

@@ -21,7 +21,7 @@ from tasks_app.domain.tasks.origins import new_origin
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.tasks.submission import outbox_requests, submission
 from tasks_app.domain.upkeep.copies import CopyGuard
-from tasks_app.errors import InvalidArgument
+from tasks_app.errors import FailedPrecondition, InvalidArgument
 from tasks_app.instants import format_rfc3339
 from tasks_app.models import DatabaseIdentity, Inquiry, Namespace, Operation, Queue, Task, TaskTag
 from tasks_app.rules.attempt_items import Answer, Declaration, StepEvent
@@ -130,6 +130,34 @@ def test_a_lost_task_returns_with_its_tags(outbox):
     lost = entry("lost", tags=["order:22"])
     recover(outbox(lost))
     assert TaskTag.objects.get(tag="order:22").task_id == lost.task_id
+
+
+def test_the_kept_and_lost_tasks_of_a_sequence_are_in_doubt_in_their_order(tenant, outbox):
+    kept, lost = f.submit_many(tenant, 2, sequence_key="k"), [entry(key, sequence_key="k") for key in "ab"]
+    recover_and_resume(outbox(*lost))
+    tasks = [*kept, *(one.task_id for one in lost)]
+    for head in tasks:
+        f.sweep()
+        assert list(filter(is_in_doubt, tasks)) == [head]
+        assert_sound()
+        f.reconcile(tenant, head, Decision.SUCCEEDED)
+
+
+def test_a_delayed_pending_entry_stays_ahead_in_its_sequence(outbox):
+    pending = {"is_sent": False, "sequence_key": "k", "retry": RETRY}
+    recover(outbox(entry("a", delay_ms=86_400_000, **pending), entry("b", **pending)))
+    assert [task.state for task in Task.objects.all()] == [S.SCHEDULED] * 2
+
+
+def test_a_task_in_doubt_behind_the_head_cannot_be_retried_before_its_turn(tenant):
+    head, second = f.submit_many(tenant, 2, sequence_key="k")
+    recover_and_resume()
+    f.expire(second)
+    with f.refused(FailedPrecondition, "earlier task of its sequence"):
+        f.reconcile(tenant, second, Decision.RETRY)
+    f.reconcile(tenant, head, Decision.SUCCEEDED)
+    assert f.reconcile(tenant, second, Decision.RETRY).state is S.READY
+    assert_sound()
 
 
 def test_each_once_step_needs_one_decision(tenant):

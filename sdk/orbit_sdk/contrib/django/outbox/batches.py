@@ -180,7 +180,7 @@ def _in_lock_order(entries: Sequence[NewEntry], now: datetime) -> list[NewEntry]
         entry._replace(due_at=now - timedelta(microseconds=calls_after))
         for calls_after, entry in enumerate(reversed(entries))
     ]
-    return sorted(timed, key=lambda entry: outbox.digest_of(sequence_key_in(entry.request) or entry.key))
+    return sorted(reversed(timed), key=lambda entry: outbox.digest_of(sequence_key_in(entry.request) or entry.key))
 
 
 def _supersede_overtaking(inserted: Sequence[NewEntry], last_calls: Mapping[str, str], alias: str) -> None:

@@ -10,11 +10,13 @@ from typing import Final
 
 from tasks_app.databases.transactions import Tx, reading
 from tasks_app.domain.alerts.sending import next_alert_sql
+from tasks_app.domain.tasks.sequences import recheck_expected
 from tasks_app.domain.tasks.sweeps import sweeps
 from tasks_app.runtime.periodic import Loop
 
 POLL_SECONDS: Final = 0.5  # the shortest interval of any loop, so that none is delayed
 _ALWAYS_POLLED: Final = ("resource keys",)  # Tasks wait for the permits that it frees.
+_SEQUENCES_PERIOD: Final = 10  # in polls; for the rechecks that a stopped process or a command has left
 
 
 class IdlePoll:
@@ -28,23 +30,28 @@ class IdlePoll:
 
     def step(self) -> None:
         number = next(self._steps)
-        poll([loop for loop, period in self._periods.items() if number % period == 0])
+        due = [loop for loop, period in self._periods.items() if number % period == 0]
+        poll(due, with_sequences=number % _SEQUENCES_PERIOD == 0)
 
 
-def poll(loops: Sequence[Loop]) -> None:
+def poll(loops: Sequence[Loop], *, with_sequences: bool = True) -> None:
     """Tells each loop whether it is idle. After an error none is, so that one locked table does not stop them all."""
     idle: set[str] = set()
     try:
-        idle = idle_loops({loop.name for loop in loops})
+        idle = idle_loops({loop.name for loop in loops}, with_sequences=with_sequences)
     finally:
         for loop in loops:
             loop.set_idle(loop.name in idle)
 
 
-def idle_loops(among: Collection[str] | None = None) -> set[str]:
+def idle_loops(among: Collection[str] | None = None, *, with_sequences: bool = True) -> set[str]:
     """Returns the names of the loops that have nothing to do."""
     with reading() as tx:
         asked = [(name, select) for name, select in _due_times(tx) if among is None or name in among]
+        if recheck_expected.is_set():
+            asked.append(("resource keys", "SELECT 0"))
+        elif with_sequences:
+            asked.append(("resource keys", _earliest("orbit_sequence", "recheck_at")))
         names, selects = zip(*asked, strict=True)
         ((now_us, *times),) = tx.rows(f"SELECT {tx.now_sql}, " + ", ".join(f"({select})" for select in selects))
     due = {name for name, due_at in zip(names, times, strict=True) if due_at is not None and due_at <= now_us}
@@ -57,7 +64,6 @@ def _due_times(tx: Tx) -> list[tuple[str, str]]:
         ("sweep", sweeps.next_sweep_sql(tx)),
         ("children", "SELECT 0 FROM orbit_wait WHERE child_id > '' ORDER BY child_id LIMIT 1"),
         ("resource keys", _earliest("orbit_resource_key", "recheck_at")),
-        ("resource keys", _earliest("orbit_sequence", "recheck_at")),
         ("fairness keys", _earliest("orbit_fairness_key", "expires_at")),
         ("fairness keys", "SELECT 0 FROM orbit_queue WHERE has_fairness_keys LIMIT 1"),
         ("plans", _earliest("orbit_plan", "next_fire_at")),

@@ -29,6 +29,7 @@ pytestmark = pytest.mark.each_engine
 @pytest.fixture(autouse=True)
 def fresh_selector(monkeypatch):
     monkeypatch.setattr(sweeps, "_selector", BatchSelector())
+    idle_poll.recheck_expected.clear()
 
 
 def expired_lease(tenant):
@@ -129,4 +130,5 @@ def test_ten_seconds_of_polls_ask_about_each_loop_at_its_own_pace(tenant):
     reads = Counter(word for sql, _ in sent for word in sql.replace(")", " ").split() if word.startswith("orbit_"))
     assert min(reads["orbit_task"], reads["orbit_plan"], reads["orbit_resource_key"]) >= len(sent) == 20
     assert (reads["orbit_webhook"], reads["orbit_bulk_operation"], reads["orbit_observation"]) == (10, 5, 2)
+    assert reads["orbit_sequence"] == 2
     assert reads.total() <= 135

@@ -5,6 +5,7 @@ locked, so a task that is accepted while the head ends is not missed. `submissio
 """
 
 import hashlib
+import threading
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, fields
 from typing import Final, NamedTuple
@@ -28,6 +29,8 @@ IS_BEHIND_SQL: Final = f"COALESCE(t.attempts = 0 AND t.available_at = {NEVER_AT}
 KEEPS_PLACE_SQL: Final = (
     "(t.task_id IS NOT NULL AND (t.finished_at IS NULL OR (t.attention IS NOT NULL AND t.sequence_continues IS NULL)))"
 )
+
+recheck_expected: Final = threading.Event()  # set once this process has left a sequence to a recheck
 
 
 @dataclass(slots=True)
@@ -95,6 +98,8 @@ def advance(tx: Tx, changes: Changes) -> tuple[list[Turn], list[Query]]:
     if empty := locked.keys() - {place.sequence_id for place in first}:
         writes.append(tx.dialect.delete_by_id("orbit_sequence", "sequence_id", empty))
     heads = [(tasks[place.task_id], place.due_at) for place in changed if place.task_id in tasks]
+    if len(heads) < len(changed):
+        tx.after_commit(recheck_expected.set)
     return _turns(tx, [(task, due_at) for task, due_at in heads if is_behind(task)]), writes
 
 

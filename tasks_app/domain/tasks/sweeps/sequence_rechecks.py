@@ -3,7 +3,7 @@
 from functools import partial
 
 from tasks_app.databases.transactions import Tx, reading, run_transaction
-from tasks_app.domain.tasks.sequences import KEEPS_PLACE_SQL
+from tasks_app.domain.tasks.sequences import KEEPS_PLACE_SQL, recheck_expected
 from tasks_app.domain.tasks.sweeps.key_rechecks import RECHECK_BATCH
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.models import TaskSequence
@@ -15,6 +15,7 @@ _failing: FailureBackoff[str] = FailureBackoff("sequence")
 
 def recheck_sequences() -> int:
     """Rechecks one batch of the sequences that are due, and returns how many. One that fails is skipped for a while."""
+    recheck_expected.clear()
     with reading() as tx:
         if not tx.has_due("orbit_sequence", "recheck_at"):
             return 0

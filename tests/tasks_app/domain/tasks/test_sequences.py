@@ -178,7 +178,7 @@ def test_a_task_that_is_locked_at_its_turn_is_woken_by_a_recheck(tenant):
         f.finish(head)
         recheck_sequences()
     assert drain(tenant) == []
-    assert "resource keys" not in idle_loops()
+    assert "resource keys" not in idle_loops(with_sequences=False)
     assert (recheck_sequences(), recheck_sequences()) == (1, 0)
     assert drain(tenant) == waiting
 
@@ -190,7 +190,9 @@ def test_retention_catches_up_with_a_head_that_an_older_server_has_ended(tenant,
     f.finish(head, report)
     f.set_columns(head, **K)
     assert any("is stuck" in finding.text for finding in checks.run_check("sequences"))
+    recheck_sequences()
     prune("sequences")
+    assert "resource keys" in idle_loops(with_sequences=False) - idle_loops()
     recheck_sequences()
     assert drain(tenant) == ([second] if report is Report.SUCCEEDED else [])
 

@@ -5,6 +5,7 @@ from orbit_sdk.models.waits import describe_wait
 
 _AWAITED = {
     "WAITS": "a time, a signal or its child tasks",
+    "SEQUENCE": "an earlier task of its sequence",
     "SNOOZED": "its snooze to end",
     "NOT_DUE": "its scheduled time",
     "YIELD_DELAY": "another task to go first",

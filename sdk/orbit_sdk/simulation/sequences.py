@@ -44,6 +44,8 @@ def check_ancestors(tasks: Mapping[str, TaskRow], task: TaskRow) -> None:
     ancestor = task
     while task.sequence_key is not None and ancestor.parent_task_id is not None:
         ancestor = tasks[ancestor.parent_task_id]
-        if ancestor.sequence_key == task.sequence_key and ancestor.state not in ENDS:
+        if ancestor.state in ENDS:
+            return
+        if ancestor.sequence_key == task.sequence_key:
             others = "its parent and other unfinished ancestors"
             raise invalid("sequence_key", f"must differ from that of {others}, which would wait for it forever")

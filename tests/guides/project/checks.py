@@ -215,6 +215,15 @@ def tags(page):
     ended(packing, "CANCELED")
 
 
+def sequences(page):
+    page.run("def provider_webhook", has_valid_signature=lambda request: True)
+    for delivery, number in enumerate([1, 2, 1, 3]):
+        event = {"id": number, "type": "paid", "customer": 7, "delivery": delivery}
+        equal(page["provider_webhook"](RequestFactory().post("/", event, "application/json")).status_code, 204)
+    equal(worker_lines("applying", 3), "applying 1 paid\napplying 2 paid\napplying 3 paid\n")
+    equal(ended(tasks.post_message.enqueue(1, "Hello")).sequence_on_failure, "continue")
+
+
 def failed_tasks(page):
     tasks.build_export.using(retry=1).enqueue(Export.objects.create().pk)
     delayed(tasks.build_export, Export.objects.create().pk).cancel()

@@ -177,10 +177,10 @@ def _in_lock_order(entries: Sequence[NewEntry], now: datetime) -> list[NewEntry]
     The calls of a sequence stay together and in order, because their IDs are their places.
     """
     timed = [
-        entry._replace(due_at=now - timedelta(microseconds=calls_after))
-        for calls_after, entry in enumerate(reversed(entries))
+        entry._replace(due_at=now - timedelta(microseconds=len(entries) - number))
+        for number, entry in enumerate(entries, start=1)
     ]
-    return sorted(reversed(timed), key=lambda entry: outbox.digest_of(sequence_key_in(entry.request) or entry.key))
+    return sorted(timed, key=lambda entry: outbox.digest_of(sequence_key_in(entry.request) or entry.key))
 
 
 def _supersede_overtaking(inserted: Sequence[NewEntry], last_calls: Mapping[str, str], alias: str) -> None:

@@ -32,11 +32,14 @@ def parent(context, key):
 
 
 @pytest.fixture(autouse=True)
-def orbit(monkeypatch):
-    monkeypatch.setattr(OrbitBackend, "known_tasks", type(OrbitBackend.known_tasks)())
+def orbit():
+    known = OrbitBackend.known_tasks.copy()
+    OrbitBackend.known_tasks.clear()
     STARTS.clear()
     with override_settings(TASKS=settings_of()), orbit_in_memory() as orbit:
         yield orbit
+    OrbitBackend.known_tasks.clear()
+    OrbitBackend.known_tasks.update(known)
 
 
 def three_calls(**options):
@@ -108,6 +111,7 @@ def test_a_deploy_can_add_the_key_but_a_call_cannot(orbit, is_pruned):
     orbit.run_pending()
     if is_pruned:
         OutboxEntry.objects.all().delete()
+    OrbitBackend.known_tasks.clear()
     deployed = task(apply, key="k", sequence_key="s", sequence_on_failure="continue")
 
     deployed.enqueue(1)

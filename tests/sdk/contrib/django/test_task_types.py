@@ -16,9 +16,9 @@ from orbit_sdk.contrib.django.decorator import DecoratorOptions
 from orbit_sdk.contrib.django.defining.context import OrbitTaskContext
 from orbit_sdk.contrib.django.defining.task import UsingOptions
 from orbit_sdk.contrib.django.tasks import OrbitTask, OrbitTaskResult
-from orbit_sdk.tasks.options import CALL_NAMES, NAMES
+from orbit_sdk.tasks.options import CALL_NAMES, NAMES, SEQUENCE_NAMES
 
-ONLY_FOR_DJANGO = {"on_failure", "step_retry"}
+ONLY_FOR_DJANGO = {"on_failure", "step_retry", "tags", *SEQUENCE_NAMES}
 
 
 def keywords(function: Callable[..., object]) -> set[str]:
@@ -30,7 +30,7 @@ def keywords(function: Callable[..., object]) -> set[str]:
     [
         (DecoratorOptions, task, NAMES),
         (AppOptions, App.task, set(NAMES) - ONLY_FOR_DJANGO),
-        (UsingOptions, compat.Task.using, CALL_NAMES),
+        (UsingOptions, compat.Task.using, (*CALL_NAMES, *SEQUENCE_NAMES, "tags")),
         (SubmitOptions, AppTask.apply_async, CALL_NAMES),
     ],
 )
@@ -41,6 +41,7 @@ def test_the_typed_options_are_the_real_ones(typed, function, shared):
 def test_each_typed_option_is_a_field_of_a_django_task():
     assert {one.name for one in fields(Task)} == {
         *DecoratorOptions.__annotations__,
+        "_added_tags",
         "_cleared",
         "func",
         "run_after",

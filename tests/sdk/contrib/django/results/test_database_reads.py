@@ -289,6 +289,8 @@ def test_every_field_equals_that_of_the_api(site, orbit, start):
     options = {
         "resource_key": TEXT,
         "tags": [TEXT],
+        "sequence_key": TEXT,
+        "sequence_on_failure": "continue",
         "fairness_key": TEXT,
         "expires_in_ms": 10**7,
         "attempt_timeout_ms": 10**6,

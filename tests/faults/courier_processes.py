@@ -21,7 +21,7 @@ from tests.support.waiting import eventually
 
 NAME = "courier"  # of the project's database and of its application
 SLOTS = 4
-SCAN_QUEUES = {"wide": {}, "narrow": {"max_unfinished": 8}}
+SCAN_QUEUES = {"wide": {}, "narrow": {"max_unfinished": 6}}
 SEQUENCE_ROWS = "SELECT COUNT(*) + (SELECT COUNT(*) FROM orbit_sequence_place) FROM orbit_sequence"
 FROZEN_SECONDS = 6.0, 14.0  # longer than a lease
 CALM_SECONDS = 8.0  # before each fault, so that a killed worker has started again

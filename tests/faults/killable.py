@@ -54,6 +54,7 @@ class Orders:
     unique: float = 0.0  # the share of a client's tasks that are unique instead of any other kind
     bulk_rate: float = 0.0  # tasks per second; such a client sends only full batches of tasks that end at once
     began_at: float = 0.0  # of the run; a bulk client that has fallen behind its rate catches up
+    pause: float = 0.0  # seconds at most that a client adds before each request
     on_request: bool = False  # whether all nodes know that retry mode
     only_repeats: bool = False  # such a client ends when its predecessor's requests are answered
 
@@ -224,6 +225,7 @@ def _await_turn(orders: Orders, following: int, dice: random.Random) -> int:
     if orders.bulk_rate:
         time.sleep(max(0.0, orders.began_at + following / orders.bulk_rate - time.time()))
         return BATCH
+    time.sleep(dice.uniform(0, orders.pause))
     if orders.debounced == 1:
         time.sleep(dice.uniform(0, BURST_PAUSE_SECONDS))
         return dice.choice([1, 1, 4])

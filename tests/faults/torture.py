@@ -104,6 +104,7 @@ KINDS_MIN = 10
 CLOCK_HOURS = -25, -1, 0, 1, 25
 PLAN_MS, PLAN_MS_SATURATED = 1_000, 4_000  # A plan that falls behind for a whole run prolongs its end.
 SHOP_PAUSE_SECONDS, SHOP_PAUSE_SECONDS_WITH_BULK = 0.3, 3.0  # So does a backlog in the shop.
+LIGHT_PAUSE_SECONDS = 6.0  # at most, before a client's request
 ACCEPTED = "SELECT COUNT(*) FROM orbit_task WHERE plan_id IS NULL AND parent_task_id IS NULL"
 UNFINISHED = f"SELECT COUNT(*) FROM orbit_task WHERE state NOT IN {ENDS}"
 DECISIONS = "SELECT data FROM orbit_event WHERE type = 'RECONCILED'"
@@ -137,11 +138,13 @@ class Torture(Stage):
         cases_min: int = 0,
         bulk: float = 0,
         transfers: int = 0,
+        light: bool = False,
     ) -> None:
         """`tasks`: the run ends once so many were accepted. `beside`: a checkout of another version, which may not know
         fairness, debounce and unique keys, so the load then has none. `cases_min`: of each kind of fault and each case
         in `load_minimums`. `bulk`: further tasks per second that are cheap to run. `transfers`: `atomic` tasks per
-        second. They come with `reconcile` tasks, whose waiting time can add a minute to the run."""
+        second. They come with `reconcile` tasks, whose waiting time can add a minute to the run. `light`: for a busy
+        machine."""
         checkouts = [ROOT] if beside is None else [ROOT, beside.resolve()]
         self.clocks = [WallClock(self.folder / f"{number}.clock") for number in range(NODES) if clock_steps]
         settings = [SETTINGS | clock.environ for clock in self.clocks] or [SETTINGS] * NODES
@@ -153,8 +156,8 @@ class Torture(Stage):
             settings[0] = settings[0] | self.shop.relay_in_node
         super().__init__(server.url, seed=seed, patience=patience, settings=settings, checkouts=checkouts, tls=tls)
         self.server, self.tasks, self.cases_min, self.bulk = server, tasks, cases_min, bulk
-        self.transfers = transfers
-        self.plan_ms = PLAN_MS_SATURATED if bulk or transfers else PLAN_MS
+        self.transfers, self.light = transfers, light
+        self.plan_ms = PLAN_MS_SATURATED if bulk or transfers or light else PLAN_MS
         self.teller = Teller(server, self, tls) if transfers and beside is None else None
         self.depot = Depot(server, self, tls) if beside is None else None
         self.courier = Courier(server, self, tls) if cases_min and beside is None else None
@@ -209,7 +212,8 @@ class Torture(Stage):
         if self.bulk:
             self.tenants.append(self._start_bulk())
         if self.shop:
-            self.shop.start(self.urls, pause=SHOP_PAUSE_SECONDS_WITH_BULK if self.bulk else SHOP_PAUSE_SECONDS)
+            is_slow = self.bulk or self.light
+            self.shop.start(self.urls, pause=SHOP_PAUSE_SECONDS_WITH_BULK if is_slow else SHOP_PAUSE_SECONDS)
             self.tenants.append(self.shop.tenant)
             observers.append(self.look_at_keys)
         self.tenants += [project.tenant for project in (self.depot, self.courier) if project]
@@ -254,6 +258,7 @@ class Torture(Stage):
     def _start_parties(self, number: int, queues: dict[str, str], keyed_queues: list[str]) -> None:
         start = partial(self._start_party, self.tenants[number])
         shares = {"debounced": DEBOUNCED, "unique": UNIQUE, "on_request": True} if self.has_keys else {}
+        shares |= {"pause": LIGHT_PAUSE_SECONDS} if self.light else {}
         for one in range(NODES if self.bulk else 1):  # so that their tasks keep their share of the total
             start("client", f"client-{number}-{one}", number + one, queues, 0, keyed_queues=keyed_queues, **shares)
         _, orders = self.parties[f"client-{number}-0"]
@@ -686,11 +691,12 @@ def main() -> int:
     parser.add_argument("--tasks", type=int, default=0, help="stop after this many accepted tasks, or fail")
     parser.add_argument("--bulk", type=float, default=0, help="tasks per second to add in batches; they end at once")
     parser.add_argument("--transfers", type=int, default=5, help="atomic tasks per second; 0 also omits reconcile")
+    parser.add_argument("--light", action="store_true", help="submit fewer tasks, for a machine with other work")
     parser.add_argument("--beside", type=Path, help="a checkout of another version, for a rolling upgrade and back")
     parser.add_argument("--clock-steps", action="store_true", help="also step the clocks of nodes; needs libfaketime")
     parser.add_argument("--inputs", type=float, default=0, help="then run this fraction of the generated inputs")
     options = parser.parse_args()
-    names = "seed", "tasks", "patience", "beside", "clock_steps", "bulk", "transfers"
+    names = "seed", "tasks", "patience", "beside", "clock_steps", "bulk", "transfers", "light"
     own = {name: getattr(options, name) for name in names}
     hits_min = options.tasks // 10_000 if options.tasks else max(1, int(options.minutes / 3))
     if run_and_report(

@@ -25,8 +25,8 @@ from tests.support.api import Api, task_request
 
 ROUTES = 6  # sequence keys; few, so that scanners meet
 PAUSE_SECONDS = 0.5, 2.5
-PENDING_MAX = 12  # outbox entries; a backlog would keep the old server waiting
-FATES = 14 * ["arrives"] + 2 * ["stumbles", "raises"] + ["vanishes", "expires"]
+BACKLOG_MAX = 10  # outbox entries and waiting tasks; more would delay the old server's visits
+FATES = 10 * ["arrives"] + 6 * ["stumbles"] + 2 * ["expires"] + ["raises", "vanishes"]
 
 
 class Scan(NamedTuple):
@@ -49,7 +49,6 @@ class Scan(NamedTuple):
 
 def main(queues: dict[str, str]) -> None:
     django.setup()
-    from orbit_sdk.contrib.django.models import OutboxEntry
     from tests.faults.courier.tasks import history
 
     token = json.loads(Path(os.environ["ORBIT_CREDENTIALS_FILE"]).read_text())["token"]
@@ -59,7 +58,7 @@ def main(queues: dict[str, str]) -> None:
         group, way = secrets.token_hex(6), dice.choice([OUTBOX, HTTP])
         scans = _deal(group, way, list(queues), dice)
         try:
-            if OutboxEntry.objects.filter(state="PENDING").count() > PENDING_MAX:
+            if _has_backlog(api):
                 continue
             history().write("scanning", group=group, way=way, scans=scans)
             if way == OUTBOX:
@@ -70,9 +69,17 @@ def main(queues: dict[str, str]) -> None:
                         history().write("no room for scans", group=group)
                     time.sleep(1)
             history().write("scanned", group=group)
-        except Error as error:
+        except (Error, httpx2.HTTPError) as error:
             history().write("round abandoned", error=repr(error))
             connection.close()
+
+
+def _has_backlog(api: Api) -> bool:
+    from orbit_sdk.contrib.django.models import OutboxEntry
+
+    pending = OutboxEntry.objects.filter(state="PENDING").count()
+    waiting = api.get(f"/v1/tasks?state=SCHEDULED&limit={BACKLOG_MAX}")
+    return waiting.status == 503 or pending + len(waiting.expect(200).data["items"]) >= BACKLOG_MAX
 
 
 def _deal(group: str, way: str, queues: list[str], dice: random.Random) -> list[Scan]:
@@ -88,7 +95,7 @@ def _deal(group: str, way: str, queues: list[str], dice: random.Random) -> list[
             priority=dice.choice([0, 9]),
             fairness_key=f"scanner {dice.randrange(2)}",
         )
-        for position in range(dice.choice([1, 3, 8]))
+        for position in range(dice.choice([1, 5, 10]))
     ]
 
 

@@ -15,6 +15,7 @@ from studio import late_imports, tasks
 NOT_IN_WEB = ["ProjectTasks", "CeleryTasks"]  # Only commands import these, when they start.
 if VERSION == "1.7.0":
     NOT_IN_WEB.append("revocations")  # Its web processes need their restart before a first revoke() or purge().
+    NOT_IN_WEB.append("configuration_errors")  # System checks run when a command starts.
 
 
 def value_of(result):

@@ -1,25 +1,31 @@
 """Records the failed, canceled and expired tasks of watched handlers, and keeps each until a worker confirms it."""
 
+import logging
 from collections.abc import Collection
-from datetime import timedelta
-from functools import partial
+from datetime import datetime, timedelta
+from functools import cache, partial
 from typing import Final
 
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query, insert_statement
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, database_now_us, run_idempotent_transaction
+from tasks_app.domain.limits.count_parts import NODE_SILENCE_SECONDS_MAX
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import from_datetime, to_datetime
-from tasks_app.models import Failure, FailureWatch
+from tasks_app.models import Failure, FailureWatch, Node, NodeState
 from tasks_app.shared.failures import FAILURES_MAX, WATCH_PERIOD
 
+logger = logging.getLogger(__name__)
+_VERSIONS_WITHOUT_WATCHES: Final = [f"1.{minor}.0" for minor in range(9)]
 _RENEWAL_INTERVAL: Final = timedelta(hours=1)
 
 
 def watch(principal: Principal, handlers: Collection[str]) -> list[str]:
     """Starts or renews the watches of the handlers. Returns the IDs of their oldest unconfirmed failures."""
-    needed_until = to_datetime(database_now_us()) + WATCH_PERIOD
+    now = to_datetime(database_now_us())
+    _report_older_servers(now)
+    needed_until = now + WATCH_PERIOD
     watches = FailureWatch.objects.filter(namespace_id=principal.namespace_id, handler__in=handlers)
     watch_ids = list(watches.filter(expires_at__gte=needed_until).values_list("pk", flat=True))
     if len(watch_ids) < len(set(handlers)):
@@ -30,6 +36,20 @@ def watch(principal: Principal, handlers: Collection[str]) -> list[str]:
     if principal.queue_scope is not None:
         failures = failures.filter(queue_id__in=sorted(principal.queue_scope))
     return list(failures.order_by("pk").values_list("pk", flat=True)[:FAILURES_MAX])
+
+
+def _report_older_servers(now: datetime) -> None:
+    """Logs the running servers that record no failures. Refusing the watch instead would stall a rolling deploy."""
+    recent = Node.objects.filter(heartbeat_at__gte=now - timedelta(seconds=NODE_SILENCE_SECONDS_MAX))
+    for node in recent.filter(version__in=_VERSIONS_WITHOUT_WATCHES).exclude(state=NodeState.STOPPED):
+        _report_once(node.node_id, node.version, node.incarnation)
+
+
+@cache
+def _report_once(node_id: str, version: str, incarnation: str) -> None:
+    logger.warning(
+        "server %s runs Orbit %s, so the tasks that it ends get no on_failure call: upgrade it", node_id, version
+    )
 
 
 def _renew(namespace_id: str, handlers: Collection[str], expires_at: int, tx: Tx) -> None:

@@ -20,13 +20,13 @@ from orbit_sdk.client.queue_names import look_up_queue
 from orbit_sdk.encoding.typed_writing import stored
 from orbit_sdk.encoding.values import marked, unmarked
 from orbit_sdk.encoding.wire import without_none
-from orbit_sdk.errors import ConfigError, InvalidRequest
+from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import PAYLOAD_BYTES_MAX, STEPS_MAX
 from orbit_sdk.models.debounce import Debounce
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION
-from orbit_sdk.worker.handling.large_flows import GROUP_PARTS_MAX, is_larger, shortened
+from orbit_sdk.worker.handling.large_flows import GROUP_PARTS_MAX, FlowTooLarge, is_larger, shortened
 from orbit_sdk.worker.reporting.masking.scopes import masking_errors
 
 if TYPE_CHECKING:
@@ -126,7 +126,7 @@ class Flow:
         if self.kind == "chain":  # Each part takes a step, and its deadline another.
             what, parts_max = ("chain with expires_in", STEPS_MAX // 2) if has_deadline else ("chain", STEPS_MAX)
         if len(self.parts) > parts_max:
-            raise InvalidRequest("flow", f"a {what} can have at most {parts_max} parts, not {len(self.parts)}")
+            raise FlowTooLarge("flow", f"a {what} can have at most {parts_max} parts, not {len(self.parts)}")
         for one in (*self.parts, self.then):
             if isinstance(one, Flow):
                 one._check_length(has_deadline=has_deadline)
@@ -224,7 +224,7 @@ def _payload(flow: Mapping[str, Any]) -> dict[str, Any]:
     payload = shortened({"flow": flow})
     if is_larger(payload, PAYLOAD_BYTES_MAX):
         rule = f"the arguments of all parts of a flow must be at most {PAYLOAD_BYTES_MAX} bytes together"
-        raise InvalidRequest("task.payload", f"{rule}: pass IDs instead of data, or use enqueue_many() or ctx.gather()")
+        raise FlowTooLarge("task.payload", f"{rule}: pass IDs instead of data, or use enqueue_many() or ctx.gather()")
     return payload
 
 

@@ -6,7 +6,7 @@ from uuid import UUID
 
 import pytest
 
-from orbit_sdk import App, Config, InvalidRequest, chain, chord, group
+from orbit_sdk import App, Config, InvalidRequest, PayloadTooLarge, chain, chord, group
 from orbit_sdk.app import TaskFailed
 from orbit_sdk.testing import InMemoryOrbit
 
@@ -76,10 +76,12 @@ def test_calls_that_cannot_finish_are_refused_before_any_runs(app, text):
         (group([one] * 10_001).delay, "a group can have at most 10000 parts"),
         (chord([one], chain(*[one] * 1001)).delay, "a chain can have at most 1000 parts"),
         (lambda: chain(*[one] * 501).apply_async(expires_in=60), "with expires_in can have at most 500 parts"),
-        (lambda: text.enqueue_many([*[((1,), {})] * 40, ((1, "x" * 2**18), {})]), r"calls\[40\].* 262144 bytes"),
     ]:
-        with pytest.raises(InvalidRequest, match=message):
+        with pytest.raises(InvalidRequest, match=message) as refused:
             submit()
+        assert isinstance(refused.value, PayloadTooLarge) and refused.value.status == 413
+    with pytest.raises(InvalidRequest, match=r"calls\[40\].* 262144 bytes"):
+        text.enqueue_many([*[((1,), {})] * 40, ((1, "x" * 2**18), {})])
 
     assert not list(app.client.list_tasks(queue=text.queue))
 

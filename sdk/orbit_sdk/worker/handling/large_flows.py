@@ -11,13 +11,23 @@ from typing import Any, Final
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode
-from orbit_sdk.errors import OrbitError
+from orbit_sdk.errors import InvalidRequest, OrbitError, PayloadTooLarge
 from orbit_sdk.limits import PAYLOAD_BYTES_MAX
 from orbit_sdk.shared.gathers import packed, unpacked
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
 
 GROUP_PARTS_MAX: Final = 10_000  # Their ids must fit into a short result.
 _RESULTS_OF: Final = "$orbit.results_of"
+
+
+class FlowTooLarge(PayloadTooLarge, InvalidRequest):
+    """A flow exceeds a limit. Programs catch the server's error for that, or the outbox's, so this is both."""
+
+    def __init__(self, field: str, reason: str) -> None:
+        InvalidRequest.__init__(self, field, reason)
+        self.code, self.status, self.message = "PAYLOAD_TOO_LARGE", 413, str(self)
+        self.details = ({"field": field, "reason": reason},)
+        self.retry_after_ms = self.request_id = None
 
 
 def is_larger(value: object, bytes_max: int) -> bool:

@@ -10,7 +10,7 @@ from datetime import datetime, timedelta
 
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode, encode_text
 from orbit_sdk.encoding.values import marked
-from orbit_sdk.errors import IdempotencyConflict, InvalidRequest
+from orbit_sdk.errors import IdempotencyConflict, PayloadTooLarge
 from orbit_sdk.limits import PAYLOAD_BYTES_MAX
 from orbit_sdk.models.tasks import SubmitTask, Task
 from orbit_sdk.worker.outcomes import Fail
@@ -103,8 +103,10 @@ class Gathers:
         """Raise the errors that would otherwise come after some of the children have been submitted."""
         for position, child in enumerate(gather.children):
             if (size := len(encode(child.payload))) > PAYLOAD_BYTES_MAX:
+                field = f"children[{position}].payload"
                 reason = f"must be at most {PAYLOAD_BYTES_MAX} bytes, not {size}"
-                raise InvalidRequest(f"children[{position}].payload", reason)
+                message, details = f"{field}: {reason}", [{"field": field, "reason": reason}]
+                raise PayloadTooLarge(code="PAYLOAD_TOO_LARGE", status=413, message=message, details=details)
         count = len(gather.children)
         record = GatherRecord(self._task_id, str(fingerprint), ["0" * 32] * count).encode()
         require_room(

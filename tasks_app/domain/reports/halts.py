@@ -79,7 +79,8 @@ def halted_sequences(tenants: Tenants = None) -> AttentionSummary:
     if not found:
         return AttentionSummary(0, None)
     waiting = count_waiting(halted, at_most=COUNTED_MAX + 1)
-    return AttentionSummary(len(found), from_datetime(found[0][0]), tuple(key for _at, key in found), waiting=waiting)
+    oldest_at = min(from_datetime(at) for at, _key in found if at is not None)
+    return AttentionSummary(len(found), oldest_at, tuple(key for _at, key in found), waiting=waiting)
 
 
 def waiting_tasks() -> AttentionSummary:

@@ -204,6 +204,7 @@ class FinishItem(Item):
     starter: Starter | None = None  # the session that starts `next`; None if it is not to start in this transaction
     connection_id: str = ""  # the connection that has a free slot afterwards
     retry_requested: bool = False  # not in the digest: a worker omits it if it resends the report to an older node
+    successor_queue_id: str = ""  # where the next task of its sequence probably waits
 
     @property
     def attempts(self) -> tuple[AttemptRef, ...]:

@@ -236,6 +236,16 @@ async def test_a_resting_line_claims_alongside_an_end_only_if_it_waits_for_a_per
     assert (dispatcher.combined_claim({"c1": 1}) is None) is (free is None)
 
 
+async def test_the_end_of_a_task_in_a_sequence_claims_its_successor(dispatcher: Dispatcher, database: Database) -> None:
+    database.tasks = 1
+    await Connection(dispatcher, 3, "q").has(1)
+
+    request, outcome = dispatcher.combined_claim({"c1": 1}, {"q"})
+    outcome.set_result(None)
+
+    assert request.queue_ids == ("q",)
+
+
 async def test_one_claim_of_an_application_at_once_and_four_of_a_node(
     dispatcher: Dispatcher, database: Database
 ) -> None:

@@ -208,11 +208,14 @@ class Dispatcher:
     async def _in_pool(self, request: ClaimRequest) -> ClaimOutcome:
         return await self._pool.run(lambda: self._claim(request), key=request.claimant.application_id)
 
-    def combined_claim(self, ended: Mapping[str, int]) -> LentClaim | None:
+    def combined_claim(self, ended: Mapping[str, int], successor_queues: Iterable[str] = ()) -> LentClaim | None:
         """The next claim, if it is for one of the connections whose attempts are about to end (`ended` counts them).
 
         The caller runs it in the transaction that ends them, answers the workers, and then sets the outcome.
+        That transaction may wake the next task of a sequence in `successor_queues`.
         """
+        for queue_id in successor_queues:
+            self._scheduler.clear(queue_id=queue_id)
         return self._lend(next(filter(None, map(self._next_of, ended, ended.values())), None))
 
     def has_run_out(self, queue_id: str) -> bool:

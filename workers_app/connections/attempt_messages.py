@@ -162,6 +162,7 @@ class AttemptMessages:
         for item in items:
             if (attempt := self.held.get(item.attempt_id)) is not None:
                 item.connection_id = self.connection_id
+                item.successor_queue_id = attempt.queue_id if attempt.is_in_sequence else ""
                 if attempt.started_at is not None:
                     self.slow_keys.task_finished(
                         attempt.queue_id,

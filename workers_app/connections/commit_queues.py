@@ -77,15 +77,15 @@ class CommitQueue(Generic[T]):
         return results
 
 
-# Takes the number of finishing attempts by connection. Returns the claim that may share their transaction, if any.
-CombinedClaim = Callable[[Mapping[str, int]], LentClaim | None]
+# Returns the claim that may share a transaction with finishes, if any. See `Dispatcher.combined_claim`.
+CombinedClaim = Callable[[Mapping[str, int], set[str]], LentClaim | None]
 
 
 class CommitQueues:
     """`threads` database threads for control work, and one more that only renewals use."""
 
     def __init__(
-        self, *, threads: int, combined_claim: CombinedClaim = lambda ended: None, load: Load = UNLOADED
+        self, *, threads: int, combined_claim: CombinedClaim = lambda *_: None, load: Load = UNLOADED
     ) -> None:
         self._combined_claim = combined_claim
         self.pool = BoundedPool(
@@ -99,7 +99,9 @@ class CommitQueues:
         self.step: CommitQueue[StepItem] = CommitQueue(in_thread(_record_steps), self.pool, load=load)
 
     async def _cycle(self, items: Sequence[Item], pool: BoundedPool, key: Hashable) -> Sequence[Result]:
-        combined = self._combined_claim(Counter(item.connection_id for item in items if isinstance(item, FinishItem)))
+        finishes = [item for item in items if isinstance(item, FinishItem)]
+        successor_queues = {item.successor_queue_id for item in finishes if item.successor_queue_id}
+        combined = self._combined_claim(Counter(item.connection_id for item in finishes), successor_queues)
         if combined is None:
             return await pool.run(lambda: run_cycle(_with_tasks(items)).results, key=key)
         request, claimed = combined

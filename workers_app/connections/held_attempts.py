@@ -30,6 +30,7 @@ class HeldAttempt:
     is_running: bool
     lease_until: int
     fairness_key: str | None = None
+    is_in_sequence: bool = False
     started_at: int | None = None
     deadline_at: int | None = None
     attempt_timeout_ms: int | None = None
@@ -50,6 +51,7 @@ class HeldAttempt:
             is_running=task.state is TaskState.RUNNING,
             lease_until=task.lease_until or 0,
             fairness_key=task.fairness_key,
+            is_in_sequence=task.sequence_key is not None,
             started_at=task.started_at,
             deadline_at=task.deadline_at,
             attempt_timeout_ms=task.attempt_timeout_ms,

@@ -90,11 +90,13 @@ def audit_sequences(calls: list[Call], tasks: list[Task]) -> Report:
         by_scan[task.scan].append(task)
     for call in calls:
         count = sum(not task.is_replay for task in by_scan[call.scan])
-        is_expected = call.confirmed_at < math.inf and call.fate not in NEVER_SENT
-        if count == 1:
+        if call.fate in NEVER_SENT:
+            if any(task.attempts for task in by_scan[call.scan]):
+                report.faults.append(f"{call.route}: scan {call.scan} ran, although it {call.fate}")
+        elif count == 1:
             by_route[call.route].append(_turn(call, by_scan[call.scan]))
             report.counts[ACCEPTED[call.way]] += 1
-        elif count or is_expected:
+        elif count or call.confirmed_at < math.inf:
             report.faults.append(f"{call.route}: scan {call.scan} has {count} tasks")
     for route, turns in by_route.items():
         report.faults += [f"{route}: {fault}" for fault in _disorders(turns)]
@@ -181,6 +183,7 @@ def read_members(orbit: Database, namespace_id: str) -> tuple[list[Member], set[
             f"SELECT sequence_key, state = 'SCHEDULED' AND available_at > {WITHOUT_TIME} FROM orbit_task"
             f" WHERE namespace_id = '{namespace_id}' AND sequence_key IS NOT NULL"
             f" AND (state NOT IN {ENDS} OR attention = 'DEAD' AND sequence_continues IS NULL)"
+            " AND payload NOT LIKE '%is withdrawn%'"  # The placeholder of a canceled entry has no place.
         )
         rechecked = orbit.column("SELECT sequence_key FROM orbit_sequence WHERE recheck_at IS NOT NULL")
     return [Member(route, bool(is_waiting)) for route, is_waiting in rows], set(rechecked)

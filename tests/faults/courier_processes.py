@@ -15,13 +15,11 @@ from tests.faults.database_servers import DatabaseServer, outage_errors
 from tests.faults.projects import RELAY, WEB, WORKER, Project
 from tests.faults.sequence_operator import SequenceOperator
 from tests.faults.stage import Stage, Tls
-from tests.support.api import Api
 from tests.support.server import bootstrap
 from tests.support.waiting import eventually
 
 NAME = "courier"  # of the project's database and of its application
-SLOTS = 4
-SCAN_QUEUES = {"wide": {}, "narrow": {"max_unfinished": 6}}
+SLOTS = 8
 SEQUENCE_ROWS = "SELECT COUNT(*) + (SELECT COUNT(*) FROM orbit_sequence_place) FROM orbit_sequence"
 FROZEN_SECONDS = 6.0, 14.0  # longer than a lease
 CALM_SECONDS = 8.0  # before each fault, so that a killed worker has started again
@@ -32,16 +30,15 @@ class Courier(Project):
         super().__init__(NAME, bootstrap(server.url, application=NAME, namespace="one"), server, stage.folder, tls)
         self._stage = stage
         self.operator = SequenceOperator(stage, self.tenant)
-        self.scan_queues: dict[str, str] = {}  # ids by name
 
-    def start(self, api: Api) -> None:
-        for name, limits in SCAN_QUEUES.items():
-            self.scan_queues[name] = api.make_queue(name=name, **limits)["queue_id"]
+    def start(self) -> None:
+        self.operator.make_queues()
+        scanner = "tests.faults.courier.scanner", json.dumps(self.operator.queues)
         self._add("courier-relay", RELAY, self._stage.urls[-1], "django", "orbit_outbox_relay")  # beside the workers'
         self._add("courier-web", WEB, self._stage.urls[0], "tests.faults.courier.web")
         for number, url in enumerate(self._stage.urls):
             self._add(f"courier-worker-{number}", WORKER, url, "django", "orbit", f"--concurrency={SLOTS}")
-            self._add(f"scanner-{number}", WEB, url, "tests.faults.courier.scanner", json.dumps(self.scan_queues))
+            self._add(f"scanner-{number}", WEB, url, *scanner, url, self._stage.urls[number - 1])
 
     def faults(self) -> dict[str, Act]:
         def inject(fault: Act, dice: random.Random) -> int | None:
@@ -62,7 +59,7 @@ class Courier(Project):
     @contextmanager
     def idle(self) -> Iterator[None]:
         """No task is unfinished during the block. An old server's sweeps know neither `on_failure` nor sequences."""
-        with locked(self._folder):
+        with locked(self._folder), self.operator.clearing():
             eventually(self._is_idle, self._stage.patience)
             yield
 

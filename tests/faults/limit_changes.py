@@ -32,7 +32,7 @@ class LimitChanges:
 
     def add(self, api: Api, application: str, application_id: str, queue_ids: Iterable[str]) -> None:
         self._setters["application"][application_id] = partial(self._try_application, application)
-        self._setters["queue"] |= {queue_id: partial(_try_queue, api, queue_id) for queue_id in queue_ids}
+        self._setters["queue"] |= {queue_id: partial(try_queue_limit, api, queue_id) for queue_id in queue_ids}
         self._samples.changing.update(*self._setters.values())
 
     def faults(self) -> dict[str, Act]:
@@ -74,7 +74,7 @@ class LimitChanges:
         return f"status {done.returncode}: {done.stderr}" if done.returncode else None
 
 
-def _try_queue(api: Api, queue_id: str, count: str, limit: int | None) -> str | None:
+def try_queue_limit(api: Api, queue_id: str, count: str, limit: int | None) -> str | None:
     """The revision keeps an abandoned request from taking effect after a later one."""
     path = f"/v1/queues/{queue_id}"
     try:

@@ -463,6 +463,25 @@ RUNS: list[tuple[str, list[Bug]]] = [
             ),
         ],
     ),
+    (
+        "^sequences' relay",
+        [
+            Bug(
+                "the relay ignores sequences",
+                "ran before the earlier",
+                "sdk/orbit_sdk/shared/outbox/sequences.py",
+                "if not self._digests:",
+                "if True:",
+            ),
+            Bug(
+                "a failure does not halt its sequence",
+                r"scan \S+ overlapped",
+                f"{TASKS}/transitions.py",
+                "leaves=to is not TaskState.FAILED or",
+                "leaves=True or",
+            ),
+        ],
+    ),
 ]
 BUGS = [bug for _, bugs in RUNS for bug in bugs]
 

@@ -1,19 +1,23 @@
-"""Watches the sequences of `courier` during a fault run, ends their halts, and cancels some of their tasks."""
+"""Watches the sequences of `courier` during a fault run, ends their halts, cancels tasks and fills a queue."""
 
 import contextlib
 import random
+import time
+from collections.abc import Iterator
 
 import httpx2
 
 from tests.faults.audit_sequences import audit_heads, read_members
 from tests.faults.database_servers import outage_errors
 from tests.faults.killable import AnyNode
+from tests.faults.limit_changes import try_queue_limit
 from tests.faults.stage import Stage
 from tests.support.server import Credentials
 
 PAUSE_SECONDS = 1.0
 REPLAYED = 0.6  # the share of halts
 CANCELED = 0.15  # the share of rounds
+FULL_SECONDS, CYCLE_SECONDS = 4, 16  # A queue that stayed full would make the relays back off for a minute.
 
 
 class SequenceOperator:
@@ -22,11 +26,34 @@ class SequenceOperator:
         self._api = AnyNode(stage.urls, tenant.token, timeout=15)
         self._dice = random.Random(f"{stage.seed} sequences")
         self.looks = 0  # at which a task waited
+        self.queues: dict[str, str] = {}  # ids by name
+        self._is_clearing = False
+
+    def make_queues(self) -> None:
+        self.queues = {name: self._api.make_queue(name=name)["queue_id"] for name in ("wide", "narrow")}
+
+    @contextlib.contextmanager
+    def clearing(self) -> Iterator[None]:
+        """Cancels every task during the block, because a long sequence can take minutes under faults."""
+        self._is_clearing = True
+        try:
+            yield
+        finally:
+            self._is_clearing = False
 
     def run(self) -> None:
         while not self._stage.finished.wait(PAUSE_SECONDS):
             with contextlib.suppress(httpx2.HTTPError, *outage_errors()):  # The next round finds what is left.
                 self._look_and_act()
+                self._set_limit()
+
+    def _set_limit(self) -> None:
+        is_ending = self._is_clearing or self._stage.stopped.is_set()
+        limit = 2 if time.monotonic() % CYCLE_SECONDS < FULL_SECONDS and not is_ending else None
+        with self._stage.database() as orbit:
+            current = orbit.value(f"SELECT max_unfinished FROM orbit_queue WHERE queue_id = '{self.queues['narrow']}'")
+        if current != limit:
+            try_queue_limit(self._api, self.queues["narrow"], "unfinished", limit)
 
     def _look_and_act(self) -> None:
         tasks = f"SELECT task_id, revision FROM orbit_task WHERE namespace_id = '{self._namespace_id}'"
@@ -40,8 +67,12 @@ class SequenceOperator:
         for task_id, revision in halting:
             # A task always gets the same decision. After a dismissal, a delayed replay would join the sequence's end.
             self._post("replay" if random.Random(task_id).random() < REPLAYED else "dismiss", task_id, revision)
+        if self._is_clearing:
+            for queue_id in self.queues.values() if unfinished else ():
+                if (answer := self._api.post("/v1/tasks:cancel", {"queue_id": queue_id})).status != 503:
+                    answer.expect(200)
         # After the last fault, a cancel could hide that a sequence is stuck.
-        if unfinished and self._dice.random() < CANCELED and not self._stage.stopped.is_set():
+        elif unfinished and self._dice.random() < CANCELED and not self._stage.stopped.is_set():
             self._post("cancel", *self._dice.choice(unfinished))
 
     def _post(self, action: str, task_id: str, revision: int) -> None:

@@ -53,6 +53,14 @@ def test_only_calls_without_a_promised_order_may_swap(calls: list[Call], finding
     assert audit_sequences(calls, [A._replace(began_at=30, ended_at=31), B]).faults == findings
 
 
+def test_a_withdrawn_call_has_no_place_and_must_not_run() -> None:
+    calls = [FIRST._replace(fate="is withdrawn"), SECOND]
+    placeholder = A._replace(state="CANCELED", attempts=0, began_at=inf, ended_at=22)
+
+    assert audit_sequences(calls, [placeholder, B]).faults == []
+    assert audit_sequences(calls, [A, B]).faults == ["route: scan a ran, although it is withdrawn"]
+
+
 def test_only_a_failure_that_halts_needs_an_operator() -> None:
     assert OVERLAP in audit_sequences([FIRST, SECOND], [FAILED, B]).faults
     assert audit_sequences([FIRST._replace(halts=False), SECOND], [FAILED, B]).faults == []

@@ -185,8 +185,8 @@ class Torture(Stage):
         if self.depot:  # First, because its workers are slow to start on a busy machine.
             self.depot.start()
         if self.courier:
-            self.courier.start(self.api(self.courier.tenant))
-            self.samples.changing.add(self.courier.scan_queues["narrow"])  # A head's replay may exceed its limit.
+            self.courier.start()
+            self.samples.changing.add(self.courier.operator.queues["narrow"])
             observers.append(self.courier.operator.run)
             self.old_server.without_new_features = self.courier.idle
         if self.teller:  # Its tenant has no operator.

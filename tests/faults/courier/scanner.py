@@ -1,6 +1,6 @@
 """Adds scans to a few sequences, through the outbox and over HTTP, until the file `stop` exists.
 
-Run it in the folder of the fault run. Its argument is a JSON object with the ids of the queues by name.
+Run it in the folder of the fault run. Its arguments are the queues' ids by name, as JSON, and the nodes' URLs.
 """
 
 import fcntl
@@ -20,13 +20,14 @@ from django.db import Error, connection, transaction
 from tests.faults.audit_failures import MODULE
 from tests.faults.audit_sequences import HTTP, NEVER_SENT, OUTBOX
 from tests.faults.courier.web import enqueue, locked
+from tests.faults.killable import AnyNode
 from tests.faults.parties import ANSWER_SECONDS
 from tests.support.api import Api, task_request
 
-ROUTES = 6  # sequence keys; few, so that scanners meet
-PAUSE_SECONDS = 0.5, 2.5
-BACKLOG_MAX = 10  # outbox entries and waiting tasks; more would delay the old server's visits
-FATES = 10 * ["arrives"] + 6 * ["stumbles"] + 2 * ["expires"] + ["raises", "vanishes"]
+ROUTES = 16  # sequence keys; few, so that scanners meet
+PAUSE_SECONDS = 0.3, 1.5
+BACKLOG_MAX = 60  # outbox entries and waiting tasks; more would delay the old server's visits
+FATES = 20 * ["arrives"] + 6 * ["stumbles"] + 2 * ["expires"] + ["raises", "vanishes"]
 
 
 class Scan(NamedTuple):
@@ -47,12 +48,12 @@ class Scan(NamedTuple):
         return "scan" if self.halts else "scan_or_skip"
 
 
-def main(queues: dict[str, str]) -> None:
+def main(queues: dict[str, str], urls: list[str]) -> None:
     django.setup()
     from tests.faults.courier.tasks import history
 
     token = json.loads(Path(os.environ["ORBIT_CREDENTIALS_FILE"]).read_text())["token"]
-    api, dice = Api(os.environ["ORBIT_URL"], token, timeout=ANSWER_SECONDS), random.Random()
+    api, dice = AnyNode(urls, token, timeout=ANSWER_SECONDS), random.Random()
     while not Path("stop").exists():
         time.sleep(dice.uniform(*PAUSE_SECONDS))
         group, way = secrets.token_hex(6), dice.choice([OUTBOX, HTTP])
@@ -135,4 +136,4 @@ def _request(scan: Scan, queue_id: str) -> dict[str, Any]:
 
 
 if __name__ == "__main__":
-    main(json.loads(sys.argv[1]))
+    main(json.loads(sys.argv[1]), sys.argv[2:])

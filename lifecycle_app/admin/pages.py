@@ -103,6 +103,7 @@ class RecoveryRunAdmin(OrbitModelAdmin):
 @admin.register(models.Notification)
 class NotificationAdmin(OrbitModelAdmin):
     list_display = ("created_at", "gid", "status", "attempts", "next_attempt_at", "delivered_at")
+    hidden_fields = ("position",)
     search_fields = ("=gid", "=operation_id")
     search_help_text = _("Search by exact gid or operation ID.")
 

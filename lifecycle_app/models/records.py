@@ -106,6 +106,7 @@ class Notification(models.Model):
     next_attempt_at = InstantField(null=True, db_comment="when to send it (again); NULL: received")
     delivered_at = InstantField(null=True, db_comment="when the receiver said that it has it")
     created_at = InstantField(db_comment="microseconds since the epoch, UTC")
+    position = models.BigIntegerField(null=True, db_comment="place in the namespace's feed, given after commit")
 
     class Meta:
         db_table = "orbit_notification"
@@ -115,7 +116,10 @@ class Notification(models.Model):
             at_least("notification_attempts_not_negative", "attempts", 0),
             only_when("notification_received_or_to_send", "next_attempt_at", condition=Q(delivered_at__isnull=True)),
         ]
-        indexes = [models.Index(fields=["next_attempt_at"], name="notification_to_send")]
+        indexes = [
+            models.Index(fields=["next_attempt_at"], name="notification_to_send"),
+            models.Index(fields=["namespace", "position", "notification_id"], name="notification_in_feed"),
+        ]
 
 
 class RecoveryRun(models.Model):

@@ -94,7 +94,7 @@ spec:
             periodSeconds: 3
             timeoutSeconds: 3
             failureThreshold: 2
-          # The node rejects requests after SIGTERM, so wait until the Service has removed this pod.
+          # An idle node exits right after SIGTERM, so wait until the Service has removed this pod.
           lifecycle:
             preStop: {exec: {command: ["sleep", "10"]}}
           resources:

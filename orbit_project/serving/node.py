@@ -1,9 +1,9 @@
 """Runs one Orbit node: the server and the parts of its roles, from startup to graceful shutdown.
 
 On SIGTERM or SIGINT the node drains:
-1. `/readyz` and all new requests get 503. Waiting long polls are answered immediately.
-2. The parts are notified: workers receive `drain`, and no new claims start.
-3. Requests in flight and running attempts have until the drain timeout to finish.
+1. `/readyz` and the admin site get 503. The parts are notified: workers receive `drain`, and no new claims start.
+2. Running attempts finish. The API is still served, because they may need it.
+3. New API requests get 503, long polls are answered, and requests in flight finish. The drain timeout covers 2 and 3.
 4. The parts stop. Sockets close with 1012, and one log line counts the work that did not finish.
 5. Requests that are still being received get 503 and are closed. The process exits with status 0.
 A second signal skips to step 4.
@@ -146,14 +146,19 @@ class Node:
         telemetry.drain_begins(seconds=seconds)
         self._server.is_draining = True
         self._front.drain()
-        self._long_polls.drain()
         for part in self.parts:
             part.begin_drain()
-        await self._until(lambda: not self._server.exchanges and all(part.is_drained for part in self.parts), seconds)
+        end = time.monotonic() + seconds
+        await self._until(lambda: all(part.is_drained for part in self.parts), seconds)
+        self._front.close_api()
+        await self._until(self._is_drained, end - time.monotonic())
         telemetry.drain_ended(
             attempts_running=sum(part.attempts_running for part in self.parts),
             requests_open=len(self._server.exchanges),
         )
+
+    def _is_drained(self) -> bool:
+        return not self._server.exchanges and all(part.is_drained for part in self.parts)
 
     async def _stop(self, parts: Sequence[Part]) -> None:
         self.relay.stop()

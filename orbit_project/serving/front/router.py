@@ -52,6 +52,7 @@ class HttpFront:
         self._django = get_wsgi_application()
         self._reruns: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         self._delayed: dict[str, dict[OrbitRequest, Response]] = {}
+        self._is_api_open = True
 
     def __call__(self, exchange: OrbitRequest) -> None:
         self._guarded(exchange, exchange.head.caller.address, partial(self._route, exchange))
@@ -74,7 +75,7 @@ class HttpFront:
             exchange.respond(_json_response(200, status="ok"))
         elif exchange.server.is_draining and path == READY_PATH:
             exchange.respond(_json_response(503, status="unavailable", reasons=["draining"]))
-        elif exchange.server.is_draining and path != METRICS_PATH:
+        elif exchange.server.is_draining and not self._serves_during_drain(path):
             exchange.refuse(refusals.draining())
         elif path in self.websocket_paths:
             exchange.refuse(refusals.upgrade_required())
@@ -95,6 +96,9 @@ class HttpFront:
         if path == b"/" or path.startswith(b"/admin"):
             return "admin" in self.roles
         return True
+
+    def _serves_during_drain(self, path: bytes) -> bool:
+        return path == METRICS_PATH or (self._is_api_open and path.startswith(API_PREFIX))
 
     def _call_api(self, exchange: OrbitRequest, key: str) -> None:
         self._admit(exchange, key, Kind.REQUEST, partial(self._start, exchange, key, self.api_pool))
@@ -222,6 +226,11 @@ class HttpFront:
         for delayed in self._delayed.values():
             for exchange, response in delayed.items():
                 exchange.respond(response)
+
+    def close_api(self) -> None:
+        """Refuses new API requests and answers the long polls, once the drain waits for no more tasks."""
+        self._is_api_open = False
+        self.long_polls.drain()
 
 
 def _json_response(code: int, **document: Any) -> Response:

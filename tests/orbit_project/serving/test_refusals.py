@@ -50,7 +50,7 @@ def test_a_draining_node_counts_refused_requests_but_not_readiness_checks(start_
     node = start_node(drain=600, is_drained=False)
     node.terminate()
     eventually(lambda: node.get("/readyz").status == 503)
-    reply = node.get("/v1/echo", "X-Request-Id: mine", f"traceparent: 00-{'a' * 32}-{'1' * 16}-01")
+    reply = node.get("/admin/", "X-Request-Id: mine", f"traceparent: 00-{'a' * 32}-{'1' * 16}-01")
     assert refused(node) == {"UNAVAILABLE": 1}
     assert {"status=503", "client_request_id=mine", f"trace_id={'a' * 32}"} <= set(line_of(node, reply).split())
 

@@ -8,7 +8,7 @@ import math
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Generic, TypeVar
 
@@ -17,6 +17,7 @@ from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode, i
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.encoding.trace_context import trace_headers
 from orbit_sdk.encoding.typed_json import Model, TypeMismatch, read
+from orbit_sdk.encoding.wrong_addresses import explain_path, explain_response
 from orbit_sdk.errors import InvalidRequest, UnverifiableResponse, api_error
 from orbit_sdk.limits import BODY_BYTES_MAX, WAIT_MS_MAX
 
@@ -104,7 +105,11 @@ def _parse_envelope(response: Response, numbers: Numbers) -> Answer:
     """The data of a success. Raises ApiError for a failure envelope, UnverifiableResponse for anything else."""
     status = response.status
     content_type = response.headers.get("content-type", "")
-    if content_type.partition(";")[0].strip().lower() != "application/json":
+    is_json = content_type.partition(";")[0].strip().lower() == "application/json"
+    is_foreign = not is_json or 300 <= status < 400
+    if is_foreign and (mistake := explain_response(response.server_url, status, response.headers)):
+        raise UnverifiableResponse(mistake, status=status)
+    if not is_json:
         reason = f"the content type is {content_type or 'missing'}, not application/json"
         if status in _GATEWAY_STATUSES:
             reason += "; a proxy probably found no Orbit node that is ready"
@@ -121,6 +126,8 @@ def _parse_envelope(response: Response, numbers: Numbers) -> Answer:
     if status >= 400 and "data" not in envelope:
         with suppress(TypeMismatch):
             refusal = read(Refusal, envelope.get("error"), "error")
+            if refusal.message.startswith("no such path") and (mistake := explain_path(response.server_url)):
+                refusal = replace(refusal, message=f"{refusal.message}: {mistake}")
             raise api_error(status=status, request_id=request_id, server_url=response.server_url, **vars(refusal))
     raise UnverifiableResponse("the body does not match the status", status=status, request_id=request_id)
 

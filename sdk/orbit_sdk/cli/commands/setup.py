@@ -16,6 +16,7 @@ from orbit_sdk.cli.session import ExitCode, session
 from orbit_sdk.client.discovered import DiscoveredCredentials
 from orbit_sdk.client.proxies import proxy_for
 from orbit_sdk.credentials import FILE_VARIABLE, TOKEN_VARIABLE, URL_VARIABLE, Credentials
+from orbit_sdk.encoding.wrong_addresses import explain_path, explain_response
 from orbit_sdk.errors import ConfigError, OrbitError, PermissionDenied, Unauthenticated
 from orbit_sdk.version import VERSION
 
@@ -110,12 +111,15 @@ def _node(credentials: Credentials) -> Iterator[Finding]:
             fix = "check the node's certificate and host name; for a private CA, set SSL_CERT_FILE to its certificate"
         yield Finding("node", f"{credentials.url}: {error}", fix)
         return
+    if response.is_redirect and (mistake := explain_response(credentials.url, response.status_code, response.headers)):
+        yield Finding("node", f"{credentials.url} is not the address of Orbit's API ({response.status_code})", mistake)
+        return
     if response.status_code == httpx2.codes.NOT_FOUND:
         fix = (
             f"set {URL_VARIABLE} to the node's base URL, such as http://127.0.0.1:8080; "
             "if that URL is a proxy, make it forward /readyz to a node"
         )
-        yield Finding("node", f"{credentials.url}/readyz was not found", fix)
+        yield Finding("node", f"{credentials.url}/readyz was not found", explain_path(credentials.url) or fix)
         return
     if response.status_code != httpx2.codes.OK:
         fix = f"check {credentials.url}/readyz?verbose and the node's log"

@@ -20,6 +20,7 @@ from orbit_sdk.client.proxies import proxy_for
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.encoding.redaction import HiddenFrames
+from orbit_sdk.encoding.wrong_addresses import explain_path, explain_response, is_login_page
 from orbit_sdk.errors import ConfigError, ConnectionLost, OrbitError
 from orbit_sdk.limits import FRAME_BYTES_MAX
 from orbit_sdk.version import USER_AGENT
@@ -80,9 +81,14 @@ class Connector:
         except InvalidStatus as refusal:
             status, explanation = refusal.response.status_code, orbits_explanation(refusal)
             if explanation is not None:
+                if status == http.client.NOT_FOUND and (mistake := explain_path(self.credentials.url)):
+                    explanation += f": {mistake}"
                 raise ConnectionFailure(f"HTTP {status}: {explanation}", status) from refusal
             if status in _CREDENTIAL_REFUSED:  # A proxy may have replaced the body of Orbit's response.
                 self._renew_credential()
+            headers = {name.lower(): value for name, value in refusal.response.headers.raw_items()}
+            if mistake := explain_response(self.credentials.url, status, headers):
+                raise ConnectionFailure(f"HTTP {status}: {mistake}") from refusal
             raise ConnectionFailure(f"HTTP {status}, not from Orbit but probably from a proxy") from refusal
         except (OSError, EOFError, TimeoutError, InvalidHandshake) as error:
             raise ConnectionFailure(str(error) or type(error).__name__) from error
@@ -219,4 +225,4 @@ class _Connect(connect):
             target = super().process_redirect(exc)
         except (exceptions.InvalidURI, LookupError, ValueError):
             return exc
-        return target if isinstance(target, str) else exc
+        return target if isinstance(target, str) and not is_login_page(target) else exc

@@ -4,8 +4,10 @@ The transports of httpx2 are used without its client: cookies, redirects, decode
 Orbit has, would take half of the time that a submit costs its caller.
 """
 
+import asyncio
 import os
 import ssl
+import time
 from collections.abc import Callable
 from contextlib import aclosing, closing
 from functools import partial
@@ -13,6 +15,7 @@ from typing import Generic, Protocol, TypeVar
 
 import httpx2
 
+from orbit_sdk.client.pools import Pools
 from orbit_sdk.client.proxies import proxy_for
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.redaction import HiddenFrames
@@ -55,9 +58,13 @@ class _Address:
         self._origin = f"{first.url.scheme}://{first.url.netloc.decode()}"  # without user and password
         self._server_url = self._origin + first.url.raw_path.decode().rstrip("/")
         self._headers = first.headers.raw  # with Host
-        self.proxy = proxy_for(self._url) if credentials.use_proxy else None
+        self._proxy = proxy_for(self._url) if credentials.use_proxy else None
+        self._uses_tls = first.url.scheme == "https"
+
+    def pools(self, create: Callable[..., PoolT]) -> Pools[PoolT]:
         # Loading the trusted certificates takes some 50 ms. Plain HTTP never uses the context, so it gets an empty one.
-        self.verify = True if first.url.scheme == "https" else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context = httpx2.create_ssl_context() if self._uses_tls else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        return Pools(partial(create, proxy=self._proxy, verify=context))
 
     def request(self, request: Request, *, timeout: float) -> httpx2.Request:
         headers = [*self._headers, *((name.encode(), value.encode()) for name, value in request.headers.items())]
@@ -110,21 +117,22 @@ class HttpTransport:
 
     def __init__(self, credentials: Credentials) -> None:
         self._address = _Address(credentials)
-        self._pool = _PerProcess(partial(httpx2.HTTPTransport, proxy=self._address.proxy, verify=self._address.verify))
+        self._pools = _PerProcess(partial(self._address.pools, httpx2.HTTPTransport))
 
     def send(self, request: Request, *, timeout: float) -> Response:
         try:
-            with (
-                HiddenFrames(),
-                closing(self._pool.get().handle_request(self._address.request(request, timeout=timeout))) as response,
-            ):
-                response.read()
+            with HiddenFrames(), self._pools.get().route(request) as (pool, routed, pause):
+                if pause:
+                    time.sleep(pause)
+                with closing(pool.handle_request(self._address.request(routed, timeout=timeout))) as response:
+                    response.read()
         except httpx2.RequestError as error:
             raise self._address.lost(request, error) from error
         return self._address.response(response)
 
     def close(self) -> None:
-        self._pool.get().close()
+        for pool in self._pools.get().all:
+            pool.close()
 
 
 class AsyncHttpTransport:
@@ -132,13 +140,14 @@ class AsyncHttpTransport:
 
     def __init__(self, credentials: Credentials) -> None:
         self._address = _Address(credentials)
-        create = partial(httpx2.AsyncHTTPTransport, proxy=self._address.proxy, verify=self._address.verify)
-        self._pool = _PerProcess(create)
+        self._pools = _PerProcess(partial(self._address.pools, httpx2.AsyncHTTPTransport))
 
     async def send(self, request: Request, *, timeout: float) -> Response:  # noqa: ASYNC109 (given to httpx2)
         try:
-            with HiddenFrames():
-                response = await self._pool.get().handle_async_request(self._address.request(request, timeout=timeout))
+            with HiddenFrames(), self._pools.get().route(request) as (pool, routed, pause):
+                if pause:
+                    await asyncio.sleep(pause)
+                response = await pool.handle_async_request(self._address.request(routed, timeout=timeout))
                 async with aclosing(response):
                     await response.aread()
         except httpx2.RequestError as error:
@@ -146,4 +155,5 @@ class AsyncHttpTransport:
         return self._address.response(response)
 
     async def close(self) -> None:
-        await self._pool.get().aclose()
+        for pool in self._pools.get().all:
+            await pool.aclose()

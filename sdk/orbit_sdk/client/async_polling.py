@@ -8,6 +8,7 @@ from typing import TypeVar
 
 from orbit_sdk.client import slot_waits
 from orbit_sdk.client.repeating import OUTAGE_SECONDS_MAX, OVERRUN_SECONDS_MAX, RetryBackoff, jittered
+from orbit_sdk.client.restarts import without_retries
 from orbit_sdk.errors import ConnectionLost, OrbitError, WaitTimeout, whole_wait_timeout
 
 T = TypeVar("T")
@@ -37,7 +38,8 @@ async def _check_in_time(task_id: str, check: Callable[[], Awaitable[T]], second
     limit = asyncio.timeout(None if seconds_left is None else max(seconds_left, OVERRUN_SECONDS_MAX))
     try:
         async with limit:
-            return await check()
+            with without_retries():  # They would pause in a thread that other coroutines need.
+                return await check()
     except TimeoutError:
         if limit.expired():
             raise ConnectionLost(f"no response about task {task_id} before the timeout") from None

@@ -17,7 +17,7 @@ class OrbitClient(TaskMethods, HistoryMethods, QueueMethods, PlanMethods, Operat
     Any request can raise `ApiError` (Orbit rejected it; one subclass per code), `ConnectionLost` (no response),
     `UnverifiableResponse` (the response does not match the request) or `InvalidRequest` (local validation failed and
     the request was not sent). The client does not retry or split submissions, or generate idempotency keys. To retry a
-    submission, use `submit_task_until_known`.
+    submission, use `submit_task_until_known`. Reads, cancels and signals are retried while a server restarts.
 
     `timeout` is in seconds. With `decimals=True`, fractional numbers in payloads and results are returned as exact
     `Decimal` values. Otherwise they are `float`, or `Decimal` if a float would lose digits.

@@ -9,9 +9,11 @@ from orbit_sdk.client.base import BaseClient
 from orbit_sdk.client.discovered import Nodes
 from orbit_sdk.client.driven import drive
 from orbit_sdk.client.repeating import Script, until_answered
+from orbit_sdk.client.restarts import RestartRetries
 from orbit_sdk.client.rotation import TOKEN_REFUSALS
 from orbit_sdk.client.transport import HttpTransport, Transport
 from orbit_sdk.encoding.wire import Call, Request
+from orbit_sdk.errors import OrbitError
 
 T = TypeVar("T")
 
@@ -34,7 +36,18 @@ class BlockingBase(BaseClient[Transport]):
         self.close()
 
     def call(self, call: Call[T]) -> T:
-        """Send one prepared call and verify the response. If the token was rotated, send it again with the new one."""
+        """Send one prepared call and verify the response. A safe call is retried if a restart interrupts it."""
+        retries = RestartRetries(call, self.timeout, self._close_detector())
+        while True:
+            try:
+                return self._send_with_current_token(call)
+            except OrbitError as error:
+                time.sleep(retries.delay_after(error))
+                if retries.was_closed():
+                    raise
+
+    def _send_with_current_token(self, call: Call[T]) -> T:
+        """Send the call. If the token was rotated, send it again with the new one."""
         outgoing = self._rotation.begin(call.request)
         try:
             return self._send(call, outgoing.request)

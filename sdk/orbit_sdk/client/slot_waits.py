@@ -17,6 +17,10 @@ def begin(task_name: str, warn: Callable[..., None]) -> None:
     _running.set((task_name, warn))
 
 
+def is_in_task() -> bool:
+    return _running.get() is not None
+
+
 def warn_if_in_task(timeout: float | None) -> None:
     """Log a warning at the first wait of each task function in this process. A timeout of 0 is no wait."""
     if timeout == 0 or (running := _running.get()) is None:

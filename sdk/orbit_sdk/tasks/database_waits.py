@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from orbit_sdk.client.driven import drive
+from orbit_sdk.client.restarts import without_retries
 from orbit_sdk.errors import OrbitError
 from orbit_sdk.states import RetryMode
 from orbit_sdk.tasks.options import TaskOptions
@@ -70,6 +71,7 @@ def _may_repeat(ctx: Context, options: TaskOptions) -> bool:
     return _has_safe_policy(ctx, if_unreadable=False)
 
 
+@without_retries()  # Orbit may share the database that is down.
 def _has_safe_policy(ctx: Context, *, if_unreadable: bool) -> bool:
     try:  # The caller may have replaced the policy in the task's options.
         return AttemptState(ctx).publisher.client.get_task(ctx.task.task_id).retry.get("mode") == RetryMode.SAFE

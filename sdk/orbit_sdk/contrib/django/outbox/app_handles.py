@@ -12,6 +12,7 @@ from orbit_sdk.app.handles import Found, TaskHandle, TaskSuperseded
 from orbit_sdk.app.sending import LegacyForm, Submission
 from orbit_sdk.client import slot_waits
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.client.restarts import without_retries
 from orbit_sdk.contrib.django.destinations import destination_of, orbit_backends
 from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import entries as outbox
@@ -146,7 +147,8 @@ class OutboxHandle(TaskHandle[Any]):
         """Cancel the task. If Orbit has it and can be reached, this takes effect at once, even inside a transaction."""
         entry = outbox.find(self.reference)
         if entry is not None and entry.task_id:
-            with suppress(OutcomeUnknown, Unavailable, ConfigError):  # The request is stored for a relay instead.
+            # If this fails, the request is stored for a relay instead.
+            with suppress(OutcomeUnknown, Unavailable, ConfigError), without_retries():
                 return DirectControl(self._client, entry.task_id).cancel(reason)
         return super().cancel(reason)
 

@@ -10,6 +10,7 @@ from django.db import connections
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.repeating import jittered
+from orbit_sdk.client.restarts import without_retries
 from orbit_sdk.contrib.django.defining.submissions import find_same_call
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxState
 from orbit_sdk.contrib.django.outbox.entries import decode_request
@@ -56,7 +57,7 @@ def _needs_permission_or_upgrade(error: OrbitError) -> bool:
 
 
 class CommandRelay(Delivery[Task]):
-    """Delivers the commands of one database and destination."""
+    """Delivers the commands of one database and destination. One that fails stays stored for a later round."""
 
     key_conflict, permission_denied = IdempotencyConflict, PermissionDenied
     unacceptable = (*_INVALID, Conflict)  # Orbit checks the key before any other conflict.
@@ -67,6 +68,7 @@ class CommandRelay(Delivery[Task]):
         self._table = OutboxTable(using, destination)
         super().__init__(self._table, destination)
 
+    @without_retries()
     def deliver_due(self, outage: Outage) -> Counter[str]:
         """Deliver some of what is due. Count the commands that are now SENT, REFUSED or still PENDING."""
         outcomes: Counter[str] = Counter()
@@ -83,6 +85,7 @@ class CommandRelay(Delivery[Task]):
                 break
         return outcomes
 
+    @without_retries()
     def change_schedules(self, outage: Outage) -> Counter[str]:
         """Like `deliver_due`, for the changes of schedules."""
         outcomes: Counter[str] = Counter()
@@ -109,6 +112,7 @@ class CommandRelay(Delivery[Task]):
                 outcomes[OutboxState.SENT] += 1
         return outcomes
 
+    @without_retries()
     def deliver(self, command: OutboxCommand) -> Task | None:
         return self.send(Command._make(getattr(command, name) for name in Command._fields))
 

@@ -1,0 +1,68 @@
+"""Which requests a client repeats when a restart interrupts them."""
+
+import asyncio
+
+import pytest
+
+from orbit_sdk import App, AsyncOrbitClient, OrbitClient, Unavailable
+from orbit_sdk.app.handles import FoundHandle
+from orbit_sdk.cli.root import run
+from tests.sdk.fake_api import TASK, failure, success, task_object
+
+INTERRUPTIONS = {
+    "stopping server": lambda api: api.failure(503, "UNAVAILABLE"),
+    "proxy": lambda api: api.raw(502, b"Bad Gateway", {"Content-Type": "text/html"}),
+    "closed connection": lambda api: api.cut(),
+}
+
+
+@pytest.fixture(params=INTERRUPTIONS)
+def interrupt(request, api):
+    api.always = lambda seen: success({"task": task_object()})
+    return lambda: INTERRUPTIONS[request.param](api)
+
+
+def test_a_handle_repeats_the_same_request(api, client, interrupt):
+    handle = FoundHandle(App(client=client), TASK)
+
+    interrupt()
+    assert handle.state == "READY"
+    interrupt()
+    handle.signal("go", 1)
+    assert api.seen[-1] == api.seen[-2]
+    api.task()
+    interrupt()
+    handle.cancel()
+    assert api.seen[-1] == api.seen[-2]
+
+
+def test_the_async_client_and_the_command_retry(api, interrupt, no_orbit, monkeypatch):
+    async def cancel():
+        async with AsyncOrbitClient(api.url, "token") as client:
+            return await client.cancel_task_tree(TASK)
+
+    interrupt()
+    assert asyncio.run(cancel()).task_id == TASK
+    monkeypatch.setenv("ORBIT_URL", api.url)
+    monkeypatch.setenv("ORBIT_TOKEN", "token")
+    interrupt()
+    assert run(["--json", "task", "show", TASK]) == 0
+
+
+def test_the_retries_end_at_the_timeout(api):
+    api.always = lambda seen: failure(503, "UNAVAILABLE")
+
+    with OrbitClient(api.url, "token", timeout=1) as client, pytest.raises(Unavailable):
+        client.get_task(TASK)
+
+    assert len(api.seen) > 1
+
+
+def test_a_request_whose_repeat_would_have_another_result_is_sent_once(api, client):
+    api.always = lambda seen: failure(503, "UNAVAILABLE")
+
+    for request in (lambda: client.create_queue("new"), lambda: client.cancel_tasks(all_tasks=True)):
+        with pytest.raises(Unavailable):
+            request()
+
+    assert len(api.seen) == 2

@@ -56,7 +56,7 @@ def read_with_capacity(
         limits = queue_limits.by_queue(tx, limit_rows)
     rows = [row for result in first.results or results for row in result]
     capacity = claim_capacity.from_gates(ledger, request, limits)
-    capacity.spares = first.spares
+    capacity.contention.spares = first.spares
 
     served = set(request.claimant.handler_refs) - capacity.paused_handlers
     seeks = [seek for seek in first.seeks or map(Seek._make, rows) if seek.handler_ref in served]
@@ -64,7 +64,7 @@ def read_with_capacity(
         return capacity, seeks, read(ledger, seeks, capacity, tried=())
     found = [one for one in ready_index.candidates_of(rows, capacity.paused_handlers) if capacity.is_open(one.queue_id)]
     # In a queue with fairness keys, these rows only show that there is work.
-    with_keys = capacity.queues_with_keys.intersection(candidate.queue_id for candidate in found)
+    with_keys = capacity.fairness.queues.intersection(candidate.queue_id for candidate in found)
     by_key = read(ledger, [seek for seek in seeks if seek.queue_id in with_keys], capacity, tried=())
     return capacity, seeks, sorted(by_key + _first([one for one in found if one.queue_id not in with_keys], capacity))
 
@@ -75,12 +75,12 @@ def read(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried: Colle
     seeks = [seek for seek in seeks if capacity.is_open(seek.queue_id)]
     by_key = [
         key_candidates.candidates(ledger, queue_id, own_seeks, capacity, tried)
-        for queue_id in sorted(capacity.queues_with_keys)
+        for queue_id in sorted(capacity.fairness.queues)
         if (own_seeks := [seek for seek in seeks if seek.queue_id == queue_id])
     ]
     found = [candidate for of_queue in shared_reads.run_together(tx, by_key) for candidate in of_queue]
-    if plain := [seek for seek in seeks if seek.queue_id not in capacity.queues_with_keys]:
-        extra = len(tried) + capacity.spares
+    if plain := [seek for seek in seeks if seek.queue_id not in capacity.fairness.queues]:
+        extra = len(tried) + capacity.contention.spares
         rows = tx.rows(*ready_index.rows_query(tx, plain, capacity.remaining, capacity.urgent_left, extra))
         found += _first([one for one in ready_index.candidates_of(rows) if one.task_id not in tried], capacity)
     return sorted(found)
@@ -102,7 +102,7 @@ def _first(found: Sequence[Candidate], capacity: Capacity) -> list[Candidate]:
     for candidate in found:
         group = (candidate.queue_id, candidate.is_urgent)
         cap = min(capacity.remaining, capacity.urgent_left) if candidate.is_urgent else capacity.remaining
-        if counts[group] < cap + capacity.spares:
+        if counts[group] < cap + capacity.contention.spares:
             counts[group] += 1
             kept.append(candidate)
     return kept

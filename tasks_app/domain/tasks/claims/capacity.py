@@ -23,38 +23,16 @@ _SPARE_PERMITS = 32
 
 
 @dataclass(slots=True)
-class Capacity:
-    """How many more tasks a claim may take. A queue is "open" while it has capacity."""
+class Limits:
+    """The limits that apply to a claim. `key_candidates.py` adds those of the fairness keys that it reads."""
 
-    remaining: int = 0
-    urgent_left: int = 0  # how many of the tasks may have a priority above 0
-    spares: int = 0  # how many more candidates it reads than it can take (see `lookahead.py`)
-    passed: set[str] = field(default_factory=set)  # the candidates that others have; reads may still show them
-    by_queue: dict[str, int] = field(default_factory=dict)
-    weights: dict[str, int] = field(default_factory=dict)
-    reason: EmptyReason | None = None  # why the first closed queue is closed
-    retry_at: int | None = None  # when a start rate or a hold allows the next start
     has_start_rate: bool = False  # on the application or on any of the queues
     has_max_running: bool = False  # on the application or on any of the queues
-    capped_queues: set[str] = field(default_factory=set)  # those with a `max_running`, or under one
     is_scarce: bool = False  # a start rate applies, or a `max_running` is nearly reached
-    has_tiers: bool = False  # the namespace is STRICT
-    queues_with_keys: set[str] = field(default_factory=set)  # the open queues that have tasks with fairness keys
-    paused_handlers: frozenset[int] = frozenset()
-    free_slots: int = 0  # as in `ClaimRequest`
-    slow_keys: frozenset[tuple[str, str | None]] = frozenset()
-    # What `key_candidates.py` has found in those queues:
+    capped_queues: set[str] = field(default_factory=set)  # those with a `max_running`, or under one
     scarce_keys: set[tuple[str, str]] = field(default_factory=set)  # (queue, key), as for `is_scarce`
     capped_keys: set[tuple[str, str]] = field(default_factory=set)  # (queue, key) with a `max_running`
     has_blocked_keys: bool = False  # a key with waiting tasks is paused or has reached a limit
-    needs_free_slot: bool = False  # as in `ClaimOutcome`
-    before_slow_key: int = 0  # with `needs_free_slot`, how many tasks may be taken
-    busy_keys: set[tuple[str, str | None]] = field(default_factory=set)  # the keys that hold a slot
-    may_have_more: bool = False  # it stopped before it had seen all keys that might have a task
-
-    @property
-    def open_queues(self) -> list[str]:
-        return [queue_id for queue_id in self.by_queue if self.is_open(queue_id)]
 
     @property
     def has_fairness_limits(self) -> bool:
@@ -65,9 +43,6 @@ class Capacity:
     def has_any_limit(self) -> bool:
         return self.has_max_running or self.has_start_rate or self.has_fairness_limits
 
-    def is_open(self, queue_id: str) -> bool:
-        return self.by_queue.get(queue_id, 0) > 0
-
     def is_limited(self, task: TaskRow) -> bool:
         """Whether the task would hold a scarce permit."""
         return self.is_scarce or (task.queue_id, task.fairness_key) in self.scarce_keys
@@ -76,10 +51,58 @@ class Capacity:
         """Whether the task counts against a `max_running`, however many permits are free."""
         return task.queue_id in self.capped_queues or (task.queue_id, task.fairness_key) in self.capped_keys
 
+
+@dataclass(slots=True)
+class Contention:
+    """What a claim needs in order to pass concurrent claims (see `lookahead.py`)."""
+
+    spares: int = 0  # how many more candidates it reads than it can take
+    passed: set[str] = field(default_factory=set)  # the candidates that others have; reads may still show them
+
+
+@dataclass(slots=True)
+class Fairness:
+    """Which queues have fairness keys, and what keeps a slow key's tasks out of the worker's reserve."""
+
+    queues: set[str] = field(default_factory=set)  # the open queues that have tasks with fairness keys
+    free_slots: int = 0  # as in `ClaimRequest`
+    slow_keys: frozenset[tuple[str, str | None]] = frozenset()
+    busy_keys: set[tuple[str, str | None]] = field(default_factory=set)  # the keys that hold a slot
+    needs_free_slot: bool = False  # as in `ClaimOutcome`
+    before_slow_key: int = 0  # with `needs_free_slot`, how many tasks may be taken
+
     def lacks_free_slot(self, task: TaskRow) -> bool:
         """Whether the task's slow key already holds a slot, and the task would have to wait in the reserve."""
         key = (task.queue_id, task.fairness_key)
         return self.free_slots < 1 and key in self.slow_keys and key in self.busy_keys
+
+    def take_slot(self, task: TaskRow) -> None:
+        self.free_slots = max(0, self.free_slots - 1)
+        if task.queue_id in self.queues:
+            self.busy_keys.add((task.queue_id, task.fairness_key))
+
+
+@dataclass(slots=True)
+class Capacity:
+    """How many more tasks a claim may take. A queue is "open" while it has capacity."""
+
+    remaining: int = 0
+    urgent_left: int = 0  # how many of the tasks may have a priority above 0
+    by_queue: dict[str, int] = field(default_factory=dict)
+    weights: dict[str, int] = field(default_factory=dict)
+    has_tiers: bool = False  # the namespace is STRICT
+    paused_handlers: frozenset[int] = frozenset()
+
+    reason: EmptyReason | None = None  # why the first closed queue is closed
+    retry_at: int | None = None  # when a start rate or a hold allows the next start
+    may_have_more: bool = False  # the claim stopped before it had seen all tasks that it might take
+
+    limits: Limits = field(default_factory=Limits)
+    contention: Contention = field(default_factory=Contention)
+    fairness: Fairness = field(default_factory=Fairness)
+
+    def is_open(self, queue_id: str) -> bool:
+        return self.by_queue.get(queue_id, 0) > 0
 
     def retry_by(self, start_at: int | None) -> None:
         """Records when a start rate allows the next start. The earliest time is kept."""
@@ -88,10 +111,8 @@ class Capacity:
     def subtract(self, task: TaskRow) -> None:
         """Accounts for a task that the claim has taken."""
         self.remaining -= 1
-        self.free_slots = max(0, self.free_slots - 1)
         self.by_queue[task.queue_id] -= 1
-        if task.queue_id in self.queues_with_keys:
-            self.busy_keys.add((task.queue_id, task.fairness_key))
+        self.fairness.take_slot(task)
         if task.priority > 0:
             self.urgent_left -= 1
 
@@ -107,15 +128,16 @@ def from_gates(ledger: Ledger, request: ClaimRequest, queues: Mapping[str, Queue
     capacity = Capacity(
         urgent_left=request.max_urgent,
         paused_handlers=frozenset(rows[0].paused_handlers),
-        free_slots=request.free_slots,
-        slow_keys=request.slow_keys,
         has_tiers=request.claimant.policy is Policy.STRICT,
-        has_start_rate=any(gate.budget is not None for gate in gates),
-        has_max_running=any(gate.max_running is not None for gate in gates),
-        is_scarce=any(is_scarce(gate, request.limit) for gate in gates),
+        limits=Limits(
+            has_start_rate=any(gate.budget is not None for gate in gates),
+            has_max_running=any(gate.max_running is not None for gate in gates),
+            is_scarce=any(is_scarce(gate, request.limit) for gate in gates),
+        ),
+        fairness=Fairness(free_slots=request.free_slots, slow_keys=request.slow_keys),
     )
     application_id = request.claimant.application_id
-    starts = start_budgets.read(tx, application_id, queues.keys()) if capacity.has_start_rate else {}
+    starts = start_budgets.read(tx, application_id, queues.keys()) if capacity.limits.has_start_rate else {}
 
     # If several reasons apply, a pause is reported before a concurrency limit, and that before a start rate.
     unpaused = [row for row in rows if not row.paused]
@@ -164,9 +186,9 @@ def _add_queue(
     capacity.by_queue[row.queue_id] = free
     capacity.weights[row.queue_id] = row.weight
     if queue.max_running is not None or row.application.max_running is not None:
-        capacity.capped_queues.add(row.queue_id)
+        capacity.limits.capped_queues.add(row.queue_id)
     if row.has_fairness_keys:
-        capacity.queues_with_keys.add(row.queue_id)
+        capacity.fairness.queues.add(row.queue_id)
     return None
 
 

@@ -9,7 +9,6 @@ RUNNING if it is safe to retry and the worker will run it without asking.
 """
 
 import time
-from collections.abc import Sequence
 
 from django.conf import settings
 
@@ -19,11 +18,9 @@ from tasks_app.databases.transactions import TRANSACTION_SECONDS_MAX, Tx, run_tr
 from tasks_app.domain.limits.quotas import RunningLimit
 from tasks_app.domain.tasks.attempts.starting import Grants
 from tasks_app.domain.tasks.claims import candidates as claim_candidates
-from tasks_app.domain.tasks.claims import lookahead, reservation, start_budgets
+from tasks_app.domain.tasks.claims import lookahead, start_budgets
 from tasks_app.domain.tasks.claims.candidates import FirstRead
-from tasks_app.domain.tasks.claims.capacity import Capacity
-from tasks_app.domain.tasks.claims.reservation import ResourcePermits
-from tasks_app.domain.tasks.claims.suspects import Suspects
+from tasks_app.domain.tasks.claims.selection import Selection
 from tasks_app.domain.tasks.claims.values import ClaimOutcome, ClaimRequest, EmptyReason, Offer
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.models import Task
@@ -75,61 +72,18 @@ def _claim_in(
     if capacity.remaining < 1:  # The queues are paused, or at a concurrency or rate limit.
         return ClaimOutcome(offers=(), reason=capacity.reason or EmptyReason.NO_WORK, retry_at=capacity.retry_at)
 
-    permits = ResourcePermits(ledger.tx, wait=wait_for_resource_keys)
-    suspects = Suspects(ledger, request.claimant)
-    offers: list[Offer] = []
-    tried: set[str] = set()
-    passed = capacity.passed
+    selection = Selection(ledger, request, grants, capacity, seeks, wait_for_resource_keys=wait_for_resource_keys)
     for round_number in range(_ROUNDS_MAX):  # One round is usually enough.
-        if (offers or round_number > 1) and time.monotonic() >= ends_at:
+        if (selection.offers or round_number > 1) and time.monotonic() >= ends_at:
             capacity.may_have_more = True
             break
-        if suspects.postponed_any:  # Hundreds may follow, and a claim for one slot would need a round for each.
-            refused = suspects.refuse_leading(claim_candidates.read_ahead(ledger, seeks, capacity, tried))
-            if refused:
-                tried.update(candidate.task_id for candidate in refused)
-                locked = reservation.lock_tasks(ledger.tx, request, [lookahead.Line(refused, len(refused))], grants)
-                reservation.assign_tasks(ledger, request, locked, capacity, permits, suspects)  # Postpones them.
-                continue
-        if round_number > 0:
-            found = claim_candidates.read(ledger, seeks, capacity, tried)
-            candidates = [candidate for candidate in found if candidate.task_id not in passed]
-        # By default, this takes the first candidates. With strict priorities, it shares them among queues by weight.
-        limit = capacity.before_slow_key if capacity.needs_free_slot else capacity.remaining
-        chosen = request.allocate(candidates, limit, capacity.weights, capacity.urgent_left)
-        if not chosen:
+        if selection.postpone_leading_suspects():
+            continue
+        taken = selection.take(candidates if round_number == 0 else selection.read_again())
+        if selection.is_complete_after(taken):
             break
-
-        lines = lookahead.lines(chosen, candidates, capacity, capacity.spares - len(passed))
-        locked = reservation.lock_tasks(ledger.tx, request, lines, grants)
-        tried.update(offer.task.task_id for offer in locked.unassigned)
-        passed.update(locked.passed)
-        offers += reservation.assign_tasks(ledger, request, locked, capacity, permits, suspects)  # Uses capacity.
-
-        got_all = len(locked.unassigned) == len(chosen) and len(offers) == len(tried)
-        # The read asked for enough tasks to fill the claim. If we got all that it found, the queues are empty.
-        is_drained = got_all and len(chosen) == len(candidates)
-        waits_for_slot = capacity.needs_free_slot and (got_all or (bool(passed) and capacity.free_slots < 1))
-        if capacity.remaining < 1 or is_drained or waits_for_slot or len(passed) >= lookahead.SPARES_MAX:
-            break
-        if locked.passed:
-            capacity.spares = lookahead.widened(len(passed))
-    lookahead.remember(request, len(passed))
-    return _outcome(offers, capacity, permits, suspects)
-
-
-def _outcome(offers: Sequence[Offer], capacity: Capacity, permits: ResourcePermits, suspects: Suspects) -> ClaimOutcome:
-    """Returns the offers, with what the scheduler needs in order to decide when to claim again."""
-    reason_if_empty = EmptyReason.KEY_LIMIT if capacity.has_fairness_limits else EmptyReason.NO_WORK
-    return ClaimOutcome(
-        offers=tuple(offers),
-        reason=None if offers else reason_if_empty,
-        retry_at=capacity.retry_at if capacity.remaining > 0 else None,  # A full claim was not held back by a rate.
-        may_have_more=capacity.may_have_more or permits.skipped_a_resource_key or suspects.postponed_any,
-        needs_free_slot=capacity.needs_free_slot,
-        is_unlimited=not capacity.has_any_limit and not permits.has_resource_keys,
-        has_start_rate=capacity.has_start_rate,
-    )
+    lookahead.remember(request, len(capacity.contention.passed))
+    return selection.outcome()
 
 
 def _claim_with_retries(request: ClaimRequest, within_seconds: float) -> ClaimOutcome:

@@ -47,25 +47,26 @@ def candidates(
     capacity.may_have_more |= wide.may_have_more
     for key in (contender.key for contender in contenders if contender.allowance is not None):
         # Whoever has locked a task may not be claiming it, so it does not count against the key's limits.
-        tasks[key] = [task for task in tasks.get(key, ()) if task.task_id not in capacity.passed]
+        tasks[key] = [task for task in tasks.get(key, ()) if task.task_id not in capacity.contention.passed]
     chosen = key_choice.choose(
         contenders, tasks, clock=first.clock, limit=wide.remaining, urgent_limit=wide.urgent_left
     )
-    keys = [key for key, _ in chosen]
-    slow = [contender for contender in contenders if (queue_id, contender.key) in capacity.slow_keys]
-    capacity.busy_keys.update((queue_id, contender.key) for contender in slow if contender.running)
-    fitting = capacity.before_slow_key = key_choice.until_slow_key(keys, slow, free_slots=capacity.free_slots)
-    capacity.needs_free_slot = fitting < min(len(chosen), capacity.remaining)
+    keys, fairness = [key for key, _ in chosen], capacity.fairness
+    slow = [contender for contender in contenders if (queue_id, contender.key) in fairness.slow_keys]
+    fairness.busy_keys.update((queue_id, contender.key) for contender in slow if contender.running)
+    fitting = fairness.before_slow_key = key_choice.until_slow_key(keys, slow, free_slots=fairness.free_slots)
+    fairness.needs_free_slot = fitting < min(len(chosen), capacity.remaining)
     _note_next_start(capacity, first.backlogs, Counter(keys[:fitting]), ledger.tx.now_us)
-    del chosen[fitting + capacity.spares :]
+    del chosen[fitting + capacity.contention.spares :]
     return [candidate._replace(position=position) for position, (_, candidate) in enumerate(chosen)]
 
 
 def _with_spares(capacity: Capacity) -> Capacity:
     """Returns the capacity of a claim that would take the spares too: the tasks whose turns come next."""
     lines = 2 if 0 < capacity.urgent_left < capacity.remaining else 1
-    urgent_left = capacity.urgent_left + capacity.spares if capacity.urgent_left > 0 else 0
-    return replace(capacity, remaining=capacity.remaining + lines * capacity.spares, urgent_left=urgent_left)
+    spares = capacity.contention.spares
+    urgent_left = capacity.urgent_left + spares if capacity.urgent_left > 0 else 0
+    return replace(capacity, remaining=capacity.remaining + lines * spares, urgent_left=urgent_left)
 
 
 def _read_keys_and_tasks(
@@ -82,7 +83,7 @@ def _read_keys_and_tasks(
         contenders = {backlog.key: _contender(backlog, tx.now_us) for backlog in usable}
         wanted = _wanted(first, usable, contenders, capacity, wide)
         tasks, empty = yield from _read_tasks(
-            tx, queue_id, wanted, tried, per_tier=wide.remaining if capacity.spares else 0
+            tx, queue_id, wanted, tried, per_tier=wide.remaining if capacity.contention.spares else 0
         )
         _note_limits(capacity, queue_id, first)
 
@@ -132,7 +133,7 @@ def _wanted(
     by_tier = {tier: list(of_tier.values()) for tier, of_tier in tiers.items()}
     most = Counter(key_choice.demand(by_tier, limit=capacity.remaining, urgent_limit=capacity.urgent_left))
     # The demand grows with the square of its limit, so spares are read as if no key ran out of tasks.
-    for tier, of_tier in by_tier.items() if capacity.spares else ():
+    for tier, of_tier in by_tier.items() if capacity.contention.spares else ():
         endless = dict.fromkeys(tiers[tier], [Group(0, 0, 0)] * wide.remaining)
         turns = key_choice.choose(of_tier, endless, clock=first.clock, limit=wide.remaining, urgent_limit=0)
         most |= Counter((key, tier) for key, _ in turns)
@@ -172,11 +173,11 @@ def _read_tasks(
 def _note_limits(capacity: Capacity, queue_id: str, first: FirstKeys) -> None:
     for backlog in first.backlogs:
         if backlog.gate.max_running is not None:
-            capacity.capped_keys.add((queue_id, backlog.key))
+            capacity.limits.capped_keys.add((queue_id, backlog.key))
         if is_scarce(backlog.gate, capacity.remaining):
-            capacity.scarce_keys.add((queue_id, backlog.key))
+            capacity.limits.scarce_keys.add((queue_id, backlog.key))
     if first.next_opens_at is not None:
-        capacity.has_blocked_keys = True
+        capacity.limits.has_blocked_keys = True
         if first.next_opens_at != backlogs.CLOSED:
             capacity.retry_by(first.next_opens_at)
 

@@ -133,8 +133,8 @@ def assign_tasks(
         if task.task_id in too_early:
             suspects.postpone(task)
             continue
-        if capacity.lacks_free_slot(task):  # A spare has moved up, and the tasks behind it must not pass it.
-            capacity.needs_free_slot = True
+        if capacity.fairness.lacks_free_slot(task):  # A spare has moved up, and the tasks behind it must not pass it.
+            capacity.fairness.needs_free_slot = True
             break
         if not capacity.is_open(task.queue_id) or not suspects.admit(task) or not permits.acquire(task):
             continue
@@ -142,10 +142,10 @@ def assign_tasks(
         _assign(ledger, task, request.claimant.session_id, starter)
         capacity.subtract(task)
         suspects.note_assigned(task)
-        if task.fairness_key is None and task.queue_id in capacity.queues_with_keys:
+        if task.fairness_key is None and task.queue_id in capacity.fairness.queues:
             ledger.keys.note_claim(task.queue_id, None)  # Tasks without a key take turns like a key.
-        marked = replace(offer, is_exclusive=True) if capacity.is_capped(task) else offer
-        assigned.append(replace(marked, is_limited=True) if capacity.is_limited(task) else marked)
+        marked = replace(offer, is_exclusive=True) if capacity.limits.is_capped(task) else offer
+        assigned.append(replace(marked, is_limited=True) if capacity.limits.is_limited(task) else marked)
     return assigned
 
 
@@ -157,10 +157,10 @@ def _may_start(task: TaskRow, request: ClaimRequest, consumer: Principal | None,
         return False  # So would this one, despite its retries.
     if consumer is None or not consumer.in_scope(task.queue_id):
         return False
-    if capacity.has_start_rate or task.steps:
+    if capacity.limits.has_start_rate or task.steps:
         return False  # Only a separate `start` counts against rate limits and sends recorded steps.
     if request.starts_ahead:
-        return _may_start_ahead(task) and not capacity.is_limited(task)
+        return _may_start_ahead(task) and not capacity.limits.is_limited(task)
     return True
 
 

@@ -1,0 +1,123 @@
+"""The steps of a claim's rounds, and what it remembers between them. `claims.py` runs the steps."""
+
+from collections.abc import Sequence
+from enum import Enum, auto
+
+from tasks_app.domain.tasks.attempts.starting import Grants
+from tasks_app.domain.tasks.claims import candidates as claim_candidates
+from tasks_app.domain.tasks.claims import lookahead, reservation
+from tasks_app.domain.tasks.claims.capacity import Capacity
+from tasks_app.domain.tasks.claims.ready_index import Seek
+from tasks_app.domain.tasks.claims.reservation import LockedCandidates, ResourcePermits
+from tasks_app.domain.tasks.claims.suspects import Suspects
+from tasks_app.domain.tasks.claims.values import Candidate, ClaimOutcome, ClaimRequest, EmptyReason, Offer
+from tasks_app.domain.tasks.transitions import Ledger
+
+
+class Taken(Enum):
+    """How much a round got."""
+
+    EVERYTHING = auto()  # No candidate is left that the claim could take.
+    ALL_CHOSEN = auto()
+    FEWER = auto()  # Some tasks were expired, blocked or held by others.
+
+
+class Selection:
+    """The tasks that one claim has tried and taken."""
+
+    def __init__(
+        self,
+        ledger: Ledger,
+        request: ClaimRequest,
+        grants: Grants,
+        capacity: Capacity,
+        seeks: Sequence[Seek],
+        *,
+        wait_for_resource_keys: bool,
+    ) -> None:
+        self.offers: list[Offer] = []
+        self._ledger = ledger
+        self._request = request
+        self._grants = grants
+        self._capacity = capacity
+        self._seeks = seeks
+        self._permits = ResourcePermits(ledger.tx, wait=wait_for_resource_keys)
+        self._suspects = Suspects(ledger, request.claimant)
+        self._tried: set[str] = set()
+
+    def postpone_leading_suspects(self) -> bool:
+        """Postpones the suspects that follow a postponed one, and returns whether there were any.
+
+        Hundreds may follow, and a claim for one slot would otherwise need a round for each.
+        """
+        if not self._suspects.postponed_any:
+            return False
+        ahead = claim_candidates.read_ahead(self._ledger, self._seeks, self._capacity, self._tried)
+        if refused := self._suspects.refuse_leading(ahead):
+            self._tried.update(candidate.task_id for candidate in refused)
+            self._assign(self._lock([lookahead.Line(refused, len(refused))]))  # This postpones them.
+        return bool(refused)
+
+    def read_again(self) -> list[Candidate]:
+        """Returns the next candidates that the claim has neither tried nor passed."""
+        found = claim_candidates.read(self._ledger, self._seeks, self._capacity, self._tried)
+        return [candidate for candidate in found if candidate.task_id not in self._capacity.contention.passed]
+
+    def take(self, candidates: Sequence[Candidate]) -> Taken:
+        """Chooses among the candidates, locks those tasks or their spares, and assigns them to the worker."""
+        chosen = self._choose(candidates)
+        if not chosen:
+            return Taken.EVERYTHING
+        locked = self._lock_with_spares(chosen, candidates)
+        self._tried.update(offer.task.task_id for offer in locked.unassigned)
+        self.offers += self._assign(locked)
+        if len(locked.unassigned) != len(chosen) or len(self.offers) != len(self._tried):
+            return Taken.FEWER
+        # The read asked for enough tasks to fill the claim. If we got all that it found, the queues are empty.
+        return Taken.EVERYTHING if len(chosen) == len(candidates) else Taken.ALL_CHOSEN
+
+    def is_complete_after(self, taken: Taken) -> bool:
+        """Whether another round would gain nothing."""
+        fairness, passed = self._capacity.fairness, self._capacity.contention.passed
+        if taken is Taken.EVERYTHING or self._capacity.remaining < 1 or len(passed) >= lookahead.SPARES_MAX:
+            return True
+        has_reached_slow_key = taken is Taken.ALL_CHOSEN or (bool(passed) and fairness.free_slots < 1)
+        return fairness.needs_free_slot and has_reached_slow_key
+
+    def outcome(self) -> ClaimOutcome:
+        """Returns the offers, with what the scheduler needs in order to decide when to claim again."""
+        capacity, limits, permits = self._capacity, self._capacity.limits, self._permits
+        reason_if_empty = EmptyReason.KEY_LIMIT if limits.has_fairness_limits else EmptyReason.NO_WORK
+        return ClaimOutcome(
+            offers=tuple(self.offers),
+            reason=None if self.offers else reason_if_empty,
+            retry_at=capacity.retry_at if capacity.remaining > 0 else None,  # A full claim was not held back by a rate.
+            may_have_more=capacity.may_have_more or permits.skipped_a_resource_key or self._suspects.postponed_any,
+            needs_free_slot=capacity.fairness.needs_free_slot,
+            is_unlimited=not limits.has_any_limit and not permits.has_resource_keys,
+            has_start_rate=limits.has_start_rate,
+        )
+
+    def _choose(self, candidates: Sequence[Candidate]) -> list[Candidate]:
+        """Returns the first candidates. With strict priorities, the queues share the claim by weight."""
+        capacity, fairness = self._capacity, self._capacity.fairness
+        limit = fairness.before_slow_key if fairness.needs_free_slot else capacity.remaining
+        return self._request.allocate(candidates, limit, capacity.weights, capacity.urgent_left)
+
+    def _lock_with_spares(self, chosen: Sequence[Candidate], candidates: Sequence[Candidate]) -> LockedCandidates:
+        """Locks the chosen tasks. If others hold some, spares replace them, and the next read has more spares."""
+        contention = self._capacity.contention
+        spares = contention.spares - len(contention.passed)
+        locked = self._lock(lookahead.lines(chosen, candidates, self._capacity, spares))
+        if locked.passed:
+            contention.passed.update(locked.passed)
+            contention.spares = lookahead.widened(len(contention.passed))
+        return locked
+
+    def _lock(self, lines: Sequence[lookahead.Line]) -> LockedCandidates:
+        return reservation.lock_tasks(self._ledger.tx, self._request, lines, self._grants)
+
+    def _assign(self, locked: LockedCandidates) -> list[Offer]:
+        return reservation.assign_tasks(
+            self._ledger, self._request, locked, self._capacity, self._permits, self._suspects
+        )

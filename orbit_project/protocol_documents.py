@@ -1,4 +1,4 @@
-"""Serves the schemas of the worker and storage node protocols."""
+"""Serves the schemas of the protocols for workers, storage nodes and subscribers."""
 
 import hashlib
 import json
@@ -10,6 +10,7 @@ from django.http import HttpRequest, HttpResponse
 from django.views.decorators.http import condition
 
 from lifecycle_app.node_protocol.schema import node_asyncapi
+from orbit_project.event_protocol import events_asyncapi
 from tasks_app.api.errors import safe_only
 from workers_app.protocol.schema import worker_asyncapi, worker_schema
 
@@ -34,3 +35,4 @@ worker_asyncapi_document = _document_view(
     worker_asyncapi, "application/json"
 )  # the channel, and the reply to each message
 node_asyncapi_document = _document_view(node_asyncapi, "application/json")  # the frames of version 2, both directions
+events_asyncapi_document = _document_view(events_asyncapi, "application/json")

@@ -7,7 +7,12 @@ from django.views.generic import RedirectView
 from lifecycle_app.api import urls as lifecycle_api
 from orbit_project.operators_site.one_time_login import one_time_login
 from orbit_project.operators_site.prefix import set_language
-from orbit_project.protocol_documents import node_asyncapi_document, worker_asyncapi_document, worker_json_schema
+from orbit_project.protocol_documents import (
+    events_asyncapi_document,
+    node_asyncapi_document,
+    worker_asyncapi_document,
+    worker_json_schema,
+)
 from tasks_app.api import urls as tasks_api
 
 urlpatterns = [
@@ -21,6 +26,7 @@ urlpatterns = [
     path("v1/worker-schema.json", worker_json_schema),
     path("v1/worker-asyncapi.json", worker_asyncapi_document),
     path("v1/node-asyncapi.json", node_asyncapi_document),
+    path("v1/events-asyncapi.json", events_asyncapi_document),
     *tasks_api.unknown,  # last, so that unknown paths under /v1 get the JSON envelope
 ]
 

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.api import Api
+from tests.support.doc_examples import blocks
 from tests.support.fixtures import RunningOrbit
 from tests.support.server import ROOT, bootstrap
 from tests.support.waiting import eventually
@@ -23,7 +24,7 @@ pytestmark = [
 ]
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def program() -> Path:
     for command in ("install --no-audit --no-fund --prefer-offline", "run build"):
         built = subprocess.run(["npm", *command.split()], cwd=EXAMPLE, capture_output=True, text=True, check=False)
@@ -59,3 +60,20 @@ def test_a_worker_in_typescript_renews_stops_on_cancel_and_drains(
             worker.send_signal(signal.SIGTERM)
         assert worker.wait(60) == 0
         assert state(longer_than_a_lease) == "SUCCEEDED"
+
+
+def test_the_subscriber_of_the_http_tutorial_prints_depths_and_events(program: Path, orbit_server: RunningOrbit):
+    queue = ("--queue", "work")
+    credentials = bootstrap(orbit_server.site.database_url, application="subscriber", namespace="n", more=queue)
+    environ = {**os.environ, "ORBIT_URL": orbit_server.url, "ORBIT_CREDENTIALS_FILE": str(credentials.path)}
+    command = ["node", "--input-type=module", "--eval", *blocks("without-django/http.md", "js")]
+    with (
+        Api(orbit_server.url, credentials.token) as api,
+        subprocess.Popen(command, cwd=EXAMPLE, env=environ, stdout=subprocess.PIPE, text=True) as subscriber,
+    ):
+        try:
+            assert subscriber.stdout.readline() == "waiting: {}\n"
+            task_id = api.submit(credentials.queues["work"]).data["task"]["task_id"]
+            assert {subscriber.stdout.readline() for _ in range(2)} == {f"{task_id} READY\n", "waiting: { '0': 1 }\n"}
+        finally:
+            subscriber.kill()

@@ -20,6 +20,7 @@ def documents() -> dict[str, Any]:
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "orbit_project.settings")
     django.setup()
     from lifecycle_app.node_protocol.schema import node_asyncapi
+    from orbit_project.event_protocol import events_asyncapi
     from tasks_app.api.docs_views import openapi_document
     from workers_app.protocol.schema import worker_asyncapi, worker_schema
 
@@ -28,6 +29,7 @@ def documents() -> dict[str, Any]:
         "worker-schema.json": worker_schema(),
         "worker-asyncapi.json": worker_asyncapi(),
         "node-asyncapi.json": node_asyncapi(),
+        "events-asyncapi.json": events_asyncapi(),
     }
 
 

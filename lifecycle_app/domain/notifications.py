@@ -74,16 +74,20 @@ def take_due() -> list[Notification]:
     return due
 
 
-def _send(due: Notification, url: str) -> None:
-    body = {
-        "id": due.notification_id,
-        "namespace_id": due.namespace_id,
-        "gid": due.gid,
-        "operation_id": due.operation_id,
-        "status": due.status,
-        "created_at": format_rfc3339(due.created_at),
+def document(notification: Notification) -> dict[str, object]:
+    """Returns what the webhook and subscribers receive."""
+    return {
+        "id": notification.notification_id,
+        "namespace_id": notification.namespace_id,
+        "gid": notification.gid,
+        "operation_id": notification.operation_id,
+        "status": notification.status,
+        "created_at": format_rfc3339(notification.created_at),
     }
-    content, timeout_ms = json.dumps(body).encode(), limits.NOTIFY_TIMEOUT_MS
+
+
+def _send(due: Notification, url: str) -> None:
+    content, timeout_ms = json.dumps(document(due)).encode(), limits.NOTIFY_TIMEOUT_MS
     answer = call_once("POST", url, timeout_ms=timeout_ms, body_bytes_max=_ANSWER_BYTES_MAX, content=content)
     crash_points.point("lifecycle.notify.sent")
     row = Notification.objects.filter(pk=due.pk, delivered_at__isnull=True)

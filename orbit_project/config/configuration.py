@@ -156,7 +156,7 @@ class Configuration:
         secret=True,
     )
     ws_origins: tuple[str, ...] = _setting(
-        values.ORIGIN_LIST, None, "Origins from which a browser may connect as a worker or storage node"
+        values.ORIGIN_LIST, None, "Origins from which a browser may connect as a worker, storage node or subscriber"
     )
     node_id: str = _setting(
         values.printable(NODE_ID_LENGTH_MAX),

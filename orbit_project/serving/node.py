@@ -78,11 +78,12 @@ class Node:
     application_of: Callable[[str], str | None]
     relay: HintRelay
     throttle: Throttle
+    api_pool: BoundedPool | None = None  # given if a part shares it
 
     def __post_init__(self) -> None:
         load = self.throttle.load
         SOCKETS.load = load
-        self._api_pool = _pool("orbit-api", self.configuration.api_pool, billed_as=Use.REQUESTS, load=load)
+        self._api_pool = self.api_pool or new_api_pool(self.configuration, load)
         self._pages_pool = _pool("orbit-pages", PAGE_THREADS, billed_as=None, load=load)
         self._long_polls = LongPolls(self._api_pool, self.changed, self.relay.pace)
         self._front = HttpFront(
@@ -180,6 +181,10 @@ class Node:
         end = time.monotonic() + seconds
         while not holds() and time.monotonic() < end and not self._force_stop:  # noqa: ASYNC110
             await asyncio.sleep(DRAIN_POLL_SECONDS)
+
+
+def new_api_pool(configuration: Configuration, load: Load) -> BoundedPool:
+    return _pool("orbit-api", configuration.api_pool, billed_as=Use.REQUESTS, load=load)
 
 
 def _pool(name: str, threads: int, *, billed_as: Use | None, load: Load) -> BoundedPool:

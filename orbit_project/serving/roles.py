@@ -11,6 +11,7 @@ from lifecycle_app.consumers import storage_node_socket
 from lifecycle_app.domain.ownership import Owner
 from lifecycle_app.limits import NODE_CONNECTIONS_MAX, NODE_MESSAGE_BYTES_MAX
 from lifecycle_app.node_part import LifecyclePart
+from orbit_project.event_protocol import EVENTS_PATH
 from orbit_project.serving import server_limits
 from orbit_project.serving.admission.throttle import Throttle
 from orbit_project.serving.front.long_poll_changes import changed
@@ -24,11 +25,13 @@ from orbit_project.serving.maintenance import (
     loops,
     ranking,
 )
-from orbit_project.serving.node import Node, Part
+from orbit_project.serving.node import Node, Part, new_api_pool
 from orbit_project.serving.outboxes import relay as outbox_relay
 from orbit_project.serving.processes import metrics
 from orbit_project.serving.sockets.daphne_server import AsgiApplication
 from orbit_project.serving.sockets.file_descriptors import connections_allowed
+from orbit_project.serving.subscriptions.consumer import EventConsumer
+from orbit_project.serving.subscriptions.subscribers import Subscribers
 from tasks_app import limits
 from tasks_app.databases.backend import backend_of
 from tasks_app.databases.transactions import DATABASE
@@ -42,7 +45,11 @@ from workers_app.hub import WorkersHub
 
 ROLES = ("api", "workers", "nodes", "maintenance", "admin")
 WORKERS_PATH, NODES_PATH = "/v1/workers/connect", "/v1/nodes/connect"
-MESSAGE_BYTES_MAX = {WORKERS_PATH: limits.FRAME_BYTES_MAX, NODES_PATH: NODE_MESSAGE_BYTES_MAX}
+MESSAGE_BYTES_MAX = {
+    WORKERS_PATH: limits.FRAME_BYTES_MAX,
+    NODES_PATH: NODE_MESSAGE_BYTES_MAX,
+    EVENTS_PATH: limits.FRAME_BYTES_MAX,
+}
 CLOSE_NOT_FOUND = 4404
 MAINTENANCE_STOP_SECONDS = 1.0
 
@@ -109,6 +116,11 @@ def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
         parts.append(LoopsPart(loop.name, [loop, ranking(load)], stop_seconds=FOLDING_STOP_SECONDS))
     if dialect.needs_bookmarks:
         parts.append(LoopsPart("bookmarks", [bookmarking(load)]))
+    api_pool = new_api_pool(configuration, load)
+    if "api" in roles:
+        subscribers = Subscribers(api_pool, relay, throttle)
+        consumers[EVENTS_PATH] = EventConsumer.as_asgi(subscribers=subscribers)
+        parts.append(subscribers)
     if "nodes" in roles:
         consumers[NODES_PATH] = storage_node_socket
     if hub is not None:
@@ -135,4 +147,5 @@ def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
         application_of=application_of,
         relay=relay,
         throttle=throttle,
+        api_pool=api_pool,
     )

@@ -37,8 +37,10 @@ CALLER_CACHE_SECONDS = 10  # until one that is in use is looked up again
 # per caller; the delay grows with the number of its delayed rejections
 REFUSALS_PER_SECOND, REFUSAL_SECONDS_MAX = 10, 25
 LONG_POLLS_MAX = 1000
+SUBSCRIBERS_MAX = 256
 THROTTLED_MAX = 256  # requests of one caller that wait for its share of the processor, and as many handshakes
 THROTTLED_BYTES_MAX = UPLOADS_BYTES_MAX // 8  # of their bodies
 
 assert HEAD_SECONDS < REQUEST_SECONDS
 assert RESPONSE_CHUNK_BYTES <= RESPONSE_MEMORY_BYTES
+assert 2 * SUBSCRIBERS_MAX <= LONG_POLLS_MAX, "every subscriber must be able to wait"

@@ -6,7 +6,7 @@ No query strings, headers, tokens or bodies: an address, a path, ids and numbers
 from collections.abc import Mapping, Sequence
 
 import structlog
-from prometheus_client import Counter, Histogram
+from prometheus_client import Counter, Gauge, Histogram
 
 from orbit_project.config.configuration import Configuration
 from orbit_project.config.logs import DirectLogger
@@ -29,6 +29,7 @@ REFUSED = Counter(
     "orbit_http_refused_total", "Requests and handshakes rejected before they reached the application", ["code"]
 )
 THROTTLED = Counter("orbit_throttled_total", "Jobs delayed because their caller is overloading the node", ["kind"])
+SUBSCRIBERS = Gauge("orbit_event_subscribers", "Open event subscriptions of this node", multiprocess_mode="livesum")
 WEBSOCKETS_CUT = Counter("orbit_websockets_cut_total", "WebSocket connections closed because the peer stopped reading")
 
 STATUS_UNANSWERED = 499  # as in nginx: the connection closed before the node sent a response

@@ -44,9 +44,9 @@ from orbit_sdk.models.children import ChildCounts
 from orbit_sdk.models.debounce import Debounce
 from orbit_sdk.models.events import AttemptLog, Event, EventPage
 from orbit_sdk.models.halts import HaltedSequence
-from orbit_sdk.models.operations import Operation, Reconciliation
+from orbit_sdk.models.operations import Operation, OperationEvent, Reconciliation
 from orbit_sdk.models.plans import Firing, Plan, PlanSync, PlanVersion
-from orbit_sdk.models.queues import Queue, QueueKey, QueueStats, StartRate
+from orbit_sdk.models.queues import Queue, QueueDepth, QueueKey, QueueStats, StartRate
 from orbit_sdk.models.run_now import RunNowResult
 from orbit_sdk.models.tasks import (
     Accepted,
@@ -101,7 +101,7 @@ __all__ += ["Schedule", "SubmitTask"]
 # Responses
 __all__ += ["CancelResult", "ReconcileResult", "RunNowResult", "SkippedTask", "UnknownTask"]
 __all__ += ["Accepted", "AttemptLog", "BatchItemError", "BatchItemResult", "BatchResult", "Event", "EventPage"]
-__all__ += ["Attempt", "ChildCounts", "HaltedSequence", "LateReport"]
+__all__ += ["Attempt", "ChildCounts", "HaltedSequence", "LateReport", "OperationEvent", "QueueDepth"]
 __all__ += ["Firing", "Operation", "Plan", "PlanSync", "PlanVersion"]
 __all__ += ["Queue", "QueueKey", "QueueStats", "Receipt", "Reconciliation", "Step"]
 __all__ += ["Task", "TaskError", "TaskSummary", "Waiting"]

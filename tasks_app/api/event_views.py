@@ -6,9 +6,9 @@ from django.http import HttpResponse
 from rest_framework.request import Request
 
 from tasks_app.api import long_polling
-from tasks_app.api.cursors import sign_cursor, unsign_cursor
 from tasks_app.api.documents import Document, event_document, log_document
 from tasks_app.api.endpoints import Endpoint
+from tasks_app.api.feed_cursors import feed_cursor, feed_position
 from tasks_app.api.openapi import CURSOR, LIMIT, WAIT_MS, Parameter, Returns, operation
 from tasks_app.api.references import accepts_reference
 from tasks_app.domain.tasks import event_feed
@@ -22,15 +22,10 @@ TAG: Final = "events"
 
 
 class _Events(Endpoint):
-    @property
-    def feed(self) -> list[str]:
-        """Returns the values that the feed's cursors are bound to."""
-        return ["events", self.principal.namespace_id]
-
     def serialize(self, event: Event) -> Document:
         """The event with its cursor for `GET /v1/events?after=`: its position, or its id while it has none yet."""
         return event_document(
-            event, sign_cursor(self.feed, event.event_id if event.position is None else event.position)
+            event, feed_cursor(self.principal, event.event_id if event.position is None else event.position)
         )
 
 
@@ -93,13 +88,10 @@ class Feed(_Events):
     def get(self, request: Request) -> HttpResponse:
         limit = self.query.page_limit()
         wait_ms = self.query.integer("wait_ms", minimum=0, maximum=WAIT_MS_MAX)
-        cursor = self.query.text("after")
-        after = 0 if cursor is None else unsign_cursor(cursor, self.feed, field="after")
-        if not isinstance(after, int):  # the id of an event that had no position yet
-            after = event_feed.start_after(self.principal, after)
+        after = feed_position(self.principal, self.query.text("after"))
         found = event_feed.read_feed(self.principal, limit=limit, after=after)
         position, items = found.next_position, [self.serialize(event) for event in found.events]
-        response = self.respond({"items": items, "next_cursor": sign_cursor(self.feed, position)})
+        response = self.respond({"items": items, "next_cursor": feed_cursor(self.principal, position)})
         if not items:
             namespace_id = self.principal.namespace_id
             long_polling.hold(self.http, response, wait_ms, kind="events", namespace_id=namespace_id, position=position)

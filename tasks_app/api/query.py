@@ -38,6 +38,13 @@ class Query:
         text = self.text(name)
         return None if text is None else require_id(name, text)
 
+    def identities(self, name: str, *, count_max: int) -> list[str]:
+        """The ids of a repeatable parameter, without duplicates."""
+        given = dict.fromkeys(self._values.get(name, ()))
+        if len(given) > count_max:
+            raise InvalidArgument.field(name, f"must have at most {count_max} values", maximum=count_max)
+        return [require_id(name, text) for text in given]
+
     def instant(self, name: str) -> int | None:
         """Microseconds since the epoch."""
         text = self.text(name)

@@ -1,4 +1,4 @@
-"""Reads the headers of a WebSocket handshake, for the endpoints of workers and storage nodes."""
+"""Reads the headers of a WebSocket handshake, for the endpoints of workers, storage nodes and subscribers."""
 
 from collections.abc import Mapping
 from typing import Any

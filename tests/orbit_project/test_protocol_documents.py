@@ -6,6 +6,7 @@ import pytest
 from django.test import Client
 
 from lifecycle_app.node_protocol.schema import node_asyncapi
+from orbit_project.event_protocol import events_asyncapi
 from tests.support.json_documents import objects, resolve
 from workers_app.protocol.schema import worker_asyncapi, worker_schema
 
@@ -13,6 +14,7 @@ DOCUMENTS = {
     "/v1/worker-schema.json": worker_schema,
     "/v1/worker-asyncapi.json": worker_asyncapi,
     "/v1/node-asyncapi.json": node_asyncapi,
+    "/v1/events-asyncapi.json": events_asyncapi,
 }
 
 

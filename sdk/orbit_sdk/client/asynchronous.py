@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from functools import wraps
 from typing import Any, Concatenate, ParamSpec, Self, TypeAlias, TypeVar
 
+from orbit_sdk.client import event_sockets
 from orbit_sdk.client.answers import Page
 from orbit_sdk.client.base import BaseClient
 from orbit_sdk.client.blocking import OrbitClient
@@ -14,6 +15,7 @@ from orbit_sdk.client.driven import adrive
 from orbit_sdk.client.repeating import Script, until_answered
 from orbit_sdk.client.restarts import RestartRetries
 from orbit_sdk.client.rotation import TOKEN_REFUSALS
+from orbit_sdk.client.subscriptions import Pushed, Subscription
 from orbit_sdk.client.transport import AsyncHttpTransport, AsyncTransport
 from orbit_sdk.encoding.wire import Call, Request
 from orbit_sdk.errors import OrbitError
@@ -115,6 +117,19 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
                 yield item
             call = found.next_call
 
+    async def _pushed_items(self, subscription: Subscription) -> AsyncIterator[Pushed]:
+        while True:
+            try:
+                await self.call(subscription.probe())
+                async for frame in self._frames(subscription):
+                    if item := subscription.take(frame):
+                        yield item
+            except OrbitError as error:
+                await asyncio.sleep(subscription.delay_after(error))
+
+    def _frames(self, subscription: Subscription) -> AsyncIterator[str | bytes]:
+        return event_sockets.async_frames(self.credentials, subscription, self.timeout)
+
     submit_task = _awaitable(OrbitClient.submit_task)
     submit_task_until_known = _awaitable(OrbitClient.submit_task_until_known)
     submit_tasks = _awaitable(OrbitClient.submit_tasks)
@@ -142,6 +157,7 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
     task_logs = _awaitable(OrbitClient.task_logs)
     events = _awaitable(OrbitClient.events)
     follow_events = _iterable(OrbitClient.follow_events)
+    subscribe_events = _iterable(OrbitClient.subscribe_events)
 
     create_queue = _awaitable(OrbitClient.create_queue)
     list_queues = _iterable(OrbitClient.list_queues)

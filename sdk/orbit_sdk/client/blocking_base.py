@@ -1,9 +1,11 @@
 """The blocking client's I/O: it sends requests, polls and follows pages."""
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
+from contextlib import closing
 from typing import Self, TypeVar
 
+from orbit_sdk.client import event_sockets
 from orbit_sdk.client.answers import Page
 from orbit_sdk.client.base import BaseClient
 from orbit_sdk.client.discovered import Nodes
@@ -11,6 +13,7 @@ from orbit_sdk.client.driven import drive
 from orbit_sdk.client.repeating import Script, until_answered
 from orbit_sdk.client.restarts import RestartRetries
 from orbit_sdk.client.rotation import TOKEN_REFUSALS
+from orbit_sdk.client.subscriptions import Pushed, Subscription
 from orbit_sdk.client.transport import HttpTransport, Transport
 from orbit_sdk.encoding.wire import Call, Request
 from orbit_sdk.errors import OrbitError
@@ -79,3 +82,15 @@ class BlockingBase(BaseClient[Transport]):
             found = self._drive(until_answered(call, was_closed))
             yield from found.items
             call = found.next_call
+
+    def _pushed_items(self, subscription: Subscription) -> Iterator[Pushed]:
+        while True:
+            try:
+                self.call(subscription.probe())
+                with closing(self._frames(subscription)) as frames:
+                    yield from filter(None, map(subscription.take, frames))
+            except OrbitError as error:
+                time.sleep(subscription.delay_after(error))
+
+    def _frames(self, subscription: Subscription) -> Generator[str | bytes, None, None]:
+        return event_sockets.frames(self.credentials, subscription, self.timeout)

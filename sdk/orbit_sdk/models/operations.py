@@ -41,3 +41,14 @@ class Reconciliation:
 
     operation: Operation | None
     lookup: Any = None
+
+
+@dataclass(frozen=True)
+class OperationEvent(RawModel):
+    """A status change of an operation intent, from `subscribe_events`."""
+
+    cursor: str
+    gid: int
+    operation_id: Id
+    status: str
+    created_at: datetime

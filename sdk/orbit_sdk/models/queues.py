@@ -75,6 +75,15 @@ def _numbers_by(key: Callable[[str], Any], value: Any) -> dict[Any, int]:
 
 
 @dataclass(frozen=True)
+class QueueDepth(RawModel):
+    """The due tasks of a queue that no worker holds, from `subscribe_events`. The most urgent priority is first."""
+
+    queue_id: Id
+    backlog_by_priority: Annotated[Mapping[int, int], ReadBy(partial(_numbers_by, int))]
+    oldest_waiting_ms_by_priority: Annotated[Mapping[int, int], ReadBy(partial(_numbers_by, int))]
+
+
+@dataclass(frozen=True)
 class QueueStats(RawModel):
     """Queue statistics. Wait times are in milliseconds. A larger priority is more urgent.
 

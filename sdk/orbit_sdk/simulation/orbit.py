@@ -17,7 +17,6 @@ from orbit_sdk.app import App
 from orbit_sdk.app.schedules import app_schedules
 from orbit_sdk.app.settled import SettledAppTasks
 from orbit_sdk.client.asynchronous import AsyncOrbitClient
-from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode
 from orbit_sdk.encoding.references import reference_of
@@ -37,6 +36,7 @@ from orbit_sdk.simulation.run_now import run_matching_now, run_now
 from orbit_sdk.simulation.sequences import halts, in_order
 from orbit_sdk.simulation.store import QueueRow, Store, TaskRow, as_json
 from orbit_sdk.simulation.submissions import Refused, check_name, invalid
+from orbit_sdk.simulation.subscriptions import PollingClient, async_client
 from orbit_sdk.simulation.trees import cancel_tree, child_counts
 from orbit_sdk.simulation.unknown_tasks import UnknownTasks
 from orbit_sdk.states import BatchStatus, Policy, TaskState
@@ -61,7 +61,7 @@ class _Faults:
     deaths: list[tuple[str, str]] = field(default_factory=list)
 
 
-class SimulatedOrbit(OrbitClient):
+class SimulatedOrbit(PollingClient):
     """A client with its own in-memory Orbit. `orbit_sdk.testing.InMemoryOrbit` is its public form."""
 
     def __init__(
@@ -85,7 +85,7 @@ class SimulatedOrbit(OrbitClient):
     def as_async(self) -> AsyncOrbitClient:
         """Return an async client for the same in-memory Orbit."""
         transport = _AsyncMemoryTransport(_MemoryTransport(self.store, self.faults, self._plans))
-        return AsyncOrbitClient.from_credentials(self.credentials, transport=transport)
+        return async_client(self, transport)
 
     # -- Fault injection
 

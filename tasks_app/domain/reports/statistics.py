@@ -50,16 +50,28 @@ def of_queue(principal: Principal, queue_id: str, *, states: Collection[str] = T
         count = _count(tx, queue_id, frozenset(states), now_us)
         head = _head(tx, queue_id)
         starving = starving_priorities(tx, queue_id, oldest_of(count.backlog))
+    waiting, oldest_waiting_ms = _by_priority(count.backlog, now_us)
     return QueueStatistics(
         counts=count.by_state,
-        backlog={priority: waiting for priority, (waiting, _) in count.backlog.items()},
-        oldest_waiting_ms={priority: max(0, now_us - at) // US_PER_MS for priority, (_, at) in count.backlog.items()},
+        backlog=waiting,
+        oldest_waiting_ms=oldest_waiting_ms,
         starts_left=None if budget is None else budget.left(now_us),
         next_start_at=None if budget is None else budget.next_at(now_us),
         head_task_id=head,
         backing_off=count.backing_off,
         starving_priorities=starving,
     )
+
+
+def depth(queue_id: str) -> tuple[dict[int, int], dict[int, int]]:
+    """Returns only the `backlog` and `oldest_waiting_ms` of a queue's statistics."""
+    with reading() as tx:
+        return _by_priority(_count(tx, queue_id, frozenset({TaskState.READY}), tx.now_us).backlog, tx.now_us)
+
+
+def _by_priority(found: Backlog, now_us: int) -> tuple[dict[int, int], dict[int, int]]:
+    counts = {priority: waiting for priority, (waiting, _) in found.items()}
+    return counts, {priority: max(0, now_us - at) // US_PER_MS for priority, (_, at) in found.items()}
 
 
 @dataclass(slots=True)

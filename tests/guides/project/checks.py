@@ -385,6 +385,9 @@ def client(page):
     with suppress(KeyboardInterrupt):  # The reader stops the program after its first line.
         page.run("follow_events", print=Mock(side_effect=KeyboardInterrupt))
     equal(orbit.get_task(page["print"].call_args.args[0].split()[1]).state, "FAILED")
+    with suppress(KeyboardInterrupt):
+        page.run("subscribe_events", print=Mock(side_effect=KeyboardInterrupt))
+    equal(page["event"].queue_id, orbit.get_queue("default").queue_id)
     equal(ended(tasks.use_clients.enqueue()).result, ["mail", "mail"])
     equal(ended(tasks.use_async_client.enqueue()).result, "mail")
 

@@ -158,7 +158,7 @@ def test_plain_daphne_serves_http_and_names_orbit_serve(start, start_orbit_serve
     assert "orbit_serve" in beside_a_node.stdout
 
 
-@pytest.mark.parametrize("path", ["/v1/workers/connect", "/v1/nodes/connect"])
+@pytest.mark.parametrize("path", ["/v1/workers/connect", "/v1/nodes/connect", "/v1/events/connect"])
 def test_plain_wsgi_refuses_a_handshake_and_names_orbit_serve(client, path):
     response = client.get(path, headers={"Upgrade": "websocket", "Connection": "Upgrade"})
 

@@ -1,12 +1,15 @@
 """The client's methods that read events, steps, attempts, logs and the numbers of children."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from orbit_sdk.client import answers
 from orbit_sdk.client.answers import one, page
 from orbit_sdk.client.blocking_base import BlockingBase
+from orbit_sdk.client.queue_lookup import looks_up_queues
 from orbit_sdk.client.resources.tasks import task_path
+from orbit_sdk.client.subscriptions import Pushed, Subscription
 from orbit_sdk.encoding.wire import get
+from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.models.children import ChildCounts
 from orbit_sdk.models.events import AttemptLog, Event, EventPage
 from orbit_sdk.models.tasks import Attempt, Step
@@ -45,3 +48,19 @@ class HistoryMethods(BlockingBase):
         If Orbit stops responding, the request is retried for a minute. Then the error is raised.
         """
         return self._items_through_outages(answers.feed(after, wait_ms))
+
+    @looks_up_queues
+    def subscribe_events(
+        self, *, after: str | None = None, operations: bool = False, depth: Sequence[str] = ()
+    ) -> Iterator[Pushed]:
+        """Iterate over the event feed indefinitely, as Orbit pushes it through a WebSocket.
+
+        With `operations`, it also yields an `OperationEvent` for each status change of an operation intent. For each
+        queue in `depth`, it also yields a `QueueDepth`, at most once a second.
+
+        If the connection is lost, it reconnects and resumes. After a minute without success, the error is raised.
+        """
+        if isinstance(depth, str) or not isinstance(depth, Sequence):
+            raise InvalidRequest("depth", "must be a list of queue names or ids")
+        queue_ids = [self.credentials.queue_id(queue, place="depth") for queue in depth]
+        return self._pushed_items(Subscription(after, operations, queue_ids, self._numbers, self._close_detector()))

@@ -1,27 +1,23 @@
 """Opens each connection: chooses the node, the token and the proxy, and decides whether a failure is worth a retry."""
 
 import asyncio
-import base64
 import http.client
-import inspect
 import json
-import socket
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
-from urllib.parse import unquote, urlsplit
+from functools import partial
 
 from websockets import exceptions
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import InvalidHandshake, InvalidStatus
 from websockets.typing import Subprotocol
 
-from orbit_sdk.client.proxies import proxy_for
+from orbit_sdk.client.tunnels import SUPPORTS_PROXIES, proxy_errors, proxy_options
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.encoding.redaction import HiddenFrames
 from orbit_sdk.encoding.wrong_addresses import explain_path, explain_response, is_login_page
-from orbit_sdk.errors import ConfigError, ConnectionLost, OrbitError
+from orbit_sdk.errors import ConnectionLost, OrbitError
 from orbit_sdk.limits import FRAME_BYTES_MAX
 from orbit_sdk.version import USER_AGENT
 from orbit_sdk.worker.running.system.forks import detach_on_fork
@@ -36,8 +32,6 @@ _CREDENTIAL_REFUSED, _FORBIDDEN = (401, 4401), (400, 403, 4403)
 PROTOCOL_ERROR, _SESSION_TAKEN_OVER = 4400, 4409
 
 SUBPROTOCOL = Subprotocol("orbit.worker.v1")
-_SUPPORTS_PROXIES = "proxy" in inspect.signature(connect.__init__).parameters  # Added in websockets 15.
-_UNUSABLE_PROXY = (ImportError, getattr(exceptions, "InvalidProxy", ImportError))
 
 
 class WorkerRefused(OrbitError):
@@ -161,52 +155,24 @@ class Connector:
 
 async def open_websocket(credentials: Credentials, *, open_seconds: float, close_seconds: float) -> ClientConnection:
     """Connect to the node. Raises OSError, TimeoutError, InvalidHandshake, or ConfigError for an unusable proxy."""
-    proxy = proxy_for(credentials.url) if credentials.use_proxy else None
-    proxy_options: dict[str, Any] = {}
-    if _SUPPORTS_PROXIES:
-        proxy_options["proxy"] = proxy  # Pass None too. Otherwise, websockets looks for a proxy in the environment.
-    elif proxy is not None:
-        proxy_options["sock"] = await asyncio.to_thread(_tunnel, proxy, credentials.url, open_seconds)
-    try:
-        with HiddenFrames():
-            websocket = await _Connect(
-                credentials.url.replace("http", "ws", 1) + "/v1/workers/connect",
-                subprotocols=[SUBPROTOCOL],
-                additional_headers={"Authorization": f"Bearer {credentials.token}"},
-                user_agent_header=USER_AGENT,
-                compression=None,
-                open_timeout=open_seconds,
-                close_timeout=close_seconds,
-                ping_interval=None,  # Heartbeats replace pings, because Orbit itself replies to them.
-                max_size=FRAME_BYTES_MAX,
-                max_queue=1024,
-                **proxy_options,
-            )
-    except _UNUSABLE_PROXY as error:
-        # Use only `msg`, because the full error contains the proxy's URL and password.
-        raise ConfigError(f"the proxy for {credentials.url} cannot be used: {error.msg}") from None
+    find_route = partial(proxy_options, credentials.url, use_proxy=credentials.use_proxy, timeout=open_seconds)
+    route = find_route() if SUPPORTS_PROXIES else await asyncio.to_thread(find_route)
+    with proxy_errors(credentials.url), HiddenFrames():
+        websocket = await _Connect(
+            credentials.url.replace("http", "ws", 1) + "/v1/workers/connect",
+            subprotocols=[SUBPROTOCOL],
+            additional_headers={"Authorization": f"Bearer {credentials.token}"},
+            user_agent_header=USER_AGENT,
+            compression=None,
+            open_timeout=open_seconds,
+            close_timeout=close_seconds,
+            ping_interval=None,  # Heartbeats replace pings, because Orbit itself replies to them.
+            max_size=FRAME_BYTES_MAX,
+            max_queue=1024,
+            **route,
+        )
     detach_on_fork(websocket.transport.get_extra_info("socket"))
     return websocket
-
-
-def _tunnel(proxy: str, url: str, timeout: float) -> socket.socket:
-    """Open a socket to the node through an HTTP proxy, for versions of websockets that cannot open one."""
-    proxy_url, node = urlsplit(proxy), urlsplit(url)
-    if proxy_url.scheme != "http":
-        raise ConfigError(f"a {proxy_url.scheme}:// proxy needs websockets 15 or later")
-    headers = {}
-    if proxy_url.username is not None:
-        user_and_password = f"{unquote(proxy_url.username)}:{unquote(proxy_url.password or '')}"
-        headers["Proxy-Authorization"] = f"Basic {base64.b64encode(user_and_password.encode()).decode()}"
-    connection = http.client.HTTPConnection(proxy_url.hostname or "", proxy_url.port or 80, timeout=timeout)
-    connection.set_tunnel(node.hostname or "", node.port or (443 if node.scheme == "https" else 80), headers)
-    try:
-        connection.connect()
-    except (OSError, http.client.HTTPException) as error:
-        connection.close()
-        raise OSError(f"the proxy did not open a tunnel: {error}") from error
-    tunnel: socket.socket = connection.sock
-    return tunnel
 
 
 def orbits_explanation(refusal: exceptions.InvalidStatus) -> str | None:

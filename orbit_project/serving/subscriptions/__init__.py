@@ -1,0 +1,1 @@
+"""Pushes events to the subscribers of `/v1/events/connect` (docs/internals/decisions/event-feed.md)."""

@@ -1,0 +1,94 @@
+"""Serves the WebSocket of one subscriber."""
+
+import asyncio
+import math
+import time
+from functools import partial
+from typing import Any, Final
+
+from channels.generic.websocket import AsyncWebsocketConsumer
+
+from orbit_project.event_protocol import DEPTH_SECONDS, HEARTBEAT_SECONDS, CloseCode
+from orbit_project.serving import telemetry
+from orbit_project.serving.subscriptions.subscribers import DRAINING, Subscribers
+from orbit_project.serving.subscriptions.subscription import Subscription
+from tasks_app import errors
+from tasks_app.databases.transactions import is_database_unavailable
+from tasks_app.observability.telemetry import database_failed
+from tasks_app.runtime.threads import PoolSaturated
+from tasks_app.wire import handshakes
+
+_CLOSE_CODES: Final[dict[type[Exception], CloseCode]] = {
+    errors.InvalidArgument: CloseCode.INVALID,
+    errors.Unauthenticated: CloseCode.CREDENTIAL,
+    errors.PermissionDenied: CloseCode.FORBIDDEN,
+    errors.Unavailable: CloseCode.TRY_LATER,
+}
+
+
+class EventConsumer(AsyncWebsocketConsumer):
+    def __init__(self, subscribers: Subscribers) -> None:
+        super().__init__()
+        self._subscribers = subscribers
+
+    async def connect(self) -> None:
+        self._serving = asyncio.create_task(self._serve())
+
+    async def receive(self, text_data: str | None = None, bytes_data: bytes | None = None) -> None:
+        await self.close(CloseCode.INVALID.value, "a subscriber must not send messages")
+
+    async def disconnect(self, code: Any) -> None:
+        self._serving.cancel()
+
+    async def _serve(self) -> None:
+        """Accepts the connection, and pushes until it ends. Before the accept, a close code becomes an HTTP status."""
+        try:
+            subscription = await self._subscribe()
+            async with self._subscribers.admitted(subscription):
+                await self.accept()
+                await self._push(subscription)
+            code, reason = CloseCode.NODE_RESTARTS, DRAINING
+        except Exception as error:
+            code, reason = _closing(error)
+        await self.close(code.value, reason)
+
+    async def _subscribe(self) -> Subscription:
+        if handshakes.has_foreign_origin(self.scope):
+            reason = "WebSocket connections from this origin are not allowed: omit the Origin header"
+            raise errors.PermissionDenied(reason)
+        if not (token := handshakes.bearer_token(self.scope)):
+            raise errors.Unauthenticated()
+        address, _ = self.scope["client"]
+        query_string = self.scope["query_string"].decode("latin-1")
+        return await self._subscribers.pool.run(partial(Subscription, token, query_string), key=address)
+
+    async def _push(self, subscription: Subscription) -> None:
+        """Reads a page only after it has sent the previous one, so a slow subscriber holds no thread and no backlog."""
+        heartbeat_at = 0.0
+        depths_at = 0.0 if subscription.queue_ids else math.inf
+        while not self._subscribers.is_draining:
+            with_depths = time.monotonic() >= depths_at
+            read = partial(subscription.read, with_depths=with_depths)
+            for message in await self._subscribers.run(subscription, read):
+                await self.send(message)
+            now = time.monotonic()
+            if with_depths:
+                depths_at = now + DEPTH_SECONDS
+            if now >= heartbeat_at:
+                heartbeat_at = now + HEARTBEAT_SECONDS
+                await self.send(subscription.heartbeat())
+            if not subscription.is_behind:
+                await self._subscribers.wait(subscription, until=min(heartbeat_at, depths_at))
+
+
+def _closing(error: Exception) -> tuple[CloseCode, str]:
+    """Returns the close code and the reason for an error, and logs the server's own failures."""
+    if type(error) in _CLOSE_CODES:
+        return _CLOSE_CODES[type(error)], str(error)
+    if isinstance(error, PoolSaturated):
+        return CloseCode.TRY_LATER, "the node is busy; connect again"
+    if is_database_unavailable(error):
+        database_failed("subscription", error)
+        return CloseCode.TRY_LATER, "the database is unavailable; connect again"
+    telemetry.websocket_failed(error)
+    return CloseCode.TRY_LATER, "an internal error occurred in Orbit"

@@ -1,0 +1,75 @@
+"""Receives the frames of one connection to `/v1/events/connect`. Its end is always an OrbitError."""
+
+import asyncio
+from collections.abc import AsyncGenerator, Generator, Iterator
+from contextlib import AsyncExitStack, ExitStack, contextmanager
+from typing import Any
+
+from websockets.asyncio.client import connect as async_connect
+from websockets.exceptions import InvalidStatus, WebSocketException
+
+from orbit_sdk.client.discovered import DiscoveredCredentials
+from orbit_sdk.client.subscriptions import Subscription
+from orbit_sdk.client.tunnels import proxy_errors, proxy_options
+from orbit_sdk.credentials import Credentials
+from orbit_sdk.encoding.redaction import HiddenFrames, Secret
+from orbit_sdk.encoding.wire import Response
+from orbit_sdk.errors import ConnectionLost
+from orbit_sdk.version import USER_AGENT
+
+HEARTBEAT_SECONDS = 10
+CLOSE_SECONDS = 1.0
+
+
+def frames(credentials: Credentials, subscription: Subscription, seconds: float) -> Generator[str | bytes, None, None]:
+    """Yield each frame. `seconds` limits the handshake, and the delay of a heartbeat."""
+    from websockets.sync.client import connect  # Few processes need it.
+
+    with _translated_errors(credentials, subscription), ExitStack() as stack:
+        with HiddenFrames():
+            websocket = stack.enter_context(connect(**_options(credentials, subscription, seconds)))
+        while True:
+            yield websocket.recv(HEARTBEAT_SECONDS + seconds)
+
+
+async def async_frames(
+    credentials: Credentials, subscription: Subscription, seconds: float
+) -> AsyncGenerator[str | bytes, None]:
+    """The async form of `frames`."""
+    with _translated_errors(credentials, subscription):
+        async with AsyncExitStack() as stack:
+            with HiddenFrames():
+                options = await asyncio.to_thread(_options, credentials, subscription, seconds)
+                websocket = await stack.enter_async_context(async_connect(**options))
+            while True:
+                async with asyncio.timeout(HEARTBEAT_SECONDS + seconds):
+                    frame = await websocket.recv()
+                yield frame
+
+
+def _options(credentials: Credentials, subscription: Subscription, seconds: float) -> dict[str, Any]:
+    """Return the arguments of `connect`. It tries discovered nodes in turn, and can block."""
+    urls = credentials.nodes.urls() if isinstance(credentials, DiscoveredCredentials) else [credentials.url]
+    url = urls[subscription.failures % len(urls)]
+    return {
+        "uri": url.replace("http", "ws", 1) + subscription.target(),
+        "additional_headers": {"Authorization": Secret(f"Bearer {credentials.token}")},
+        "user_agent_header": USER_AGENT,
+        "compression": None,
+        "open_timeout": seconds,
+        "close_timeout": CLOSE_SECONDS,
+        **proxy_options(url, use_proxy=credentials.use_proxy and url == credentials.url, timeout=seconds),
+    }
+
+
+@contextmanager
+def _translated_errors(credentials: Credentials, subscription: Subscription) -> Iterator[None]:
+    try:
+        with proxy_errors(credentials.url):
+            yield
+    except (OSError, EOFError, WebSocketException) as error:
+        if isinstance(error, InvalidStatus):
+            headers = {name.lower(): value for name, value in error.response.headers.raw_items()}
+            refusal = Response(error.response.status_code, headers, bytes(error.response.body or b""))
+            subscription.probe().read(refusal, subscription.numbers)  # This raises the error that a request would.
+        raise ConnectionLost(f"no connection to /v1/events/connect: {str(error) or type(error).__name__}") from error

@@ -1,0 +1,69 @@
+"""Keeps the state of an event subscription across connections. It does no I/O, so both clients use it."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, TypeAlias
+from urllib.parse import urlencode
+
+from orbit_sdk.client import answers, repeating
+from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode
+from orbit_sdk.encoding.typed_json import Model, TypeMismatch, read
+from orbit_sdk.encoding.wire import Call, query_of
+from orbit_sdk.errors import ConnectionLost, OrbitError, UnverifiableResponse
+from orbit_sdk.models.events import Event, EventPage
+from orbit_sdk.models.operations import OperationEvent
+from orbit_sdk.models.queues import QueueDepth
+
+Pushed: TypeAlias = Event | OperationEvent | QueueDepth
+_MODELS = {"task.event": Event, "operation.status": OperationEvent, "queue.depth": QueueDepth}
+
+
+@dataclass(frozen=True)
+class _Message(Model):
+    type: str
+    data: dict[str, Any]
+
+
+@dataclass
+class Subscription:
+    cursor: str | None
+    operations: bool
+    queue_ids: Sequence[str]
+    numbers: Numbers
+    was_closed: Callable[[], bool]
+    failures: int = 0
+    _outage: repeating.RetryBackoff | None = None
+
+    def probe(self) -> Call[EventPage]:
+        """Return the request that precedes each connection. It renews a rotated token and explains a wrong address."""
+        self._require_open()
+        return answers.events(self.cursor, 1, None)
+
+    def target(self) -> str:
+        """Return the path and query of the next connection."""
+        query = query_of(after=self.cursor, operations=self.operations, depth=self.queue_ids)
+        return f"/v1/events/connect?{urlencode(query)}"
+
+    def take(self, frame: str | bytes) -> Pushed | None:
+        """Parse a message and advance the cursor. Return None for a heartbeat or an unknown type."""
+        self._require_open()
+        try:
+            message = read(_Message, decode(frame, numbers=self.numbers), "message")
+            model = _MODELS.get(message.type)
+            item: Pushed | None = None if model is None else read(model, message.data, "data")
+        except (InvalidJson, TypeMismatch) as error:
+            raise UnverifiableResponse(f"a pushed message is invalid: {error}") from None
+        self.cursor, self._outage = message.data.get("cursor", self.cursor), None
+        return item
+
+    def delay_after(self, error: OrbitError) -> float:
+        """Return the seconds until the next connection. Raises `error` if it is final, or the outage is too long."""
+        if self.was_closed():
+            raise error
+        self.failures += 1
+        self._outage = self._outage or repeating.RetryBackoff(repeating.OUTAGE_SECONDS_MAX)
+        return self._outage.delay_after(error)
+
+    def _require_open(self) -> None:
+        if self.was_closed():
+            raise ConnectionLost("the client was closed")

@@ -1,0 +1,163 @@
+"""Subscribers of `/v1/events/connect` on a real server."""
+
+import asyncio
+import json
+import secrets
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+
+import pytest
+from websockets.exceptions import ConnectionClosed, InvalidStatus
+
+from orbit_sdk import AsyncOrbitClient, ConnectionLost, InvalidArgument, InvalidRequest, OrbitClient, Unauthenticated
+from tests.support.api import Api
+from tests.support.server import ROOT, Credentials, bootstrap
+from tests.support.serving.subscribers import receive, subscribe
+
+pytestmark = pytest.mark.each_engine
+
+
+def issue(orbit_server, name: str) -> Credentials:
+    url = orbit_server.site.database_url
+    return bootstrap(url, application=name, namespace="n", policy="STRICT", more=("--queue", "work"))
+
+
+@pytest.fixture
+def name() -> str:
+    return f"subscriber-{secrets.token_hex(4)}"
+
+
+@pytest.fixture
+def own(orbit_server, name) -> Credentials:
+    return issue(orbit_server, name)
+
+
+@pytest.fixture
+def api(orbit_server, own) -> Iterator[Api]:
+    with Api(orbit_server.url, own.token) as caller:
+        yield caller
+
+
+@pytest.fixture
+def submit(api, own):
+    return lambda **fields: api.submit(own.queues["work"], **fields).expect(201).data["task"]["task_id"]
+
+
+def revoke(orbit_server, credentials: Credentials) -> None:
+    orbit_server.command("orbit_credential", "revoke", credentials.members["credential_id"])
+
+
+@pytest.mark.smoke
+def test_a_subscriber_gets_the_feed_and_resumes_from_a_cursor(orbit_server, own, api, submit):
+    submit()
+    with subscribe(orbit_server.server, own.token) as websocket:
+        stored, heartbeat = receive(websocket), receive(websocket, "heartbeat")
+        submit()
+        pushed = receive(websocket)
+
+    assert [stored, pushed] == api.get("/v1/events").data["items"]
+    for cursor in (stored["cursor"], heartbeat["cursor"]):
+        with subscribe(orbit_server.server, own.token, f"after={cursor}") as websocket:
+            assert receive(websocket) == pushed
+
+
+def test_depths_are_by_priority_and_a_second_apart(orbit_server, own, submit):
+    began = time.monotonic()
+    with subscribe(orbit_server.server, own.token, f"depth={own.queues['work']}") as websocket:
+        depths = [receive(websocket, "queue.depth")]
+        submit(priority=5, delay_ms=3_600_000)
+        for priority in (9, -3, -3):
+            submit(priority=priority)
+        while depths[-1]["backlog_by_priority"] != {"9": 1, "-3": 2}:
+            depths.append(receive(websocket, "queue.depth"))
+
+    assert time.monotonic() - began >= len(depths) - 1
+    assert depths[0]["backlog_by_priority"] == {}
+    assert list(depths[-1]["oldest_waiting_ms_by_priority"]) == ["9", "-3"]
+
+
+def test_a_bad_handshake_is_refused_with_its_reason(orbit_server, own, foreign_api):
+    for token, query, options, status, reason in [
+        ("", "", {}, 401, "bearer token"),
+        ("wrong", "", {}, 401, "bearer token"),
+        (own.token, "", {"origin": "https://example.com"}, 403, "Origin"),
+        (own.token, "after=" + foreign_api.get("/v1/events").data["next_cursor"], {}, 400, "after: is not a valid"),
+        (own.token, "operations=1", {}, 400, "operations: must be true or false"),
+        (own.token, "limit=1", {}, 400, "limit: is not a known"),
+        (own.token, "depth=work", {}, 400, "depth: must be an id"),
+        (own.token, "depth=" + foreign_api.make_queue()["queue_id"], {}, 400, "is not a queue of this namespace"),
+        (own.token, "&".join(f"depth={number:032}" for number in range(51)), {}, 400, "depth: must have at most 50"),
+    ]:
+        with pytest.raises(InvalidStatus) as refused:
+            subscribe(orbit_server.server, token, query, **options)
+        assert refused.value.response.status_code == status, query
+        assert reason in json.loads(refused.value.response.body)["error"]["message"]
+
+
+def test_a_message_from_the_subscriber_ends_the_connection(orbit_server, own):
+    with subscribe(orbit_server.server, own.token) as websocket:
+        websocket.send("{}")
+        with pytest.raises(ConnectionClosed, match="4400"):
+            receive(websocket)
+
+
+def test_a_revoked_credential_gets_no_further_event(orbit_server, name, submit):
+    reader = issue(orbit_server, name)
+    with subscribe(orbit_server.server, reader.token) as websocket:
+        receive(websocket, "heartbeat")
+        revoke(orbit_server, reader)
+        submit()
+        with pytest.raises(ConnectionClosed, match="4401"):
+            receive(websocket)
+
+
+def test_the_client_follows_a_rotation_and_reports_a_revocation(orbit_server, name, submit):
+    old, new = issue(orbit_server, name), issue(orbit_server, name)
+    with OrbitClient.from_credentials_file(old.path, url=orbit_server.url) as client:
+        events = client.subscribe_events()
+        assert submit() == next(events).task_id
+        shutil.copy(new.path, old.path)
+        revoke(orbit_server, old)
+        assert submit() == next(events).task_id
+        revoke(orbit_server, new)
+        submit()
+        with pytest.raises(Unauthenticated):
+            next(events)
+
+
+def test_the_client_reports_bad_arguments_and_its_closing(orbit_server, own, submit):
+    with OrbitClient(orbit_server.url, own.token) as client:
+        with pytest.raises(InvalidRequest, match="depth: must be a list"):
+            client.subscribe_events(depth="work")
+        with pytest.raises(InvalidArgument, match="is not a queue"):
+            next(client.subscribe_events(depth=["0" * 32]))
+        events = client.subscribe_events(depth=["work"])
+        assert next(events).backlog_by_priority == {}
+    with pytest.raises(ConnectionLost, match="the client was closed"):
+        next(events)
+
+
+def test_the_async_client_gets_events_and_depths(orbit_server, own, submit):
+    async def first_two():
+        async with AsyncOrbitClient(orbit_server.url, own.token) as client:
+            events = client.subscribe_events(depth=["work"])
+            return await anext(events), await anext(events)
+
+    task_id = submit(priority=9)
+    event, depth = asyncio.run(first_two())
+
+    assert (event.task_id, depth.backlog_by_priority) == (task_id, {9: 1})
+
+
+@pytest.mark.slow
+def test_a_program_can_exit_with_an_open_subscription(orbit_server, own, submit):
+    task_id = submit()
+    program = "import orbit_sdk; feed = orbit_sdk.OrbitClient.from_env().subscribe_events(); print(next(feed).task_id)"
+    environ = {"ORBIT_URL": orbit_server.url, "ORBIT_TOKEN": own.token, "PYTHONPATH": str(ROOT / "sdk")}
+
+    done = subprocess.run([sys.executable, "-c", program], env=environ, capture_output=True, text=True, timeout=30)
+
+    assert (done.returncode, done.stdout, done.stderr) == (0, f"{task_id}\n", "")

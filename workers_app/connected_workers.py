@@ -26,8 +26,14 @@ def connected_workers(*namespace_ids: str) -> list[Worker]:
     several minutes and must not be counted as free slots.
     """
     with reading() as tx:
-        alive = WorkerSession.objects.filter(seen_at__gt=tx.now_us - SILENT_NODE_SECONDS * US_PER_SECOND)
-    free = alive.filter(connection_id__isnull=False, capacity__gt=0, draining=False, drain_requested_at=None)
+        now_us = tx.now_us
+    return workers_at(now_us, namespace_ids)
+
+
+def workers_at(now_us: int, namespace_ids: Collection[str]) -> list[Worker]:
+    """Like `connected_workers`, for a caller that knows the database's time."""
+    alive = WorkerSession.objects.filter(seen_at__gt=now_us - SILENT_NODE_SECONDS * US_PER_SECOND)
+    free = alive.filter(disconnected_at=None, capacity__gt=0, draining=False, drain_requested_at=None)
     return [
         Worker(
             session_id=session.session_id,

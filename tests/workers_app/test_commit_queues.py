@@ -62,6 +62,7 @@ class FullConnection:
 
     connection_id = "c"
     starts_at_once = None
+    slots = 1
     reserve = 0
     slow_keys = frozenset()
 

@@ -8,6 +8,7 @@ from dataclasses import replace
 from itertools import product
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 from django.db import OperationalError
@@ -68,6 +69,7 @@ class Connection:
     """One that is registered with the dispatcher and wants `capacity` tasks."""
 
     starts_at_once = None
+    slots = 4
     reserve = 0
     slow_keys = frozenset()
 
@@ -127,7 +129,9 @@ async def test_claims_carry_what_the_connection_announced_and_offers_reach_it(
 ) -> None:
     database.tasks = 3
     await Connection(dispatcher, 3).has(3)
-    assert database.orders == [ClaimRequest(claimant("a", "q"), ("q",), 3, free_slots=3, is_speculative=True)]
+    assert database.orders == [
+        ClaimRequest(claimant("a", "q"), ("q",), 3, free_slots=3, is_speculative=True, share=ANY)
+    ]
 
 
 async def test_permit_that_a_draining_worker_frees_wakes_another_namespace_of_its_application(dispatcher, database):

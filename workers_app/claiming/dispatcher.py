@@ -16,7 +16,15 @@ from typing import Protocol
 
 from tasks_app.domain.tasks.claims import claims
 from tasks_app.domain.tasks.claims.candidates import queues_with_work
-from tasks_app.domain.tasks.claims.values import Allocate, ClaimOutcome, ClaimRequest, EmptyReason, Offer, in_order
+from tasks_app.domain.tasks.claims.values import (
+    Allocate,
+    ClaimOutcome,
+    ClaimRequest,
+    EmptyReason,
+    Offer,
+    Share,
+    in_order,
+)
 from tasks_app.instants import US_PER_SECOND, process_now_us
 from tasks_app.observability import tracing
 from tasks_app.rules.attempt_items import Claimant, Starter
@@ -26,7 +34,9 @@ from tasks_app.states import Policy
 from workers_app import telemetry
 from workers_app.background import Background
 from workers_app.claiming.leftovers import Leftovers
+from workers_app.claiming.peers import Peers, Slots
 from workers_app.claiming.scheduler import ClaimScheduler, ClaimTurn
+from workers_app.claiming.spreading import PATIENCE_SECONDS_MAX, Spreading
 from workers_app.claiming.tier_shares import Allocation, Credits
 from workers_app.event_queries import Interest
 
@@ -35,6 +45,7 @@ Admit = Callable[[str, Callable[[], None]], object]
 # A claim for the caller to run in its own transaction, and the future that it must then give the outcome.
 LentClaim = tuple[ClaimRequest, asyncio.Future[ClaimOutcome | None]]
 
+_TIMER_SLACK_SECONDS = 0.01  # An event loop's timer may fire slightly early.
 _QUEUE_REASONS = (EmptyReason.QUEUE_LIMIT, EmptyReason.QUEUE_PAUSED, EmptyReason.KEY_LIMIT)
 
 
@@ -42,6 +53,10 @@ class Claiming(Protocol):
     """A connection as the dispatcher sees it."""
 
     connection_id: str
+
+    @property
+    def slots(self) -> int:
+        """How many tasks it may hold, apart from its reserve."""
 
     @property
     def reserve(self) -> int:
@@ -85,6 +100,9 @@ class Dispatcher:
         self._with_work = with_work
         self._connections: dict[str, tuple[Claiming, Claimant]] = {}
         self._silent: dict[str, Leftovers] = {}  # by connection
+        self._spreading: dict[str, Spreading] = {}  # by connection
+        self._peers = Peers()
+        self._patience_seconds = min(PATIENCE_SECONDS_MAX, scheduler.limits.cycle_seconds)
         self._credits: Credits = {}
         self._claims = Background()
         self._wake_up: asyncio.TimerHandle | None = None
@@ -95,12 +113,15 @@ class Dispatcher:
         self._exhausted_queues: set[str] = set()
         self._filling_queues: set[str] = set()  # Their last claim got all the tasks that it wanted.
         self._slow_queues: set[str] = set()  # Their next task is claimed only for a free slot (`slow_keys.py`).
+        self._shared_queues: set[str] = set()  # Their last claim left tasks to other workers (`spreading.py`).
 
     # -- Connections
 
     def register(self, connection: Claiming, claimant: Claimant) -> None:
         self._connections[connection.connection_id] = connection, claimant
         self._scheduler.register(connection.connection_id, claimant)
+        self._spreading[connection.connection_id] = Spreading(claimant, self._peers, self._patience_seconds)
+        self._peers.forget(claimant.namespace_id)
 
     def unregister(self, connection_id: str) -> None:
         """Stops claiming for the connection. The tasks of a running claim still go to its `deliver`."""
@@ -108,6 +129,9 @@ class Dispatcher:
             self._scheduler.unregister(connection_id)
             _, claimant = self._connections.pop(connection_id)
             self._silent.pop(connection_id, None)
+            del self._spreading[connection_id]
+            self._peers.forget(claimant.namespace_id)
+            self._shares_changed(claimant)
             self._exhausted_queues.difference_update(claimant.queue_ids)
             self._filling_queues.difference_update(claimant.queue_ids)
             self._dispatch_soon()
@@ -183,6 +207,11 @@ class Dispatcher:
             self._slow_queues.discard(queue_id)
             self._scheduler.clear(queue_id=queue_id)
 
+    def _shares_changed(self, claimant: Claimant) -> None:
+        for queue_id in self._shared_queues.intersection(claimant.queue_ids):
+            self._shared_queues.discard(queue_id)
+            self._scheduler.clear(queue_id=queue_id)
+
     # -- Claims
 
     def _dispatch_soon(self) -> None:
@@ -216,6 +245,10 @@ class Dispatcher:
         """
         for queue_id in successor_queues:
             self._scheduler.clear(queue_id=queue_id)
+        for connection_id in ended.keys() & self._connections.keys():
+            _, claimant = self._connections[connection_id]
+            self._spreading[connection_id].attempts_ended(ended[connection_id], time.monotonic())
+            self._shares_changed(claimant)
         return self._lend(next(filter(None, map(self._next_of, ended, ended.values())), None))
 
     def has_run_out(self, queue_id: str) -> bool:
@@ -265,12 +298,19 @@ class Dispatcher:
             # A claim that leaves both a slow key's task and a free slot would be repeated at once.
             slow_keys=connection.slow_keys if leftovers is None else frozenset(),
             is_speculative=turn.counted,
+            share=self._share(connection, turn) if leftovers is None else None,
         )
         self._claims.spawn(self._run(turn, allocate, connection, claim(request)), "claim")
         # The throttle delays the next claim, not this one: a delayed claim would occupy one of the node's claim slots.
         self._scheduler.pause(claimant.application_id, paused=True)
         self._admit(claimant.application_id, partial(self._resume, claimant.application_id))
         return request
+
+    def _share(self, connection: Claiming, turn: ClaimTurn) -> Share | None:
+        if connection.reserve:
+            return None  # Its tasks are short, so it runs them sooner than another node would hear of them.
+        own = Slots(held=connection.slots - turn.free_slots, total=connection.slots)
+        return self._spreading[connection.connection_id].for_claim(turn.queue_ids, own, time.monotonic())
 
     def _resume(self, application_id: str) -> None:
         self._scheduler.pause(application_id, paused=False)
@@ -301,7 +341,15 @@ class Dispatcher:
             for queue_id in turn.queue_ids:
                 self._scheduler.clear(queue_id=queue_id, work_known=False)
         is_short, now = 0 < len(offers) < turn.limit, time.monotonic()
-        self._scheduler.finished(turn, len(offers), now, exhausted=is_short, needs_slot=outcome.needs_free_slot)
+        self._scheduler.finished(
+            turn,
+            len(offers),
+            now,
+            exhausted=is_short,
+            needs_slot=outcome.needs_free_slot,
+            left_to_others=outcome.left_to_others,
+        )
+        self._note_share(turn, outcome)
         self._note_limits(turn, outcome)
         if len(offers) < turn.limit and outcome.reason in (None, EmptyReason.NO_WORK):
             self._exhausted_queues.update(turn.queue_ids)
@@ -314,6 +362,16 @@ class Dispatcher:
         if offers:
             tracing.claimed(offers, began_ns=began_ns, ended_ns=time.time_ns(), session_id=turn.claimant.session_id)
             connection.deliver(offers)  # A connection that has closed releases them.
+
+    def _note_share(self, turn: ClaimTurn, outcome: ClaimOutcome) -> None:
+        """Arranges another claim for the tasks that were left to other workers, in case none takes them."""
+        if outcome.left_to_others:
+            self._shared_queues.update(turn.queue_ids)
+            asyncio.get_running_loop().call_later(
+                self._patience_seconds + _TIMER_SLACK_SECONDS, self.work_found, turn.queue_ids[:1]
+            )
+        else:
+            self._shared_queues.difference_update(turn.queue_ids)
 
     def _note_limits(self, turn: ClaimTurn, outcome: ClaimOutcome) -> None:
         """Remembers which limits may have cut the claim short, so that a freed permit triggers a claim at once."""

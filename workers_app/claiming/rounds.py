@@ -117,6 +117,7 @@ class Waitlist:
     expects_work: bool = False  # a hint announced work, and no claim has exhausted it
     hinted: bool = False  # a hint arrived after its last claim began, so that result may be out of date
     hinted_known_work: bool = False  # one of those hints announced known work
+    passes: int = 0  # the claims in a row, since the last hint, that left tasks to other workers
 
     def serves(self, *, paced: bool) -> bool:
         """Whether a claim may run here. `paced`: the connection has no claims left in this cycle."""
@@ -136,6 +137,11 @@ class Waitlist:
         application = self.queue.application
         connections = (*self.waiting, *(self.paced if self.pacing is Pacing.WORK else ()))
         return not (application.running or application.paused) and any(one.free_slots for one in connections)
+
+    @property
+    def can_pass_on(self) -> bool:
+        """Whether the last claim left tasks, and a connection with a free slot has not yet had its turn at them."""
+        return 0 < self.passes <= sum(one.free_slots > 0 for one in (*self.waiting, *self.paced))
 
     def has_free_slot_besides(self, connection: Connection) -> bool:
         return any(other.free_slots and other is not connection for other in (*self.waiting, *self.paced))

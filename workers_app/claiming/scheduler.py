@@ -220,12 +220,20 @@ class ClaimScheduler:
         return self._turns.first(running_attempts or {})
 
     def finished(
-        self, turn: ClaimTurn, claimed: int | None, now: float, *, exhausted: bool = False, needs_slot: bool = False
+        self,
+        turn: ClaimTurn,
+        claimed: int | None,
+        now: float,
+        *,
+        exhausted: bool = False,
+        needs_slot: bool = False,
+        left_to_others: bool = False,
     ) -> None:
         """Records that a claim reserved `claimed` tasks; None if it failed or did not run.
 
         `exhausted` means that the claim found nothing more to claim, which counts as an empty result. `needs_slot`
         means that it left a task that only a free slot may take, so the result is empty only while no slot is free.
+        After `left_to_others`, it is empty only when each connection with a free slot has claimed its share.
 
         The connection's request continues with its remaining capacity. If it limits urgent tasks, report the new limit
         with `request`. Raises ValueError for a turn that is not running.
@@ -236,6 +244,7 @@ class ClaimScheduler:
             raise ValueError(f"claimed {claimed} of at most {turn.limit}")
         self._advance(now)
         _, connection, waitlist = self._running.pop(turn.number)
+        waitlist.passes = waitlist.passes + 1 if left_to_others else 0
         connection.last_full = claimed == turn.limit
         if not connection.last_full:
             waitlist.expects_work = waitlist.hinted_known_work
@@ -248,6 +257,8 @@ class ClaimScheduler:
                 connection.urgent_capacity = max(0, connection.urgent_capacity - claimed)
             if needs_slot and (connection.free_slots or waitlist.has_free_slot_besides(connection)):
                 waitlist.expects_work = True  # The slot became free during the claim.
+            elif waitlist.can_pass_on:
+                waitlist.expects_work = True
             elif (claimed == 0 or exhausted) and not waitlist.hinted and waitlist.members:
                 self._remember_empty(waitlist)
         self._turns.refresh([waitlist])
@@ -386,6 +397,8 @@ class ClaimScheduler:
             free_slots=connection.free_slots,
         )
         connection.freed = False
+        if waitlist.hinted:
+            waitlist.passes = 0
         waitlist.hinted = waitlist.hinted_known_work = False
         self._leave(connection)
         connection.state = RequestState.RUNNING
@@ -516,7 +529,7 @@ class ClaimScheduler:
             del waitlist.queue.application.queues[waitlist.queue.key]
 
     def _remember_empty(self, waitlist: Waitlist) -> None:
-        waitlist.empty = True
+        waitlist.empty, waitlist.passes = True, 0
         self._empty[waitlist] = None
         if len(self._empty) > self.limits.empty_answers_max:
             oldest = next(iter(self._empty))

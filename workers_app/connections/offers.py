@@ -93,6 +93,10 @@ class Offers:
         return self.capacity.worth_claiming(len(self._held) - ended)
 
     @property
+    def slots(self) -> int:
+        return self.capacity.slots
+
+    @property
     def reserve(self) -> int:
         """The part of the capacity that is beyond the worker's slots."""
         return self.capacity.reserve

@@ -73,6 +73,7 @@ def _claim_in(
         return ClaimOutcome(offers=(), reason=capacity.reason or EmptyReason.NO_WORK, retry_at=capacity.retry_at)
 
     selection = Selection(ledger, request, grants, capacity, seeks, wait_for_resource_keys=wait_for_resource_keys)
+    selection.limit_to_share(candidates)
     for round_number in range(_ROUNDS_MAX):  # One round is usually enough.
         if (selection.offers or round_number > 1) and time.monotonic() >= ends_at:
             capacity.may_have_more = True

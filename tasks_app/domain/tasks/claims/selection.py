@@ -5,7 +5,7 @@ from enum import Enum, auto
 
 from tasks_app.domain.tasks.attempts.starting import Grants
 from tasks_app.domain.tasks.claims import candidates as claim_candidates
-from tasks_app.domain.tasks.claims import lookahead, reservation
+from tasks_app.domain.tasks.claims import fronts, lookahead, reservation
 from tasks_app.domain.tasks.claims.capacity import Capacity
 from tasks_app.domain.tasks.claims.ready_index import Seek
 from tasks_app.domain.tasks.claims.reservation import LockedCandidates, ResourcePermits
@@ -44,6 +44,17 @@ class Selection:
         self._permits = ResourcePermits(ledger.tx, wait=wait_for_resource_keys)
         self._suspects = Suspects(ledger, request.claimant)
         self._tried: set[str] = set()
+        self._left_to_others = False
+
+    def limit_to_share(self, candidates: Sequence[Candidate]) -> None:
+        """Lowers the capacity to the worker's share, unless an old snapshot makes counting tasks slow."""
+        capacity = self._capacity
+        within_reach = candidates[: min(capacity.remaining, sum(capacity.by_queue.values()))]
+        if self._request.share is None or not within_reach or fronts.current() is not None:
+            return
+        share = self._request.share(self._ledger.tx, within_reach)
+        if share < len(within_reach):
+            capacity.remaining, self._left_to_others = share, True
 
     def postpone_leading_suspects(self) -> bool:
         """Postpones the suspects that follow a postponed one, and returns whether there were any.
@@ -94,6 +105,7 @@ class Selection:
             retry_at=capacity.retry_at if capacity.remaining > 0 else None,  # A full claim was not held back by a rate.
             may_have_more=capacity.may_have_more or permits.skipped_a_resource_key or self._suspects.postponed_any,
             needs_free_slot=capacity.fairness.needs_free_slot,
+            left_to_others=self._left_to_others,
             is_unlimited=not limits.has_any_limit and not permits.has_resource_keys,
             has_start_rate=limits.has_start_rate,
         )

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import NamedTuple
 
+from tasks_app.databases.transactions import Tx
 from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.rules.attempt_items import Claimant, Starter
 
@@ -39,6 +40,8 @@ class Candidate(NamedTuple):
 # A policy that chooses which candidates a claim takes, and so decides what is fair.
 # Its arguments are the candidates, the limit, the weights by queue, and how many of the chosen may be urgent.
 Allocate = Callable[[Sequence[Candidate], int, Mapping[str, int], int], list[Candidate]]
+# Takes the candidates that a claim has room for, and returns how many it may take. The rest are left to other workers.
+Share = Callable[[Tx, Sequence[Candidate]], int]
 
 
 def in_order(
@@ -78,6 +81,7 @@ class ClaimRequest:
     free_slots: int = 0
     slow_keys: frozenset[tuple[str, str | None]] = frozenset()
     is_speculative: bool = False
+    share: Share | None = None
 
     @property
     def is_empty(self) -> bool:
@@ -110,5 +114,6 @@ class ClaimOutcome:
     retry_at: int | None = None  # when a start rate or hold that cut the claim short allows another start, if known
     may_have_more: bool = False  # more tasks may be claimable right now
     needs_free_slot: bool = False  # the next task has a slow key, and may not wait in the reserve
+    left_to_others: bool = False  # it had room for more tasks than its `share`
     is_unlimited: bool = False  # no limit or resource key applied, so finishing a task unblocks no other
     has_start_rate: bool = False  # on the application or on any of the queues

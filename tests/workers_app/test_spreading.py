@@ -1,0 +1,140 @@
+"""Idle workers share a burst, on one server and on two."""
+
+import signal
+from collections.abc import Iterator, Sequence
+from unittest.mock import Mock
+
+import pytest
+
+from tasks_app.domain.tasks.claims.values import Candidate
+from tests.support.fixtures import RunningOrbit, Site
+from tests.support.waiting import eventually
+from tests.workers_app.nodes import SAFE, WITHOUT_MAINTENANCE, Node, Worker, serving
+from tests.workers_app.scheduling import claimant
+from workers_app.claiming.peers import Demand, Peers, Slots
+from workers_app.claiming.spreading import SUSPENSION_SECONDS, Spreading, even_share
+
+Servers = tuple[RunningOrbit, RunningOrbit]
+
+
+@pytest.fixture(scope="module")
+def servers(orbit_site: Site) -> Iterator[Servers]:
+    """Their scan cycle is a minute, so it explains no offer."""
+    slow = {"ORBIT_SCAN_CYCLE_MS": "60000", "ORBIT_RESERVATION_MS": "120000", "ORBIT_LEASE_MS": "180000"}
+    arguments = (*WITHOUT_MAINTENANCE, "--drain-timeout", "1")
+    with serving(orbit_site, *arguments, **slow) as first, serving(orbit_site, *arguments, **slow) as second:
+        yield first, second
+
+
+@pytest.fixture
+def nodes(servers: Servers, request: pytest.FixtureRequest) -> Iterator[tuple[Node, Node]]:
+    first, second = servers
+    tenant = getattr(first, getattr(request, "param", "aged"))
+    with Node(first, tenant) as here, Node(second, tenant, here.queue_id) as there:
+        yield here, there
+
+
+def idle(workers: list[Worker]) -> list[Worker]:
+    assert workers[-1].receive_for(0.25) == []
+    return workers
+
+
+def shares(workers: Sequence[Worker], total: int) -> list[int]:
+    """Returns how many offers each worker has, once that many have arrived."""
+    counts = [0] * len(workers)
+
+    def have_arrived() -> bool:
+        for number, worker in enumerate(workers):
+            counts[number] += sum(message["type"] == "offer" for message in worker.receive_for(0.01))
+        return sum(counts) == total
+
+    eventually(have_arrived, 30, describe=lambda: counts)
+    return counts
+
+
+@pytest.mark.each_engine
+class TestServers:
+    @pytest.mark.parametrize(
+        ("nodes", "places", "capacity", "fields"),
+        [
+            pytest.param("aged", (0, 0, 0), 10, {}, id="one server"),
+            pytest.param("aged", (0, 1, 1), 10, {}, id="two servers", marks=pytest.mark.smoke),
+            pytest.param("aged", (0, 0, 1), 8, {}, id="more tasks than one claim reads"),
+            pytest.param("aged", (0, 0, 1), 100, {"retry": SAFE}, id="started by the claim"),
+            pytest.param("aged", (0, 0, 1), 10, {"fairness_key": "k"}, id="fairness key"),
+            pytest.param("strict", (0, 0, 1), 10, {"priority": 1}, id="strict"),
+        ],
+        indirect=["nodes"],
+    )
+    def test_idle_workers_share_a_batch(self, nodes, places, capacity, fields) -> None:
+        workers = idle([nodes[place].worker(capacity=capacity, start_on_offer=True) for place in places])
+        nodes[0].submit_many(9, **fields)
+        assert shares(workers, 9) == [3, 3, 3]
+
+    @pytest.mark.parametrize("places", [(0, 0, 0), (0, 1)], ids=["one server", "two servers"])
+    def test_idle_workers_share_single_tasks(self, nodes, places) -> None:
+        workers = idle([nodes[place].worker(capacity=10) for place in places])
+        for _ in range(9):
+            nodes[0].submit()
+        assert max(shares(workers, 9)) <= 5
+
+    def test_a_worker_takes_the_tasks_that_it_left_to_a_frozen_server(self, nodes) -> None:
+        here, there = nodes
+        worker, _ = idle([node.worker(capacity=10) for node in nodes])
+        there.server.signal(signal.SIGSTOP)
+        try:
+            here.submit_many(9)
+            assert shares([worker], 9) == [9]
+        finally:
+            there.server.signal(signal.SIGCONT)
+
+
+IDLE = Slots(held=0, total=10)
+
+
+@pytest.mark.parametrize(
+    ("own", "waiting", "peers", "expected"),
+    [
+        (IDLE, 10, [IDLE, IDLE], 4),
+        (IDLE, 30, [IDLE, IDLE], 10),
+        (IDLE, 9, [Slots(0, 1)], 8),
+        (IDLE, 9, [Slots(2, 2)], 9),
+        (IDLE, 6, [Slots(4, 10)], 5),
+        (Slots(4, 10), 4, [IDLE], 0),
+        (Slots(4, 10), 1, [Slots(4, 10)], 1),
+    ],
+)
+def test_shares_even_out_the_held_tasks_within_each_workers_slots(own, waiting, peers, expected) -> None:
+    assert even_share(own, Demand(waiting, peers)) == expected
+
+
+@pytest.fixture
+def peers() -> Mock:
+    """The database has nine waiting tasks and two idle peers."""
+    return Mock(Peers, demand=Mock(return_value=Demand(9, [IDLE, IDLE])))
+
+
+def share_of(spreading: Spreading, tasks: range, *, now: float, held: int = 0, tier: int = 0) -> int:
+    candidates = [Candidate(tier, number, 0, str(number), "q") for number in tasks]
+    return spreading.for_claim(("q",), Slots(held, 10), now)(Mock(), candidates)
+
+
+@pytest.mark.parametrize(
+    ("tasks", "held", "ended", "tier"),
+    [(1, 3, 0, 0), (1, 9, 0, -1), (1, 6, 1, 0), (10, 0, 10, 0)],
+    ids=["lone task", "urgent task", "stream", "backlog"],
+)
+def test_a_claim_outside_a_burst_takes_everything_without_a_read(peers, tasks, held, ended, tier) -> None:
+    spreading = Spreading(claimant(), peers, patience_seconds=1)
+    spreading.attempts_ended(ended, now=0)
+    assert share_of(spreading, range(tasks), now=0.5, held=held, tier=tier) == tasks
+    peers.demand.assert_not_called()
+
+
+def test_peers_that_take_nothing_are_left_nothing_for_a_while(peers) -> None:
+    spreading = Spreading(claimant(), peers, patience_seconds=1)
+    spreading.attempts_ended(100, now=-2)
+    assert share_of(spreading, range(9), now=0) == 3
+    assert share_of(spreading, range(3, 9), now=1, held=3) == 6
+    assert share_of(spreading, range(10, 19), now=2) == 9
+    assert share_of(spreading, range(20, 29), now=1 + SUSPENSION_SECONDS) == 3

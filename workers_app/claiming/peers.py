@@ -1,0 +1,81 @@
+"""Reads how busy a worker's peers are: the other workers, on any node, that could run the tasks of its claim."""
+
+from collections import Counter
+from collections.abc import Collection, Sequence
+from typing import Final, NamedTuple
+
+from tasks_app.databases.dialect import placeholders
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain.tasks.wait_reasons import Worker
+from tasks_app.instants import US_PER_SECOND
+from tasks_app.rules.attempt_items import Claimant
+from tasks_app.states import Lane
+from workers_app.connected_workers import workers_at
+
+_CACHED_US: Final = US_PER_SECOND
+
+
+class Slots(NamedTuple):
+    """The slots of one worker."""
+
+    held: int
+    total: int
+
+
+class Demand(NamedTuple):
+    waiting: int  # ready tasks, counted up to the number that would fill every worker
+    peers: Sequence[Slots]
+
+
+class Peers:
+    """Any thread may call it. The cache has no lock, because a race only makes an entry a second out of date."""
+
+    def __init__(self) -> None:
+        self._workers: dict[str, tuple[int, list[Worker]]] = {}  # by namespace, with the time of the read
+
+    def forget(self, namespace_id: str) -> None:
+        self._workers.pop(namespace_id, None)
+
+    def demand(self, tx: Tx, claimant: Claimant, queue_ids: Collection[str]) -> Demand | None:
+        """Returns the tasks that wait in these queues and the slots of the peers, or None if there is no peer."""
+        workers = {worker.session_id: worker for worker in self._connected(tx, claimant.namespace_id)}
+        own = workers.pop(claimant.session_id, None)
+        if own is None or not (peers := [one for one in workers.values() if _can_replace(one, own, queue_ids)]):
+            return None
+        served = {queue_id for peer in peers for queue_id in peer.queue_ids}
+        counts = _count_tasks(tx, served, queue_ids, waiting_max=sum(one.capacity for one in (own, *peers)))
+        slots = [Slots(counts[peer.session_id], peer.capacity - peer.normal_reserved_slots) for peer in peers]
+        return Demand(counts[None], slots)
+
+    def _connected(self, tx: Tx, namespace_id: str) -> list[Worker]:
+        read_at, workers = self._workers.get(namespace_id, (0, []))
+        if not 0 <= tx.now_us - read_at < _CACHED_US:
+            workers = workers_at(tx.now_us, [namespace_id])
+            self._workers[namespace_id] = tx.now_us, workers
+        return workers
+
+
+def _can_replace(other: Worker, own: Worker, queue_ids: Collection[str]) -> bool:
+    has_features = other.resource_keys >= own.resource_keys and other.steps >= own.steps
+    return has_features and other.queue_ids.issuperset(queue_ids) and other.handlers >= own.handlers
+
+
+def _count_tasks(
+    tx: Tx, held_in: Collection[str], waiting_in: Collection[str], *, waiting_max: int
+) -> Counter[str | None]:
+    """Counts the held tasks by session, and the waiting ones under None.
+
+    It takes one statement, so a task that another node claims meanwhile is counted exactly once.
+    """
+    tasks = f"FROM orbit_task{tx.dialect.force_index('task_to_claim')} WHERE queue_id IN"
+    held = f"SELECT session_id, COUNT(*) {tasks} ({placeholders(held_in)}) AND state = %s GROUP BY session_id"
+    claimable = f"state = 'READY' AND lane IN ({Lane.OPEN.value}, {Lane.KEYED.value})"
+    waiting = f"SELECT 1 AS one {tasks} ({placeholders(waiting_in)}) AND {claimable} LIMIT %s"
+    rows = tx.rows(
+        f"{held} UNION ALL {held} UNION ALL SELECT NULL, COUNT(*) FROM ({waiting}) w",  # noqa: S608
+        [*held_in, "RESERVED", *held_in, "RUNNING", *waiting_in, waiting_max],
+    )
+    counts: Counter[str | None] = Counter()
+    for session_id, count in rows:
+        counts[session_id] += count
+    return counts

@@ -64,9 +64,6 @@ class SequenceOperator:
             unfinished = orbit.rows(f"{tasks} AND finished_at IS NULL")
         self._stage.result.broken += [f"at work: {fault}" for fault in audit_heads(members, rechecked)]
         self.looks += any(one.is_waiting for one in members)
-        for task_id, revision in halting:
-            # A task always gets the same decision. After a dismissal, a delayed replay would join the sequence's end.
-            self._post("replay" if random.Random(task_id).random() < REPLAYED else "dismiss", task_id, revision)
         if self._is_clearing:
             for queue_id in self.queues.values() if unfinished else ():
                 if (answer := self._api.post("/v1/tasks:cancel", {"queue_id": queue_id})).status != 503:
@@ -74,6 +71,9 @@ class SequenceOperator:
         # After the last fault, a cancel could hide that a sequence is stuck.
         elif unfinished and self._dice.random() < CANCELED and not self._stage.stopped.is_set():
             self._post("cancel", *self._dice.choice(unfinished))
+        for task_id, revision in halting:
+            # A task always gets the same decision. After a dismissal, a delayed replay would join the sequence's end.
+            self._post("replay" if random.Random(task_id).random() < REPLAYED else "dismiss", task_id, revision)
 
     def _post(self, action: str, task_id: str, revision: int) -> None:
         path = f"/v1/tasks/{task_id}:{action}"

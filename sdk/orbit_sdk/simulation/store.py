@@ -16,7 +16,7 @@ from orbit_sdk.encoding.instants import format_instant, parse_instant
 from orbit_sdk.encoding.jsoncodec import Numbers, canonical, decode
 from orbit_sdk.encoding.typed_json import Model
 from orbit_sdk.encoding.wire import without_none
-from orbit_sdk.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
+from orbit_sdk.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS, SIGNAL_PREFIX
 from orbit_sdk.models.events import Event
 from orbit_sdk.models.tasks import Receipt
 from orbit_sdk.shared.call_digests import different_options
@@ -113,6 +113,7 @@ class TaskRow:
     cancel_requested: bool = False
     replayed_from: str | None = None
     replayed_as: str | None = None
+    inherits_children: bool = False  # It is a replay that has kept steps of its original.
     superseded_by: str | None = None
     dismissed: bool = False
     sensitive: bool | None = None
@@ -703,6 +704,7 @@ class Store:
                     one: got["task_id"] for (kind, one), (_, got) in self.records.items() if kind == "task.submit"
                 }
                 task.steps = source.steps | unrecorded_parts(task_id, submits, source.steps, source.steps.get)
+                task.inherits_children = any(not name.startswith(SIGNAL_PREFIX) for name in task.steps)
             parent = self.tasks.get(source.parent_task_id or "")
             if parent is not None and parent.state not in ENDS:
                 task.parent_task_id = parent.task_id

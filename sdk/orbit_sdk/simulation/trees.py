@@ -9,19 +9,28 @@ from orbit_sdk.states import ENDS, TaskState
 
 
 def child_counts(store: Store, task: TaskRow) -> dict[str, int]:
-    return by_outcome(Counter(one.state.value for one in _children_and_replays(store, task) if not one.replayed_as))
+    children = _inherited(store, task) + _children_and_replays(store, task)
+    return by_outcome(Counter(one.state.value for one in children if not one.replayed_as))
 
 
 def cancel_tree(store: Store, root: TaskRow) -> TaskRow:
     if root.state is TaskState.UNKNOWN:
         raise Refused("FAILED_PRECONDITION", f"the task is {root.state}")
-    left = [root]
+    left = [root, *_inherited(store, root)]
     while left:
         task = left.pop(0)
         if task.state not in ENDS and task.state is not TaskState.UNKNOWN:
             store.stop(task)
         left += _children_and_replays(store, task)
     return root
+
+
+def _inherited(store: Store, task: TaskRow) -> list[TaskRow]:
+    found: list[TaskRow] = []
+    while task.replayed_from and task.inherits_children:
+        task = store.tasks[task.replayed_from]
+        found += _children_and_replays(store, task)
+    return found
 
 
 def _children_and_replays(store: Store, task: TaskRow) -> list[TaskRow]:

@@ -4,6 +4,9 @@ import pytest
 
 from tasks_app.models import Event, Task
 from tasks_app.rules.endings import Report
+from tests.support.domain.retention import in_days as in_days
+from tests.support.domain.retention import prune
+from tests.tasks_app import books
 from tests.tasks_app import factories as f
 from tests.tasks_app.api.callers import Caller
 
@@ -19,8 +22,8 @@ def cancel_tree(caller, task):
     return caller.post(f"/v1/tasks/{f.id_of(task)}:cancel-tree", {"reason": "withdrawn"})
 
 
-def replay(caller, task):
-    return caller.post(f"/v1/tasks/{f.id_of(task)}:replay", {}, key=f.id_of(task)).expect(201).data["task"]["task_id"]
+def replay(caller, task, **body):
+    return caller.post(f"/v1/tasks/{f.id_of(task)}:replay", body, key=f.id_of(task)).expect(201).data["task"]["task_id"]
 
 
 def running_child(tenant, parent):
@@ -80,3 +83,44 @@ def test_a_refusal_changes_nothing(caller, parent):
     cancel_tree(caller, parent).expect(409)
 
     assert f.state(child) == "READY"
+
+
+@pytest.mark.parametrize("steps", [True, False])
+def test_replays_inherit_children_with_the_steps(caller, parent, steps):
+    child = f.submit_child(caller.tenant, parent)
+    f.step(parent, "gather 1", result="null")
+    f.finish(parent, Report.FAILED)
+    f.cancel(caller.tenant, first := replay(caller, parent))
+    second = replay(caller, first, steps=steps)
+    assert counts(caller, second) == ((1, 0, 0, 1) if steps else (0, 0, 0, 0))
+
+    cancel_tree(caller, second).expect(200)
+
+    assert f.state(child) == ("CANCELED" if steps else "READY")
+
+
+def test_run_now_neither_escapes_nor_undoes_a_cancel(caller, parent):
+    def run_now(task_id):
+        return caller.post(f"/v1/tasks/{task_id}:run-now", {"revision": str(f.row(task_id).revision)})
+
+    early, late = (f.submit_child(caller.tenant, parent, delay_ms=3_600_000) for _ in range(2))
+    run_now(early).expect(200)
+    assert counts(caller, parent) == (2, 0, 0, 2)
+
+    cancel_tree(caller, parent).expect(200)
+
+    run_now(late).expect(409)
+    assert counts(caller, parent) == (2, 0, 2, 0)
+
+
+def test_a_pruned_child_is_left_out(caller, parent, in_days, monkeypatch):
+    monkeypatch.setattr(books, "assert_balanced", lambda: None)  # The books do not allow for retention.
+    f.finish(running_child(caller.tenant, parent))
+    f.submit_child(caller.tenant, parent)
+    f.finish(parent, Report.FAILED)
+    in_days(31, prune)
+    assert counts(caller, parent) == (1, 0, 0, 1)
+
+    cancel_tree(caller, parent).expect(200)
+
+    assert counts(caller, parent) == (1, 0, 1, 0)

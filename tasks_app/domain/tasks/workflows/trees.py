@@ -22,6 +22,7 @@ from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tasks.workflows.children import CANCEL_BATCH
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import Event, Task
+from tasks_app.shared.child_counts import with_continued_originals
 from tasks_app.states import FINAL_STATES, EventType, TaskState
 
 _MARK: Final = "tree"
@@ -85,7 +86,8 @@ def _latest_request(row: TaskRow) -> dict[str, Any]:
 def _generations(principal: Principal, task_id: str) -> Iterator[list[_Member]]:
     """Yields the cancelable descendants, level by level. A replay is one level below its original."""
     columns = ", ".join(f"t.{name}" for name in _Member._fields)
-    parents = [task_id]
+    with reading() as tx:
+        parents = with_continued_originals(tx.rows, task_id)
     replays: list[str] = []
     while parents:
         rows: list[Any] = []

@@ -47,6 +47,20 @@ def test_a_canceled_job_runs_no_more_children(orbit):
     assert [call.args for call in orbit.enqueued(part)] == [(1,), (0,), (2,), (3,)]
 
 
+@pytest.mark.parametrize("steps", [True, False])
+def test_a_replay_inherits_children_with_the_steps(orbit, steps):
+    original = job.enqueue([1, 0])
+    orbit.run_pending()
+    child = orbit.replay_task("part", next(orbit.list_tasks(dead=True, handler=part.module_path)).task_id)
+    replay = job.get_result(orbit.replay_task("job", orbit.get_task(original.id).task_id, steps=steps).task_id)
+    assert replay.child_counts() == (ChildCounts(2, 1, 0, 1) if steps else ChildCounts(0, 0, 0, 0))
+
+    replay.cancel(children=True)
+    orbit.run_pending()
+
+    assert orbit.get_task(child.task_id).state == ("CANCELED" if steps else "FAILED")
+
+
 def test_a_rollback_undoes_the_cancel(orbit):
     result = job.enqueue([1, 2])
     orbit.run_pending(limit=1)

@@ -12,7 +12,9 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, S
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 from functools import cached_property, partial
+from numbers import Real
 from typing import Any, TypeVar, Unpack
 
 from orbit_sdk.client.driven import adrive, drive
@@ -131,6 +133,7 @@ class Context:
         self._cancelled: threading.Event | None = None
         self._published: Counter[str | None] = Counter()  # by the step that made the call, if any
         self._conflicts: list[IdempotencyConflict] = []  # of calls of `publish` without a key
+        self._ungathered: str | None = None  # the handler of a `child` that no `gather` has followed
         self._lock = threading.Lock()
 
     def __repr__(self) -> str:
@@ -207,20 +210,22 @@ class Context:
 
     # -- Reporting
 
-    def progress(self, percent: int, message: str | None = None) -> None:
-        """Report progress from 0 to 100.
+    def progress(self, percent: float | Decimal, message: str | None = None) -> None:
+        """Report progress from 0 to 100. A fractional percentage is rounded down.
 
         The first report is sent immediately. After that, the latest is sent about once a second, so it is safe to call
         in a loop. Raises InvalidRequest if the percentage is out of range or the message exceeds 1000 characters.
         """
-        if type(percent) is not int or not 0 <= percent <= 100:
-            raise InvalidRequest("percent", "must be an integer from 0 to 100")
+        number: Any = float(percent) if isinstance(percent, Decimal) else percent
+        is_number = isinstance(number, Real) and not isinstance(number, bool)
+        if not is_number or not 0 <= number < 101:  # A sum of floats can end just above 100.
+            raise InvalidRequest("percent", "must be a number from 0 to 100")
         if message is not None:
             with self.task.masking():
                 message = clean_message(message)
             if len(message) > PROGRESS_MESSAGE_LENGTH_MAX:
                 raise InvalidRequest("message", f"must be at most {PROGRESS_MESSAGE_LENGTH_MAX} characters long")
-        self._report_progress((percent, message))
+        self._report_progress((int(number), message))
 
     @cached_property
     def log(self) -> logging.LoggerAdapter[logging.Logger]:
@@ -292,6 +297,10 @@ class Context:
 
     def _step(self, options: StepOptions, name: str, function: StepFunction, /, *args: Any, **kwargs: Any) -> Any:
         steps = self._require_steps()
+        if isinstance(name, str) and name in steps.done:
+            self._ungathered = None  # The skipped function may have gathered it.
+        elif not callable(function):
+            raise _not_callable(name, function)
         if inspect.iscoroutinefunction(function) and not steps.in_coroutine:
             raise ConfigError(f"step {name!r} is a coroutine function: define the task with `async def` and await it")
         once, reconcile = options.once, options.declaration(name, args, kwargs)
@@ -493,6 +502,7 @@ class Context:
         The `debounce` and `unique` of a task's definition do not apply, because the parent needs this child's result.
         """
         child = build_child(self, handler, payload, options)
+        self._ungathered = child.handler
         return replace(child, debounce=options.get("debounce"), unique_key=None)
 
     def gather(
@@ -517,7 +527,9 @@ class Context:
         timestamps get the earlier children's results, and a warning is logged.
         """
         site = call_site(inspect.currentframe()) if name is None else name
-        return self._run(self._gather(adopt(self, children), return_exceptions, name, site, strict))
+        adopted = adopt(self, children)
+        self._ungathered = None
+        return self._run(self._gather(adopted, return_exceptions, name, site, strict))
 
     def _gather(
         self, children: list[SubmitTask], return_exceptions: bool, name: str | None, site: str, strict: bool
@@ -577,6 +589,14 @@ class Context:
         with self._lock:
             self._published[step] += 1
             return f"child:{self.task.task_id}:{scope}{self._published[step]}"
+
+
+def _not_callable(name: str, given: object) -> TypeError:
+    if hasattr(given, "enqueue"):
+        kind, hint = "a task", "pass its .enqueue to start it, or use gather([context.child(...)]) to wait for it"
+    else:
+        kind, hint = type(given).__name__, f"write step({name!r}, function, *args), without calling the function"
+    return TypeError(f"step {name!r} needs a function, not {kind}: {hint}")
 
 
 class AttemptState:

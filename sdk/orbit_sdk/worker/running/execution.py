@@ -112,6 +112,12 @@ class _Ending:
 
     def conclude(self, report: Report, *errors: BaseException) -> Report:
         self.announce(lambda: report)
+        if report.outcome == "SUCCEEDED" and self.context._ungathered is not None:
+            self.context.log.warning(
+                "The child %s was never gathered, and child() alone submits nothing. "
+                "Pass it to gather(), or use publish() to submit it without waiting.",
+                self.context._ungathered,
+            )
         steps = self.context._steps
         release_locals(
             *errors, *self.context._conflicts, *(() if steps is None else steps.errors), keep=self.outer_error

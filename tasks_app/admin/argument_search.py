@@ -51,6 +51,12 @@ def looks_like_argument(term: str) -> bool:
     return bool(_NUMBER.fullmatch(term) or _NAMED.fullmatch(term))
 
 
+def value_of_named(term: str) -> str | None:
+    """Returns the `22` of `order_id=22`, or None if the term has no name."""
+    named = _NAMED.fullmatch(term)
+    return named[2] if named else None
+
+
 def _literals(typed: str) -> list[str]:
     """Returns the JSON texts that a typed value can stand for. Quotes limit it to strings."""
     quoted = _QUOTED.fullmatch(typed)

@@ -1,6 +1,8 @@
 """The task search finds whole arguments, and says what it covered if it finds nothing."""
 
+import html
 import json
+import re
 from urllib.parse import urlencode
 from uuid import UUID
 
@@ -74,3 +76,13 @@ def test_an_empty_search_names_its_period_and_suggests_tags(world: World, operat
     for query, period in periods.items():
         page = text(operator.get(f"{TASKS}?{query}"))
         assert [one for one in periods.values() if one in page] == [period] and "give them a tag" in page
+
+
+@pytest.mark.parametrize("value", [22, "<b>"])
+def test_an_empty_search_by_name_offers_the_value_alone(world: World, operator, value):
+    positional = submit(world.tenant, payload=call(value))
+
+    page = operator.get(TASKS, {"q": f"order_id={value}", "made": "1h"}).content.decode()
+
+    (address,) = re.findall(f'href="([^"]+)">Search for “{html.escape(str(value))}”', page)
+    assert "made=1h" in address and found(operator, html.unescape(address)) == [positional]

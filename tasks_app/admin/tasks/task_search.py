@@ -5,13 +5,14 @@ from typing import Final
 
 from django.db.models import Q, QuerySet
 from django.http import HttpRequest
+from django.utils.html import format_html
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app.admin import argument_search, filters
 from tasks_app.admin.actions import operator_of_request
 from tasks_app.admin.json_search import json_contains, json_contains_in_any_case, payload_contains
-from tasks_app.admin.paging import SEARCH_MODE, KeysetChangeList, scan_of
+from tasks_app.admin.paging import AFTER, BEFORE, SEARCH_MODE, KeysetChangeList, scan_of
 from tasks_app.admin.search import Match, SearchMode, few_values, match_any, span_of
 from tasks_app.admin.tasks.sequences import places
 from tasks_app.admin.tasks.task_filters import (
@@ -66,6 +67,10 @@ def empty_search_notes(request: HttpRequest, listing: KeysetChangeList) -> list[
     if scan.search_mode in (_ARGUMENT_MODE, _TEXT_MODE):
         limit = gettext("It looked for a whole argument in the first %(count)s characters of each payload.")
         notes.append(limit % {"count": f"{argument_search.PAYLOAD_CHARACTERS_MAX:,}"})
+        if value := argument_search.value_of_named(listing.query.strip()):
+            address = listing.get_query_string({"q": value, SEARCH_MODE: _ARGUMENT_MODE, AFTER: None, BEFORE: None})
+            offer = gettext("Search for “%(value)s” to include positional arguments.") % {"value": value}
+            notes.insert(0, format_html('<a class="orbit-link" href="{}">{}</a><br>', address, offer))
     return [*notes, gettext("To find all tasks of one order or user, give them a tag such as “order:22”.")]
 
 

@@ -6,7 +6,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from orbit_sdk.contrib.django.compat import package
 from tests.guides.examples import guide
 from tests.support.databases import private_database
 from tests.support.fixtures import copy_schema
@@ -23,6 +22,7 @@ EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
 MODELS = """
 import time
 from django.db import models
+from orbit_sdk import Fail
 
 class Order(models.Model):
     email = models.TextField()
@@ -31,6 +31,8 @@ class Order(models.Model):
     def save(self, **options):
         if self.email == "slow":  # A part with such rows outlasts the test, unless it is canceled.
             time.sleep(1)
+        if self.email == "broken" and not Order.objects.filter(email="repaired").exists():
+            raise Fail("BROKEN", "not repaired yet")
         super().save(**options)
 """
 URLS = """
@@ -58,13 +60,13 @@ def append(path, *parts):
 def write_shop(folder):
     imports, tags = guide("imports").code, guide("tags").code
     export = guide("results").code("def export(")
-    views = imports("def show_import").replace("from django.tasks", f"from {package}")
+    views = imports("def show_import")
     append(folder / "__init__.py")
     append(folder / "models.py", MODELS)
     append(folder / "tasks.py", imports("def import_orders"), tags("def pack"), export, "export_one = print")
     append(folder / "views.py", views, "from shop.tasks import export", tags("def my_jobs"))
     append(folder / "templates/shop/import.html", imports("<progress"))
-    append(folder / "templates/shop/my_jobs.html", tags("for job in jobs"))
+    append(folder / "templates/shop/my_jobs.html", tags("<ul>"))
 
 
 @pytest.fixture(scope="module")
@@ -83,7 +85,8 @@ def shop(tmp_path_factory, django_db_setup, django_db_blocker):
         stack.callback(orbit.process.terminate)
         orbit.wait_until_ready()
         web = project.web(no_proxy="127.0.0.1")
-        yield SimpleNamespace(url=f"http://127.0.0.1:{web('server.server_port')}", web=web, output=orbit.output)
+        url = f"http://127.0.0.1:{web('server.server_port')}"
+        yield SimpleNamespace(url=url, web=web, output=orbit.output)
 
 
 @pytest.fixture
@@ -142,6 +145,22 @@ def test_the_cancel_button_stops_running_and_waiting_parts(shop, visit, picture)
     assert shop.web(f"{SHOP}.Order.objects.filter(total=2).count()") == 500
 
 
+def test_the_page_follows_a_replayed_import(shop, visit):
+    page = visit("/imports/")
+    upload(page, "fast,3\n" * 500 + "broken,3\n")
+    page.wait_for_selector("text=Failed")
+    shop.web(f"{SHOP}.Order.objects.create(email='repaired', total=0).pk")
+
+    client = f"{SHOP}.import_orders.get_backend().client"
+    for name in ("import_part", "import_orders"):
+        failed = shop.web(f"next({client}.list_tasks(dead=True, handler='shop.tasks.{name}')).task_id")
+        replay = shop.web(f"{client}.replay_task({name!r}, {failed!r}).task_id")
+        shop.web(f"{SHOP}.{name}.get_result({replay!r}).wait({SECONDS}).id")
+
+    page.reload()
+    assert page.locator("p").all_inner_texts() == ["2 of 2 parts imported", "Succeeded"]
+
+
 def test_users_see_only_their_own_jobs(visit):
     page = visit("/")
 
@@ -166,7 +185,13 @@ def test_an_operator_finds_the_tasks_of_one_order(shop, visit, picture):
             page.press("#searchbar", "Enter")
         assert rows.count() == count, words
 
+    page.goto("/orbit/admin/tasks_app/task/?q=customer_id%3D22")
+    picture(page, "recipe-positional")
     with page.expect_navigation():
-        page.get_by_role("link", name="order:22", exact=True).click()
+        page.get_by_role("link", name="Search for “22”").click()
+    assert rows.count() == 2
+
+    with page.expect_navigation():
+        page.get_by_role("link", name="order:22", exact=True).first.click()
     assert rows.all_inner_texts() == ["shop.tasks.export", "shop.tasks.pack", "shop.tasks.pack"]
     picture(page, "recipe-order")

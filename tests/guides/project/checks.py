@@ -210,6 +210,12 @@ def tags(page):
     equal((job.args, job.tags), ([["1", "2"]], ("user:7",)))
     ended(job)
     contains(template.render(Context({"jobs": page["my_jobs"](request)})), "Successful")
+    sent(canceled := delayed(tasks.export.using(tags="user:7"), []))
+    canceled.cancel()
+    original = ended(canceled, "CANCELED")
+    contains(template.render(Context({"jobs": page["my_jobs"](request)})), "Canceled")
+    replay = orbit.replay_task("my-jobs", original.task_id)
+    equal([one.metadata["task_id"] for one in page["my_jobs"](request)], [replay.task_id, sent(job).task_id])
     packing = delayed(tasks.pack, page["order"].pk)
     page.run("cancel_all")
     ended(packing, "CANCELED")
@@ -284,6 +290,8 @@ def steps(page):
     page.run("def fulfil(context", since="result_id =")
     done = ended(tasks.fulfil.get_result(page["result_id"]))
     equal(done.result, {"payment": "paid", "labels": ["label 1", "label 2"], "decision": "approved", "by": "ada"})
+    page.run("def fulfil(context", since="# Later", result_id=ended(tasks.load.enqueue(1)).task_id, fulfil=tasks.load)
+    contains(page["message"], "no longer")
     equal(ended(tasks.load.enqueue(1)).result, [1, 2])
     equal(ended(tasks.pay.enqueue(tasks.ORDER_WITH_BAD_CARD)).result, "wallet")
     unknown = ended(tasks.fulfil.enqueue(tasks.ORDER_WITHOUT_ANSWER), "UNKNOWN")
@@ -294,6 +302,8 @@ def steps(page):
 
 
 def testing(page):
+    with as_in_a_test_case():
+        page.run("list_halted_sequences", orbit_in_memory=orbit_in_memory)
     with as_in_a_test_case():
         page.run("orbit.enqueued", orbit_in_memory=orbit_in_memory)
     with as_in_a_test_case():
@@ -351,13 +361,14 @@ def workflow_patterns(page):
         review.signal(f"draft {number}", {"final": number == 2})
     equal(ended(review).result, 2)
     with as_in_a_test_case(), orbit_in_memory() as memory:
-        watching, reminding = tasks.watch.enqueue(1), tasks.remind.enqueue(1)
+        watching, reminding = tasks.watch.enqueue(1), tasks.remind.using(tags="order:1").enqueue(1)
         for seconds in [300] * 101 + [2 * 86_400]:
             memory.advance(seconds)
             memory.run_pending()
         reminding.signal("rejected")
         memory.run_pending()
         equal(memory.get_task(reminding.id).result, [1, "rejected"])
+        contains([one.handler for one in memory.list_tasks(tag="order:1")], "shop.tasks.send_reminder")
         equal(memory.get_task(memory.get_task(watching.id).result["continued_as"]).state, "SCHEDULED")
 
 

@@ -1,6 +1,8 @@
 """Receives the frames of one connection to `/v1/events/connect`. Its end is always an OrbitError."""
 
 import asyncio
+import os
+import sys
 from collections.abc import AsyncGenerator, Generator, Iterator
 from contextlib import AsyncExitStack, ExitStack, contextmanager
 from typing import Any
@@ -28,8 +30,13 @@ def frames(credentials: Credentials, subscription: Subscription, seconds: float)
     with _translated_errors(credentials, subscription), ExitStack() as stack:
         with HiddenFrames():
             websocket = stack.enter_context(connect(**_options(credentials, subscription, seconds)))
-        while True:
-            yield websocket.recv(HEARTBEAT_SECONDS + seconds)
+        pid = os.getpid()
+        try:
+            while True:
+                yield websocket.recv(HEARTBEAT_SECONDS + seconds)
+        finally:
+            if sys.is_finalizing() or os.getpid() != pid:
+                stack.pop_all()  # Closing would wait forever for the connection's thread, which no longer runs.
 
 
 async def async_frames(

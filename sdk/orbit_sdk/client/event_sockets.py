@@ -4,7 +4,7 @@ import asyncio
 import os
 import sys
 from collections.abc import AsyncGenerator, Generator, Iterator
-from contextlib import AsyncExitStack, ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from websockets.asyncio.client import connect as async_connect
@@ -44,14 +44,15 @@ async def async_frames(
 ) -> AsyncGenerator[str | bytes, None]:
     """The async form of `frames`."""
     with _translated_errors(credentials, subscription):
-        async with AsyncExitStack() as stack:
-            with HiddenFrames():
-                options = await asyncio.to_thread(_options, credentials, subscription, seconds)
-                websocket = await stack.enter_async_context(async_connect(**options))
+        with HiddenFrames():
+            websocket = await async_connect(**await asyncio.to_thread(_options, credentials, subscription, seconds))
+        try:
             while True:
                 async with asyncio.timeout(HEARTBEAT_SECONDS + seconds):
                     frame = await websocket.recv()
                 yield frame
+        finally:
+            websocket.transport.abort()  # After a `break`, the event loop may end before a closing handshake would.
 
 
 def _options(credentials: Credentials, subscription: Subscription, seconds: float) -> dict[str, Any]:

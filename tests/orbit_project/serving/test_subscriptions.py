@@ -152,12 +152,24 @@ def test_the_async_client_gets_events_and_depths(orbit_server, own, submit):
     assert (event.task_id, depth.backlog_by_priority) == (task_id, {9: 1})
 
 
+OPEN_AT_EXIT = """
+import asyncio, orbit_sdk
+
+async def main():
+    async with orbit_sdk.AsyncOrbitClient.from_env() as client:
+        async for event in client.subscribe_events(depth=["work"]):
+            return event
+
+feed = orbit_sdk.OrbitClient.from_env().subscribe_events()
+print(next(feed).task_id, asyncio.run(main()).task_id)
+"""
+
+
 @pytest.mark.slow
 def test_a_program_can_exit_with_an_open_subscription(orbit_server, own, submit):
     task_id = submit()
-    program = "import orbit_sdk; feed = orbit_sdk.OrbitClient.from_env().subscribe_events(); print(next(feed).task_id)"
     environ = {"ORBIT_URL": orbit_server.url, "ORBIT_TOKEN": own.token, "PYTHONPATH": str(ROOT / "sdk")}
 
-    done = subprocess.run([sys.executable, "-c", program], env=environ, capture_output=True, text=True, timeout=30)
+    done = subprocess.run([sys.executable, "-c", OPEN_AT_EXIT], env=environ, capture_output=True, text=True, timeout=30)
 
-    assert (done.returncode, done.stdout, done.stderr) == (0, f"{task_id}\n", "")
+    assert (done.returncode, done.stdout, done.stderr) == (0, f"{task_id} {task_id}\n", "")

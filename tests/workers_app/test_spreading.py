@@ -9,7 +9,7 @@ import pytest
 from tasks_app.domain.tasks.claims.values import Candidate
 from tests.support.fixtures import RunningOrbit, Site
 from tests.support.waiting import eventually
-from tests.workers_app.nodes import SAFE, WITHOUT_MAINTENANCE, Node, Worker, serving
+from tests.workers_app.nodes import SAFE, WITHOUT_MAINTENANCE, Node, Worker, serving, task_id
 from tests.workers_app.scheduling import claimant
 from workers_app.claiming.peers import Demand, Peers, Slots
 from workers_app.claiming.spreading import SUSPENSION_SECONDS, Spreading, even_share
@@ -77,6 +77,14 @@ class TestServers:
         for _ in range(9):
             nodes[0].submit()
         assert max(shares(workers, 9)) <= 5
+
+    def test_idle_workers_share_the_children_of_a_running_task(self, nodes) -> None:
+        first = nodes[0].worker(capacity=10, steps=True)
+        parent = first.run(retry=SAFE)
+        workers = idle([first, *(node.worker(capacity=10, steps=True) for node in nodes)])
+        nodes[0].submit_many(9, parent_task_id=task_id(parent), parent_fencing_token=parent["fencing_token"])
+        first.finish(parent, "WAITING", wait={"children": True})
+        assert max(shares(workers, 9)) <= 4
 
     def test_a_worker_takes_the_tasks_that_it_left_to_a_frozen_server(self, nodes) -> None:
         here, there = nodes

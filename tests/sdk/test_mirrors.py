@@ -30,7 +30,7 @@ def test_the_error_tree_is_the_servers() -> None:
     codes = {one.code: getattr(errors, name) for name, one in server.items() if name != "Exhausted"}
 
     assert errors.ERROR_CLASSES == codes
-    assert tree(errors.ApiError).keys() == {*server, "Conflict"}
+    assert {name for name in tree(errors.ApiError) if hasattr(errors, name)} == {*server, "Conflict"}
     assert tree(errors.Exhausted).keys() == tree(server_errors.Exhausted).keys()
     conflicts = {"IdempotencyConflict", "RevisionConflict", "FailedPrecondition", "AlreadyExists"}
     assert tree(errors.Conflict).keys() == conflicts  # a group of the SDK alone

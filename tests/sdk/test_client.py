@@ -583,7 +583,7 @@ async def test_the_coroutine_client_does_the_same(api: FakeApi) -> None:
         done = await client.wait_task(accepted.task_id, timeout=30)
         found = [task async for task in client.list_tasks()]
         with pytest.raises(ConnectionLost):
-            await client.get_task(TASK)
+            await client.submit_task("k", a_task())
 
     assert done.state is TaskState.SUCCEEDED
     assert len(found) == 2
@@ -618,7 +618,7 @@ def test_the_error_page_of_a_proxy_is_recognized(api: FakeApi, client: OrbitClie
     api.raw(503, b"<h1>No server is available</h1>", {"Content-Type": "text/html"})
 
     with pytest.raises(UnverifiableResponse, match="no Orbit node that is ready"):
-        client.get_task(TASK)
+        client.submit_task("k", a_task())
 
 
 def test_a_wait_gives_a_silent_server_little_more_than_its_own_timeout() -> None:

@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.client.repeating import RetryBackoff
+from orbit_sdk.client.restarts import without_retries
 from orbit_sdk.client.sensitive import task_with_payload
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.values import unmarked
@@ -193,6 +194,7 @@ class ChildPublisher:
         self.use(self._credentials)
 
 
+@without_retries()
 def _until_known(request: Callable[[], T]) -> T:
     """Retry a request while its outcome is unknown, so that a node's restart does not fail the parent."""
     backoff: RetryBackoff | None = None

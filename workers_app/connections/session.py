@@ -172,7 +172,7 @@ class Session:
             self._store_capacity()  # so that wait reasons no longer count this worker's slots as free
 
     def _store_capacity(self) -> None:
-        """Stores the capacity, without the reserve. It runs in the background, because only operators read it."""
+        """Stores the capacity, without the reserve. It runs in the background, because an old value does no harm."""
         connection_id = self._connection.connection_id
         capacity, draining = self.offers.capacity.slots, self.drains.has_begun
         self._background.spawn(

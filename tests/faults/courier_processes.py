@@ -23,6 +23,7 @@ SLOTS = 8
 SEQUENCE_ROWS = "SELECT COUNT(*) + (SELECT COUNT(*) FROM orbit_sequence_place) FROM orbit_sequence"
 FROZEN_SECONDS = 6.0, 14.0  # longer than a lease
 CALM_SECONDS = 8.0  # before each fault, so that a killed worker has started again
+IDLE_SECONDS_MAX = 240  # Faults continue meanwhile, so the run's patience does not apply.
 
 
 class Courier(Project):
@@ -60,7 +61,7 @@ class Courier(Project):
     def idle(self) -> Iterator[None]:
         """No task is unfinished during the block. An old server's sweeps know neither `on_failure` nor sequences."""
         with locked(self._folder), self.operator.clearing():
-            eventually(self._is_idle, self._stage.patience)
+            eventually(self._is_idle, IDLE_SECONDS_MAX)
             yield
 
     def _is_idle(self) -> bool:

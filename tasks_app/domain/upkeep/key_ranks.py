@@ -11,7 +11,7 @@ from tasks_app.runtime.failure_backoff import FailureBackoff, short_lock_timeout
 
 # The pause grows with the wait for the lock, so that more nodes write less often and leave the lock to submissions.
 PAUSE_RATIO: Final = 4
-PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX = 0.02, 0.5
+PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX = 0.02, 2.0
 
 
 class RankWriter:

@@ -285,6 +285,19 @@ def test_a_fleet_is_compared_only_with_as_many_copies_of_dj_queue_on_the_same_en
     assert row in report.markdown(fleet_results())
 
 
+def test_a_stream_is_reported_by_its_rate_with_keys_and_by_its_wait_at_half_load():
+    measured = [
+        Result(1, system, workload, {"rate_8": [rate], "arrival_rate_8": [arrivals], "wait_p50_ms_8": [wait]})
+        for system, rate, wait in (("orbit-django", 30, 250), ("dj_queue", 40, 100))
+        for workload, arrivals in (("arrivals-keys", 80), ("arrivals-wait", 40))
+    ]
+
+    tables = report.markdown(Results("abc1234", "2 cores", 1, measured=measured))
+
+    assert "| 100 fairness keys | Tasks/s | 8 | 80 | 30.0 (0.75×) | 40.0 |" in tables
+    assert "| 30 task functions | Wait (p50), ms | 8 | 40 | 250 (2.50×) | 100 |" in tables
+
+
 def test_the_fleet_chart_has_each_systems_rates_by_copies():
     [panel] = report.fleet_panels(fleet_results())
 

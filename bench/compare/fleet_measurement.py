@@ -1,7 +1,8 @@
-"""Measures how fast several copies work through a backlog when their database is across a network."""
+"""Measures how fast several copies work through a backlog or a stream of tasks, with a database across a network."""
 
 import json
 import signal
+import statistics
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -34,8 +35,7 @@ class FleetMeasurement(Measurement):
         """The figures' names end with the number of copies. Raises MeasurementFailed."""
         self.testbed.stop_node()
         figures: Figures = {}
-        fleet = SeparateServers(self) if self.workload.fleet.is_separate else RunningFleet(self)
-        with fleet:
+        with self._fleet() as fleet:
             fleet.open()
             for copies in self.workload.fleet.copies:
                 fleet.grow_to(copies)
@@ -44,6 +44,11 @@ class FleetMeasurement(Measurement):
             fleet.stop_workers()
         records.verify_no_repeats(records.read_starts(fleet.project.starts))
         return figures
+
+    def _fleet(self) -> "RunningFleet":
+        if self.workload.fleet.load:
+            return FleetWithArrivals(self)
+        return SeparateServers(self) if self.workload.fleet.is_separate else RunningFleet(self)
 
 
 class RunningFleet(ExitStack):
@@ -203,6 +208,36 @@ class RunningFleet(ExitStack):
     def _require_running(self) -> None:
         if any(program.process.poll() is not None for program in self._programs):
             raise MeasurementFailed(f"a process of the fleet exited: {self._log}")
+
+
+class FleetWithArrivals(RunningFleet):
+    """Single tasks arrive evenly during the measurement, so it includes the cost of accepting them."""
+
+    @contextmanager
+    def loaded(self) -> Iterator[None]:
+        """Warm up the copies with one task per slot, and then slow the database down."""
+        self._enqueue(len(self.workers) * SLOTS)
+        self._wait_until(lambda: self.project.stored_results() == self.project.enqueued(), "the first tasks")
+        self._set_delays(enabled=True)
+        try:
+            yield
+        finally:
+            self._set_delays(enabled=False)
+
+    def measure(self) -> dict[str, float]:
+        rate = self._capacity * self._shape.load
+        first = self.project.enqueued() + round(rate * RAMP_SECONDS)
+        self._producer.send("stream_fleet", rate, RAMP_SECONDS + self._window_seconds)
+        figures = super().measure() | {"arrival_rate": rate}
+        self._producer.receive("stream_fleet")
+        if self._shape.load < 1:  # Otherwise the wait only grows with the length of the measurement.
+            figures["wait_p50_ms"] = statistics.median(self._waits_ms(first))
+        return figures
+
+    def _waits_ms(self, first: int) -> list[float]:
+        due = records.read_due_times(self.project.due_times)
+        self._wait_until(lambda: records.count_starts(self.project.starts) >= len(due), "the last tasks")
+        return records.waits_ms(records.read_starts(self.project.starts), due, first)
 
 
 class SeparateServers(RunningFleet):

@@ -140,7 +140,7 @@ class ProjectMeasurement(Measurement):
     def _waits(self, first: int) -> Figures:
         project = self._project
         starts, due = records.read_starts(project.starts), records.read_due_times(project.due_times)
-        waits = [(start.at - due[start.number]) * 1000 for start in starts if start.number >= first]
+        waits = records.waits_ms(starts, due, first)
         percentiles = statistics.quantiles(waits, n=100, method="inclusive")
         return {"wait_p50_ms": [percentiles[49]], "wait_p99_ms": [percentiles[98]]}
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from bench.compare import report
 from bench.compare.results import Results
 from bench.compare.systems import SYSTEMS
-from bench.compare.workloads import LIGHT_RATES, WORKLOADS
+from bench.compare.workloads import ARRIVALS, LIGHT_RATES, WORKLOADS
 
 MARKED_PART = re.compile(r"(<!-- make compare: ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 CHARTS = {"sustained": ("comparison.svg", report.chart_panels), "fleet": ("fleet.svg", report.fleet_panels)}  # by part
@@ -51,6 +51,7 @@ PARTS = {
     "cost": Part(("cost-postgres", "cost-mariadb"), lambda results: [report.cost_table(results)]),
     "copies": Part(("copies",), lambda results: [report.copies_table(results, ORBIT)], [ORBIT]),
     "fleet": Part(FLEET_ROWS, lambda results: [report.fleet_table(results, FLEET_ROWS)]),
+    "arrivals": Part([workload.name for workload in ARRIVALS], lambda results: [report.arrivals_table(results)]),
     "snapshot": Part(("snapshot",), lambda results: [report.snapshot_table(results, ORBIT)], [ORBIT]),
 }
 

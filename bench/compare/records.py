@@ -54,6 +54,11 @@ def verify_balances(balances: Mapping[int, int], numbers: Iterable[int]) -> None
         raise MeasurementFailed(f"the final value is wrong in {wrong} of {ACCOUNTS} rows")
 
 
+def waits_ms(starts: Sequence[Start], due_times: Sequence[float], first: int) -> list[float]:
+    """Return how long after its due time each task started, from the number `first` on."""
+    return [(start.at - due_times[start.number]) * 1000 for start in starts if start.number >= first]
+
+
 def tasks_per_second(starts: Sequence[Start], stored_at: float | None) -> float:
     """Return the rate from the first start until the last result was stored.
 

@@ -7,6 +7,7 @@ from typing import Any
 from bench.compare.results import Results, Series
 from bench.compare.systems import ENGINES, SYSTEMS
 from bench.compare.workloads import (
+    ARRIVALS,
     CELERY_KINDS,
     COMMIT_MS,
     COPIES,
@@ -18,6 +19,7 @@ from bench.compare.workloads import (
     ROUND_TRIP_MS,
     SLOWDOWN,
     SNAPSHOT_RATE,
+    WITH_PEER,
     WORKLOADS,
 )
 
@@ -218,6 +220,11 @@ def markdown(results: Results) -> str:
         [fleet_table(results, [workload.name for workload in FLEETS])],
     )
     parts += _section(
+        "A stream of tasks",
+        f"Single tasks arrive during the same slowed simulation. Ratios are to {BASELINE}, which has no fairness keys.",
+        [arrivals_table(results)],
+    )
+    parts += _section(
         "An old snapshot",
         "These figures are from one round of empty tasks on PostgreSQL. Costs per task include idle use. "
         "Ratios are to no snapshot.",
@@ -288,6 +295,23 @@ def fleet_table(results: Results, workloads: Sequence[str]) -> str:
         for copies in _fleet_sizes(results, system, workload)
     ]
     heading = ["Workload", "System", "Copies", *(title for title, *_ in FLEET_FIGURES)]
+    return _joined([heading, ["---"] * 2 + ["---:"] * (len(heading) - 2), *rows]) if rows else ""
+
+
+def arrivals_table(results: Results) -> str:
+    """Return a table with the rate of a saturated fleet, and the wait in one that has free slots."""
+    rows = []
+    for workload in ARRIVALS:
+        title, figure, decimals = (
+            ("Wait (p50), ms", "wait_p50_ms", 0) if workload.fleet.load < 1 else ("Tasks/s", "rate", 1)
+        )
+        sizes = {copies: system for system in WITH_PEER for copies in _fleet_sizes(results, system, workload.name)}
+        for copies, measured_system in sizes.items():
+            arrivals = _figure(results, (measured_system, workload.name, f"arrival_rate_{copies}"), 0)
+            column = Column(title, workload.name, f"{figure}_{copies}", decimals)
+            cells = [_cell(results, column, system) for system in WITH_PEER]
+            rows.append([workload.fleet.title, title, str(copies), arrivals, *cells])
+    heading = ["Workload", "Measure", "Copies", "Arrivals/s", *(SYSTEMS[system].title for system in WITH_PEER)]
     return _joined([heading, ["---"] * 2 + ["---:"] * (len(heading) - 2), *rows]) if rows else ""
 
 

@@ -29,6 +29,7 @@ class Fleet:
     options: Mapping[str, object] = field(default_factory=dict)  # of Orbit's backend
     is_separate: bool = False  # The servers run separately, and HTTP clients submit during the measurement.
     is_relayed: bool = False  # The backlog is in the outbox, and accepted tasks count instead of results.
+    load: float = 0  # If set, there is no backlog, and tasks arrive at this share of the rate that the slots allow.
 
 
 @dataclass(frozen=True)
@@ -124,6 +125,10 @@ FLEETS = (
     _fleet("fleet-celery", Fleet("Celery tasks", ("orbit-celery",))),
     *(_fleet(f"fleet-{engine}", Fleet(FLEET_ENGINES[engine], WITH_PEER), engine) for engine in ("mariadb", "mysql")),
 )
+ARRIVALS = (
+    _fleet("arrivals-keys", Fleet("100 fairness keys", WITH_PEER, functions=1, keys=100, options=_KEYS, load=1)),
+    _fleet("arrivals-wait", Fleet("30 task functions", WITH_PEER, load=0.5)),
+)
 _ALL = (
     Workload("20ms", "backlog", 1000, task_ms=20),
     Workload("100ms", "backlog", 250, task_ms=100),
@@ -141,5 +146,6 @@ _ALL = (
     Workload("celery-worker", "celery", 300, task_ms=20, engine="postgres"),
     Workload("celery-idle", "celery-idle", 10, task_ms=20, slots=2, engine="postgres"),
     *FLEETS,
+    *ARRIVALS,
 )
 WORKLOADS = {workload.name: workload for workload in _ALL}

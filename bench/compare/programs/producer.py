@@ -4,6 +4,7 @@ import functools
 import importlib
 import os
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from django.core.management import call_command
@@ -14,6 +15,7 @@ from bench.compare.programs.work import DUE, RECORD
 
 WAITING_MAX = 200
 BULK_SIZE = 100
+STREAM_THREADS = 12
 STARTS = Path(os.environ["COMPARE_RECORDS"])
 
 system = importlib.import_module(os.environ["COMPARE_MODULE"])
@@ -70,6 +72,19 @@ def enqueue_fleet(count: int) -> None:
         else:
             for number in numbers:
                 system.enqueue_task(fleet.name_of(number), number)
+
+
+def stream_fleet(rate: float, seconds: float) -> None:
+    """Enqueue single tasks evenly. They come from several threads, because each waits for a slowed commit."""
+    began, calls = time.monotonic(), []
+    with ThreadPoolExecutor(STREAM_THREADS) as threads:
+        for index in range(round(rate * seconds)):
+            due = began + index / rate
+            time.sleep(max(0, due - time.monotonic()))
+            number = _next_number(due)
+            calls.append(threads.submit(system.enqueue_task, fleet.name_of(number), number))
+    for call in calls:
+        call.result()
 
 
 def _next_number(due: float) -> int:

@@ -73,7 +73,7 @@ elif QUEUE_APP == "orbit_sdk.contrib.celery":
     INSTALLED_APPS.append("orbit_sdk.contrib.django")
     options: dict[str, object] = {"CELERY_APP": "bench.compare.programs.project.celery"}
     if ENGINE:
-        options["NODE"] = {}
+        options |= {"NODE": {"NAMESPACE": "celery"}, "POLICY": "STRICT"}  # A kept database may have another policy.
     else:  # It shares the environment of Celery on Redis, whose Django cannot import this app's `tasks`.
         INSTALLED_APPS.remove("bench.compare.programs.project")
     TASKS = {"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "OPTIONS": options}}

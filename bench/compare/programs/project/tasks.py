@@ -33,5 +33,6 @@ if RUNS_NODE:
 
 
 if QUEUE_APP != "orbit_sdk.contrib.celery":
-    fleet_task = orbit_task(fairness_key=lambda number: f"key-{number % fleet.KEYS}") if fleet.KEYS else task
+    has_keys = RUNS_NODE and fleet.KEYS > 0
+    fleet_task = orbit_task(fairness_key=lambda number: f"key-{number % fleet.KEYS}") if has_keys else task
     globals().update({name: fleet_task(fleet.task_function(__name__, name)) for name in fleet.NAMES})

@@ -1,0 +1,1 @@
+"""Compares Orbit's server with Temporal's development server."""

@@ -2,6 +2,7 @@
 
 import argparse
 import shutil
+import signal
 import statistics
 import sys
 import tempfile
@@ -32,6 +33,7 @@ def main() -> None:
         parser.error(f"--temporal must be a program, but {options.temporal} is not")
     if options.rounds < 1:
         parser.error("--rounds must be at least 1")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the servers are stopped
     directory = ROOT / "var" / "compare"
     python, log = python_of("temporal", directory), directory / "temporal.log"
     rounds = []

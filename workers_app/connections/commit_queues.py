@@ -84,9 +84,7 @@ CombinedClaim = Callable[[Mapping[str, int], set[str]], LentClaim | None]
 class CommitQueues:
     """`threads` database threads for control work, and one more that only renewals use."""
 
-    def __init__(
-        self, *, threads: int, combined_claim: CombinedClaim = lambda *_: None, load: Load = UNLOADED
-    ) -> None:
+    def __init__(self, *, threads: int, combined_claim: CombinedClaim = lambda *_: None, load: Load = UNLOADED) -> None:
         self._combined_claim = combined_claim
         self.pool = BoundedPool(
             "orbit-control", threads=threads, waiting_max=WAITING_MAX, billed_as=Use.RUNNING_TASKS, load=load

@@ -185,6 +185,10 @@ class Guard:
         self._doublings = min(self._doublings + 1, DOUBLINGS_MAX) if self._was_cut else 0
         self._was_cut = False
         if not self._connection.in_atomic_block:
+            # If a MySQL session dies just after a COMMIT, Django cannot restore autocommit. The driver still calls the
+            # session open, and it would count as a task's transaction from then on.
+            if self.is_in_transaction and self._connection.errors_occurred:
+                self._useless_session = self._connection.connection
             self._close_if_useless()
 
     # -- Calls of the driver

@@ -24,7 +24,7 @@ from django.core.management import CommandError, call_command
 from django.db import Error, connection, connections, transaction
 
 from orbit_sdk import SubmitTask
-from orbit_sdk.contrib.django.pooling import job_connection
+from orbit_sdk.contrib.django.pooling import job_connection, release_connections
 from orbit_sdk.tasks.database_waits import run_or_wait
 from orbit_sdk.tasks.execution import attempt
 from orbit_sdk.tasks.options import TaskOptions
@@ -191,6 +191,23 @@ class FailoverChecks(unittest.TestCase):
         self.proxy.silence()
         writes.clear()
         eventually(lambda: len(writes) > 1, SECONDS)
+
+    def test_a_connection_that_dies_just_after_a_commit_is_replaced(self) -> None:
+        def job() -> None:
+            guard_connections()
+            with self.assertRaises(Error), own_statements():
+                transaction.set_autocommit(False)  # These are the steps of `atomic()`.
+                write()
+                transaction.commit()
+                self.proxy.cut()
+                transaction.set_autocommit(True)
+                read()
+            release_connections()
+            with closing(connection), own_statements():
+                write()
+
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(job).result()
 
     def share_a_connection(self) -> None:
         if self.is_pooled:

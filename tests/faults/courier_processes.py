@@ -1,5 +1,6 @@
 """Runs the Django project in `courier` during a fault run: its web processes, relay and workers, and their faults."""
 
+import fcntl
 import json
 import random
 import time
@@ -22,7 +23,7 @@ NAME = "courier"  # of the project's database and of its application
 SLOTS = 8
 SEQUENCE_ROWS = "SELECT COUNT(*) + (SELECT COUNT(*) FROM orbit_sequence_place) FROM orbit_sequence"
 FROZEN_SECONDS = 6.0, 14.0  # longer than a lease
-CALM_SECONDS = 8.0  # before each fault, so that a killed worker has started again
+CALM_SECONDS = 6.0  # before each fault, so that a killed worker has started again
 IDLE_SECONDS_MAX = 240  # Faults continue meanwhile, so the run's patience does not apply.
 
 
@@ -43,6 +44,8 @@ class Courier(Project):
 
     def faults(self) -> dict[str, Act]:
         def inject(fault: Act, dice: random.Random) -> int | None:
+            with locked(self._folder, fcntl.LOCK_SH):  # Faults would prolong `idle`, and prove nothing during it.
+                pass
             return 0 if self._stage.stopped.wait(CALM_SECONDS) else fault(dice)
 
         return {

@@ -94,4 +94,8 @@ urlpatterns = [
     path("v1/plans/<segment:plan_id>:trigger", plan_views.PlanTrigger.as_view()),
 ]
 
-unknown = [re_path(r"^v1/(?:workers|nodes|events)/connect$", unserved_socket), re_path(r"^v1(?:/.*)?$", unknown_path)]
+unknown = [
+    re_path(r"^v1/(?:workers|nodes)/connect$", unserved_socket),
+    path("v1/events/connect", unserved_socket),
+    re_path(r"^v1(?:/.*)?$", unknown_path),
+]

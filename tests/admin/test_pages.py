@@ -358,7 +358,7 @@ def test_a_resource_key_says_who_holds_it(world: World, viewer):
 
 def test_every_model_of_orbit_has_a_page():
     shown_by_other_pages = {"Child", "Observation", "Step", "TaskLog", "Throughput", "Wait"}
-    shown_by_other_pages |= {"HandlerPause", "RunTally", "TaskTag"}
+    shown_by_other_pages |= {"HandlerPause", "RunTally", "SequencePlace", "TaskSequence", "TaskTag"}
     not_shown = {"PlanSet", "PlanSetWorker"}  # only the bookkeeping of a sync
     not_shown |= {"Erasure"}  # The page of the task says whether it was erased.
     not_shown |= {"Burst", "JoinedCall", "KeyBacklog", "UniqueKey"}  # indexes of tasks, for submits and claims

@@ -25,13 +25,13 @@ from tests.support.waiting import eventually
 from tests.support.worker_sockets import WorkerSocket
 from tools.lifecycle_fakes.storage_node import FakeStorageNode
 
+pytestmark = pytest.mark.slow
+
 Start = Callable[..., RunningOrbit]
 TWO = ("--processes", "2")
 IMPATIENT = """
 import manage
 from orbit_project.serving.processes import supervisor
-
-pytestmark = pytest.mark.slow
 supervisor.CHECK_SECONDS, supervisor.MISSED_CHECKS_MAX = 0.5, 14
 manage.main()
 """

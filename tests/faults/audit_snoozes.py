@@ -1,6 +1,6 @@
 """Checks the snoozes and holds of `courier`, whose deliveries share one queue. Imports nothing of Orbit.
 
-A frozen server can commit long after the time that it records, so a hold counts from when the feed showed its snooze.
+A frozen server can commit long after the time that it records, so a hold counts from when a query showed its snooze.
 """
 
 import math
@@ -27,7 +27,7 @@ class Attempt(NamedTuple):
     accepted_at: float  # of its task
     recorded_at: float  # its start, according to the server
     began_at: float  # according to its function
-    seen_at: float = math.inf  # when the feed showed its end
+    seen_at: float = math.inf  # when a query showed its end
     until: float | None = None  # of its snooze
     hold: str | None = None
     may_expire: bool = False
@@ -60,15 +60,12 @@ def audit_snoozes(attempts: list[Attempt]) -> Report:
     return report
 
 
-def read_attempts(orbit: Database, history: list[dict[str, Any]]) -> list[Attempt]:
+def read_attempts(
+    orbit: Database, history: list[dict[str, Any]], seen_at: dict[tuple[str, int], float]
+) -> list[Attempt]:
+    """`seen_at` says when each revision of a scheduled task was first seen."""
     began_at = {entry["attempt_id"]: entry["at"] for entry in history if entry["event"] == "started"}
     snoozes = {entry["attempt_id"]: entry for entry in history if entry["event"] == "snoozed"}
-    seen_at = {
-        (task_id, int(revision)): entry["at"]
-        for entry in history
-        if entry["event"] == "read"
-        for task_id, _, revision in entry["events"]
-    }
     rows = orbit.rows(
         "SELECT a.attempt_id, a.task_id, a.number, a.state, t.fairness_key, t.created_at, a.started_at, t.deadline_at,"
         " (SELECT MAX(e.revision) FROM orbit_event e WHERE e.task_id = a.task_id AND e.created_at = a.finished_at)"

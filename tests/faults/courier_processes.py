@@ -5,7 +5,7 @@ import json
 import random
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 
 from tests.faults.acts import Act, freeze
@@ -21,6 +21,7 @@ from tests.support.waiting import eventually
 
 NAME = "courier"  # of the project's database and of its application
 SLOTS = 8
+WATCH_SECONDS = 0.25
 SEQUENCE_ROWS = "SELECT COUNT(*) + (SELECT COUNT(*) FROM orbit_sequence_place) FROM orbit_sequence"
 FROZEN_SECONDS = 6.0, 14.0  # longer than a lease
 CALM_SECONDS = 6.0  # before each fault, so that a killed worker has started again
@@ -32,6 +33,7 @@ class Courier(Project):
         super().__init__(NAME, bootstrap(server.url, application=NAME, namespace="one"), server, stage.folder, tls)
         self._stage = stage
         self.operator = SequenceOperator(stage, self.tenant)
+        self.seen_at: dict[tuple[str, int], float] = {}  # by task and revision
 
     def start(self) -> None:
         self.operator.make_queues()
@@ -55,6 +57,18 @@ class Courier(Project):
             "sequences' relay frozen": partial(inject, lambda dice: freeze(self.processes["courier-relay"].pid, dice)),
             "sequences' COMMIT unanswered": partial(inject, partial(self._lose_commits, [b"tasks.scan", b"SENT"])),
         }
+
+    def watch_snoozes(self) -> None:
+        """Records when snoozes become visible. Under faults, the feed's reader is often later than a hold's end."""
+        scheduled = (
+            "SELECT t.task_id, t.revision FROM orbit_queue q JOIN orbit_task t ON t.queue_id = q.queue_id"
+            f" WHERE q.namespace_id = '{self.tenant.namespace_id}' AND t.state = 'SCHEDULED'"
+        )
+        while not self._stage.finished.wait(WATCH_SECONDS):
+            with suppress(*outage_errors()), self._stage.database() as orbit:
+                while not self._stage.finished.wait(WATCH_SECONDS):
+                    for task_id, revision in orbit.rows(scheduled):
+                        self.seen_at.setdefault((task_id, revision), time.time())
 
     def audit(self) -> Report:
         with self._stage.database() as orbit, self.database() as project:

@@ -16,7 +16,7 @@ from tests.support.server import Credentials
 
 PAUSE_SECONDS = 1.0
 REPLAYED = 0.6  # the share of halts
-CANCELED = 0.15  # the share of rounds
+CANCELED = 0.3  # the share of rounds
 FULL_SECONDS, CYCLE_SECONDS = 4, 16  # A queue that stayed full would make the relays back off for a minute.
 
 

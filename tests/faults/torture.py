@@ -187,7 +187,7 @@ class Torture(Stage):
         if self.courier:
             self.courier.start()
             self.samples.changing.add(self.courier.operator.queues["narrow"])
-            observers.append(self.courier.operator.run)
+            observers += [self.courier.operator.run, self.courier.watch_snoozes]
             self.old_server.without_new_features = self.courier.idle
         if self.teller:  # Its tenant has no operator.
             self.teller.start(transfers=sys.maxsize, rate=self.transfers, workers=WORKERS, slots=TELLER_SLOTS)
@@ -651,7 +651,7 @@ class Torture(Stage):
 
     def _judge_failures_and_snoozes(self, courier: Courier, history: list[dict[str, Any]]) -> None:
         with self.database() as database:
-            failures, snoozes = courier.audit(), audit_snoozes(read_attempts(database, history))
+            failures, snoozes = courier.audit(), audit_snoozes(read_attempts(database, history, courier.seen_at))
         counts = failures.counts + snoozes.counts
         self.result.lines += [f"{case}: {count:,}" for case, count in sorted(counts.items())]
         self.result.broken += failures.faults + snoozes.faults

@@ -1,6 +1,7 @@
 """Checks the snoozes and holds of `courier`, whose deliveries share one queue. Imports nothing of Orbit.
 
 A frozen server can commit long after the time that it records, so a hold counts from when a query showed its snooze.
+Like a pause, a hold does not stop a claim that has already read the limits.
 """
 
 import math
@@ -31,6 +32,7 @@ class Attempt(NamedTuple):
     until: float | None = None  # of its snooze
     hold: str | None = None
     may_expire: bool = False
+    server: str = ""  # that recorded its start
 
 
 def audit_snoozes(attempts: list[Attempt]) -> Report:
@@ -52,12 +54,23 @@ def audit_snoozes(attempts: list[Attempt]) -> Report:
         if one.hold:
             behind = [it for it in attempts if one.hold == "queue" or it.fairness_key == one.fairness_key]
             later = [it for it in behind if it.recorded_at > one.seen_at and it.task_id != one.task_id]
-            report.faults += [f"task {it.task_id} started during a hold" for it in later if it.began_at < until]
+            early = [it for it in later if it.began_at < until and not _may_have_raced(it, one, later)]
+            report.faults += [f"task {it.task_id} started during a hold" for it in early]
             report.counts[HOLDS[one.hold]] += 1
             report.counts[WAITED[one.hold]] += sum(
                 it.number == 1 and one.seen_at < it.accepted_at < until for it in later
             )
     return report
+
+
+def _may_have_raced(attempt: Attempt, snoozed: Attempt, later: list[Attempt]) -> bool:
+    """Whether the attempt's claim may have read the limits before the hold.
+
+    A claim records the time at which it locks its tasks, a round trip after that read. A server runs one claim of a
+    tenant at a time, so only its first one can be that old, and only for tasks that existed by then.
+    """
+    first_at = min(it.recorded_at for it in later if it.server == attempt.server)
+    return attempt.recorded_at == first_at and attempt.accepted_at < snoozed.seen_at
 
 
 def read_attempts(
@@ -68,8 +81,8 @@ def read_attempts(
     snoozes = {entry["attempt_id"]: entry for entry in history if entry["event"] == "snoozed"}
     rows = orbit.rows(
         "SELECT a.attempt_id, a.task_id, a.number, a.state, t.fairness_key, t.created_at, a.started_at, t.deadline_at,"
-        " (SELECT MAX(e.revision) FROM orbit_event e WHERE e.task_id = a.task_id AND e.created_at = a.finished_at)"
-        f" FROM orbit_attempt a, {TASKS} AND t.task_id = a.task_id"
+        " (SELECT MAX(e.revision) FROM orbit_event e WHERE e.task_id = a.task_id AND e.created_at = a.finished_at),"
+        f" a.node_id FROM orbit_attempt a, {TASKS} AND t.task_id = a.task_id"
     )
     return [
         Attempt(
@@ -78,7 +91,8 @@ def read_attempts(
             until=snoozes.get(attempt_id, {}).get("until"),
             hold=snoozes.get(attempt_id, {}).get("hold"),
             may_expire=deadline_at is not None,
+            server=server,
         )
-        for attempt_id, task_id, number, state, key, created_at, started_at, deadline_at, revision in rows
+        for attempt_id, task_id, number, state, key, created_at, started_at, deadline_at, revision, server in rows
         if attempt_id in began_at
     ]

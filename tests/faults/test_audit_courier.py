@@ -9,6 +9,7 @@ FAILED = Delivery("1", "raises", "FAILED", "E")
 CALL = Call(FAILED, "SUCCEEDED", None)
 SNOOZED = Attempt("a", 1, "WAITING", "key", 0, 1, 1, seen_at=2, until=5, hold="fairness_key")
 OTHER = Attempt("b", 1, "SUCCEEDED", "key", 3, 4, 4)
+RACED = Attempt("c", 1, "SUCCEEDED", "key", 1, 2.1, 2.2)
 
 
 @pytest.mark.parametrize(
@@ -37,6 +38,8 @@ def test_each_failure_needs_one_call(deliveries: list[Delivery], calls: list[Cal
         ([SNOOZED, OTHER._replace(recorded_at=1.5)], []),
         ([SNOOZED, OTHER._replace(fairness_key="other")], []),
         ([SNOOZED._replace(state="LOST"), OTHER], []),
+        ([SNOOZED, RACED, RACED._replace(task_id="d", recorded_at=2.2, server="other")], []),
+        ([SNOOZED, RACED, RACED._replace(task_id="d", recorded_at=2.2)], ["task d started during a hold"]),
         ([SNOOZED, OTHER], ["task b started during a hold"]),
         ([SNOOZED._replace(hold="queue"), OTHER._replace(fairness_key=None)], ["task b started during a hold"]),
         ([SNOOZED, OTHER._replace(task_id="a", number=2)], ["task a started during its snooze"]),

@@ -64,11 +64,11 @@ def _in_one_transaction(items: Sequence[Item], request: ClaimRequest | None) -> 
             batch = attempts.lock(tx, items, wait=False)
             results, claimed = attempts.move_in(ledger, batch, items), None
         else:
-            first = plan_first_read(tx, request)
+            first = None if _may_wake_successor(items) else plan_first_read(tx, request)
             limits = of_queues_query(tx, request.claimant.namespace_id, request.queue_ids)
-            batch = attempts.lock(tx, items, wait=False, claim_queries=[limits, *first.queries])
+            batch = attempts.lock(tx, items, wait=False, claim_queries=[limits, *(first.queries if first else ())])
             results = attempts.move_in(ledger, batch, items)
-            claimed = _claim(ledger, batch, request, first._replace(results=batch.claim_rows), items, results)
+            claimed = _claim(ledger, batch, request, first and first._replace(results=batch.claim_rows), items, results)
         starting.flush_and_spend(ledger, batch)
         if claimed is not None:
             claims.confirm(tx, claimed)
@@ -82,11 +82,16 @@ def _in_one_transaction(items: Sequence[Item], request: ClaimRequest | None) -> 
     return run_verified_transaction(run, on_unknown_commit=verify, within_seconds=SHARED_SECONDS_MAX)
 
 
+def _may_wake_successor(items: Sequence[Item]) -> bool:
+    """Whether a task of a sequence finishes. The claim must then read the index afterwards, to see the next task."""
+    return any(isinstance(item, FinishItem) and item.successor_queue_id for item in items)
+
+
 def _claim(
     ledger: Ledger,
     batch: StartBatch,
     request: ClaimRequest,
-    first: FirstRead,
+    first: FirstRead | None,
     items: Sequence[Item],
     results: Sequence[Result],
 ) -> ClaimOutcome:

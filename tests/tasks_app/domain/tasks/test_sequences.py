@@ -55,6 +55,15 @@ def test_the_transaction_that_ends_a_task_claims_its_successor(tenant):
     assert [f.id_of(offer) for offer in cycle.claimed.offers] == [second]
 
 
+def test_that_transaction_does_not_read_the_queue_before_the_successor_is_ready(tenant):
+    head, second = f.running(tenant, **K), f.submit(tenant, **K)
+    finish = replace(f.report_of(head), successor_queue_id=tenant.queue_id)
+    with statements() as sent:
+        cycle = run_cycle([finish], f.order(tenant))
+    assert [f.id_of(offer) for offer in cycle.claimed.offers] == [second]
+    assert sum("ORDER BY tier, dispatch_at" in sql for sql, _ in sent) == 1
+
+
 def test_run_now_and_signals_do_not_pass_the_head(tenant):
     head, second = f.submit_many(tenant, 2, delay_ms=60_000, **K)
     f.signal(tenant, second, "go")

@@ -3,8 +3,12 @@
 A row can outlast its tasks, for example when they begin to wait for a resource key. Its share is wrong if a node has
 crashed before writing it, and it can be missing if an older release has changed the tasks. Every step compares one page
 of keys with their tasks, without locks, and continues where the last ended.
+
+The rows of a queue that several nodes serve always lag a little (`fairness/deferred.py`), so nearly every comparison
+ends in a correction under the queue's lock. Such a queue is compared less often if that takes long.
 """
 
+import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from functools import partial
@@ -14,7 +18,7 @@ from django.db.models import Exists, OuterRef, QuerySet
 
 from tasks_app.databases.index_hints import using_index, with_ids
 from tasks_app.databases.transactions import Tx, reading, run_transaction
-from tasks_app.domain.fairness import backlogs
+from tasks_app.domain.fairness import backlogs, deferred
 from tasks_app.domain.fairness.changes import Group, KeyChanges
 from tasks_app.models import FairnessKey, KeyBacklog, Queue, ResourceKey, Task
 from tasks_app.runtime.failure_backoff import FailureBackoff, short_lock_timeout
@@ -25,6 +29,8 @@ QUEUES_PER_STEP: Final = 10
 PAGE_ROWS: Final = 200
 HELD_KEYS_PER_STEP: Final = 20
 EXPIRED_BATCH: Final = 500
+PAUSE_RATIO: Final = 50  # of the pause after a shared queue's page to the time that the page took
+PAUSE_SECONDS_MAX: Final = 30.0
 
 _CLAIMABLE: Final = (Lane.OPEN, Lane.KEYED)
 
@@ -37,6 +43,7 @@ class KeyUpkeep:
         self._last_key: dict[str, str] = {}  # by queue: the last key that was compared with its tasks
         # By queue: the last held key whose resource keys were all rechecked, and the tasks seen of the keys after it.
         self._held_position: dict[str, tuple[str, int]] = {}
+        self._paused_until: dict[str, float] = {}  # by queue, in monotonic seconds
         self._failing_queues: FailureBackoff[str] = FailureBackoff("queue")
 
     def step(self) -> bool:
@@ -52,7 +59,7 @@ class KeyUpkeep:
                         run_transaction(partial(_delete_expired, queue_id=queue_id, key_refs=expired[queue_id]))
                     if queue_id in with_keys:
                         self._recheck_resource_keys(queue_id)
-                        has_more |= self._check_page(queue_id)
+                        has_more |= self._check_page_if_due(queue_id)
             except Exception as error:
                 self._failing_queues.failed(queue_id, error, queue_id=queue_id)
             else:
@@ -64,6 +71,17 @@ class KeyUpkeep:
         queue_ids = list(queues.values_list("queue_id", flat=True)[:QUEUES_PER_STEP])
         self._last_queue = queue_ids[-1] if len(queue_ids) == QUEUES_PER_STEP else ""
         return queue_ids
+
+    def _check_page_if_due(self, queue_id: str) -> bool:
+        """Like `_check_page`, but pauses between the pages of a queue that several nodes serve."""
+        if not deferred.applies_to(queue_id):
+            self._paused_until.pop(queue_id, None)
+            return self._check_page(queue_id)
+        began = time.monotonic()
+        if began >= self._paused_until.get(queue_id, began):
+            self._check_page(queue_id)
+            self._paused_until[queue_id] = began + min(PAUSE_RATIO * (time.monotonic() - began), PAUSE_SECONDS_MAX)
+        return False
 
     def _check_page(self, queue_id: str) -> bool:
         """Corrects the queue's next page of keys. Returns True if it was wrong and more pages follow."""

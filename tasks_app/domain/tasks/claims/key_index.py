@@ -1,5 +1,6 @@
 """Reads the first fairness keys of a queue from `orbit_key_backlog`, without locks, for `key_candidates.py`."""
 
+import time
 from collections.abc import Collection, Mapping, Sequence
 from itertools import chain
 from typing import Any, NamedTuple
@@ -22,6 +23,9 @@ from tasks_app.rules.key_choice import Contender, Key, Position, RoundRobin
 from tasks_app.states import Lane
 
 _DUE_KEYS_MAX = 64  # keys that one read reopens because their start rate allows a start again
+_CHECK_ROWS_SECONDS = 2.0
+
+_checks_rows_until: dict[str, float] = {}  # by queue, in monotonic seconds; a wrong entry costs only time
 
 
 class Backlog(NamedTuple):
@@ -75,8 +79,7 @@ def read_first_keys(
     # The rows of the keys that this claim or this node has served still have their old rank.
     claimed = {key for key, change in changes.items() if change.claimed} | {turn.key for turn in unwritten.turns}
     extra_rows += len(skipped) + len(claimed)
-    # Other nodes may have emptied any number of keys. Checking each row is slower, so the first read does not.
-    skips_empty = bool(skipped) and deferred.applies_to(queue_id)
+    skips_empty = _expects_empty_rows(queue_id, has_found_some=bool(skipped))
     (queue_row,), backlog_rows, keyless_rows, *counts = yield (
         _queue_query(tx, queue_id),
         _backlogs_query(tx, queue_id, seeks, capacity, {*changes, *outdated}, extra_rows, skips_empty=skips_empty),
@@ -116,6 +119,22 @@ def read_first_keys(
         keyless=Contender(None, weight=1, running=keyless_running, turn=positions[None].turn, turn_at=0),
         keyless_tasks=[task for task in ready_index.candidates_of(keyless_rows) if task.task_id not in tried],
     )
+
+
+def _expects_empty_rows(queue_id: str, *, has_found_some: bool) -> bool:
+    """Whether a read should check that each row has a task. That is slower, but faster than reading twice.
+
+    Other nodes may have emptied any number of keys. While a queue is short, that is true of most of its rows.
+    """
+    if not deferred.applies_to(queue_id):
+        return False
+    now = time.monotonic()
+    if has_found_some:
+        _checks_rows_until[queue_id] = now + _CHECK_ROWS_SECONDS
+    elif now >= _checks_rows_until.get(queue_id, now):
+        _checks_rows_until.pop(queue_id, None)
+        return False
+    return True
 
 
 def _queue_query(tx: Tx, queue_id: str) -> Query:

@@ -1,6 +1,7 @@
 """Several servers share a queue with fairness keys without waiting for its lock."""
 
 from collections import Counter
+from unittest.mock import Mock
 
 import pytest
 
@@ -9,12 +10,14 @@ from tasks_app import ids
 from tasks_app.domain.fairness import deferred
 from tasks_app.domain.fairness.changes import KeyChanges
 from tasks_app.domain.limits import count_parts
-from tasks_app.domain.tasks.claims import reservation
+from tasks_app.domain.tasks.claims import key_index, reservation
 from tasks_app.domain.tasks.dispatch import run_cycle
+from tasks_app.domain.upkeep import fairness_keys
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
 from tasks_app.domain.upkeep.key_ranks import RankWriter
 from tasks_app.rules.endings import Report
 from tests.support.domain.fairness_keys import HOUR_MS, claim_keys, keys_of
+from tests.support.domain.query_costs import statements
 from tests.support.domain.servers import Server, servers  # noqa: F401
 from tests.support.waiting import eventually
 from tests.tasks_app import books
@@ -211,6 +214,37 @@ def test_a_crash_loses_only_shares_and_maintenance_repairs_them(tenant, fleet):
 
     assert shares() == {"busy": 10_000, "released": 0}
     assert claim_keys(tenant, limit=2) == ["released", "busy"]
+
+
+@pytest.mark.parametrize(("page_seconds", "pause_seconds"), [(0.1, 5), (10, 30)])
+def test_maintenance_leaves_a_shared_queue_alone_in_proportion_to_its_cost(
+    tenant, monkeypatch, page_seconds, pause_seconds
+):
+    times = [0, page_seconds, pause_seconds - 0.1, pause_seconds + 0.1, pause_seconds + 0.2]
+    monkeypatch.setattr(fairness_keys, "time", Mock(monotonic=Mock(side_effect=times)))
+    f.submit_many(tenant, 2, fairness_key="busy")
+    upkeep = KeyUpkeep()
+    upkeep.step()
+    f.claim(tenant)
+
+    upkeep.step()
+    assert shares() == {"busy": 0}
+    upkeep.step()
+    assert shares() == {"busy": 10_000}
+
+
+def test_after_meeting_an_emptied_key_a_server_reads_the_keys_once_per_claim(tenant, fleet, monkeypatch):
+    monkeypatch.setattr(key_index, "time", Mock(monotonic=Mock(return_value=0)))
+    for key in "abcde":
+        f.submit(tenant, fairness_key=key)
+    assert claim_keys(tenant, limit=3) == ["a", "b", "c"]
+    fleet[1].enter()
+    assert claim_keys(tenant) == ["d"]
+
+    with statements() as sent:
+        assert claim_keys(tenant) == ["e"]
+
+    assert sum("SELECT q.key_clock" in sql for sql, _ in sent) == 1
 
 
 def test_a_server_with_too_many_unwritten_changes_writes_at_once(tenant, monkeypatch):

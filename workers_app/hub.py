@@ -281,8 +281,15 @@ class WorkersHub:
         telemetry.RUNNING.labels(state="reserved").set(reserved)
         if running or reserved:
             self.pace.note_activity()  # A later tick must reset the gauges.
-        if self._connections and (self.pace.take_read() or self._tail.is_busy):
+        if self._connections and self._take_poll():
             await self._follow_events(now_us)
+
+    def _take_poll(self) -> bool:
+        """Returns whether to read the event tail now. A busy node may skip ticks, unless a client is waiting."""
+        is_requested = self.pace.take_read()
+        if not self._tail.is_busy:
+            return is_requested
+        return any(map(self._relay.polled_ids, ("task", "events"))) or self.dispatcher.races.take_poll()
 
     async def _follow_events(self, now_us: int) -> None:
         skipped = self._queues_to_skip() if self._tail.is_busy else set()

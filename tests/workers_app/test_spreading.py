@@ -12,7 +12,7 @@ from tests.support.waiting import eventually
 from tests.workers_app.nodes import SAFE, WITHOUT_MAINTENANCE, Node, Worker, serving, task_id
 from tests.workers_app.scheduling import claimant
 from workers_app.claiming.peers import Demand, Peers, Slots
-from workers_app.claiming.spreading import SUSPENSION_SECONDS, Spreading, even_share
+from workers_app.claiming.spreading import BACKLOG_SECONDS, SUSPENSION_SECONDS, Spreading, even_share, prefetch_share
 
 Servers = tuple[RunningOrbit, RunningOrbit]
 
@@ -86,6 +86,13 @@ class TestServers:
         first.finish(parent, "WAITING", wait={"children": True})
         assert max(shares(workers, 9)) <= 4
 
+    def test_a_worker_prefetches_no_task_for_which_another_server_has_a_slot(self, nodes) -> None:
+        busy, other = (node.worker(capacity=capacity) for node, capacity in zip(nodes, (2, 10), strict=True))
+        busy.request("resize", capacity=10, reserve=8)
+        workers = idle([busy, other])
+        nodes[0].submit_many(6)
+        assert shares(workers, 6)[0] <= 2
+
     def test_a_worker_takes_the_tasks_that_it_left_to_a_frozen_server(self, nodes) -> None:
         here, there = nodes
         worker, _ = idle([node.worker(capacity=10) for node in nodes])
@@ -116,15 +123,24 @@ def test_shares_even_out_the_held_tasks_within_each_workers_slots(own, waiting, 
     assert even_share(own, Demand(waiting, peers)) == expected
 
 
+@pytest.mark.parametrize(
+    ("waiting", "peers", "expected"),
+    [(6, [IDLE], 2), (6, [Slots(9, 10), Slots(14, 10)], 5), (6, [Slots(10, 10)], 6), (20, [IDLE], 20)],
+    ids=["idle peer", "one free slot", "busy peer", "backlog"],
+)
+def test_a_reserve_gets_only_the_tasks_that_no_free_slot_can_take(waiting, peers, expected) -> None:
+    assert min(waiting, prefetch_share(Slots(8, 10), Demand(waiting, peers))) == expected
+
+
 @pytest.fixture
 def peers() -> Mock:
     """The database has nine waiting tasks and two idle peers."""
     return Mock(Peers, demand=Mock(return_value=Demand(9, [IDLE, IDLE])))
 
 
-def share_of(spreading: Spreading, tasks: range, *, now: float, held: int = 0, tier: int = 0) -> int:
+def share_of(spreading: Spreading, tasks: range, *, now: float, held: int = 0, tier: int = 0, **more: bool) -> int:
     candidates = [Candidate(tier, number, 0, str(number), "q") for number in tasks]
-    return spreading.for_claim(("q",), Slots(held, 10), now)(Mock(), candidates)
+    return spreading.for_claim(("q",), Slots(held, 10), now, **more)(Mock(), candidates)
 
 
 @pytest.mark.parametrize(
@@ -146,3 +162,16 @@ def test_peers_that_take_nothing_are_left_nothing_for_a_while(peers) -> None:
     assert share_of(spreading, range(3, 9), now=1, held=3) == 6
     assert share_of(spreading, range(10, 19), now=2) == 9
     assert share_of(spreading, range(20, 29), now=1 + SUSPENSION_SECONDS) == 3
+
+
+def test_a_prefetching_worker_fills_its_free_slots_without_a_read(peers) -> None:
+    assert share_of(Spreading(claimant(), peers, patience_seconds=1), range(9), now=0, prefetches=True) == 9
+    peers.demand.assert_not_called()
+
+
+def test_a_prefetching_worker_counts_a_backlog_only_now_and_then(peers) -> None:
+    peers.demand.return_value = Demand(30, [IDLE, IDLE])
+    spreading = Spreading(claimant(), peers, patience_seconds=1)
+    for now in (0, BACKLOG_SECONDS / 2, BACKLOG_SECONDS):
+        assert share_of(spreading, range(20), now=now, held=10, prefetches=True) == 20
+    assert peers.demand.call_count == 2

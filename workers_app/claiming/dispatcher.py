@@ -35,6 +35,7 @@ from workers_app import telemetry
 from workers_app.background import Background
 from workers_app.claiming.leftovers import Leftovers
 from workers_app.claiming.peers import Peers, Slots
+from workers_app.claiming.races import Races
 from workers_app.claiming.scheduler import ClaimScheduler, ClaimTurn
 from workers_app.claiming.spreading import PATIENCE_SECONDS_MAX, Spreading
 from workers_app.claiming.tier_shares import Allocation, Credits
@@ -102,6 +103,7 @@ class Dispatcher:
         self._silent: dict[str, Leftovers] = {}  # by connection
         self._spreading: dict[str, Spreading] = {}  # by connection
         self._peers = Peers()
+        self.races = Races()
         self._patience_seconds = min(PATIENCE_SECONDS_MAX, scheduler.limits.cycle_seconds)
         self._credits: Credits = {}
         self._claims = Background()
@@ -121,6 +123,7 @@ class Dispatcher:
         self._connections[connection.connection_id] = connection, claimant
         self._scheduler.register(connection.connection_id, claimant)
         self._spreading[connection.connection_id] = Spreading(claimant, self._peers, self._patience_seconds)
+        self.races.register(connection.connection_id)
         self._peers.forget(claimant.namespace_id)
 
     def unregister(self, connection_id: str) -> None:
@@ -130,6 +133,7 @@ class Dispatcher:
             _, claimant = self._connections.pop(connection_id)
             self._silent.pop(connection_id, None)
             del self._spreading[connection_id]
+            self.races.unregister(connection_id)
             self._peers.forget(claimant.namespace_id)
             self._shares_changed(claimant)
             self._exhausted_queues.difference_update(claimant.queue_ids)
@@ -306,11 +310,10 @@ class Dispatcher:
         self._admit(claimant.application_id, partial(self._resume, claimant.application_id))
         return request
 
-    def _share(self, connection: Claiming, turn: ClaimTurn) -> Share | None:
-        if connection.reserve:
-            return None  # Its tasks are short, so it runs them sooner than another node would hear of them.
+    def _share(self, connection: Claiming, turn: ClaimTurn) -> Share:
         own = Slots(held=connection.slots - turn.free_slots, total=connection.slots)
-        return self._spreading[connection.connection_id].for_claim(turn.queue_ids, own, time.monotonic())
+        spreading = self._spreading[connection.connection_id]
+        return spreading.for_claim(turn.queue_ids, own, time.monotonic(), prefetches=connection.reserve > 0)
 
     def _resume(self, application_id: str) -> None:
         self._scheduler.pause(application_id, paused=False)
@@ -349,7 +352,8 @@ class Dispatcher:
             needs_slot=outcome.needs_free_slot,
             left_to_others=outcome.left_to_others,
         )
-        self._note_share(turn, outcome)
+        self.races.note(connection.connection_id, outcome, expected_work=not turn.counted)
+        self._note_share(turn, outcome, prefetches=connection.reserve > 0)
         self._note_limits(turn, outcome)
         if len(offers) < turn.limit and outcome.reason in (None, EmptyReason.NO_WORK):
             self._exhausted_queues.update(turn.queue_ids)
@@ -363,15 +367,16 @@ class Dispatcher:
             tracing.claimed(offers, began_ns=began_ns, ended_ns=time.time_ns(), session_id=turn.claimant.session_id)
             connection.deliver(offers)  # A connection that has closed releases them.
 
-    def _note_share(self, turn: ClaimTurn, outcome: ClaimOutcome) -> None:
+    def _note_share(self, turn: ClaimTurn, outcome: ClaimOutcome, *, prefetches: bool) -> None:
         """Arranges another claim for the tasks that were left to other workers, in case none takes them."""
-        if outcome.left_to_others:
-            self._shared_queues.update(turn.queue_ids)
+        if not outcome.left_to_others:
+            self._shared_queues.difference_update(turn.queue_ids)
+            return
+        self._shared_queues.update(turn.queue_ids)
+        if not prefetches:  # Otherwise the worker's slots are full, and the next finish causes that claim.
             asyncio.get_running_loop().call_later(
                 self._patience_seconds + _TIMER_SLACK_SECONDS, self.work_found, turn.queue_ids[:1]
             )
-        else:
-            self._shared_queues.difference_update(turn.queue_ids)
 
     def _note_limits(self, turn: ClaimTurn, outcome: ClaimOutcome) -> None:
         """Remembers which limits may have cut the claim short, so that a freed permit triggers a claim at once."""

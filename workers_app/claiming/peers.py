@@ -21,6 +21,10 @@ class Slots(NamedTuple):
     held: int
     total: int
 
+    @property
+    def free(self) -> int:
+        return max(0, self.total - self.held)
+
 
 class Demand(NamedTuple):
     waiting: int  # ready tasks, counted up to the number that would fill every worker

@@ -1,6 +1,7 @@
 """Limits a claim to its worker's share of a burst (docs/internals/decisions/spreading.md).
 
-Most claims are not for a burst, and this module lets them pass without a read.
+A worker that prefetches leaves only the tasks that would wait in its reserve while another worker has a free slot.
+Most claims are neither for a burst nor for a reserve, and this module lets them pass without a read.
 """
 
 from bisect import bisect_left
@@ -11,11 +12,13 @@ from typing import Final
 
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.tasks.claims.values import Candidate, Share
+from tasks_app.limits import CAPACITY_MAX
 from tasks_app.rules.attempt_items import Claimant
 from workers_app.claiming.peers import Demand, Peers, Slots
 
 PATIENCE_SECONDS_MAX: Final = 1.0  # How long a task is left to others, unless the scan cycle is shorter.
 SUSPENSION_SECONDS: Final = 5.0  # If they do not take it, the worker leaves them nothing for this long.
+BACKLOG_SECONDS: Final = 1.0  # If they have no slot for its prefetched tasks, it does not ask again for this long.
 RECENT_SECONDS: Final = 1.0
 LONG_TASKS_MIN: Final = 4  # A worker that holds this many, and has finished none recently, shares single tasks too.
 
@@ -37,7 +40,7 @@ class Spreading:
         self._ended_at.extend([now] * count)
         self._forget_old_ends(now)
 
-    def for_claim(self, queue_ids: tuple[str, ...], own: Slots, now: float) -> Share:
+    def for_claim(self, queue_ids: tuple[str, ...], own: Slots, now: float, *, prefetches: bool = False) -> Share:
         """Returns the `ClaimRequest.share` of one claim. That function runs in the claim's thread."""
         self._forget_old_ends(now)
         ended = len(self._ended_at)
@@ -48,12 +51,16 @@ class Spreading:
             waits = [now - earlier[arrival] for arrival in arrivals if arrival in earlier]
             if waits and max(waits) >= self._patience_seconds:
                 self._suspended_until = now + SUSPENSION_SECONDS
-            if now < self._suspended_until or not (waits or _is_burst(candidates, own.held, ended)):
+            may_leave = len(candidates) > own.free if prefetches else waits or _is_burst(candidates, own.held, ended)
+            if now < self._suspended_until or not may_leave:
                 return len(candidates)
             demand = self._peers.demand(tx, self._claimant, {one.queue_id for one in candidates})
-            count = len(candidates) if demand is None else even_share(own, demand)
+            rule = prefetch_share if prefetches else even_share
+            count = len(candidates) if demand is None else min(len(candidates), rule(own, demand))
             if count < len(candidates):
                 self._left_at[queue_ids] = {arrival: earlier.get(arrival, now) for arrival in arrivals}
+            elif prefetches:
+                self._suspended_until = now + BACKLOG_SECONDS
             return count
 
         return share
@@ -78,3 +85,10 @@ def even_share(own: Slots, demand: Demand) -> int:
 
     level = bisect_left(range(own.total), demand.waiting, key=room_below)
     return max(0, level - own.held)
+
+
+def prefetch_share(own: Slots, demand: Demand) -> int:
+    """Returns how many of the waiting tasks a worker gets, if every free slot is filled before its reserve."""
+    free_elsewhere = sum(peer.free for peer in demand.peers)
+    is_backlog = demand.waiting >= own.total + free_elsewhere
+    return CAPACITY_MAX if is_backlog else max(own.free, demand.waiting - free_elsewhere)

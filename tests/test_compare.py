@@ -1,5 +1,6 @@
 """The arithmetic, the checks and the report of `make compare`."""
 
+import json
 import socket
 import sys
 from contextlib import nullcontext
@@ -12,7 +13,7 @@ from bench.compare import network, project_measurement, publishing, report, roun
 from bench.compare.deployment import Deployment
 from bench.compare.processes import cpu_seconds, find_child, own_cpu_seconds, running
 from bench.compare.programs.work import ACCOUNTS, RECORD
-from bench.compare.records import MeasurementFailed, Start, tasks_per_second, verify, verify_balances, verify_no_repeats
+from bench.compare.records import MeasurementFailed, Start, verify, verify_balances, verify_no_repeats
 from bench.compare.results import Result, Results
 from bench.compare.systems import SYSTEMS
 from bench.compare.usage import Usage
@@ -22,7 +23,7 @@ from tests.support.server import ROOT
 
 def results_with(rates: dict[str, list[float]]) -> Results:
     measured = [
-        Result(number, system, "20ms", {"rate": [rate]})
+        Result(number, system, "sustained-postgres", {"rate": [rate]})
         for system, rounds in rates.items()
         for number, rate in enumerate(rounds, 1)
     ]
@@ -39,25 +40,13 @@ def complete_results() -> Results:
     return Results("abc1234", "2 cores", 1, measured=measured)
 
 
-def test_a_draining_rate_is_taken_from_the_first_start_to_the_last_stored_result():
-    assert tasks_per_second([Start(1, 7.5, 0), Start(0, 7.0, 0), Start(2, 7.25, 0)], stored_at=10) == 1
-
-
-def test_without_stored_results_a_draining_rate_ends_with_the_last_task():
-    assert tasks_per_second([Start(0, 7.0, 1.0), Start(1, 7.25, 0.25)], stored_at=None) == 2
-
-
-def test_only_celery_has_no_result_rows_to_count():
-    assert [system.name for system in SYSTEMS.values() if system.succeeded is None] == ["celery"]
-
-
 @pytest.mark.parametrize(
     ("numbers", "message"),
     [([0, 1], "1 did not run"), ([0, 1, 1], "1 did not run, and there were 1 extra"), ([0, 1, 2, 3], "1 extra")],
 )
 def test_a_measurement_fails_unless_every_task_ran_once(numbers, message):
     with pytest.raises(MeasurementFailed, match=message):
-        verify([Start(number, 0, 0) for number in numbers], 3)
+        verify([Start(number, 0) for number in numbers], 3)
 
 
 class SimulatedProject:
@@ -143,7 +132,7 @@ def test_celery_on_orbit_and_on_redis_run_the_same_workloads_except_for_the_flee
 def test_the_celery_worker_runs_in_one_environment_on_both_brokers(name):
     turns = rounds.turns(list(SYSTEMS.values()), [WORKLOADS[name]])
 
-    needs = {system.name: (workload.environment_of(system), workload.servers_of(system)) for system, workload in turns}
+    needs = {system.name: (workload.environment, workload.servers_of(system)) for system, workload in turns}
 
     assert needs == {"orbit-celery": ("large", ["postgres"]), "celery": ("large", ["postgres", "redis"])}
 
@@ -197,7 +186,7 @@ def test_sustained_figures_are_compared_with_dj_queue_on_the_same_engine():
         ]
     ]
 
-    table = report.table(Results("abc1234", "2 cores", 1, measured=measured), report.sustained_columns("postgres"))
+    table = report.sustained_tables(Results("abc1234", "2 cores", 1, measured=measured))[0]
 
     assert table.splitlines()[2:] == [
         "| Orbit Django | 300 (3.00×) | 10 (0.50×) |",
@@ -305,10 +294,10 @@ def test_the_fleet_chart_has_each_systems_rates_by_copies():
 
 
 def test_an_unfinished_backlog_may_have_gaps_but_no_repeats():
-    verify_no_repeats([Start(number, 0, 0) for number in (0, 5)])
+    verify_no_repeats([Start(number, 0) for number in (0, 5)])
 
     with pytest.raises(MeasurementFailed, match="1 extra"):
-        verify_no_repeats([Start(number, 0, 0) for number in (0, 5, 5)])
+        verify_no_repeats([Start(number, 0) for number in (0, 5, 5)])
 
 
 def test_the_proxy_holds_a_commit_without_holding_other_requests(tmp_path):
@@ -388,39 +377,49 @@ def test_a_run_knows_which_rounds_it_lacks():
     results = results_with({"dj_queue": [400, 390, 410]})
     results.measured.pop(1)
 
-    assert results.missing_rounds("dj_queue", WORKLOADS["20ms"]) == {2}
+    assert results.missing_rounds("dj_queue", WORKLOADS["sustained-postgres"]) == {2}
     assert results.missing_rounds("dj_queue", WORKLOADS["cost-mariadb"]) == {1}
 
 
 def test_the_table_has_medians_of_the_figures_and_of_each_rounds_ratio():
-    results = results_with({"orbit-worker": [100, 450, 440], "dj_queue": [400, 390, 900]})
+    results = results_with({"orbit-django": [100, 450, 440], "dj_queue": [400, 390, 900]})
 
-    assert report.table(results, report.EXECUTION).splitlines() == [
-        "| System | 20 ms tasks/s |",
+    assert report.sustained_tables(results)[0].splitlines() == [
+        "| On PostgreSQL | Sustained tasks/s |",
         "| --- | ---: |",
-        "| Orbit Worker | 440 (0.49×) |",
+        "| Orbit Django | 440 (0.49×) |",
         "| dj_queue | 400 |",
     ]
 
 
 def test_a_ratio_leaves_out_a_round_that_the_peer_lacks():
-    results = results_with({"orbit-worker": [900, 100], "dj_queue": [1000, 200]})
+    results = results_with({"orbit-django": [900, 100], "dj_queue": [1000, 200]})
     results.measured.pop(2)
 
-    assert "| Orbit Worker | 500 (0.50×) |" in report.table(results, report.EXECUTION)
+    assert "| Orbit Django | 500 (0.50×) |" in report.sustained_tables(results)[0]
 
 
 def test_stored_results_report_what_was_skipped_and_what_failed(tmp_path):
-    results = results_with({"orbit-worker": [440]})
+    results = results_with({"orbit-django": [440]})
     results.skipped["celery"] = "Redis is not installed"
-    results.failures.append("Round 2, orbit-worker, 20ms: 3 did not run")
+    results.failures.append("Round 2, orbit-django, sustained-postgres: 3 did not run")
     results.save(tmp_path / "results.json")
 
     text = report.markdown(Results.load(tmp_path / "results.json"))
 
-    assert "| Orbit Worker | 440 |" in text
+    assert "| Orbit Django | 440 |" in text
     assert "Skipped celery: Redis is not installed" in text
-    assert "Failed: Round 2, orbit-worker, 20ms: 3 did not run" in text
+    assert "Failed: Round 2, orbit-django, sustained-postgres: 3 did not run" in text
+
+
+def test_results_of_another_commit_are_loaded_without_unknown_keys_and_workloads(tmp_path):
+    path, results = tmp_path / "results.json", results_with({"dj_queue": [400]})
+    results.save(path)
+    stored = json.loads(path.read_text()) | {"unknown_key": 1}
+    stored["measured"].append({"round": 1, "system": "unknown", "workload": "unknown", "figures": {}})
+    path.write_text(json.dumps(stored))
+
+    assert Results.load(path) == results
 
 
 def test_publishing_replaces_only_the_figures_of_the_page():

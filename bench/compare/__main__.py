@@ -175,7 +175,7 @@ def _measurement(testbed: Testbed, system: System, workload: Workload, options: 
         return CeleryMeasurement(*common)
     if workload.kind == "celery-idle":
         return IdleCeleryMeasurement(*common)
-    return ProjectMeasurement(*common) if workload.engine else Measurement(*common)
+    return ProjectMeasurement(*common)
 
 
 def _absolute(path: str) -> Path:

@@ -79,7 +79,7 @@ class CeleryDeployment:
 @contextmanager
 def deployed(testbed: Testbed, system: System, workload: Workload) -> Iterator[CeleryDeployment]:
     """Yield the project with a new database. Raises MeasurementFailed unless each of its tasks ran once."""
-    python = python_of(workload.environment_of(system), testbed.directory)
+    python = python_of(workload.environment, testbed.directory)
     command = [str(python), "-m", "celery", "-A", PROJECT, "worker", "-c", str(workload.slots)]
     client = [str(python), "-m", f"{PROGRAMS}.client", f"{PROJECT}.producer"]
     testbed.records.write_bytes(b"")

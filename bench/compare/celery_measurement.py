@@ -17,7 +17,6 @@ IDLE_SECONDS = 3.0
 class CeleryMeasurement(Measurement):
     def take(self) -> Figures:
         """Raises MeasurementFailed."""
-        self.testbed.stop_node()
         with deployed(self.testbed, self.system, self.workload) as project:
             # This worker comes first, so that the other one neither migrates nor compiles bytecode.
             with project.worker("--max-tasks-per-child", "1") as worker:
@@ -40,7 +39,7 @@ class CeleryMeasurement(Measurement):
 
     def _tasks(self, project: CeleryDeployment, worker: Program) -> Figures:
         """Statements are counted in a run of their own, because counting costs CPU time."""
-        figures, burst = Figures(), self.workload.tasks_for(self.system, self.scale)
+        figures, burst = Figures(), self.workload.scaled_tasks(self.scale)
         for task in ("one_query", "no_query"):
             project.run(worker, task, WARMING_TASKS)
             for load, tasks, interval in (("burst", burst, 0), ("paced", burst // 2, 1 / PACED_RATE)):

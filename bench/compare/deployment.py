@@ -65,7 +65,7 @@ class Deployment:
     def reset(self) -> None:
         """Remove all tasks, and set all balances to zero."""
         self._empty_tables()
-        if self.setup.succeeded is None:
+        if self.setup.uses_redis:
             with self._result_backend() as redis:
                 redis.flushall()
         if self.setup.is_orbit:

@@ -33,7 +33,6 @@ SERVER_COMMAND = ("-m", "django", "orbit_server")
 class FleetMeasurement(Measurement):
     def take(self) -> Figures:
         """The figures' names end with the number of copies. Raises MeasurementFailed."""
-        self.testbed.stop_node()
         figures: Figures = {}
         with self._fleet() as fleet:
             fleet.open()
@@ -62,7 +61,7 @@ class RunningFleet(ExitStack):
         self.project = testbed.deployment(system, workload)
         self.workers: list[Program] = []
         self._shape, self._database = workload.fleet, self.project.database
-        self._server = testbed.servers[workload.server_of(system)]
+        self._server = testbed.servers[workload.engine]
         self._log = testbed.output / f"{system.name}-{workload.name}.log"
         self._window_seconds = WINDOW_SECONDS * measurement.scale
         self._programs: list[Program] = []

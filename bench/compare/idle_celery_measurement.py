@@ -18,7 +18,6 @@ CONNECTION_SAMPLES = 5
 class IdleCeleryMeasurement(Measurement):
     def take(self) -> Figures:
         """Raises MeasurementFailed."""
-        self.testbed.stop_node()
         with deployed(self.testbed, self.system, self.workload) as project, ExitStack() as stack:
             workers = [stack.enter_context(project.worker("-Q", queue, "-n", f"{queue}@%h")) for queue in IDLE_QUEUES]
             for worker, queue in zip(workers, IDLE_QUEUES, strict=True):

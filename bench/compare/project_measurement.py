@@ -32,7 +32,6 @@ CPU_SAMPLES = 3
 class ProjectMeasurement(Measurement):
     def take(self) -> Figures:
         """Raises MeasurementFailed."""
-        self.testbed.stop_node()
         self._project.reset()
         return self._measure()
 
@@ -89,7 +88,7 @@ class ProjectMeasurement(Measurement):
                 database = self._database.usage_during(load)
                 measured = cpu.per_task(tasks, idle_cpu) | database.per_task(tasks, idle_database) | waits
                 figures |= {f"{name}_at_{rate}": samples for name, samples in measured.items()}
-            backlog = self.workload.tasks_for(self.system, self.scale)
+            backlog = self.workload.scaled_tasks(self.scale)
             drained = self._database.usage_during(partial(self._drain, worker, backlog))
             figures |= {f"drain_{name}": each for name, each in drained.per_task(backlog, idle_database).items()}
         self._verify(first_credit=0)
@@ -98,7 +97,7 @@ class ProjectMeasurement(Measurement):
 
     def _cost(self) -> Figures:
         project, figures = self._project, Figures()
-        backlog = self.workload.tasks_for(self.system, self.scale)
+        backlog = self.workload.scaled_tasks(self.scale)
         empty, used_when_empty = self._database.bytes_by_table(), self._database.used_bytes()
         with project.worker("work") as worker:
             for _ in range(CPU_SAMPLES):

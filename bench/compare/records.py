@@ -1,4 +1,4 @@
-"""Reads what the tasks recorded, checks it and turns it into a rate."""
+"""Reads what the tasks recorded, and checks it."""
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
@@ -15,7 +15,6 @@ class MeasurementFailed(Exception):
 class Start(NamedTuple):
     number: int
     at: float
-    seconds: float
 
 
 def count_starts(path: Path) -> int:
@@ -57,12 +56,3 @@ def verify_balances(balances: Mapping[int, int], numbers: Iterable[int]) -> None
 def waits_ms(starts: Sequence[Start], due_times: Sequence[float], first: int) -> list[float]:
     """Return how long after its due time each task started, from the number `first` on."""
     return [(start.at - due_times[start.number]) * 1000 for start in starts if start.number >= first]
-
-
-def tasks_per_second(starts: Sequence[Start], stored_at: float | None) -> float:
-    """Return the rate from the first start until the last result was stored.
-
-    `stored_at` is None for a system that stores no results. The end of its last task counts instead.
-    """
-    ended = max(start.at + start.seconds for start in starts) if stored_at is None else stored_at
-    return len(starts) / (ended - min(start.at for start in starts))

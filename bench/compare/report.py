@@ -30,7 +30,6 @@ SOFTWARE = {
     "postgres": "PostgreSQL {}",
     "sqlite": "SQLite",
     "redis": "Redis {}",
-    "django6": "{} for Django 6",
     "project": "{} for Django 6",
 }
 
@@ -43,24 +42,6 @@ class Column:
     decimals: int = 0
 
 
-EXECUTION = (
-    Column("20 ms tasks/s", "20ms"),
-    Column("100 ms tasks/s", "100ms", decimals=1),
-    Column("No-ops/s", "noop"),
-    Column("Log flushes per no-op", "noop", "log_flushes", decimals=2),
-    Column("All flushes per no-op", "noop", "flushes", decimals=2),
-    Column("Commits per no-op", "noop", "commits", decimals=2),
-    Column("Worker memory (PSS), MiB", "noop", "worker_memory_mib"),
-)
-ENQUEUEING = (
-    Column("Idle pickup (p50), ms", "latency", "latency_ms", decimals=1),
-    Column("Enqueued/s, in bulk", "bulk"),
-    Column("Enqueued/s, singly", "single"),
-)
-SCENARIOS = (
-    Column("100 ms tasks/s, 100 slots", "100slots"),
-    Column("20 ms tasks/s, distant database", "delay"),
-)
 IDLE_CELERY = (
     Column("CPU per second, ms", "celery-idle", "total_cpu_ms"),
     Column("Connections to PostgreSQL", "celery-idle", "connections"),
@@ -230,14 +211,6 @@ def markdown(results: Results) -> str:
         "Ratios are to no snapshot.",
         [snapshot_table(results, system) for system in SYSTEMS],
     )
-    parts += _section(
-        "Draining and enqueueing",
-        "Draining rates count stored results, except for Celery on Redis, which stores none. "
-        f"Ratios are to {BASELINE}. {CELERY_TUNING}",
-        [table(results, columns) for columns in (EXECUTION, ENQUEUEING, SCENARIOS)],
-    )
-    if results.delay_ms is not None:
-        parts.append(f"Each round trip to the distant database took {results.delay_ms:.2f} ms longer.")
     parts.append(noise(results, list(WORKLOADS)))
     problems = [f"- Skipped {system}: {reason}" for system, reason in results.skipped.items()]
     parts.append("\n".join(problems + [f"- Failed: {failure}" for failure in results.failures]))
@@ -258,7 +231,7 @@ def noise(results: Results, workloads: Sequence[str]) -> str:
     return f"A system's rates differed between rounds by up to {max(spreads):.0%}." if any(spreads) else ""
 
 
-def table(results: Results, columns: Sequence[Column], heading: str = "System") -> str:
+def table(results: Results, columns: Sequence[Column], heading: str) -> str:
     """Return a table without the rows and columns that were not measured."""
     measured = [column for column in columns if _medians(results, column)]
     if not measured:
@@ -329,7 +302,7 @@ def cost_table(results: Results) -> str:
     ]
     if not columns:
         return ""
-    backlog = WORKLOADS["cost-mariadb"].tasks_for(SYSTEMS[BASELINE], results.scale)
+    backlog = WORKLOADS["cost-mariadb"].scaled_tasks(results.scale)
     rows = [["Measure", *(heading for heading, _, _ in columns)], ["---"] + ["---:"] * len(columns)]
     for title, figure, decimals in COSTS:
         cells = [_cell(results, Column(title, workload, figure, decimals), system) for _, system, workload in columns]
@@ -411,7 +384,7 @@ def _fleet_row(results: Results, system: str, workload: str, copies: int) -> lis
     fleet = WORKLOADS[workload].fleet
     compared = workload if BASELINE in fleet.systems else "fleet"
     is_comparable = system != BASELINE and not (fleet.is_relayed or fleet.is_separate)
-    row = [fleet.title, SYSTEMS["orbit-worker" if fleet.is_separate else system].title, str(copies)]
+    row = [fleet.title, "Orbit Worker" if fleet.is_separate else SYSTEMS[system].title, str(copies)]
     for _, figure, decimals, has_ratio in FLEET_FIGURES:
         baseline = (BASELINE, compared, f"{figure}_{copies}") if has_ratio and is_comparable else None
         row.append(_figure(results, (system, workload, f"{figure}_{copies}"), decimals, baseline))

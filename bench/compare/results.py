@@ -2,11 +2,11 @@
 
 import json
 import statistics
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
 from typing import Self
 
-from bench.compare.workloads import Workload
+from bench.compare.workloads import WORKLOADS, Workload
 
 Series = tuple[str, str, str]  # a system, a workload and a figure
 
@@ -26,7 +26,6 @@ class Results:
     rounds: int
     scale: float = 1.0
     versions: dict[str, str] = field(default_factory=dict)
-    delay_ms: float | None = None  # what the proxy was measured to add to a round trip
     seconds: float = 0
     measured: list[Result] = field(default_factory=list)
     skipped: dict[str, str] = field(default_factory=dict)  # the reason, by system
@@ -61,5 +60,7 @@ class Results:
 
     @classmethod
     def load(cls, path: Path) -> Self:
+        """Read a results.json. One from another commit may have keys and workloads that are left out."""
         stored = json.loads(path.read_text())
-        return cls(**{**stored, "measured": [Result(**result) for result in stored["measured"]]})
+        stored["measured"] = [Result(**result) for result in stored["measured"] if result["workload"] in WORKLOADS]
+        return cls(**{key.name: stored[key.name] for key in fields(cls) if key.name in stored})

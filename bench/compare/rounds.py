@@ -28,14 +28,14 @@ def prepare(testbed: Testbed, wanted: Iterable[Turn], results: Results) -> list[
     available = []
     unavailable: set[tuple[str, str, str]] = set()
     for system, workload in wanted:
-        environment, server = workload.environment_of(system), workload.server_of(system)
-        if (system.name, environment, server) in unavailable:
+        environment, engine = workload.environment, workload.engine
+        if (system.name, environment, engine) in unavailable:
             continue
         try:
             testbed.prepare(system, workload)
         except UNAVAILABLE as reason:
-            unavailable.add((system.name, environment, server))
-            name = f"{system.name} on {FLEET_ENGINES[server]}" if workload.engine else system.name
+            unavailable.add((system.name, environment, engine))
+            name = f"{system.name} on {FLEET_ENGINES[engine]}"
             results.skipped[name] = str(reason)
             print(f"Skipping {name}: {reason}", flush=True)
         else:
@@ -47,8 +47,8 @@ def prepare(testbed: Testbed, wanted: Iterable[Turn], results: Results) -> list[
 
 
 def turns(systems: Sequence[System], workloads: Sequence[Workload]) -> Iterator[Turn]:
-    """Yield one round. Workloads that need the node to restart, or another engine, form groups of their own."""
-    for _, grouped in groupby(workloads, lambda workload: (workload.delayed, workload.engine)):
+    """Yield one round. The systems take turns at each group of consecutive workloads on one engine."""
+    for _, grouped in groupby(workloads, lambda workload: workload.engine):
         for system, workload in product(systems, grouped):
             if workload.applies_to(system):
                 yield system, workload
@@ -65,7 +65,6 @@ def take(measurement: Measurement, round_number: int, results: Results) -> None:
         print(f"{label}: FAILED: {failure}", flush=True)
         return
     results.measured.append(Result(round_number, system, workload, figures))
-    results.delay_ms = measurement.testbed.delay_ms or results.delay_ms
     totals = {name: samples for name, samples in figures.items() if "." not in name}  # without their breakdowns
     medians = ", ".join(f"{name} {statistics.median(samples):.2f}" for name, samples in totals.items())
     print(f"{label}: {medians} ({time.monotonic() - began:.1f} s)", flush=True)

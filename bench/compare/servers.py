@@ -3,11 +3,9 @@
 import os
 import pwd
 import socket
-import statistics
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
@@ -23,7 +21,6 @@ from tests.support import postgres as postgres_support
 from tests.support.mariadb import find_program, start_private_mariadb
 from tests.support.ports import free_port
 
-DELAY_MS = 1.0
 PASSWORD_USER, PASSWORD = "project", "only-for-benchmarks"  # PostgreSQL trusts every other user.
 
 
@@ -116,9 +113,7 @@ def postgres() -> Iterator[Server]:
 
 
 @contextmanager
-def delay_proxy(
-    target_port: int, log: Path, delay_ms: float = DELAY_MS, commit_ms: float = 0
-) -> Iterator[tuple[int, Program]]:
+def delay_proxy(target_port: int, log: Path, delay_ms: float, commit_ms: float) -> Iterator[tuple[int, Program]]:
     """Yield the port and the process of a proxy that adds `delay_ms` to each round trip."""
     port = free_port()
     command = [sys.executable, "-m", "bench.compare.delay_proxy", *map(str, (port, target_port, delay_ms, commit_ms))]
@@ -141,17 +136,6 @@ def query(port: int, *statements: str) -> list[Any]:
         for statement in statements:
             cursor.execute(statement)
         return list(cursor.fetchall())
-
-
-def round_trip_ms(port: int) -> float:
-    """Return the median time of a ping to MariaDB."""
-    samples = []
-    with closing(connect(port)) as connection:
-        for _ in range(200):
-            began = time.perf_counter()
-            connection.ping()
-            samples.append(time.perf_counter() - began)
-    return statistics.median(samples) * 1000
 
 
 def connect(port: int) -> Any:

@@ -27,7 +27,7 @@ class StagedMeasurement(ProjectMeasurement):
 
     @property
     def _backlog_tasks(self) -> int:
-        return self.workload.tasks_for(self.system, self.scale)
+        return self.workload.scaled_tasks(self.scale)
 
     def _back_off(self) -> None:
         """Let the polls slow down, and let idle connections report their statistics, which takes ten seconds."""

@@ -1,10 +1,10 @@
-"""The workloads. Those without an engine are sized to take a few seconds on two cores."""
+"""The workloads, and the systems that each one applies to."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Literal, Self
 
-from bench.compare.systems import CELERY_APP, ENGINES, FLEET_ENGINES, SYSTEMS, System
+from bench.compare.systems import ENGINES, FLEET_ENGINES, System
 
 LIGHT_RATES = (3, 30)  # tasks per second
 PACED_RATE = 30  # tasks per second, in `celery-worker`
@@ -35,26 +35,11 @@ class Fleet:
 @dataclass(frozen=True)
 class Workload:
     name: str
-    kind: Literal[
-        "backlog",
-        "latency",
-        "bulk",
-        "single",
-        "sustained",
-        "light",
-        "cost",
-        "celery",
-        "celery-idle",
-        "copies",
-        "snapshot",
-        "fleet",
-    ]
-    tasks: int  # for "latency", the smallest number of samples; for "light", its backlog; "sustained" ignores it
-    task_ms: int = 0
-    slots: int = 10
-    delayed: bool = False  # The worker and the node reach the database through the delaying proxy.
-    peers: tuple[str, ...] | None = None  # None means all.
-    engine: str | None = None  # With an engine, each system runs in one Django project, as its `setup` says.
+    kind: Literal["sustained", "light", "cost", "celery", "celery-idle", "copies", "snapshot", "fleet"]
+    engine: str
+    tasks: int = 0  # the size of a backlog or a burst; "sustained" and "fleet" run for a fixed time instead
+    task_ms: int = 0  # only for the CELERY_KINDS
+    slots: int = 10  # only for the CELERY_KINDS
     fleet: Fleet = field(default_factory=Fleet)  # only for that kind
 
     def with_copies_max(self, copies_max: int) -> Self:
@@ -65,18 +50,14 @@ class Workload:
         """The COST_KINDS take over a minute per system, and measure no rate that a slow minute would distort."""
         return 1 if self.kind in COST_KINDS else rounds
 
-    def server_of(self, system: System) -> str:
-        return self.engine or system.server
-
     def servers_of(self, system: System) -> list[str]:
-        """Celery on Redis needs its broker beside a project's database."""
-        broker = ["redis"] if self.engine and system.server == "redis" else []
-        return [self.server_of(system), *broker]
+        """Return the servers that must run. Celery on Redis needs its broker beside the project's database."""
+        return [self.engine, "redis"] if system.setup.uses_redis else [self.engine]
 
-    def environment_of(self, system: System) -> str:
-        if self.kind in CELERY_KINDS:
-            return "large"
-        return "project" if self.engine else system.environment
+    @property
+    def environment(self) -> str:
+        """The name of a file in requirements/compare."""
+        return "large" if self.kind in CELERY_KINDS else "project"
 
     def applies_to(self, system: System) -> bool:
         if self.kind == "fleet":
@@ -85,26 +66,14 @@ class Workload:
             return system.name in ("orbit-celery", "celery")
         if self.kind in COST_KINDS:
             return system.name in WITH_PEER
-        if self.kind == "sustained":
-            return system.setup is not None and self.engine in system.setup.engines
-        if system.django_app == CELERY_APP:
-            return self.applies_to(SYSTEMS["celery"])
-        if system.environment == "project":
-            return False
-        if system.retry and self.kind != "backlog":
-            return False  # The retry policy matters when slots are busy. Leaving these out shortens the run.
-        if self.kind == "bulk":
-            return system.bulk_size is not None
-        return system.is_orbit or self.peers is None or system.name in self.peers
+        return self.engine in system.setup.engines
 
-    def tasks_for(self, system: System, scale: float) -> int:
-        is_capped = self.kind == "backlog" and system.backlog_max is not None
-        tasks = min(self.tasks, system.backlog_max or 0) if is_capped else self.tasks
-        return round(tasks * scale)
+    def scaled_tasks(self, scale: float) -> int:
+        return round(self.tasks * scale)
 
 
 def _fleet(name: str, fleet: Fleet, engine: str = "postgres") -> Workload:
-    return Workload(name, "fleet", 0, engine=engine, fleet=fleet)
+    return Workload(name, "fleet", engine, fleet=fleet)
 
 
 # A policy, a limit and the use of keys outlast a measurement, so each has its own namespace.
@@ -130,21 +99,13 @@ ARRIVALS = (
     _fleet("arrivals-wait", Fleet("30 task functions", WITH_PEER, load=0.5)),
 )
 _ALL = (
-    Workload("20ms", "backlog", 1000, task_ms=20),
-    Workload("100ms", "backlog", 250, task_ms=100),
-    Workload("noop", "backlog", 2000),
-    Workload("latency", "latency", 5),
-    Workload("bulk", "bulk", 4800),
-    Workload("single", "single", 300),
-    Workload("100slots", "backlog", 1200, task_ms=100, slots=100, peers=("dj_queue",)),
-    Workload("delay", "backlog", 500, task_ms=20, delayed=True, peers=("dj_queue",)),
-    *(Workload(f"sustained-{engine}", "sustained", 0, engine=engine) for engine in ENGINES),
-    *(Workload(f"light-{engine}", "light", 1000, engine=engine) for engine in ENGINES),
-    *(Workload(f"cost-{engine}", "cost", 1000, engine=engine) for engine in ENGINES),
-    Workload("copies", "copies", 2000, engine="postgres"),
-    Workload("snapshot", "snapshot", 2000, engine="postgres"),
-    Workload("celery-worker", "celery", 300, task_ms=20, engine="postgres"),
-    Workload("celery-idle", "celery-idle", 10, task_ms=20, slots=2, engine="postgres"),
+    *(Workload(f"sustained-{engine}", "sustained", engine) for engine in ENGINES),
+    *(Workload(f"light-{engine}", "light", engine, tasks=1000) for engine in ENGINES),
+    *(Workload(f"cost-{engine}", "cost", engine, tasks=1000) for engine in ENGINES),
+    Workload("copies", "copies", "postgres", tasks=2000),
+    Workload("snapshot", "snapshot", "postgres", tasks=2000),
+    Workload("celery-worker", "celery", "postgres", tasks=300, task_ms=20),
+    Workload("celery-idle", "celery-idle", "postgres", tasks=10, task_ms=20, slots=2),
     *FLEETS,
     *ARRIVALS,
 )

@@ -1,6 +1,6 @@
 """The programs that run in the environments of the compared systems.
 
-Each system has a module with `enqueue(number)`, and optionally `enqueue_many(numbers)`, `migrate()` and `clear()`.
-`producer` needs `enqueue_task(name, number)` instead of `enqueue`.
+Each system has a module with `enqueue_task(name, number)`, which `producer` calls. Some workloads also need
+`enqueue_many(numbers, name)`, and a system whose tables Django does not create has `migrate()`.
 The `COMPARE_…` environment variables configure them.
 """

@@ -68,7 +68,7 @@ def enqueue_fleet(count: int) -> None:
     with transaction.atomic():
         if os.environ["COMPARE_APP"] == "dj_queue":
             calls: list[object] = [(getattr(system.tasks, fleet.name_of(number)), [number], {}) for number in numbers]
-            system.work.get_backend().enqueue_all(calls)
+            system.tasks.work.get_backend().enqueue_all(calls)
         else:
             for number in numbers:
                 system.enqueue_task(fleet.name_of(number), number)

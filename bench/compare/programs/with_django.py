@@ -3,8 +3,7 @@
 from collections.abc import Sequence
 
 import django
-from django.core.management import call_command
-from django.db import connection, transaction
+from django.db import transaction
 
 from bench.compare.programs.project.settings import QUEUE_APP
 
@@ -14,14 +13,6 @@ if QUEUE_APP == "django_q":
     from django_q.tasks import async_task
 else:
     from bench.compare.programs.project import tasks
-    from bench.compare.programs.project.tasks import work
-
-
-def enqueue(number: int) -> None:
-    if QUEUE_APP == "django_q":
-        async_task("bench.compare.programs.work.perform", number)
-    else:
-        work.enqueue(number)
 
 
 def enqueue_task(name: str, number: int) -> None:
@@ -31,7 +22,7 @@ def enqueue_task(name: str, number: int) -> None:
         getattr(tasks, name).enqueue(number)
 
 
-def enqueue_many(numbers: Sequence[int], name: str = "work") -> None:
+def enqueue_many(numbers: Sequence[int], name: str) -> None:
     task = getattr(tasks, name)
     backend = task.get_backend()
     if QUEUE_APP == "dj_queue":
@@ -42,16 +33,3 @@ def enqueue_many(numbers: Sequence[int], name: str = "work") -> None:
         with transaction.atomic():
             for number in numbers:
                 task.enqueue(number)
-
-
-def migrate() -> None:
-    call_command("migrate", verbosity=0)
-
-
-def clear() -> None:
-    """Empty the queue's tables. Orbit's position in the event feed stays, because the node's numbering continues."""
-    tables = connection.introspection.table_names()
-    with connection.constraint_checks_disabled(), connection.cursor() as cursor:
-        for table in tables:
-            if table.startswith(QUEUE_APP) or ("outbox" in table and "position" not in table):
-                cursor.execute(f"TRUNCATE `{table}`")

@@ -5,7 +5,7 @@ import os
 import struct
 import time
 
-RECORD = struct.Struct("<qdd")  # the task's number, its start on the monotonic clock, and the seconds that it sleeps
+RECORD = struct.Struct("<qd")  # the task's number, and its start on the monotonic clock
 DUE = struct.Struct("<d")  # when a producer was to enqueue a task, on the same clock
 ACCOUNTS = 1000
 CREDIT_SECONDS = 0.02
@@ -19,11 +19,9 @@ def perform(number: int) -> None:
 
 
 def record_start(number: int, mean_seconds: float, spread: float = 0.8) -> float:
-    """Return how long the task must sleep."""
-    seconds = mean_seconds * relative_length(number, spread)
-    started = time.monotonic()
-    os.write(_records(), RECORD.pack(number, started, seconds))
-    return seconds
+    """Record that the task has started, and return how long it must sleep."""
+    os.write(_records(), RECORD.pack(number, time.monotonic()))
+    return mean_seconds * relative_length(number, spread)
 
 
 def credit_of(number: int) -> tuple[int, int]:

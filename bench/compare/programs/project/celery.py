@@ -1,4 +1,4 @@
-"""The Celery tasks that run on Orbit. As on Redis, they are acknowledged late and have no result backend."""
+"""The Celery tasks that run on Orbit. They are acknowledged late, and have no result backend."""
 
 import os
 import time
@@ -20,7 +20,7 @@ def work(number: int) -> None:
 
 @app.task(name="credit")
 def credit(number: int) -> None:
-    from bench.compare.programs.project import accounts  # Only the sustained workload has its model.
+    from bench.compare.programs.project import accounts  # This module is imported before Django is set up.
 
     accounts.credit(number)
 

@@ -7,8 +7,8 @@ from bench.compare.programs import fleet
 
 QUEUE_APP = os.environ["COMPARE_APP"]
 SLOTS = int(os.environ["COMPARE_SLOTS"])
-ENGINE = os.environ.get("COMPARE_ENGINE")  # only set for the workloads that run on both engines
-RUNS_NODE = ENGINE is not None and QUEUE_APP == "orbit_sdk.contrib.django"
+ENGINE = os.environ["COMPARE_ENGINE"]
+IS_ORBIT_DJANGO = QUEUE_APP == "orbit_sdk.contrib.django"
 
 SECRET_KEY = "a-long-key-that-only-benchmarks-ever-use"
 USE_TZ = True
@@ -34,10 +34,6 @@ if fleet.NAMES and QUEUE_APP.startswith("orbit_sdk"):
     fleet.slow_down_prefetching()
 
 BACKENDS = {
-    "orbit_sdk.contrib.django": {
-        "BACKEND": "orbit_sdk.contrib.django.OrbitBackend",
-        "OPTIONS": {"DEFAULTS": {"retry": 3}} if os.environ["COMPARE_RETRY"] else {},
-    },
     "dj_queue": {
         "BACKEND": "dj_queue.backend.DjQueueBackend",
         "QUEUES": [],
@@ -60,22 +56,22 @@ if QUEUE_APP == "django_q":
         "ack_failures": True,
         "max_attempts": 5,
         "save_limit": 0,  # Like the others, it keeps every result.
+        "recycle": 1_000_000,  # Like the others, it keeps its processes and polls ten times a second.
+        "poll": 0.1,
         "log_level": "WARNING",
     }
-    if ENGINE:  # Like the others, it then keeps its processes and polls ten times a second.
-        Q_CLUSTER |= {"recycle": 1_000_000, "poll": 0.1}
-elif RUNS_NODE:
+elif IS_ORBIT_DJANGO:
     fleet_options = json.loads(os.environ.get("COMPARE_OPTIONS", "{}"))
     TASKS: dict[str, object] = {
         "default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "OPTIONS": {"NODE": {}, **fleet_options}}
     }
 elif QUEUE_APP == "orbit_sdk.contrib.celery":
     INSTALLED_APPS.append("orbit_sdk.contrib.django")
-    options: dict[str, object] = {"CELERY_APP": "bench.compare.programs.project.celery"}
-    if ENGINE:
-        options |= {"NODE": {"NAMESPACE": "celery"}, "POLICY": "STRICT"}  # A kept database may have another policy.
-    else:  # It shares the environment of Celery on Redis, whose Django cannot import this app's `tasks`.
-        INSTALLED_APPS.remove("bench.compare.programs.project")
+    options = {
+        "CELERY_APP": "bench.compare.programs.project.celery",
+        "NODE": {"NAMESPACE": "celery"},  # The default namespace of a kept database may have another policy.
+        "POLICY": "STRICT",
+    }
     TASKS = {"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "OPTIONS": options}}
 elif QUEUE_APP == "celery":
     INSTALLED_APPS.remove(QUEUE_APP)

@@ -5,7 +5,7 @@ from django.utils.module_loading import import_string
 
 from bench.compare.programs import fleet
 from bench.compare.programs.project import accounts
-from bench.compare.programs.project.settings import QUEUE_APP, RUNS_NODE
+from bench.compare.programs.project.settings import IS_ORBIT_DJANGO, QUEUE_APP
 from bench.compare.programs.work import perform
 
 
@@ -19,7 +19,7 @@ def credit(number: int) -> None:
     accounts.credit(number)
 
 
-if RUNS_NODE:
+if IS_ORBIT_DJANGO:
     # An import statement would make mypy check the SDK's models against the server's settings.
     orbit_task = import_string("orbit_sdk.contrib.django.task")
 
@@ -33,6 +33,6 @@ if RUNS_NODE:
 
 
 if QUEUE_APP != "orbit_sdk.contrib.celery":
-    has_keys = RUNS_NODE and fleet.KEYS > 0
+    has_keys = IS_ORBIT_DJANGO and fleet.KEYS > 0
     fleet_task = orbit_task(fairness_key=lambda number: f"key-{number % fleet.KEYS}") if has_keys else task
     globals().update({name: fleet_task(fleet.task_function(__name__, name)) for name in fleet.NAMES})

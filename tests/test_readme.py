@@ -28,6 +28,22 @@ from tests.support.waiting import eventually
 from tools.suite.preparation import chromium
 
 README = (ROOT / "README.md").read_text()
+MODELS = """
+from django.db import models
+class Account(models.Model):
+    balance = models.IntegerField(default=0)
+"""
+IMPORTS = """
+from django.db.models import F
+from shop.models import Account
+"""
+ADD_CREDIT = """
+from shop.models import Account
+from shop.tasks import add_credit
+account = Account.objects.create()
+add_credit.enqueue(account.pk, 500).wait(timeout=200)
+print(Account.objects.get().balance)
+"""
 OPEN_SITE = """
 from django.contrib.auth.models import User
 from django.test import Client
@@ -72,32 +88,35 @@ def submit_with_curl(folder: Path, node_url: str) -> str:
 @pytest.mark.timeout(900)
 @pytest.mark.sqlite_only("is what startproject configures")
 def test_the_first_task_returns_its_result(tmp_path: Path, subtests: pytest.Subtests) -> None:
-    settings, route, tasks, enqueue, workflow, _celery_settings = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
+    examples = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
+    opening_task, settings, route, tasks, enqueue, workflow, _celery_settings = examples
     with ExitStack() as stack:
         project = Project(tmp_path, f"sqlite:///{tmp_path}/db_orbit.sqlite3", stack)
         copy_schema(project.database_url)
         (tmp_path / "manage.py").unlink()
         call_command("startproject", "mysite", str(tmp_path))
         (tmp_path / "shop").mkdir()
+        (tmp_path / "shop/models.py").write_text(MODELS)
         append(tmp_path / "mysite/settings.py", 'INSTALLED_APPS += ["shop"]')
         append(tmp_path / "mysite/settings.py", settings)
         append(tmp_path / "mysite/urls.py", route)
+        project.manage("makemigrations", "shop")
 
         assert "WARNINGS" not in project.manage("migrate")
         service = project.start("service")
         stack.callback(service.process.wait, SECONDS)
         stack.callback(service.process.terminate)
         node_url = service.wait_until_ready()
-        (tmp_path / "shop/tasks.py").write_text(f"{tasks}\n{workflow}")
+        (tmp_path / "shop/tasks.py").write_text(f"{IMPORTS}\n{opening_task}\n{tasks}\n{workflow}")
         eventually(lambda: service.output().count("orbit: worker") > 1, SECONDS, describe=service.output)
-        printed = project.manage("shell", "--verbosity", "0", "--command", enqueue + OPEN_SITE)
+        printed = project.manage("shell", "--verbosity", "0", "--command", enqueue + ADD_CREDIT + OPEN_SITE)
         with subtests.test("over HTTP"):
             if not (shutil.which("curl") and shutil.which("jq")):
                 pytest.skip("needs curl and jq")
             read_result = READ_RESULT.format(task_id=submit_with_curl(tmp_path, node_url))
             assert project.manage("shell", "--verbosity", "0", "--command", read_result) == "42\n"
 
-    assert printed == "5\n200\n"
+    assert printed == "5\n500\n200\n"
     assert "admin site: http://127.0.0.1:8000/orbit/" in service.output()
     assert "orbit: restarting, because the code has changed" in service.output()
     assert service.process.returncode == 0

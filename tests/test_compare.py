@@ -237,7 +237,7 @@ def test_a_light_load_also_reports_idle_statements_and_the_commits_of_a_backlog(
 
 
 @pytest.mark.smoke
-def test_several_copies_are_compared_with_one_copy_of_the_same_system():
+def test_several_instances_are_compared_with_one_instance_of_the_same_system():
     measured = [
         Result(1, system, "copies", {"one_idle_statements": [one], "several_idle_statements": [several]})
         for system, one, several in [("orbit-django", 30, 75), ("dj_queue", 50, 200)]
@@ -270,7 +270,7 @@ def fleet_results() -> Results:
         "| Relaying the outbox | Orbit Django | 2 | 200.0 |",
     ],
 )
-def test_a_fleet_is_compared_only_with_as_many_copies_of_dj_queue_on_the_same_engine(row):
+def test_a_fleet_is_compared_only_with_as_many_instances_of_dj_queue_on_the_same_engine(row):
     assert row in report.markdown(fleet_results())
 
 
@@ -287,7 +287,7 @@ def test_a_stream_is_reported_by_its_rate_with_keys_and_by_its_wait_at_half_load
     assert "| 30 task functions | Wait (p50), ms | 8 | 40 | 250 (2.50×) | 100 |" in tables
 
 
-def test_the_fleet_chart_has_each_systems_rates_by_copies():
+def test_the_fleet_chart_has_each_systems_rates_by_instances():
     [panel] = report.fleet_panels(fleet_results())
 
     assert panel["lines"] == [["Orbit Django", [[1, 9], [8, 40]], True], ["dj_queue", [[2, 20], [8, 80]], False]]

@@ -59,7 +59,7 @@ def parse_options() -> argparse.Namespace:
     add("--scale", type=float, default=1.0, help="multiplies the length of each measurement (default: 1)")
     add("--snapshot-tasks", type=int, nargs=2, default=SIZES, metavar="N", help="the sizes of `snapshot` %(default)s")
     add("--fill-seconds", type=int, default=FILL_SECONDS_MAX, help="the time to reach each size (default: %(default)s)")
-    add("--copies", type=int, default=8, metavar="N", help="the most copies in a fleet workload (default: 8)")
+    add("--copies", type=int, default=8, metavar="N", help="the most instances in a fleet (default: 8)")
     add("--mysqld", type=_absolute, metavar="FILE", help="MySQL's server; without it, its workloads are skipped")
     add("--checkout", type=_absolute, default=ROOT, help="the checkout of Orbit to measure (default: this one)")
     add("--profile", choices=("gil", "wall"), help="record stacks with py-spy: of the thread with the GIL, or of all")

@@ -1,4 +1,4 @@
-"""Measures what several copies of a worker command cost, compared with one."""
+"""Measures what several instances of a worker command cost, compared with one."""
 
 from collections.abc import Sequence
 from contextlib import ExitStack
@@ -18,7 +18,7 @@ class CopiesMeasurement(StagedMeasurement):
             figures = self._stage("one", workers)
             workers += [stack.enter_context(self._project.worker(self._task)) for _ in range(COPIES - 1)]
             workers[-1].wait_until(
-                lambda: self._project.ready_workers() >= COPIES, f"{COPIES} copies", START_SECONDS_MAX
+                lambda: self._project.ready_workers() >= COPIES, f"{COPIES} instances", START_SECONDS_MAX
             )
             figures |= self._stage("several", workers)
         self._verify(first_credit=self._project.enqueued())
@@ -41,7 +41,7 @@ class CopiesMeasurement(StagedMeasurement):
         backlog = self._backlog_usage(workers).per_task(self._backlog_tasks, idle)
         backlog["connections"] = [self._connections()]
         if any(worker.process.poll() is not None for worker in workers):
-            raise MeasurementFailed(f"a copy exited: {self._project.log}")
+            raise MeasurementFailed(f"an instance exited: {self._project.log}")
         return figures | self._announce(f"{stage}_backlog", backlog)
 
     def _connections(self) -> int:

@@ -1,4 +1,4 @@
-"""Measures how fast several copies work through a backlog or a stream of tasks, with a database across a network."""
+"""Measures how fast several instances work through a backlog or a stream of tasks, with a distant database."""
 
 import json
 import signal
@@ -32,7 +32,7 @@ SERVER_COMMAND = ("-m", "django", "orbit_server")
 
 class FleetMeasurement(Measurement):
     def take(self) -> Figures:
-        """The figures' names end with the number of copies. Raises MeasurementFailed."""
+        """The figures' names end with the number of instances. Raises MeasurementFailed."""
         figures: Figures = {}
         with self._fleet() as fleet:
             fleet.open()
@@ -51,7 +51,7 @@ class FleetMeasurement(Measurement):
 
 
 class RunningFleet(ExitStack):
-    """Copies of a project's worker command. The database is slow only while they are measured, which saves time."""
+    """Instances of a project's worker command. To save time, the database is slow only while they are measured."""
 
     producer_module = "producer"
 
@@ -89,7 +89,7 @@ class RunningFleet(ExitStack):
 
     def grow_to(self, copies: int) -> None:
         self.workers += self._start_workers(copies - len(self.workers))
-        self._wait_until(lambda: self.project.ready_workers() >= copies, f"{copies} copies")
+        self._wait_until(lambda: self.project.ready_workers() >= copies, f"{copies} instances")
         if self.project.setup.app == CELERY_APP:
             start_children(self.workers[0], self._producer, copies * SLOTS)
 
@@ -135,7 +135,7 @@ class RunningFleet(ExitStack):
             for worker in self.workers:
                 worker.process.terminate()
             self._producer.wait_until(
-                lambda: all(worker.process.poll() is not None for worker in self.workers), "the copies to stop"
+                lambda: all(worker.process.poll() is not None for worker in self.workers), "the instances to stop"
             )
 
     @property
@@ -214,7 +214,7 @@ class FleetWithArrivals(RunningFleet):
 
     @contextmanager
     def loaded(self) -> Iterator[None]:
-        """Warm up the copies with one task per slot, and then slow the database down."""
+        """Warm up the instances with one task per slot, and then slow the database down."""
         self._enqueue(len(self.workers) * SLOTS)
         self._wait_until(lambda: self.project.stored_results() == self.project.enqueued(), "the first tasks")
         self._set_delays(enabled=True)
@@ -240,7 +240,7 @@ class FleetWithArrivals(RunningFleet):
 
 
 class SeparateServers(RunningFleet):
-    """Each copy is a server with a `Worker`. HTTP clients of all servers submit as many tasks as the slots allow."""
+    """Each instance is a server with a `Worker`. The servers' HTTP clients submit as many tasks as the slots allow."""
 
     producer_module = "with_orbit_servers"
 

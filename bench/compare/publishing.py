@@ -43,7 +43,7 @@ PARTS = {
         ("light-postgres",),
         lambda results: [
             report.light_table(results, "postgres", LIGHT_RATES[0]),
-            report.table(results, report.idle_columns("postgres"), "One copy on PostgreSQL"),
+            report.table(results, report.idle_columns("postgres"), "One instance on PostgreSQL"),
         ],
     ),
     "celery-worker": Part(("celery-worker",), lambda results: [report.celery_table(results)]),

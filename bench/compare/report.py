@@ -189,15 +189,15 @@ def markdown(results: Results) -> str:
         "Cost of a task", f"These figures are from one round. Ratios are to {BASELINE}.", [cost_table(results)]
     )
     parts += _section(
-        "Several copies",
+        "Several instances",
         "These figures are from one round of empty tasks on PostgreSQL. Costs per task are above idle. "
-        "Ratios are to one copy.",
+        "Ratios are to one instance.",
         [copies_table(results, system) for system in SYSTEMS],
     )
     parts += _section(
         "A fleet",
         f"Except at real speed, this is a simulation that is slowed {SLOWDOWN} times. CPU time includes the database. "
-        f"Ratios are to as many copies of {BASELINE}.",
+        f"Ratios are to as many instances of {BASELINE}.",
         [fleet_table(results, [workload.name for workload in FLEETS])],
     )
     parts += _section(
@@ -257,7 +257,8 @@ def idle_celery_table(results: Results) -> str:
 
 
 def copies_table(results: Results, system: str) -> str:
-    return stage_table(results, system, "copies", {"one": "One copy", "several": f"{COPIES} copies"}, COPIES_COSTS)
+    stages = {"one": "One instance", "several": f"{COPIES} instances"}
+    return stage_table(results, system, "copies", stages, COPIES_COSTS)
 
 
 def fleet_table(results: Results, workloads: Sequence[str]) -> str:
@@ -267,7 +268,7 @@ def fleet_table(results: Results, workloads: Sequence[str]) -> str:
         for system in SYSTEMS
         for copies in _fleet_sizes(results, system, workload)
     ]
-    heading = ["Workload", "System", "Copies", *(title for title, *_ in FLEET_FIGURES)]
+    heading = ["Workload", "System", "Instances", *(title for title, *_ in FLEET_FIGURES)]
     return _joined([heading, ["---"] * 2 + ["---:"] * (len(heading) - 2), *rows]) if rows else ""
 
 
@@ -284,7 +285,7 @@ def arrivals_table(results: Results) -> str:
             column = Column(title, workload.name, f"{figure}_{copies}", decimals)
             cells = [_cell(results, column, system) for system in WITH_PEER]
             rows.append([workload.fleet.title, title, str(copies), arrivals, *cells])
-    heading = ["Workload", "Measure", "Copies", "Arrivals/s", *(SYSTEMS[system].title for system in WITH_PEER)]
+    heading = ["Workload", "Measure", "Instances", "Arrivals/s", *(SYSTEMS[system].title for system in WITH_PEER)]
     return _joined([heading, ["---"] * 2 + ["---:"] * (len(heading) - 2), *rows]) if rows else ""
 
 
@@ -371,7 +372,7 @@ def fleet_panels(results: Results) -> list[dict[str, Any]]:
         if (sizes := _fleet_sizes(results, name, "fleet"))
     ]
     title = f"Tasks/s from a backlog\nin a simulation that is slowed {SLOWDOWN} times"
-    return [{"title": title, "axis": "Copies, each with ten slots", "lines": lines}] if lines else []
+    return [{"title": title, "axis": "Instances, each with ten slots", "lines": lines}] if lines else []
 
 
 def _fleet_sizes(results: Results, system: str, workload: str) -> list[int]:

@@ -23,8 +23,9 @@ class MailServerBusy(Exception):
     """A temporary mail server error."""
 
 
-# `retry=3` allows three attempts, even after a lost worker. Without it, the task starts at most once.
-@app.task(queue="shop-mail", priority=Priority.HIGH, retry=RetryPolicy.safe(3, initial_backoff_ms=200))
+# A mail must not go out twice, so this task runs again only if it raises `Retry`, with three attempts in total.
+# If its worker dies, it becomes UNKNOWN. With `acks_late`, the Celery version could send the mail again.
+@app.task(queue="shop-mail", priority=Priority.HIGH, retry=RetryPolicy.on_request(3, initial_backoff_ms=200))
 def send_mail(ctx: Context, to: str, order: int) -> str:
     try:
         return deliver(to, f"your order {order}", attempt=ctx.attempt)
@@ -32,6 +33,7 @@ def send_mail(ctx: Context, to: str, order: int) -> str:
         raise Retry(after=0.2) from None
 
 
+# `retry=3` marks a task as safe to repeat: it gets three attempts, after any exception or a lost worker.
 @app.task(retry=3)
 def price(ctx: Context, order: int, line: int) -> int:
     ctx.progress(50)
@@ -53,6 +55,7 @@ def export(ctx: Context, orders: int) -> int:
 
 @app.task(schedule="0 3 * * *", timezone="Europe/Berlin", retry=3)
 def close_books() -> str:
+    """Safe to repeat, because closing books that are already closed changes nothing."""
     return "closed"
 
 

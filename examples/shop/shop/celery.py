@@ -17,6 +17,7 @@ app = Celery("shop")
 app.config_from_object("django.conf:settings", namespace="CELERY")
 
 
-@app.task(autoretry_for=(OSError,), retry_backoff=True)
+@app.task(autoretry_for=(ConnectionRefusedError,), retry_backoff=True)
 def welcome(email):
+    """Retry only a refused connection. After another error, such as a timeout, the email may have been sent."""
     send_mail("Welcome", "Thank you for joining our shop.", None, [email])

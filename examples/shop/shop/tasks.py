@@ -9,9 +9,9 @@ from shop import bank
 from shop.models import Customer, Order
 
 
-@task(retry=3, timeout=30)
+@task
 def confirm(order_id):
-    """Safe to retry: a duplicate email is harmless."""
+    """Send the confirmation. The task has no `retry`, because another attempt could send a second email."""
     order = Order.objects.get(pk=order_id)
     send_mail("Your order", f"Order {order.pk}: {order.total}", None, [order.email])
 
@@ -42,6 +42,7 @@ def fulfil(context, order_id):
 
 @task(retry=3)
 def write_invoice(order_id):
+    """Store the invoice. This is safe to repeat, because every attempt writes the same text."""
     order = Order.objects.get(pk=order_id)
     order.invoice = f"Invoice {order.pk}: {order.total}"
     order.save(update_fields=["invoice"])

@@ -1,4 +1,4 @@
-"""Chooses the process that does a job which all copies share (docs/internals/decisions/shared-jobs.md).
+"""Chooses the process that does a job which all instances share (docs/internals/decisions/shared-jobs.md).
 
 A lease only saves work: a job runs unless another process is known to hold it. The job's own thread renews the lease,
 with single statements outside transactions, so a frozen job loses it and holds no lock.
@@ -193,7 +193,9 @@ class Lease:
 
     def _do_without(self, error: Exception) -> None:
         if not self._has_warned:
-            _log.warning("Other copies may repeat the job %s, because its lease is unavailable: %s", self._job, error)
+            _log.warning(
+                "Other instances may repeat the job %s, because its lease is unavailable: %s", self._job, error
+            )
         self._row, self._has_warned = _Row(), True
         pause = NO_TABLE_SECONDS if isinstance(error, ProgrammingError) else RENEW_TERMS * self._term
         self._retry_at = time.monotonic() + pause

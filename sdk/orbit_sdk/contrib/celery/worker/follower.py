@@ -197,7 +197,7 @@ class Follower:
         except (Exception, SystemExit):  # Hooks and backends can raise anything, and other tasks must not wait.
             _log.exception("Celery's result of task %s cannot be updated yet.", delivery.task_id or reference)
             release_connections()
-            self._lease.record_failure()  # Another copy may be able to reach the result backend.
+            self._lease.record_failure()  # Another instance may be able to reach the result backend.
             return
         if next_check is NextCheck.NEVER:
             row.filter(task_id=delivery.task_id).delete()

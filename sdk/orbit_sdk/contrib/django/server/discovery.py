@@ -310,7 +310,7 @@ def _write(identity: dict[str, str], *, is_listed: bool) -> None:
             own.delete()
         elif not own.update(seen_at=Now()):
             _addresses().create(**identity, seen_at=Now())
-            _addresses().filter(seen_at__lt=Now() - EXPIRY).delete()  # left by copies that were killed
+            _addresses().filter(seen_at__lt=Now() - EXPIRY).delete()  # left by instances that were killed
     except DatabaseError as error:
         _log.error("the node's address cannot be written to the project's database: %s", error)
         connections.close_all()  # The next heartbeat reconnects.

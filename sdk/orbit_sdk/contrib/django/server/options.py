@@ -30,7 +30,7 @@ _RESERVED_SETTINGS = {
     "ORBIT_ALLOWED_HOSTS": 'use NODE["ALLOWED_HOSTS"]',
     "ORBIT_SECRET_KEY": 'use NODE["SECRET_KEY"]',
     "ORBIT_DEBUG": "a production node never runs in debug mode",
-    "ORBIT_NODE_ID": "each copy needs its own, so set it in the environment",
+    "ORBIT_NODE_ID": "each instance needs its own, so set it in the environment",
 }
 _BIND = re.compile(r"(?:\[(?P<ipv6>[0-9A-Fa-f:.]+)\]|(?P<host>[A-Za-z0-9._-]+)):(?P<port>[0-9]{1,5})")
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,64}")

@@ -20,7 +20,7 @@ from orbit_sdk.shared.driver_errors import REFUSED_LOGIN_SECONDS_MAX
 from orbit_sdk.shared.stop_signals import exit_on_stop_signal, request_stop
 
 _log = logging.getLogger("orbit_sdk.node")
-PORTS_TRIED = 16  # Copies on one machine have the same settings, so each takes the next free port.
+PORTS_TRIED = 16  # Instances on one machine have the same settings, so each takes the next free port.
 
 
 @contextmanager

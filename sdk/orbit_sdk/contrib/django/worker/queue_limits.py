@@ -46,7 +46,7 @@ def report_unlisted_limits(client: OrbitClient, declared: Mapping[str, Limits], 
 def _create(client: OrbitClient, name: str, limits: Limits) -> Queue:
     try:
         return client.create_queue(name, **limits)
-    except AlreadyExists as exists:  # Another copy has just created it.
+    except AlreadyExists as exists:  # Another instance has just created it.
         return client.get_queue(str(exists.detail("queue_id")))
 
 
@@ -56,7 +56,7 @@ def _update(client: OrbitClient, queue: Queue, limits: Limits) -> list[str]:
         try:
             client.update_queue(queue.queue_id, queue.revision, **changes)
             break
-        except RevisionConflict:  # Another copy or an operator has just changed it.
+        except RevisionConflict:  # Another instance or an operator has just changed it.
             queue = client.get_queue(queue.queue_id)
     return [f"{name} from {_text(getattr(queue, name))} to {_text(limit)}" for name, limit in changes.items()]
 

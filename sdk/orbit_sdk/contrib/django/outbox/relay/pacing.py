@@ -10,7 +10,7 @@ from collections.abc import Callable
 from orbit_sdk.shared.outbox.wakeups import GATHER_SECONDS, Listener
 
 SATURATED_GATHER_SECONDS = 0.2  # also the longest delay for an urgent task, or one that another worker could run
-SHARED_POLL_SECONDS = 0.05  # as prompt as the polls of seven copies together
+SHARED_POLL_SECONDS = 0.05  # as prompt as the polls of seven instances together
 
 
 class Pacer:
@@ -57,7 +57,7 @@ class Pacer:
         expects_wake_up = self._was_woken and not may_have_more
         self._was_woken = expects_wake_up and self._wake_ups.wait(self._poll_seconds(), self._stopping)
         self._stopping.wait(self._left_of(GATHER_SECONDS))
-        if self._is_shared():  # Another copy may have a free slot.
+        if self._is_shared():  # Another instance may have a free slot.
             return
         while not may_have_more and (left := self._left_of(SATURATED_GATHER_SECONDS)) and self._is_saturated():
             if self._stopping.wait(min(left, GATHER_SECONDS)):

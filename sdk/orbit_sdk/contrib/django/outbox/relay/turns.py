@@ -1,4 +1,4 @@
-"""Decides whether this relay or that of another copy sends the outbox.
+"""Decides whether this relay or that of another instance sends the outbox.
 
 Only the holder of the lease polls. Datagrams reach only their own machine, so a standby elsewhere answers a lone one
 itself. It leaves a stream of them to the holder.

@@ -13,28 +13,30 @@ from tasks_app.models.tenancy import Namespace
 
 
 class WorkerSession(models.Model):
-    """One session of a worker. It is owned by the connection that `connection_id` names."""
+    """One session of a worker. Only the connection in `connection_id` can act for it."""
 
     session_id = IdField(primary_key=True, db_comment="32 hex digits, time-ordered")
-    namespace = Reference(Namespace, db_comment="tenant")
-    credential_id = IdField(db_comment="the credential that opened it; only the same one resumes it")
-    worker_name = ExactTextField(max_length=128, db_comment="as announced; owns nothing")
-    sdk = ExactTextField(max_length=128, null=True, db_comment="as announced")
-    capacity = models.IntegerField(db_comment="most attempts held at once; 0: paused by the worker")
+    namespace = Reference(Namespace, db_comment="the namespace that it belongs to")
+    credential_id = IdField(db_comment="the credential that opened it; no other can resume it")
+    worker_name = ExactTextField(max_length=128, db_comment="the name that the worker announced, for display")
+    sdk = ExactTextField(max_length=128, null=True, db_comment="the SDK that the worker announced")
+    capacity = models.IntegerField(db_comment="maximum number of attempts at once; 0: paused by the worker")
     queue_ids = LongTextField(db_comment="JSON list of queue ids")
     handlers = LongTextField(db_comment="JSON list of [handler, handler_version]")
-    resource_keys = models.BooleanField(db_comment="can hold tasks with a resource key")
-    steps = models.BooleanField(db_default=False, db_comment="knows recorded steps")
-    normal_reserved_slots = models.IntegerField(default=0, db_comment="STRICT: slots kept for priorities up to 0")
-    draining = models.BooleanField(default=False, db_comment="the worker asked for no more offers")
-    drain_requested_at = InstantField(
-        null=True, db_comment="an operator sent the worker away from this connection; NULL from the next hello on"
+    resource_keys = models.BooleanField(db_comment="whether the worker accepts tasks with a resource key")
+    steps = models.BooleanField(db_default=False, db_comment="whether the worker supports recorded steps")
+    normal_reserved_slots = models.IntegerField(
+        default=0, db_comment="under STRICT, slots that priorities above 0 cannot use"
     )
-    node_id = ExactTextField(max_length=64, db_comment="Orbit node of the last connection")
-    connection_id = IdField(null=True, db_comment="the connection that speaks for it; NULL: none")
-    opened_at = InstantField(db_comment="first hello (microseconds since the epoch, UTC)")
-    connected_at = InstantField(db_comment="last hello")
-    seen_at = InstantField(db_comment="last sign of the node that holds the connection")
+    draining = models.BooleanField(default=False, db_comment="whether the worker has asked for no more tasks")
+    drain_requested_at = InstantField(
+        null=True, db_comment="when an operator asked the worker to drain; cleared by the next hello"
+    )
+    node_id = ExactTextField(max_length=64, db_comment="the node of the latest connection")
+    connection_id = IdField(null=True, db_comment="the current connection; NULL: disconnected")
+    opened_at = InstantField(db_comment="time of the first hello, in microseconds since the epoch")
+    connected_at = InstantField(db_comment="time of the latest hello")
+    seen_at = InstantField(db_comment="when the node last confirmed the connection")
     disconnected_at = InstantField(null=True, db_comment="when the last connection was lost; NULL while connected")
 
     class Meta:
@@ -51,7 +53,7 @@ class WorkerSession(models.Model):
         ]
         indexes = [
             models.Index(fields=["namespace", "session_id"], name="worker_session_in_namespace"),
-            # For retention: disconnected sessions, oldest first.
+            # Lets pruning find disconnected sessions, oldest first.
             models.Index(fields=["disconnected_at"], name="worker_session_to_prune"),
         ]
 

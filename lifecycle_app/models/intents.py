@@ -1,7 +1,8 @@
 """Models of operation intents and of the objects that callers see.
 
-The intent is the authoritative record and is kept permanently, finally as a tombstone. The visible row is deleted with
-the files.
+A gid is the integer that identifies a download. Its intent is the authoritative record, and stays as a tombstone after
+the download is deleted. The visible row is deleted with the files. Creating a deleted gid again begins a new generation
+of its intent.
 """
 
 from typing import Self, TypeVar
@@ -33,29 +34,32 @@ def _state_in(states: frozenset[IntentState]) -> Q:
 
 
 class Delivery(models.TextChoices):
-    """Whether a command about the row is to be sent to its storage node."""
+    """Whether a command must be sent to the download's storage node."""
 
     NONE = "NONE", _("Nothing to deliver")
-    WAITING = "WAITING", _("To be delivered")  # again at every connection of the node, until its first applied report
+    WAITING = "WAITING", _("To be delivered")  # Resent on each connection until a report is applied.
     SETTLED = "SETTLED", _("Answered by the node")
 
 
 class LifecycleTask(models.Model):
-    """The visible row of a gid. It exists exactly while its intent is not DELETED."""
+    """A download as callers see it. The row exists until its intent is DELETED."""
 
     task_id = IdField(_("row id"), primary_key=True, db_comment="32 hex digits, time-ordered")
-    namespace = Reference(Namespace, db_comment="tenant")
-    gid = models.BigIntegerField(db_comment="what is downloaded; positive")
-    name = ExactTextField(max_length=limits.NAME_LENGTH_MAX, db_comment="printable, for people and nodes")
-    requester = ExactTextField(max_length=limits.REQUESTER_LENGTH_MAX, db_comment="who asked for it, printable")
-    status = AsciiField(max_length=19, choices=STATUS_CHOICES, db_comment="shown to people")
+    namespace = Reference(Namespace, db_comment="the namespace that it belongs to")
+    gid = models.BigIntegerField(db_comment="positive integer that identifies the download")
+    name = ExactTextField(max_length=limits.NAME_LENGTH_MAX, db_comment="printable name, for users and storage nodes")
+    requester = ExactTextField(max_length=limits.REQUESTER_LENGTH_MAX, db_comment="who requested the download")
+    status = AsciiField(max_length=19, choices=STATUS_CHOICES, db_comment="the status that users see")
     progress = models.SmallIntegerField(default=0, db_comment="percent, as the storage node reported it")
-    storage_node = Reference(StorageNode, null=True, db_comment="whose row it is; chosen once")
+    storage_node = Reference(StorageNode, null=True, db_comment="the storage node that it is assigned to; set once")
     delivery = AsciiField(
-        max_length=7, choices=Delivery.choices, default=Delivery.NONE, db_comment="is the node to be told something"
+        max_length=7,
+        choices=Delivery.choices,
+        default=Delivery.NONE,
+        db_comment="whether a command must be sent to the storage node",
     )
-    sent_connection_id = IdField(null=True, db_comment="the connection on which the command was sent last")
-    sent_at = InstantField(null=True, db_comment="when it was sent last")
+    sent_connection_id = IdField(null=True, db_comment="the connection on which the command was last sent")
+    sent_at = InstantField(null=True, db_comment="when the command was last sent")
     created_at = InstantField(db_comment="microseconds since the epoch, UTC")
     updated_at = InstantField(db_comment="microseconds since the epoch, UTC")
 
@@ -97,22 +101,22 @@ class OperationIntent(models.Model):
     """The lifecycle of a gid. At most one generation is active, and each has its own operation id."""
 
     intent_id = IdField(primary_key=True, db_comment="32 hex digits, time-ordered")
-    namespace = Reference(Namespace, db_comment="tenant")
+    namespace = Reference(Namespace, db_comment="the namespace that it belongs to")
     gid = models.BigIntegerField(db_comment="positive 63-bit integer, unique in the namespace")
     operation_id = IdField(db_comment="one per generation; time-ordered unless adopted from a report")
     state = AsciiField(max_length=14, choices=IntentState.choices, db_comment="changed by domain/transitions.py only")
-    delete_operation_id = IdField(null=True, db_comment="stable through every retry of the delete")
-    task = Reference(LifecycleTask, null=True, db_comment="the visible row; NULL exactly for a tombstone")
+    delete_operation_id = IdField(null=True, db_comment="ID of the deletion, which its retries reuse")
+    task = Reference(LifecycleTask, null=True, db_comment="the visible row; NULL once the intent is DELETED")
     last_revision = models.BigIntegerField(default=0, db_comment="newest revision that a storage node reported")
-    legacy = models.BooleanField(default=False, db_comment="no v2 generation: reports without operation id apply")
-    quantity = models.BigIntegerField(default=1, db_comment="what is metered once it is certainly submitted")
-    owner_node_id = ExactTextField(max_length=64, db_comment="Orbit node that makes the one call")
-    owner_incarnation = IdField(db_comment="its incarnation; another one cannot know the outcome")
-    evidence = LongTextField(null=True, db_comment="JSON array: what an operator needs to decide; no secrets")
-    tombstone = LongTextField(null=True, db_comment="JSON: the generation before, until this one is certain")
-    created_at = InstantField(db_comment="of this generation; microseconds since the epoch, UTC")
+    legacy = models.BooleanField(default=False, db_comment="if true, reports without an operation ID apply to it")
+    quantity = models.BigIntegerField(default=1, db_comment="the usage to charge once the submission is certain")
+    owner_node_id = ExactTextField(max_length=64, db_comment="the Orbit node that makes the single upstream call")
+    owner_incarnation = IdField(db_comment="that node's incarnation; no other process knows the outcome")
+    evidence = LongTextField(null=True, db_comment="JSON list of facts that help an operator to reconcile; no secrets")
+    tombstone = LongTextField(null=True, db_comment="JSON: the previous generation, kept until this one is certain")
+    created_at = InstantField(db_comment="when this generation began, in microseconds since the epoch")
     updated_at = InstantField(db_comment="microseconds since the epoch, UTC")
-    submitted_at = InstantField(null=True, db_comment="when it became certain that it was submitted")
+    submitted_at = InstantField(null=True, db_comment="when the submission became certain")
 
     objects = GidQuerySet.as_manager()
 

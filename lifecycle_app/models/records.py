@@ -18,15 +18,15 @@ _NOTIFIED = [*(one for one in STATUS_CHOICES if one[0] != DisplayStatus.SUBMITTI
 
 
 class UsageEntry(models.Model):
-    """One generation was submitted: metered once, in the transaction that made it certain."""
+    """The usage of one generation, written once in the transaction that makes its submission certain."""
 
     entry_id = IdField(primary_key=True, db_comment="32 hex digits, time-ordered")
-    operation_id = IdField(db_comment="the generation; unique, so that nothing is metered twice")
-    namespace = Reference(Namespace, db_comment="tenant")
-    gid = models.BigIntegerField(db_comment="what was submitted")
-    requester = ExactTextField(max_length=limits.REQUESTER_LENGTH_MAX, db_comment="whose usage it is")
+    operation_id = IdField(db_comment="the generation; unique, so that nothing is charged twice")
+    namespace = Reference(Namespace, db_comment="the namespace that it belongs to")
+    gid = models.BigIntegerField(db_comment="the gid that was submitted")
+    requester = ExactTextField(max_length=limits.REQUESTER_LENGTH_MAX, db_comment="the requester who is charged")
     week = AsciiField(max_length=WEEK_LENGTH, db_comment="ISO week in UTC, such as 2026-W48")
-    quantity = models.BigIntegerField(db_comment="what the upstream called its size; 1 where it said none")
+    quantity = models.BigIntegerField(db_comment="the size that the upstream reported, or 1 if it gave none")
     created_at = InstantField(db_comment="microseconds since the epoch, UTC")
 
     class Meta:
@@ -43,9 +43,9 @@ class UsageEntry(models.Model):
 class WeeklyUsage(models.Model):
     """The sum of a requester's entries of one ISO week. Its row lock makes the weekly limit exact."""
 
-    usage_id = models.BigAutoField(primary_key=True, db_comment="no meaning outside the database")
-    namespace = Reference(Namespace, db_comment="tenant")
-    requester = ExactTextField(max_length=limits.REQUESTER_LENGTH_MAX, db_comment="whose usage it is")
+    usage_id = models.BigAutoField(primary_key=True, db_comment="surrogate key")
+    namespace = Reference(Namespace, db_comment="the namespace that it belongs to")
+    requester = ExactTextField(max_length=limits.REQUESTER_LENGTH_MAX, db_comment="the requester who is charged")
     week = AsciiField(max_length=WEEK_LENGTH, db_comment="ISO week in UTC, such as 2026-W48")
     quantity = models.BigIntegerField(default=0, db_comment="sum of the week's entries")
 
@@ -60,12 +60,12 @@ class WeeklyUsage(models.Model):
 
 
 class Favorite(models.Model):
-    """A requester's favourite. Cleared in the transaction that confirms its delete."""
+    """A requester's favourite download. It is removed in the transaction that confirms the download's deletion."""
 
-    favorite_id = models.BigAutoField(primary_key=True, db_comment="no meaning outside the database")
-    namespace = Reference(Namespace, db_comment="tenant")
-    gid = models.BigIntegerField(db_comment="what is liked")
-    requester = ExactTextField(max_length=limits.REQUESTER_LENGTH_MAX, db_comment="who likes it")
+    favorite_id = models.BigAutoField(primary_key=True, db_comment="surrogate key")
+    namespace = Reference(Namespace, db_comment="the namespace that it belongs to")
+    gid = models.BigIntegerField(db_comment="the gid that is marked as a favourite")
+    requester = ExactTextField(max_length=limits.REQUESTER_LENGTH_MAX, db_comment="the requester who marked it")
     created_at = InstantField(db_comment="microseconds since the epoch, UTC")
 
     objects = GidQuerySet.as_manager()
@@ -80,10 +80,14 @@ class Favorite(models.Model):
 class ReportReceipt(models.Model):
     """Records that a report was processed. Duplicates of the report are acknowledged from this row."""
 
-    receipt_id = IdField(primary_key=True, db_comment="time-ordered, so that retention walks the primary key")
-    storage_node = Reference(StorageNode, db_comment="who reported")
-    report_id = ExactTextField(max_length=limits.REPORT_ID_LENGTH_MAX, db_comment="the node's own id of the report")
-    result = AsciiField(max_length=9, choices=AckResult.choices, db_comment="what was answered first")
+    receipt_id = IdField(primary_key=True, db_comment="time-ordered, so that pruning can scan the primary key")
+    storage_node = Reference(StorageNode, db_comment="the storage node that sent the report")
+    report_id = ExactTextField(
+        max_length=limits.REPORT_ID_LENGTH_MAX, db_comment="the ID that the storage node gave the report"
+    )
+    result = AsciiField(
+        max_length=9, choices=AckResult.choices, db_comment="the result sent in the first acknowledgement"
+    )
     created_at = InstantField(db_comment="microseconds since the epoch, UTC")
 
     class Meta:
@@ -95,18 +99,20 @@ class ReportReceipt(models.Model):
 
 
 class Notification(models.Model):
-    """An outbox row, sent after the commit that wrote it. The receiver sees the same id at every try."""
+    """A status change to send after its transaction commits. Every delivery attempt has the same ID."""
 
-    notification_id = IdField(primary_key=True, db_comment="32 hex digits, time-ordered; the receiver's id")
-    namespace = Reference(Namespace, db_comment="tenant")
-    gid = models.BigIntegerField(db_comment="about which gid")
-    operation_id = IdField(db_comment="about which generation")
-    status = AsciiField(max_length=19, choices=_NOTIFIED, db_comment="what is told")
-    attempts = models.IntegerField(default=0, db_comment="how often it was sent")
-    next_attempt_at = InstantField(null=True, db_comment="when to send it (again); NULL: received")
-    delivered_at = InstantField(null=True, db_comment="when the receiver said that it has it")
+    notification_id = IdField(primary_key=True, db_comment="32 hex digits, time-ordered; also sent to the receiver")
+    namespace = Reference(Namespace, db_comment="the namespace that it belongs to")
+    gid = models.BigIntegerField(db_comment="the gid that it reports on")
+    operation_id = IdField(db_comment="the generation that it reports on")
+    status = AsciiField(max_length=19, choices=_NOTIFIED, db_comment="the status that it reports")
+    attempts = models.IntegerField(default=0, db_comment="number of delivery attempts")
+    next_attempt_at = InstantField(null=True, db_comment="time of the next delivery attempt; NULL: delivered")
+    delivered_at = InstantField(null=True, db_comment="when the receiver acknowledged it")
     created_at = InstantField(db_comment="microseconds since the epoch, UTC")
-    position = models.BigIntegerField(null=True, db_comment="place in the namespace's feed, given after commit")
+    position = models.BigIntegerField(
+        null=True, db_comment="position in the namespace's feed, assigned after the commit"
+    )
 
     class Meta:
         db_table = "orbit_notification"
@@ -126,8 +132,8 @@ class RecoveryRun(models.Model):
     """The result of a node's latest startup recovery. The node dispatches nothing until recovery succeeds."""
 
     orbit_node_id = ExactTextField(primary_key=True, max_length=64, db_comment="ORBIT_NODE_ID")
-    incarnation = IdField(db_comment="of that node")
-    error = models.CharField(max_length=1000, null=True, db_comment="why it failed; NULL: it is done")
+    incarnation = IdField(db_comment="the incarnation of the node that ran it")
+    error = models.CharField(max_length=1000, null=True, db_comment="why it failed; NULL: it succeeded")
     created_at = InstantField(db_comment="microseconds since the epoch, UTC")
 
     class Meta:

@@ -13,20 +13,20 @@ class StorageNode(models.Model):
     """A storage node, created when it first authenticates. `connection_id` is its current connection."""
 
     storage_node_id = IdField(primary_key=True, db_comment="32 hex digits, time-ordered")
-    namespace = Reference(Namespace, db_comment="tenant")
+    namespace = Reference(Namespace, db_comment="the namespace that it belongs to")
     name = ExactTextField(
         max_length=limits.STORAGE_NODE_NAME_LENGTH_MAX, db_comment="printable, unique in the namespace"
     )
-    credential = Reference(Credential, db_comment="what it authenticated with last")
+    credential = Reference(Credential, db_comment="the credential that it last authenticated with")
     protocol = AsciiField(
-        max_length=11, choices=StorageProtocol.choices, db_comment="negotiated on its last connection"
+        max_length=11, choices=StorageProtocol.choices, db_comment="the protocol negotiated on its last connection"
     )
     connection_id = IdField(null=True, db_comment="its newest connection; NULL: not connected")
     orbit_node_id = ExactTextField(max_length=64, db_comment="Orbit node that holds, or held, the connection")
     orbit_incarnation = IdField(db_comment="incarnation of that node")
     connected_at = InstantField(db_comment="when its newest connection was authenticated")
-    last_seen_at = InstantField(db_comment="last frame, report or sign of life")
-    disconnected_at = InstantField(null=True, db_comment="when its last connection was seen to end")
+    last_seen_at = InstantField(db_comment="time of its last frame, report or heartbeat")
+    disconnected_at = InstantField(null=True, db_comment="when Orbit noticed the end of its last connection")
     created_at = InstantField(db_comment="microseconds since the epoch, UTC")
 
     class Meta:

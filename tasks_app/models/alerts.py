@@ -7,16 +7,16 @@ from tasks_app.models.constraints import exactly_when
 
 
 class AlertChannel(models.Model):
-    """One kind of a namespace's alerts, for one destination. Its row is reused, so the table needs no retention."""
+    """Tracks one kind of alert for a namespace and destination. Rows are reused, so the table needs no pruning."""
 
     channel_id = IdField(primary_key=True, db_comment="digest of the namespace, kind and destination")
-    namespace_id = IdField(db_comment="tenant")
+    namespace_id = IdField(db_comment="the namespace that it belongs to")
     kind = AsciiField(max_length=16, db_comment="what the alerts are about")
-    next_at = InstantField(db_comment="no alert is claimed before; every write changes it")
+    next_at = InstantField(db_comment="earliest time for the next alert; changes with every write")
     refilled_at = InstantField(db_comment="when the rate limit allows a full burst again")
     sent = LongTextField(db_comment="JSON object: for each problem, its newest reported item and the alert's time")
-    claim_id = IdField(null=True, db_comment="the alert that is being sent")
-    claimed = LongTextField(null=True, db_comment="replaces sent when that alert is confirmed")
+    claim_id = IdField(null=True, db_comment="ID of the alert that is being sent")
+    claimed = LongTextField(null=True, db_comment="the new value of sent, applied once that alert is confirmed")
 
     class Meta:
         db_table = "orbit_alert_channel"

@@ -16,7 +16,10 @@ class BulkVerb(models.TextChoices):
 
     @property
     def step_column(self) -> str:
-        """The column with the time of the next step. Nodes before 1.8.0 take any operation that has a `run_at`."""
+        """Returns the name of the column that holds the time of the next batch.
+
+        Nodes before 1.8.0 run any operation that has a `run_at`, and do not know RUN_NOW.
+        """
         return "step_at" if self is BulkVerb.RUN_NOW else "run_at"
 
 
@@ -26,34 +29,40 @@ class BulkOperation(models.Model):
     IS_RUNNING = Q(run_at__isnull=False) | Q(step_at__isnull=False)
 
     bulk_id = IdField(primary_key=True, db_comment="32 hex digits, time-ordered")
-    form_key = AsciiField(max_length=64, db_comment="of the confirmation: sent twice, it is one operation")
+    form_key = AsciiField(
+        max_length=64, db_comment="identifies the confirmation form, so that posting it twice is harmless"
+    )
     verb = AsciiField(max_length=7, choices=BulkVerb.choices, db_comment="what is done to each task")
     actor = ExactTextField(max_length=150, db_comment="user who confirmed it")
-    reason = models.CharField(max_length=1000, db_comment="as given by the user")
-    priority = models.SmallIntegerField(null=True, db_comment="REPLAY: of the new tasks; NULL: that of each")
+    reason = models.CharField(max_length=1000, db_comment="the reason that the user gave")
+    priority = models.SmallIntegerField(
+        null=True, db_comment="for REPLAY, the priority of the new tasks; NULL: unchanged"
+    )
     selection = LongTextField(db_comment="JSON list of [task id, namespace id, revision seen], in order; never changed")
-    results = LongTextField(db_comment="JSON object: task id to [is done, text]")
-    selected = models.IntegerField(db_comment="tasks of the selection")
-    done = models.IntegerField(default=0, db_comment="tasks that it was done to")
-    refused = models.IntegerField(default=0, db_comment="tasks that refused it")
+    results = LongTextField(db_comment="JSON object that maps each task ID to [is done, message]")
+    selected = models.IntegerField(db_comment="number of selected tasks")
+    done = models.IntegerField(default=0, db_comment="number of tasks that the action was applied to")
+    refused = models.IntegerField(default=0, db_comment="number of tasks for which the action was refused")
     created_at = InstantField(db_comment="when the selection was confirmed")
-    updated_at = InstantField(db_comment="last batch")
+    updated_at = InstantField(db_comment="when the last batch was processed")
     children = models.BooleanField(db_default=False, db_comment="CANCEL: whether descendants are canceled too")
     children_canceled = models.IntegerField(
         db_default=0, db_comment="CANCEL: descendants that were canceled or asked to stop"
     )
     cancel_requested = models.IntegerField(
-        db_default=0, db_comment="CANCEL: how many of done were running and asked to stop"
+        db_default=0, db_comment="CANCEL: how many of the done tasks were running and were asked to stop"
     )
-    left_out = models.IntegerField(db_default=0, db_comment="matching tasks beyond the size limit of a selection")
+    left_out = models.IntegerField(
+        db_default=0, db_comment="number of matching tasks beyond the selection's size limit"
+    )
     decision = AsciiField(max_length=9, null=True, db_comment="RESOLVE: SUCCEEDED, FAILED or RETRY")
-    run_at = InstantField(null=True, db_comment="when a node may take the next step; NULL: stopped or completed")
-    step_at = InstantField(null=True, db_comment="RUN_NOW: replaces run_at")
+    run_at = InstantField(null=True, db_comment="when a node may run the next batch; NULL: stopped or completed")
+    step_at = InstantField(null=True, db_comment="used instead of run_at for RUN_NOW")
     run_by = ExactTextField(max_length=150, null=True, db_comment="user who started or resumed it, whose rights apply")
     run_role = AsciiField(max_length=8, null=True, db_comment="role of run_by, if they are a project's user")
     run_application_id = IdField(null=True, db_comment="application of run_by, if they are a project's user")
     is_denied = models.BooleanField(
-        db_default=False, db_comment="it stopped because that user lost the right to run it"
+        db_default=False, db_comment="whether it stopped because run_by lost the permission"
     )
 
     class Meta:
@@ -79,12 +88,12 @@ class StandingCancel(models.Model):
     """The filter of a bulk cancel, kept for the tasks that were still in an outbox."""
 
     cancel_id = IdField(primary_key=True, db_comment="32 hex digits, time-ordered")
-    namespace_id = IdField(db_comment="of the tasks")
-    enqueued_before = InstantField(db_comment="tasks that were enqueued from this time on do not match")
+    namespace_id = IdField(db_comment="the namespace of the tasks to cancel")
+    enqueued_before = InstantField(db_comment="only tasks enqueued before this time match")
     criteria = LongTextField(db_comment="JSON object: the other conditions that a task must meet")
     actor_kind = AsciiField(max_length=10, db_comment="as in the audit log")
     actor = ExactTextField(max_length=150, db_comment="credential id or user name")
-    reason = models.CharField(max_length=1000, null=True, db_comment="as given by the actor")
+    reason = models.CharField(max_length=1000, null=True, db_comment="the reason that the actor gave")
 
     class Meta:
         db_table = "orbit_standing_cancel"

@@ -6,7 +6,7 @@ from tasks_app.fields import IdField, InstantField
 
 
 class Burst(models.Model):
-    """The newest task of one queue, handler and debounce key. Its row lock serializes the submits of the burst."""
+    """The newest task of one queue, handler and debounce key. Its row lock serializes their submissions."""
 
     burst_id = IdField(primary_key=True, db_comment="first 32 hex digits of the SHA-256 of queue, handler and key")
     task_id = IdField(db_comment="the newest task; the burst is over once that task has started or ended")

@@ -1,6 +1,6 @@
 """CHECK constraints that several tables share, each named after what it guarantees.
 
-Migrations call these too: for the same arguments each must give the same condition for ever.
+Migrations call these too: each function must always return the same condition for the same arguments.
 """
 
 from collections.abc import Iterable
@@ -29,7 +29,7 @@ def is_member(name: str, column: str, values: Iterable[str]) -> CheckConstraint:
 
 
 def exactly_when(name: str, column: str, *, condition: Q) -> CheckConstraint:
-    """`column` is set exactly when `condition` holds."""
+    """Requires `column` to be set when `condition` holds, and NULL otherwise."""
     is_set = Q(**{f"{column}__isnull": False})
     return CheckConstraint(name=name, condition=(is_set & condition) | (~is_set & ~condition))
 
@@ -39,9 +39,9 @@ def only_when(name: str, column: str, *, condition: Q) -> CheckConstraint:
 
 
 def bucket_is_whole(name: str, prefix: str = "") -> CheckConstraint:
-    """A start rate has both of its numbers or neither, each in range.
+    """Requires a rate limit to have either both of its numbers, each in range, or neither.
 
-    "Is set" is checked separately from the range: a CHECK that comes out as NULL, as `NULL >= 1` does, refuses nothing.
+    "Is set" is checked separately from the range: a CHECK passes if it evaluates to NULL, as `NULL >= 1` does.
     """
     starts, per_ms = f"{prefix}start_rate_starts", f"{prefix}start_rate_per_ms"
     neither = {f"{starts}__isnull": True, f"{per_ms}__isnull": True}

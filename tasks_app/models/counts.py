@@ -1,4 +1,4 @@
-"""The parts of the task counts of queues and applications, and how to read a whole count.
+"""Task counts of queues and applications, split over several rows so that processes do not wait for one lock.
 
 See docs/internals/decisions/count-parts.md.
 """
@@ -15,10 +15,12 @@ from tasks_app.fields import AsciiField, Reference
 class CountPart(models.Model):
     """One process's changes to the counts of a queue and its application, which their rows do not show yet."""
 
-    part_ref = models.BigAutoField(primary_key=True, db_comment="row number")
-    queue = Reference("tasks_app.Queue", db_comment="whose tasks are counted")
-    application = Reference("tasks_app.Application", db_comment="owner of the queue", db_index=True)
-    writer = AsciiField(max_length=32, db_comment="a node's incarnation; empty: any other process")
+    part_ref = models.BigAutoField(primary_key=True, db_comment="surrogate key")
+    queue = Reference("tasks_app.Queue", db_comment="the queue whose tasks are counted")
+    application = Reference("tasks_app.Application", db_comment="the application that owns the queue", db_index=True)
+    writer = AsciiField(
+        max_length=32, db_comment="the incarnation of the node that writes it; empty for other processes"
+    )
     unfinished = models.BigIntegerField(default=0, db_comment="change in unfinished tasks; may be negative")
     running = models.BigIntegerField(default=0, db_comment="change in reserved and running tasks; may be negative")
 
@@ -32,7 +34,7 @@ class CountPart(models.Model):
 
 
 def count_sql(connection: BaseDatabaseWrapper, alias: str, key: str, column: str) -> str:
-    """The whole count in `column` of the queue or application under `alias`, whose primary key is `key`."""
+    """Returns SQL for `column` plus its parts. `alias` is the queue or application, and `key` its primary key."""
     parts = f"SELECT COALESCE(SUM(part.{column}), 0) FROM orbit_count_part part WHERE part.{key} = {alias}.{key}"
     return f"CAST({alias}.{column} + ({parts}) AS {models.BigIntegerField().cast_db_type(connection)})"
 

@@ -6,9 +6,9 @@ from tasks_app.fields import IdField, InstantField
 
 
 class Erasure(models.Model):
-    """A sensitive task that still has its payload. A table of its own, so that other tasks need no further index."""
+    """A sensitive task that still has its payload. It is a separate table, to spare other tasks an index."""
 
-    task_id = IdField(primary_key=True, db_comment="which task")
+    task_id = IdField(primary_key=True, db_comment="the task's ID")
     due_at = InstantField(db_comment="when to check whether the payload is still needed")
 
     class Meta:

@@ -6,12 +6,12 @@ from tasks_app.fields import ExactTextField, IdField, InstantField
 
 
 class FailureWatch(models.Model):
-    """A handler whose failures workers ask for."""
+    """A handler whose failures are recorded, because a worker has an `on_failure` task for it."""
 
-    watch_id = models.BigAutoField(primary_key=True, db_comment="stands for the handler in its failures")
-    namespace_id = IdField(db_comment="tenant")
+    watch_id = models.BigAutoField(primary_key=True, db_comment="surrogate key, which orbit_failure refers to")
+    namespace_id = IdField(db_comment="the namespace that it belongs to")
     handler = ExactTextField(max_length=128, db_comment="printable, compared byte for byte")
-    expires_at = InstantField(db_comment="later failures are not recorded")
+    expires_at = InstantField(db_comment="when Orbit stops recording the handler's failures")
 
     class Meta:
         db_table = "orbit_failure_watch"
@@ -25,9 +25,9 @@ class FailureWatch(models.Model):
 class Failure(models.Model):
     """A task of a watched handler that has ended without success. It stays until a worker confirms it."""
 
-    task_id = IdField(primary_key=True, db_comment="which task")
-    queue_id = IdField(db_comment="its queue")
-    watch_id = models.BigIntegerField(db_comment="the watch of its handler")
+    task_id = IdField(primary_key=True, db_comment="the task's ID")
+    queue_id = IdField(db_comment="the task's queue")
+    watch_id = models.BigIntegerField(db_comment="the orbit_failure_watch row of the task's handler")
 
     class Meta:
         db_table = "orbit_failure"

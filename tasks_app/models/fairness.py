@@ -17,22 +17,26 @@ from tasks_app.states import Lane
 class FairnessKey(StartRated, Holdable, models.Model):
     """The settings that one key has instead of its queue's defaults, and what is left of its start rate."""
 
-    key_ref = models.BigAutoField(primary_key=True, db_comment="row number; tasks do not refer to it")
+    key_ref = models.BigAutoField(primary_key=True, db_comment="surrogate key; tasks do not refer to it")
     queue = Reference(Queue, db_comment="the queue that the key belongs to")
     fairness_key = ExactTextField(max_length=128, db_comment="printable, compared byte for byte")
-    weight = models.SmallIntegerField(default=1, db_comment="share of the queue's slots")
+    weight = models.SmallIntegerField(default=1, db_comment="the key's relative share of the queue's slots")
     paused = models.BooleanField(default=False, db_comment="whether the key's tasks are kept from starting")
-    max_running = models.BigIntegerField(null=True, db_comment="most tasks reserved or running; NULL: queue default")
+    max_running = models.BigIntegerField(
+        null=True, db_comment="maximum number of reserved or running tasks; NULL: the queue's default"
+    )
     start_rate_starts = models.BigIntegerField(null=True, db_comment="starts per period; NULL: queue default")
     start_rate_per_ms = models.BigIntegerField(null=True, db_comment="length of the period; NULL: queue default")
-    tokens = models.BigIntegerField(null=True, db_comment="starts left at tokens_at, in millionths; NULL: all")
+    tokens = models.BigIntegerField(
+        null=True, db_comment="starts left at tokens_at, in millionths; NULL: the bucket is full"
+    )
     tokens_at = InstantField(default=0, db_comment="when tokens was computed")
     expires_at = InstantField(null=True, db_comment="when the row can be deleted; NULL while it holds settings")
-    held_until = InstantField(null=True, db_comment="a snooze keeps its tasks from starting until then")
+    held_until = InstantField(null=True, db_comment="the end of a hold set by a snooze; no task starts before it")
 
     class Meta:
         db_table = "orbit_fairness_key"
-        default_permissions = ()  # the queue's permissions apply
+        default_permissions = ()  # The queue's permissions apply.
         constraints = [
             models.UniqueConstraint(fields=["queue", "fairness_key"], name="fairness_key_unique"),
             in_range("fairness_key_weight_in_range", "weight", limits.KEY_WEIGHT_MIN, limits.KEY_WEIGHT_MAX),
@@ -53,16 +57,16 @@ class KeyBacklog(models.Model):
     recomputed from the tasks, and `domain/fairness/backlogs.py` keeps the rows up to date.
     """
 
-    backlog_ref = models.BigAutoField(primary_key=True, db_comment="row number")
+    backlog_ref = models.BigAutoField(primary_key=True, db_comment="surrogate key")
     queue = Reference(Queue, db_comment="the queue of the tasks")
     fairness_key = ExactTextField(max_length=128, db_comment="the key of the tasks")
     lane = models.SmallIntegerField(choices=Lane.choices, db_comment="the lane of the tasks: 0 or 1")
     handler = Reference(Handler, db_column="handler_ref", db_comment="the handler of the tasks")
     tier = models.SmallIntegerField(db_comment="the tier of the tasks")
     share = models.BigIntegerField(db_comment="slots held relative to the key's weight; the lowest goes first")
-    turn = models.BigIntegerField(db_comment="position in the queue's round robin; breaks ties of share")
-    turn_at = InstantField(db_comment="when the key got this turn; breaks ties of turn")
-    opens_at = InstantField(db_comment="0: a task may start; otherwise when the key's limits allow the next start")
+    turn = models.BigIntegerField(db_comment="position in the queue's round robin; decides between equal shares")
+    turn_at = InstantField(db_comment="when the key got this turn; decides between equal turns")
+    opens_at = InstantField(db_comment="when the key's limits allow the next start; 0: now")
 
     class Meta:
         db_table = "orbit_key_backlog"

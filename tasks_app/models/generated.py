@@ -11,7 +11,7 @@ from tasks_app.states import Lane
 
 
 class ColumnSql(Func):
-    """An SQL expression over columns of the same row, written out."""
+    """A literal SQL expression over the columns of one row."""
 
     arity = 0
 
@@ -28,6 +28,7 @@ class ColumnSql(Func):
 
 
 def computed(sql: str, *, output_field: Field[Any, Any], db_comment: str) -> GeneratedField:
+    """Returns a stored column that the database computes from `sql`."""
     return GeneratedField(
         expression=ColumnSql(sql, output_field=output_field),
         output_field=output_field,
@@ -36,10 +37,10 @@ def computed(sql: str, *, output_field: Field[Any, Any], db_comment: str) -> Gen
     )
 
 
-# AGED: tier is 0, so this is available_at - priority x 30 s. STRICT: tier is minus the priority: available_at.
+# Under AGED, tier is 0, so each priority level moves a task 30 s ahead. Under STRICT, tier cancels out the priority.
 DISPATCH_AT = f"available_at - (priority + tier) * {AGED_STEP_SECONDS * 1_000_000}"
 
-# When maintenance must next process the row. One narrow index serves every kind of sweep.
+# When maintenance must next process the row. One narrow index then finds all due work.
 WAKE_AT = (
     "CASE"
     " WHEN state = 'SCHEDULED' THEN (CASE WHEN deadline_at < available_at THEN deadline_at ELSE available_at END)"

@@ -1,4 +1,4 @@
-"""The model of an inquiry: the question to workers whether an UNKNOWN task took effect."""
+"""The model of inquiries, in which Orbit asks a worker to find out whether an UNKNOWN task took effect."""
 
 from datetime import datetime, timedelta
 
@@ -14,28 +14,32 @@ class Inquiry(models.Model):
     """The latest inquiry about a task. It changes only while the task's row is locked."""
 
     task = models.OneToOneField(
-        Task, primary_key=True, on_delete=models.DO_NOTHING, db_constraint=False, db_comment="which task"
+        Task, primary_key=True, on_delete=models.DO_NOTHING, db_constraint=False, db_comment="the task's ID"
     )
-    queue_id = IdField(db_comment="the task's")
-    handler_ref = models.BigIntegerField(db_comment="the task's")
-    kind = AsciiField(max_length=8, choices=InquiryKind.choices, db_comment="see states.py")
+    queue_id = IdField(db_comment="the task's queue")
+    handler_ref = models.BigIntegerField(db_comment="the task's handler")
+    kind = AsciiField(max_length=8, choices=InquiryKind.choices, db_comment="see InquiryKind in states.py")
     step = ExactTextField(max_length=128, null=True, db_comment="STEP: the name of the open step")
     ending = AsciiField(max_length=9, null=True, db_comment="ATOMIC: the task's final state if nothing was committed")
-    after_ms = models.BigIntegerField(db_comment="how long a request of the attempt may take to arrive")
+    after_ms = models.BigIntegerField(db_comment="how long the attempt's external calls may take to arrive")
     opened_at = InstantField(db_comment="when the task became UNKNOWN")
-    heard_at = InstantField(db_comment="the attempt's last message, or opened_at")
-    runs_until = InstantField(db_comment="until then, the attempt counts as still running")
+    heard_at = InstantField(db_comment="when the attempt last sent a message, or opened_at")
+    runs_until = InstantField(db_comment="the attempt counts as running until this time")
     due_at = InstantField(null=True, db_comment="when to ask next; NULL: closed or left to an operator")
-    asks = models.IntegerField(db_comment="how often a worker was asked")
+    asks = models.IntegerField(db_comment="number of times that a worker was asked")
     asked_at = InstantField(null=True, db_comment="when a worker was last asked; NULL: never, or closed")
-    finding = AsciiField(max_length=9, null=True, choices=Finding.choices, db_comment="last answer without a decision")
+    finding = AsciiField(
+        max_length=9, null=True, choices=Finding.choices, db_comment="the last answer that did not settle the outcome"
+    )
     message = LongTextField(null=True, db_comment="the error that came with that answer")
     answered_at = InstantField(null=True, db_comment="when that answer came")
-    retries = LongTextField(default="{}", db_comment="JSON: restarts by step name; the empty name is the task")
+    retries = LongTextField(
+        default="{}", db_comment="JSON: number of restarts by step name; the empty name stands for the task"
+    )
 
     class Meta:
         db_table = "orbit_inquiry"
-        default_permissions = ()  # the page of the task shows them
+        default_permissions = ()  # They are shown on the task's page.
         constraints = [
             is_member("inquiry_kind_known", "kind", InquiryKind.values),
             at_least("inquiry_after_not_negative", "after_ms", 0),
@@ -49,7 +53,7 @@ class Inquiry(models.Model):
 
     @property
     def conclusive_at(self) -> datetime:
-        """NOT_DONE counts only from a call that began at this time or later."""
+        """Returns the earliest time at which a reconcile call can begin for its answer NOT_DONE to be trusted."""
         if self.kind == InquiryKind.ATOMIC:
             return self.opened_at  # The worker that answers prevents the old attempts from committing.
         return max(self.heard_at + timedelta(milliseconds=self.after_ms), self.runs_until)

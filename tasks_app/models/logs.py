@@ -9,10 +9,10 @@ from tasks_app.models.constraints import at_least
 class TaskLog(models.Model):
     """The newest lines of one attempt, at most `LOG_BYTES_MAX`. Never written in a state transition's transaction."""
 
-    attempt_id = IdField(primary_key=True, db_comment="time-ordered, so that retention walks the primary key")
-    content = LongTextField(db_comment="as the worker wrote them, each ending in a line break")
-    dropped = models.IntegerField(default=0, db_comment="older lines that there was no room for")
-    written_at = InstantField(db_comment="when lines came last")
+    attempt_id = IdField(primary_key=True, db_comment="time-ordered, so that pruning can scan the primary key")
+    content = LongTextField(db_comment="the lines as the worker sent them, each ending in a line break")
+    dropped = models.IntegerField(default=0, db_comment="number of older lines dropped to stay within the size limit")
+    written_at = InstantField(db_comment="when lines were last added")
 
     class Meta:
         db_table = "orbit_task_log"

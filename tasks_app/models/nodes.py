@@ -14,16 +14,16 @@ class NodeState(models.TextChoices):
 
 
 class Node(models.Model):
-    """One row per node name. A restarted process is a new incarnation and inherits nothing from the previous one."""
+    """An Orbit server, by name. Each start of its process is a new incarnation, which inherits nothing."""
 
     node_id = ExactTextField(primary_key=True, max_length=64, db_comment="ORBIT_NODE_ID")
-    incarnation = IdField(db_comment="one per process start")
-    state = AsciiField(max_length=8, choices=NodeState.choices, db_comment="of this incarnation")
+    incarnation = IdField(db_comment="a new ID for each start of the process")
+    state = AsciiField(max_length=8, choices=NodeState.choices, db_comment="the state of the current process")
     roles = AsciiField(max_length=128, db_comment="space-separated roles")
     version = AsciiField(max_length=32, db_comment="Orbit version")
     connections = models.IntegerField(default=0, db_comment="worker connections at the last heartbeat")
     started_at = InstantField(db_comment="microseconds since the epoch, UTC")
-    heartbeat_at = InstantField(db_comment="last sign of life, by the database's clock")
+    heartbeat_at = InstantField(db_comment="time of the last heartbeat, by the database's clock")
 
     class Meta:
         db_table = "orbit_node"
@@ -34,11 +34,11 @@ class Node(models.Model):
 
 
 class Observation(models.Model):
-    """One row: the latest observation of the whole system, for every node's `/metrics`."""
+    """One row: the latest snapshot of system-wide metrics, which every node serves at `/metrics`."""
 
     observation_id = models.SmallIntegerField(primary_key=True, db_comment="always 1")
-    due_at = InstantField(db_comment="not looked again before; grows with every look that is begun or kept")
-    data = LongTextField(null=True, db_comment="JSON object: what was seen; names and numbers, no payloads")
+    due_at = InstantField(db_comment="earliest time for the next snapshot; advances when one is begun or stored")
+    data = LongTextField(null=True, db_comment="the snapshot as JSON: names and numbers, no payloads")
 
     class Meta:
         db_table = "orbit_observation"
@@ -53,7 +53,7 @@ class DatabaseIdentity(models.Model):
 
     identity_id = models.SmallIntegerField(primary_key=True, db_comment="always 1")
     database_id = IdField(db_comment="random; chosen by the first node that a project runs")
-    fingerprint = LongTextField(null=True, db_comment="JSON: where nodes have used the database, to detect a copy")
+    fingerprint = LongTextField(null=True, db_comment="JSON: where nodes have used the database, to detect a clone")
     recovering_since = InstantField(null=True, db_comment="start of an unfinished orbit_recover; nodes wait for it")
     recovered_at = InstantField(null=True, db_comment="start of the last orbit_recover that finished")
 

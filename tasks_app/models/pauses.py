@@ -7,12 +7,12 @@ from tasks_app.models.tenancy import Namespace
 
 
 class HandlerPause(models.Model):
-    """Exists while a handler is paused. It names no version, so that a deployment does not end the pause."""
+    """Marks a handler as paused. It applies to every version, so that a deployment does not end the pause."""
 
-    pause_ref = models.BigAutoField(primary_key=True, db_comment="has no meaning")
-    namespace = Reference(Namespace, db_comment="whose handler")
-    handler = ExactTextField(max_length=128, db_comment="as in orbit_handler")
-    reason = models.CharField(max_length=1000, db_comment="as given by the operator")
+    pause_ref = models.BigAutoField(primary_key=True, db_comment="surrogate key")
+    namespace = Reference(Namespace, db_comment="the handler's namespace")
+    handler = ExactTextField(max_length=128, db_comment="the handler's name")
+    reason = models.CharField(max_length=1000, db_comment="the reason that the operator gave")
     paused_at = InstantField(db_comment="when it was paused")
 
     class Meta:

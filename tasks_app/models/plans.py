@@ -16,21 +16,25 @@ class FiringStatus(models.TextChoices):
 
 
 class Plan(models.Model):
+    """A schedule that submits tasks. Its timing and its task are defined by the active `PlanVersion`."""
+
     plan_id = IdField(primary_key=True, db_comment="32 hex digits")
-    namespace = Reference(Namespace, db_comment="tenant", db_index=True)
+    namespace = Reference(Namespace, db_comment="the namespace that it belongs to", db_index=True)
     name = ExactTextField(max_length=128, db_comment="printable, unique in the namespace")
     active_version = models.IntegerField(default=1, db_comment="the version that fires")
-    versions = models.IntegerField(default=1, db_comment="how many versions there are")
-    paused = models.BooleanField(default=False, db_comment="times that pass while paused never count")
-    note = models.CharField(max_length=1000, null=True, db_comment="said when pausing or resuming")
-    revision = models.BigIntegerField(default=1, db_comment="grows with every change")
-    activated_at = InstantField(db_comment="intervals count from here")
-    next_fire_at = InstantField(null=True, db_comment="next instant to fire; NULL: paused or never again")
-    last_fired_at = InstantField(null=True, db_comment="last instant that was fired")
-    missed = models.BigIntegerField(default=0, db_comment="firings counted as missed")
+    versions = models.IntegerField(default=1, db_comment="number of versions")
+    paused = models.BooleanField(default=False, db_comment="runs that fall due during a pause are never made up")
+    note = models.CharField(max_length=1000, null=True, db_comment="the reason given for the last pause or resume")
+    revision = models.BigIntegerField(default=1, db_comment="increases with each change")
+    activated_at = InstantField(db_comment="the time from which intervals are counted")
+    next_fire_at = InstantField(null=True, db_comment="time of the next run; NULL: paused, or no run is left")
+    last_fired_at = InstantField(null=True, db_comment="scheduled time of the last firing")
+    missed = models.BigIntegerField(default=0, db_comment="number of missed runs")
     source = ExactTextField(max_length=128, null=True, db_comment="program that declares it in code; NULL: none")
-    removed = models.BooleanField(default=False, db_default=False, db_comment="its source no longer declares it")
-    created_by = IdField(null=True, db_comment="credential whose rights the plan was made with")
+    removed = models.BooleanField(
+        default=False, db_default=False, db_comment="whether its source has stopped declaring it"
+    )
+    created_by = IdField(null=True, db_comment="the credential that created it")
     created_at = InstantField(db_comment="microseconds since the epoch, UTC")
     updated_at = InstantField(db_comment="microseconds since the epoch, UTC")
     deleted_at = InstantField(null=True, db_comment="when it was deleted; the row stays for its history")
@@ -58,14 +62,16 @@ class Plan(models.Model):
 
     @property
     def shown_name(self) -> str:
-        """The `name` of a deleted plan is a placeholder, so that another plan can have the original."""
+        """Returns the name to display. A deleted plan's `name` is a placeholder, which frees the original."""
         return self.deleted_name or self.name
 
 
 class PlanVersion(models.Model):
-    plan = Reference(Plan, related_name="version_set", db_comment="of")
-    version = models.IntegerField(db_comment="1 for the first")
-    definition = LongTextField(db_comment="JSON as sent")
+    """One version of a plan's definition."""
+
+    plan = Reference(Plan, related_name="version_set", db_comment="the plan that it belongs to")
+    version = models.IntegerField(db_comment="1 for the plan's first version")
+    definition = LongTextField(db_comment="the definition as JSON, as it was submitted")
     created_at = InstantField(db_comment="microseconds since the epoch, UTC")
 
     class Meta:
@@ -77,13 +83,15 @@ class PlanVersion(models.Model):
 
 
 class PlanFiring(models.Model):
-    plan = Reference(Plan, related_name="firings", db_comment="of")
+    """One scheduled run of a plan, and whether it submitted a task."""
+
+    plan = Reference(Plan, related_name="firings", db_comment="the plan that it belongs to")
     version = models.IntegerField(db_comment="the version that fired")
-    fire_time = InstantField(db_comment="the planned instant")
-    status = AsciiField(max_length=8, choices=FiringStatus.choices, db_comment="what became of it")
+    fire_time = InstantField(db_comment="the scheduled time")
+    status = AsciiField(max_length=8, choices=FiringStatus.choices, db_comment="ACCEPTED, REFUSED, SKIPPED or MISSED")
     task_id = IdField(null=True, db_comment="the task it submitted")
     error = LongTextField(null=True, db_comment="JSON error of a refused firing")
-    created_at = InstantField(db_comment="when it was noticed")
+    created_at = InstantField(db_comment="when the firing was recorded")
 
     class Meta:
         db_table = "orbit_plan_firing"
@@ -98,7 +106,7 @@ class PlanFiring(models.Model):
 class PlanSet(models.Model):
     """A set of plans that a source has declared. A set with a higher id is newer."""
 
-    namespace = Reference(Namespace, db_comment="tenant")
+    namespace = Reference(Namespace, db_comment="the namespace that it belongs to")
     source = ExactTextField(max_length=128, db_comment="program that declares the plans")
     digest = AsciiField(max_length=64, db_comment="SHA-256 of the names and definitions, in hex")
     created_at = InstantField(db_comment="when it was first declared")
@@ -113,10 +121,10 @@ class PlanSet(models.Model):
 class PlanSetWorker(models.Model):
     """A worker that declares a set of plans."""
 
-    namespace = Reference(Namespace, db_comment="tenant")
-    worker_id = IdField(db_comment="chosen by the worker")
-    plan_set = Reference(PlanSet, db_comment="what it declares")
-    expires_at = InstantField(db_comment="when it counts as gone, unless it syncs again")
+    namespace = Reference(Namespace, db_comment="the namespace that it belongs to")
+    worker_id = IdField(db_comment="an ID that the worker chooses")
+    plan_set = Reference(PlanSet, db_comment="the set of plans that the worker declares")
+    expires_at = InstantField(db_comment="when the worker counts as gone, unless it syncs again")
 
     class Meta:
         db_table = "orbit_plan_set_worker"

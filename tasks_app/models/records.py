@@ -23,16 +23,18 @@ class Operation(models.TextChoices):
 class IdempotencyRecord(models.Model):
     """An idempotency key of one namespace and operation, with the digest of its request and the receipt."""
 
-    record_id = IdField(primary_key=True, db_comment="time-ordered, so that retention walks the primary key")
-    namespace = Reference(Namespace, db_comment="tenant")
-    operation = AsciiField(max_length=16, choices=Operation.choices, db_comment="the space of keys")
+    record_id = IdField(primary_key=True, db_comment="time-ordered, so that pruning can scan the primary key")
+    namespace = Reference(Namespace, db_comment="the namespace that it belongs to")
+    operation = AsciiField(
+        max_length=16, choices=Operation.choices, db_comment="the kind of request; each kind has its own keys"
+    )
     idempotency_key = AsciiField(max_length=128, db_comment="the caller's key")
     digest = DigestField(max_length=32, db_comment="SHA-256 of the normalised request")
     call_digest = AsciiField(max_length=128, null=True, db_comment="hashes of a task's call and of each option")
-    task_id = IdField(null=True, db_comment="receipt: the task; NULL for a selection")
-    queue_id = IdField(null=True, db_comment="receipt: its queue")
-    selection = LongTextField(null=True, db_comment="tasks.replay: the frozen selection, JSON list of task ids")
-    created_at = InstantField(db_comment="receipt: when the task was accepted")
+    task_id = IdField(null=True, db_comment="the accepted task; NULL for a bulk replay")
+    queue_id = IdField(null=True, db_comment="the accepted task's queue")
+    selection = LongTextField(null=True, db_comment="for a bulk replay, JSON list of the selected task IDs")
+    created_at = InstantField(db_comment="when the request was accepted")
 
     class Meta:
         db_table = "orbit_idempotency_record"
@@ -52,23 +54,23 @@ class Event(models.Model):
     """A change to a task, written in the same transaction. Immutable except for its position."""
 
     event_id = IdField(primary_key=True, db_comment="32 hex digits, time-ordered by the database's clock")
-    namespace = Reference(Namespace, db_comment="tenant")
-    task_id = IdField(db_comment="of which task")
-    queue_id = IdField(db_comment="its queue")
-    type = AsciiField(max_length=16, choices=EventType.choices, db_comment="what happened")
-    revision = models.BigIntegerField(db_comment="revision of the task after it")
-    state = AsciiField(max_length=9, choices=TaskState.choices, db_comment="state of the task after it")
-    created_at = InstantField(db_comment="the database's clock in that transaction")
-    data = LongTextField(null=True, db_comment="JSON object, by type")
+    namespace = Reference(Namespace, db_comment="the namespace that it belongs to")
+    task_id = IdField(db_comment="the task that changed")
+    queue_id = IdField(db_comment="the task's queue")
+    type = AsciiField(max_length=16, choices=EventType.choices, db_comment="see EventType in states.py")
+    revision = models.BigIntegerField(db_comment="the task's revision after the event")
+    state = AsciiField(max_length=9, choices=TaskState.choices, db_comment="the task's state after the event")
+    created_at = InstantField(db_comment="when it was written, by the database's clock")
+    data = LongTextField(null=True, db_comment="JSON object whose members depend on the type")
     position = models.BigIntegerField(
         null=True,
-        db_comment="place in the namespace's feed, given after commit (docs/decisions/event-feed.md)",
+        db_comment="position in the namespace's event feed, assigned after the commit",
     )
 
     class Meta:
         db_table = "orbit_event"
         constraints = [
-            # No list of types here: adding one would copy the largest table of all.
+            # The type has no CHECK, because a migration that adds a type would then copy the largest table.
             is_member("event_state_known", "state", TaskState.values),
             at_least("event_revision_positive", "revision", 1),
             models.UniqueConstraint(fields=["namespace", "position"], name="event_position_unique"),
@@ -80,9 +82,13 @@ class EventHead(models.Model):
     """The last position assigned in a namespace's feed. Its row lock serializes the assignment of positions."""
 
     namespace = models.OneToOneField(
-        Namespace, primary_key=True, on_delete=models.DO_NOTHING, db_constraint=False, db_comment="whose feed"
+        Namespace,
+        primary_key=True,
+        on_delete=models.DO_NOTHING,
+        db_constraint=False,
+        db_comment="the namespace that the feed belongs to",
     )
-    position = models.BigIntegerField(default=0, db_comment="last position given")
+    position = models.BigIntegerField(default=0, db_comment="the last position assigned")
 
     class Meta:
         db_table = "orbit_event_head"
@@ -96,21 +102,21 @@ class ActorKind(models.TextChoices):
 
 
 class AuditEntry(models.Model):
-    """Who did what to which object and why. Written in the transaction that did it; never changed."""
+    """Records who changed an object and why. It is written in the same transaction, and never updated."""
 
     audit_id = IdField(primary_key=True, db_comment="32 hex digits, time-ordered")
-    namespace = Reference(Namespace, null=True, db_comment="tenant; NULL: above namespaces")
-    actor_kind = AsciiField(max_length=10, choices=ActorKind.choices, db_comment="what kind of actor")
+    namespace = Reference(Namespace, null=True, db_comment="the affected namespace; NULL: not specific to one")
+    actor_kind = AsciiField(max_length=10, choices=ActorKind.choices, db_comment="CREDENTIAL, USER, COMMAND or SYSTEM")
     actor = ExactTextField(max_length=150, db_comment="credential id, user name or command")
-    action = AsciiField(max_length=64, db_comment="verb, such as task.submit")
-    object_type = AsciiField(max_length=32, db_comment="task, queue, plan, credential, operation, …")
+    action = AsciiField(max_length=64, db_comment="what was done, such as task.submit")
+    object_type = AsciiField(max_length=32, db_comment="the kind of object, such as task, queue or plan")
     object_id = ExactTextField(max_length=64, db_comment="id of the object")
-    request_id = IdField(null=True, db_comment="the request that did it")
-    reason = models.CharField(max_length=1000, null=True, db_comment="as given by the actor")
-    revision_before = models.BigIntegerField(null=True, db_comment="revision that was seen")
-    revision_after = models.BigIntegerField(null=True, db_comment="revision that it made")
+    request_id = IdField(null=True, db_comment="ID of the request that made the change")
+    reason = models.CharField(max_length=1000, null=True, db_comment="the reason that the actor gave")
+    revision_before = models.BigIntegerField(null=True, db_comment="the object's revision before the change")
+    revision_after = models.BigIntegerField(null=True, db_comment="the object's revision after the change")
     data = LongTextField(null=True, db_comment="JSON object: what changed; no payloads, no secrets")
-    created_at = InstantField(db_comment="the database's clock in that transaction")
+    created_at = InstantField(db_comment="when it was written, by the database's clock")
 
     class Meta:
         db_table = "orbit_audit_entry"
@@ -118,8 +124,8 @@ class AuditEntry(models.Model):
         constraints = [is_member("audit_actor_kind_known", "actor_kind", ActorKind.values)]
         indexes = [
             models.Index(fields=["object_id", "audit_id"], name="audit_of_object"),
-            # Finds operators' actions, newest first, among millions of entries by credentials. Each kind is
-            # append-only.
+            # Finds operators' actions, newest first, among millions of entries by credentials. New entries
+            # are always appended to the range of their kind.
             models.Index(fields=["actor_kind", "audit_id"], name="audit_of_kind"),
         ]
 
@@ -139,8 +145,10 @@ class ShortHistory(models.Model):
     """At most one row: the state of `ORBIT_RETAIN_SUCCEEDED`. A new database has none until a task is deleted."""
 
     history_id = models.SmallIntegerField(primary_key=True, db_comment="always 1")
-    needs_setting = models.BooleanField(default=False, db_comment="the database predates the default")
-    deleted_until = IdField(null=True, db_comment="the newest task that was deleted after this period")
+    needs_setting = models.BooleanField(
+        default=False, db_comment="true for an older database, where the period applies only if it is set"
+    )
+    deleted_until = IdField(null=True, db_comment="the newest task that was deleted under this period")
 
     class Meta:
         db_table = "orbit_short_history"

@@ -6,16 +6,16 @@ from tasks_app.fields import ExactTextField, IdField, InstantField
 
 
 class TaskSequence(models.Model):
-    """A sequence in which at least one task has a place. Its row lock protects the places."""
+    """The tasks with one sequence key, which run in order. Its row lock protects their `SequencePlace` rows."""
 
     sequence_id = IdField(primary_key=True, db_comment="first 32 hex digits of the SHA-256 of namespace and key")
-    namespace_id = IdField(db_comment="of its tasks")
+    namespace_id = IdField(db_comment="the namespace of its tasks")
     sequence_key = ExactTextField(max_length=128, db_comment="printable, compared byte for byte")
-    head_id = IdField(db_comment="the task in the first place")
-    head_position = models.BigIntegerField(db_comment="of the first place")
-    last_position = models.BigIntegerField(db_comment="the highest one given out")
-    halted_at = InstantField(null=True, db_comment="since when the head is a dead letter")
-    recheck_at = InstantField(null=True, db_comment="set if the head may not have been woken")
+    head_id = IdField(db_comment="the first task in the sequence")
+    head_position = models.BigIntegerField(db_comment="the position of the first task")
+    last_position = models.BigIntegerField(db_comment="the highest position assigned")
+    halted_at = InstantField(null=True, db_comment="when a dead letter at its head halted it")
+    recheck_at = InstantField(null=True, db_comment="set if the first task may still need to be made ready")
 
     class Meta:
         db_table = "orbit_sequence"
@@ -30,11 +30,11 @@ class TaskSequence(models.Model):
 
 
 class SequencePlace(models.Model):
-    """The place of a task that is unfinished, or of a dead letter that halts its sequence."""
+    """The position in a sequence of an unfinished task, or of a dead letter that halts the sequence."""
 
-    task_id = IdField(primary_key=True, db_comment="the task that has the place")
-    sequence_id = IdField(db_comment="in which sequence")
-    position = models.BigIntegerField(db_comment="rises in the order of acceptance")
+    task_id = IdField(primary_key=True, db_comment="the task's ID")
+    sequence_id = IdField(db_comment="the sequence that the task is in")
+    position = models.BigIntegerField(db_comment="increases in the order in which tasks were accepted")
     due_at = InstantField(null=True, db_comment="the end of the task's own delay; NULL: it has none")
 
     class Meta:

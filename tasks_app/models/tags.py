@@ -9,7 +9,7 @@ class TaskTag(models.Model):
     """One tag of one task, for finding the task. To show a task's tags, read `decode_tags(task.tags)`."""
 
     pk = models.CompositePrimaryKey("task_id", "tag")
-    namespace_id = IdField(db_comment="of the task")
+    namespace_id = IdField(db_comment="the task's namespace")
     tag = ExactTextField(max_length=128, db_comment="printable, compared byte for byte")
     task_id = IdField(db_comment="the task that has the tag")
 

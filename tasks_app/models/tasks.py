@@ -1,4 +1,8 @@
-"""Models of tasks and their attempts. Every rule that a row can break is a named CHECK constraint."""
+"""Models of tasks, and of their attempts, steps, waits and children.
+
+An `InstantField` is a `datetime` in Python, and microseconds since the epoch in the database. A `Reference` is a
+foreign key without a database constraint. AGED and STRICT are the two policies by which a namespace orders its tasks.
+"""
 
 from django.db import models
 from django.db.models import F, Q
@@ -14,90 +18,132 @@ _STORED_RETRY_MODES = {mode.value: mode.label for mode in (RetryMode.NEVER, Retr
 
 _LEASED = Q(state__in=sorted(LEASED))
 _ENDED = Q(state__in=sorted(FINAL_STATES))
-_CLAIM_ORDER = ("tier", "dispatch_at", "available_at", "task_id")  # the order in which tasks are claimed
+_CLAIM_ORDER = ("tier", "dispatch_at", "available_at", "task_id")  # The order in which tasks are claimed.
 
 
 class Task(models.Model):
-    """One unit of work. Only `domain/tasks/transitions.py` changes its state."""
+    """One stored call of a handler. Only `domain/tasks/transitions.py` changes its state.
 
+    The task's admin page lists its fields in the order in which they are declared.
+    """
+
+    # Identity
     task_id = IdField(primary_key=True, db_comment="32 hex digits, time-ordered")
-    namespace = Reference(Namespace, db_comment="tenant")
-    application = Reference(Application, db_comment="owner of the namespace")
-    queue = Reference(Queue, db_comment="the line it stands in")
-    handler = Reference(Handler, db_column="handler_ref", db_comment="handler and version as a small integer")
-    payload_version = ExactTextField(max_length=128, db_comment="printable")
-    payload = LongTextField(db_comment="JSON exactly as sent")
-    priority = models.SmallIntegerField(db_comment="AGED 0..9, STRICT -9..9")
-    tier = models.SmallIntegerField(db_comment="STRICT: minus the priority, so that ascending is urgent first; AGED: 0")
-    state = AsciiField(max_length=9, choices=TaskState.choices, db_comment="see states.py")
+    reference = IdField(null=True, db_comment="alternative ID: first 32 hex digits of the idempotency key's SHA-256")
+    namespace = Reference(Namespace, db_comment="the namespace that it belongs to")
+    application = Reference(Application, db_comment="the application that owns the namespace")
+    queue = Reference(Queue, db_comment="the queue that it was submitted to")
+    tags = LongTextField(null=True, db_comment="JSON list, indexed by orbit_task_tag; NULL: no tags")
+
+    # What to run
+    handler = Reference(Handler, db_column="handler_ref", db_comment="the name and version of the handler that runs it")
+    payload_version = ExactTextField(max_length=128, db_comment="version of the payload's format")
+    payload = LongTextField(db_comment="the task's input as JSON, exactly as submitted")
+    is_sensitive = models.BooleanField(
+        null=True, db_comment="true if the payload is hidden and later erased, otherwise NULL"
+    )
+    erased_at = InstantField(null=True, db_comment="when the sensitive payload was erased")
+
+    # Priority and state
+    priority = models.SmallIntegerField(db_comment="higher runs first; 0 to 9 under AGED, -9 to 9 under STRICT")
+    tier = models.SmallIntegerField(db_comment="first sort key of a claim: -priority under STRICT, 0 under AGED")
+    state = AsciiField(max_length=9, choices=TaskState.choices, db_comment="see TaskState in states.py")
     lane = models.SmallIntegerField(
         choices=Lane.choices,
         default=Lane.OPEN,
-        db_comment="READY: 0 open, 1 open keyed, 2 held, 3 yielded; SCHEDULED: 4 back-off",
+        db_comment="part of the claim index: 0 open, 1 resource key free, 2 key busy, 3 yielded, 4 retry backoff",
     )
-    revision = models.BigIntegerField(default=1, db_comment="grows by one with every change that has an event")
-    attempts = models.IntegerField(default=0, db_comment="starts so far")
-    max_attempts = models.IntegerField(db_comment="most starts")
-    losses = models.IntegerField(default=0, db_comment="leases that ran out on a started attempt")
-    retry_mode = AsciiField(max_length=5, choices=_STORED_RETRY_MODES, db_comment="NEVER or SAFE")
-    initial_backoff_ms = models.BigIntegerField(default=0, db_comment="SAFE: wait before the second start")
-    max_backoff_ms = models.BigIntegerField(default=0, db_comment="SAFE: longest wait")
-    multiplier = models.SmallIntegerField(default=1, db_comment="SAFE: growth of the wait")
-    available_at = InstantField(db_comment="earliest start (microseconds since the epoch, UTC)")
+    revision = models.BigIntegerField(default=1, db_comment="version number, for optimistic locking")
+
+    # Attempts and retries
+    attempts = models.IntegerField(default=0, db_comment="number of attempts that have started")
+    max_attempts = models.IntegerField(db_comment="maximum number of attempts; grows after a wait or a reconciliation")
+    losses = models.IntegerField(default=0, db_comment="number of attempts whose lease expired; a wait resets it")
+    retry_mode = AsciiField(
+        max_length=5,
+        choices=_STORED_RETRY_MODES,
+        db_comment="SAFE or NEVER; ON_REQUEST is stored as NEVER with retry_on_request",
+    )
+    initial_backoff_ms = models.BigIntegerField(default=0, db_comment="delay before the first retry")
+    max_backoff_ms = models.BigIntegerField(default=0, db_comment="maximum delay before a retry")
+    multiplier = models.SmallIntegerField(default=1, db_comment="factor by which each retry's delay grows")
+
+    # Start time and time limits
+    available_at = InstantField(db_comment="earliest start, in microseconds since the epoch")
     dispatch_at = computed(
         DISPATCH_AT,
         output_field=InstantField(),
-        db_comment="order within a queue: available_at - priority x 30 s (AGED), available_at (STRICT)",
+        db_comment="second sort key of a claim: available_at, less 30 s per priority level under AGED",
     )
-    visible_at = InstantField(
-        null=True, db_comment="a yielded task is not claimed before; leaves its place in line alone"
-    )
-    deadline_at = InstantField(null=True, db_comment="total deadline")
-    attempt_timeout_ms = models.BigIntegerField(null=True, db_comment="longest single attempt")
-    resource = Reference(ResourceKey, null=True, db_column="resource_ref", db_comment="resource key as an integer")
-    fencing_token = models.BigIntegerField(default=0, db_comment="grows with every reservation")
-    attempt_id = IdField(null=True, db_comment="the current reservation or attempt")
-    session_id = IdField(null=True, db_comment="worker session that holds it")
-    lease_until = InstantField(null=True, db_comment="when the reservation or the running lease ends")
-    started_at = InstantField(null=True, db_comment="start of the running attempt")
-    cancel_requested_at = InstantField(null=True, db_comment="when the cancel of a running task was asked for")
-    yields = models.IntegerField(default=0, db_comment="reservations given way so far")
-    yieldable = models.BooleanField(default=True, db_comment="false once max_yields is reached")
-    result = LongTextField(null=True, db_comment="JSON exactly as reported")
-    error = LongTextField(null=True, db_comment='JSON {"code","message","details"?}')
-    error_code = ExactTextField(max_length=128, null=True, db_comment="error.code, to group by")
-    replayed_from = IdField(null=True, db_comment="the task this one replays")
+    visible_at = InstantField(null=True, db_comment="when a yielded task can be claimed again")
+    deadline_at = InstantField(null=True, db_comment="deadline for the task, across all attempts")
+    expires_in_ms = models.BigIntegerField(null=True, db_comment="the submitted time to live, which a replay reuses")
+    attempt_timeout_ms = models.BigIntegerField(null=True, db_comment="time limit of each attempt")
+
+    # Reservation and lease
+    resource = Reference(ResourceKey, null=True, db_column="resource_ref", db_comment="the resource key that it needs")
+    fencing_token = models.BigIntegerField(default=0, db_comment="grows with each reservation, to reject old reports")
+    attempt_id = IdField(null=True, db_comment="ID of the current reservation or attempt")
+    session_id = IdField(null=True, db_comment="the worker session that holds the lease")
+    lease_until = InstantField(null=True, db_comment="when the lease expires unless it is renewed")
+    started_at = InstantField(null=True, db_comment="when the running attempt started")
+    cancel_requested_at = InstantField(null=True, db_comment="when the running task was asked to stop")
+    yields = models.IntegerField(default=0, db_comment="times that it gave up a reservation for a more urgent task")
+    yieldable = models.BooleanField(default=True, db_comment="false once yields reaches ORBIT_MAX_YIELDS")
+
+    # Outcome
+    result = LongTextField(null=True, db_comment="the result as JSON, exactly as the worker sent it")
+    error = LongTextField(null=True, db_comment="the error as JSON: code, message and optional details")
+    error_code = ExactTextField(max_length=128, null=True, db_comment="copy of the error's code, for grouping")
+
+    # Replay and dismissal
+    replayed_from = IdField(null=True, db_comment="the task that this one replays")
     replayed_as = IdField(null=True, db_comment="the task that replays this one")
-    dismissed_at = InstantField(null=True, db_comment="taken out of the dead letters")
-    plan_id = IdField(null=True, db_comment="the plan that fired it")
+    dismissed_at = InstantField(null=True, db_comment="when it was dismissed from the dead letters")
+
+    # What submitted it
+    plan_id = IdField(null=True, db_comment="the plan (schedule) that submitted it")
     parent_task_id = IdField(null=True, db_comment="the running task that submitted it")
-    traceparent = AsciiField(max_length=55, null=True, db_comment="W3C trace context of the submit")
-    created_at = InstantField(db_comment="acceptance (microseconds since the epoch, UTC)")
-    updated_at = InstantField(db_comment="last change that has an event")
-    finished_at = InstantField(null=True, db_comment="end")
+    traceparent = AsciiField(max_length=55, null=True, db_comment="W3C trace context of the submission")
+
+    # Timestamps
+    created_at = InstantField(db_comment="when it was accepted, in microseconds since the epoch")
+    updated_at = InstantField(db_comment="when it last changed in a way that records an event")
+    finished_at = InstantField(null=True, db_comment="when it reached a final state")
+
+    # Derived values that keep queries cheap
     wake_at = computed(
-        WAKE_AT, output_field=InstantField(null=True), db_comment="when maintenance must look at the row; NULL: never"
+        WAKE_AT,
+        output_field=InstantField(null=True),
+        db_comment="when maintenance must next check the task; NULL: never",
     )
     attention = computed(
         ATTENTION,
         output_field=AsciiField(max_length=7, null=True),
-        db_comment="UNKNOWN or DEAD: waits for a person; NULL otherwise",
+        db_comment="UNKNOWN for an unknown outcome, DEAD for a dead letter, otherwise NULL",
     )
     steps = models.SmallIntegerField(
-        choices=Steps.choices, db_default=0, db_comment="0 none, 1 signals only, 2 steps, 3 steps with an open one"
+        choices=Steps.choices,
+        db_default=0,
+        db_comment="what orbit_step has for it: 0 nothing, 1 only signals, 2 steps, 3 an open step",
     )
-    reference = IdField(null=True, db_comment="second ID: the first 32 hex digits of the idempotency key's SHA-256")
-    fairness_key = ExactTextField(max_length=128, null=True, db_comment="tasks with one key share a part of the slots")
-    superseded_by = IdField(null=True, db_comment="the later task of a debounced burst that replaced this one")
+
+    # Keys and options
+    fairness_key = ExactTextField(
+        max_length=128, null=True, db_comment="tasks with the same key get one share of the queue's slots"
+    )
+    superseded_by = IdField(null=True, db_comment="the later task that replaced this debounced one")
     origin = AsciiField(max_length=64, null=True, db_comment="identifies the work across replays and restores")
-    unique_key = ExactTextField(max_length=128, null=True, db_comment="submits with this key join the unfinished task")
-    expires_in_ms = models.BigIntegerField(null=True, db_comment="as submitted; a replay gets this period again")
-    is_sensitive = models.BooleanField(null=True, db_comment="true: the payload is hidden and later erased; else NULL")
-    erased_at = InstantField(null=True, db_comment="when the sensitive payload was erased")
-    retry_on_request = models.BooleanField(null=True, db_comment="true: NEVER stands for ON_REQUEST; else NULL")
-    tags = LongTextField(null=True, db_comment="JSON list, indexed by orbit_task_tag; NULL: no tags")
-    sequence_key = ExactTextField(max_length=128, null=True, db_comment="tasks with one key run in order")
-    sequence_continues = models.BooleanField(null=True, db_comment="true: its failure halts no sequence; else NULL")
+    unique_key = ExactTextField(
+        max_length=128, null=True, db_comment="submissions with this key join the unfinished task"
+    )
+    sequence_key = ExactTextField(
+        max_length=128, null=True, db_comment="tasks with the same key run one at a time, in order"
+    )
+    sequence_continues = models.BooleanField(
+        null=True, db_comment="true if its sequence continues after it fails, otherwise NULL"
+    )
+    retry_on_request = models.BooleanField(null=True, db_comment="true if the retry mode is ON_REQUEST, otherwise NULL")
 
     class Meta:
         db_table = "orbit_task"
@@ -154,7 +200,7 @@ class Task(models.Model):
             exactly_when(
                 "task_visible_at_iff_yielded", "visible_at", condition=Q(state=TaskState.READY, lane=Lane.YIELDED)
             ),
-            # BACK_OFF is for SCHEDULED tasks, every other lane but OPEN for READY ones.
+            # Any task can be in the OPEN lane. BACK_OFF is only for SCHEDULED tasks, and the rest only for READY ones.
             check(
                 "task_lane_fits_state",
                 Q(lane=Lane.OPEN)
@@ -187,25 +233,25 @@ class Task(models.Model):
             only_when("task_dismissed_only_when_failed", "dismissed_at", condition=Q(state=TaskState.FAILED)),
         ]
         indexes = [
-            # Claims: one seek per (queue, lane, handler) that gives tasks in order. See
+            # Lets a claim read tasks in order, with one seek per queue, lane and handler. See
             # docs/internals/decisions/claim-index.md.
             models.Index(fields=["queue", "state", "lane", "handler", *_CLAIM_ORDER], name="task_to_claim"),
-            # Sweeps: the due tasks of each application, oldest first.
+            # Lets maintenance find the due tasks of each application, oldest first.
             models.Index(fields=["application", "wake_at"], name="task_to_wake"),
-            # Waiters of one resource key, grouped by queue and handler, in order.
+            # Finds the tasks that wait for a resource key, in order for each queue and handler.
             models.Index(
                 fields=["resource", "state", "lane", "queue", "handler", *_CLAIM_ORDER],
                 name="task_waiting_for_resource",
             ),
-            # The slots that a fairness key holds, and its ready tasks in order. See
+            # Counts the running tasks of a fairness key, and finds its ready tasks in order. See
             # docs/internals/decisions/fairness-keys.md.
             models.Index(
                 fields=["queue", "state", "fairness_key", "lane", "handler", *_CLAIM_ORDER], name="task_of_fairness_key"
             ),
-            # Lists: newest first in a namespace or a queue, and tasks that need attention.
+            # These two list a namespace's tasks, newest first: all of them, or those that need an operator.
             models.Index(fields=["namespace", "task_id"], name="task_in_namespace"),
             models.Index(fields=["namespace", "attention", "task_id"], name="task_needing_attention"),
-            # Lookups by reference. Neither column changes, so claims and finishes never write to this index.
+            # Finds a task by its reference. Neither column changes, so claims and finishes never write to this index.
             models.Index(fields=["reference", "namespace"], name="task_by_reference"),
         ]
 
@@ -214,29 +260,35 @@ class Task(models.Model):
 
 
 class Attempt(models.Model):
-    """One start of a task, and what was reported of it."""
+    """One run of a task, with the progress and outcome that its worker reported."""
 
-    attempt_id = IdField(primary_key=True, db_comment="32 hex digits; the reservation's id")
-    task = Reference(Task, related_name="starts", db_comment="of what")
-    number = models.IntegerField(db_comment="1 for the first start of the task")
-    fencing_token = models.BigIntegerField(db_comment="the token it holds or held")
+    attempt_id = IdField(primary_key=True, db_comment="32 hex digits, assigned when the task was reserved")
+    task = Reference(Task, related_name="starts", db_comment="the task that it belongs to")
+    number = models.IntegerField(db_comment="1 for the task's first attempt")
+    fencing_token = models.BigIntegerField(db_comment="the task's fencing token during this attempt")
     session_id = IdField(db_comment="worker session that started it")
-    worker_name = ExactTextField(max_length=128, db_comment="as announced by the worker")
-    node_id = ExactTextField(max_length=64, db_comment="Orbit node that granted the start")
-    state = AsciiField(max_length=9, choices=AttemptState.choices, db_comment="RUNNING until reported or lost")
+    worker_name = ExactTextField(max_length=128, db_comment="the name that the worker announced")
+    node_id = ExactTextField(max_length=64, db_comment="the node that recorded the start")
+    state = AsciiField(max_length=9, choices=AttemptState.choices, db_comment="see AttemptState in states.py")
     started_at = InstantField(db_comment="microseconds since the epoch, UTC")
-    finished_at = InstantField(null=True, db_comment="report or loss")
-    progress_percent = models.SmallIntegerField(null=True, db_comment="last reported progress, 0..100")
-    progress_message = models.CharField(max_length=1000, null=True, db_comment="last reported progress")
-    report_digest = DigestField(max_length=32, null=True, db_comment="SHA-256 of the accepted report, to know a repeat")
-    result = LongTextField(null=True, db_comment="reported result, where the task did not keep it")
-    error = LongTextField(null=True, db_comment="reported error")
-    late_report = LongTextField(null=True, db_comment="a report that came too late: kept as evidence, changes nothing")
-    late_report_at = InstantField(null=True, db_comment="when the late report came")
-    runs_until = InstantField(null=True, db_comment="a lease after its last late renewal; started_at: it has ended")
+    finished_at = InstantField(null=True, db_comment="when the outcome was reported or the lease expired")
+    progress_percent = models.SmallIntegerField(null=True, db_comment="last reported progress, from 0 to 100")
+    progress_message = models.CharField(max_length=1000, null=True, db_comment="last reported progress message")
+    report_digest = DigestField(
+        max_length=32, null=True, db_comment="SHA-256 of the accepted report, to detect a duplicate"
+    )
+    result = LongTextField(null=True, db_comment="the reported result, if the task's row does not store it")
+    error = LongTextField(null=True, db_comment="the reported error, as JSON")
+    late_report = LongTextField(null=True, db_comment="a report that arrived too late, kept as evidence")
+    late_report_at = InstantField(null=True, db_comment="when the late report arrived")
+    runs_until = InstantField(
+        null=True, db_comment="a lost attempt counts as running until then; equals started_at once it has stopped"
+    )
     snoozed_until = InstantField(null=True, db_comment="when the task asked to run again; NULL: it did not snooze")
-    is_atomic = models.BooleanField(db_default=False, db_comment="its work commits with a completion record")
-    reconcile_after_ms = models.BigIntegerField(null=True, db_comment="waiting time of an inquiry; NULL: no inquiry")
+    is_atomic = models.BooleanField(db_default=False, db_comment="whether its writes commit with a completion record")
+    reconcile_after_ms = models.BigIntegerField(
+        null=True, db_comment="how long its external calls may take to arrive; NULL: no reconcile function"
+    )
 
     class Meta:
         db_table = "orbit_attempt"
@@ -254,25 +306,31 @@ class Attempt(models.Model):
 
 
 class Step(models.Model):
-    """A named part of a task whose outcome is recorded, so that a later attempt does not do it again."""
+    """A named part of a task whose outcome is recorded, so that a later attempt does not repeat it."""
 
     step_id = IdField(primary_key=True, db_comment="32 hex digits, time-ordered")
-    task = Reference(Task, db_comment="of what")
+    task = Reference(Task, db_comment="the task that it belongs to")
     name = ExactTextField(max_length=128, db_comment="printable, compared byte for byte")
-    number = models.IntegerField(db_comment="place in the order in which the steps were first recorded")
-    state = AsciiField(max_length=6, choices=StepState.choices, db_comment="see states.py")
-    size = models.IntegerField(default=0, db_comment="bytes of the result")
-    result = LongTextField(null=True, db_comment="JSON exactly as reported")
-    attempt = models.IntegerField(db_comment="number of the attempt that recorded it last; of a signal: starts so far")
-    begun_at = InstantField(null=True, db_comment="when a step that must not run twice was begun")
+    number = models.IntegerField(db_comment="position among the task's steps, in the order first recorded")
+    state = AsciiField(max_length=6, choices=StepState.choices, db_comment="see StepState in states.py")
+    size = models.IntegerField(default=0, db_comment="size of the result in bytes")
+    result = LongTextField(null=True, db_comment="the result as JSON, exactly as the worker sent it")
+    attempt = models.IntegerField(
+        db_comment="the attempt that last recorded it; for a signal, the attempts started so far"
+    )
+    begun_at = InstantField(null=True, db_comment="when a step that must not run twice began")
     done_at = InstantField(null=True, db_comment="when its result was recorded")
-    decided_by = ExactTextField(max_length=150, null=True, db_comment="who said that it did happen; NULL: its worker")
-    reconcile_after_ms = models.BigIntegerField(null=True, db_comment="waiting time of an inquiry; NULL: no inquiry")
-    reconcile_call = LongTextField(null=True, db_comment="OPEN: JSON that tells a worker how to answer the inquiry")
+    decided_by = ExactTextField(
+        max_length=150, null=True, db_comment="who decided that it took effect; NULL: its worker"
+    )
+    reconcile_after_ms = models.BigIntegerField(
+        null=True, db_comment="how long its external calls may take to arrive; NULL: no reconcile function"
+    )
+    reconcile_call = LongTextField(null=True, db_comment="for an open step, JSON that describes its reconcile call")
 
     class Meta:
         db_table = "orbit_step"
-        default_permissions = ()  # the page of the task shows them
+        default_permissions = ()  # They are shown on the task's page.
         constraints = [
             models.UniqueConstraint(fields=["task", "name"], name="step_name_unique"),
             is_member("step_state_known", "state", StepState.values),
@@ -289,18 +347,18 @@ class Wait(models.Model):
     """What a suspended task is waiting for. It applies while the task is SCHEDULED, until it restarts."""
 
     task = models.OneToOneField(
-        Task, primary_key=True, on_delete=models.DO_NOTHING, db_constraint=False, db_comment="which task"
+        Task, primary_key=True, on_delete=models.DO_NOTHING, db_constraint=False, db_comment="the task's ID"
     )
-    attempt = models.IntegerField(db_comment="the attempt that ended in this wait; a later one makes it void")
-    until = InstantField(null=True, db_comment="when it ends at the latest; NULL: it may last as long as the task")
-    signals = LongTextField(db_comment="JSON list of the names of signals, any of which ends it")
+    attempt = models.IntegerField(db_comment="the attempt that began the wait; a later attempt voids it")
+    until = InstantField(null=True, db_comment="when the wait times out; NULL: no timeout")
+    signals = LongTextField(db_comment="JSON list of signal names, any of which ends the wait")
     child_id = IdField(
-        null=True, db_comment="a child that had not ended when it was looked at; NULL: it is not about children"
+        null=True, db_comment="a child that was unfinished at the last check; NULL: not waiting for children"
     )
 
     class Meta:
         db_table = "orbit_wait"
-        default_permissions = ()  # the page of the task shows them
+        default_permissions = ()  # They are shown on the task's page.
         indexes = [models.Index(fields=["child_id"], name="wait_for_child")]
 
     def __str__(self) -> str:
@@ -308,14 +366,14 @@ class Wait(models.Model):
 
 
 class Child(models.Model):
-    """Which task submitted which. A table of its own, so that tasks without a parent need no further index."""
+    """Links a task to its parent. It is a separate table, so that tasks without a parent need no index entry."""
 
     child_id = IdField(primary_key=True, db_comment="the task that was submitted")
     parent_id = IdField(db_comment="the running task that submitted it")
 
     class Meta:
         db_table = "orbit_child"
-        default_permissions = ()  # the page of the task shows them
+        default_permissions = ()  # They are shown on the task's page.
         indexes = [models.Index(fields=["parent_id", "child_id"], name="child_of_parent")]
 
     def __str__(self) -> str:

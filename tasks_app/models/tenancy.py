@@ -12,37 +12,41 @@ from tasks_app.models.constraints import at_least, bucket_is_whole, check, in_ra
 from tasks_app.models.counts import CountField
 from tasks_app.states import Policy, RetryPriority
 
-START_RATE_HELP = "start budget: `start_rate_starts` starts, refilled evenly over `start_rate_per_ms`"
-
 
 class StartRated:
-    """Mixin of tables with a start rate."""
+    """A mixin for models that limit how many tasks start per period."""
 
     start_rate_starts: Any
     start_rate_per_ms: Any
 
     @property
     def start_rate(self) -> tuple[int, int] | None:
-        """(starts, per_ms); None: no limit."""
+        """Returns the rate limit as (starts, per_ms), or None if there is none."""
         return None if self.start_rate_starts is None else (self.start_rate_starts, self.start_rate_per_ms)
 
 
 class Application(StartRated, models.Model):
-    """A tenant. Its quotas and their counters are in one row, which is locked last
-    (docs/internals/decisions/locks.md)."""
+    """A tenant, with its quotas and their counters.
+
+    A transaction locks this row after all others (docs/internals/decisions/locks.md).
+    """
 
     application_id = IdField(primary_key=True, db_comment="32 hex digits")
     name = ExactTextField(max_length=128, db_comment="printable, compared byte for byte")
-    max_unfinished = models.BigIntegerField(null=True, db_comment="most unfinished tasks; NULL: no limit")
-    max_running = models.BigIntegerField(null=True, db_comment="most tasks reserved or running; NULL: no limit")
-    start_rate_starts = models.BigIntegerField(null=True, db_comment=START_RATE_HELP)
-    start_rate_per_ms = models.BigIntegerField(null=True, db_comment=START_RATE_HELP)
-    start_level = models.BigIntegerField(
-        default=0, db_comment="start budget left at start_level_at, in starts x per_us"
+    max_unfinished = models.BigIntegerField(null=True, db_comment="maximum number of unfinished tasks; NULL: no limit")
+    max_running = models.BigIntegerField(
+        null=True, db_comment="maximum number of reserved or running tasks; NULL: no limit"
     )
-    start_level_at = InstantField(default=0, db_comment="when start_level was true (microseconds since the epoch)")
-    unfinished = CountField(default=0, db_comment="tasks in an unfinished state")
-    running = CountField(default=0, db_comment="tasks reserved or running: running permits held")
+    start_rate_starts = models.BigIntegerField(null=True, db_comment="rate limit: starts per period; NULL: no limit")
+    start_rate_per_ms = models.BigIntegerField(null=True, db_comment="rate limit: length of the period")
+    start_level = models.BigIntegerField(
+        default=0, db_comment="tokens left in the rate limit's bucket, multiplied by the period in microseconds"
+    )
+    start_level_at = InstantField(default=0, db_comment="when start_level was computed")
+    unfinished = CountField(default=0, db_comment="number of unfinished tasks; add orbit_count_part for the total")
+    running = CountField(
+        default=0, db_comment="number of reserved or running tasks; add orbit_count_part for the total"
+    )
     created_at = InstantField(db_comment="microseconds since the epoch, UTC")
 
     class Meta:
@@ -68,17 +72,25 @@ class Namespace(models.Model):
     """A part of an application with its own names, keys and ordering policy."""
 
     namespace_id = IdField(primary_key=True, db_comment="32 hex digits")
-    application = Reference(Application, db_comment="owner", related_name="namespaces", db_index=True)
+    application = Reference(
+        Application, db_comment="the application that owns it", related_name="namespaces", db_index=True
+    )
     name = ExactTextField(max_length=128, db_comment="printable, unique in the application")
-    environment = ExactTextField(max_length=128, db_comment="label for people, such as production or test")
-    policy = AsciiField(max_length=6, choices=Policy.choices, db_comment="AGED or STRICT, fixed when made")
-    default_priority = models.SmallIntegerField(default=0, db_comment="STRICT: priority where nothing else says one")
+    environment = ExactTextField(max_length=128, db_comment="a label for display, such as production or test")
+    policy = AsciiField(max_length=6, choices=Policy.choices, db_comment="how tasks are ordered: AGED or STRICT")
+    default_priority = models.SmallIntegerField(
+        default=0, db_comment="under STRICT, the priority if neither task nor queue sets one"
+    )
     resource_limit = models.IntegerField(default=1, db_comment="how many tasks may hold one resource key at once")
     max_plans = models.IntegerField(
-        null=True, db_default=limits.NAMESPACE_PLANS_DEFAULT, db_comment="most plans not paused; NULL: no limit"
+        null=True,
+        db_default=limits.NAMESPACE_PLANS_DEFAULT,
+        db_comment="maximum number of unpaused plans; NULL: no limit",
     )
-    weekly_limit = models.BigIntegerField(null=True, db_comment="operations per requester and ISO week; NULL: no limit")
-    outbox = LongTextField(null=True, db_comment="JSON: fingerprint of the Django project's outbox; empty: released")
+    weekly_limit = models.BigIntegerField(
+        null=True, db_comment="maximum usage per requester and ISO week; NULL: no limit"
+    )
+    outbox = LongTextField(null=True, db_comment="JSON fingerprint of the Django project's outbox; empty once released")
     created_at = InstantField(db_comment="microseconds since the epoch, UTC")
 
     class Meta:
@@ -105,13 +117,13 @@ class Namespace(models.Model):
 
 
 class Holdable:
-    """A queue or a fairness key, which a snoozed task can hold. `held_until` keeps its value after the hold."""
+    """A mixin for queues and fairness keys, which a snoozed task can put on hold. `held_until` can be in the past."""
 
     held_until: Any
 
     @property
     def hold_ends_at(self) -> datetime | None:
-        """The end of the current hold, if there is one. It uses this process's clock, so it is only for display."""
+        """Returns the end of the current hold, or None. It uses this process's clock, so it is only for display."""
         return self.held_until if self.held_until and self.held_until > datetime.now(UTC) else None
 
 
@@ -119,42 +131,65 @@ class Queue(StartRated, Holdable, models.Model):
     """A queue of tasks. Its limits and counters are in one row, which is locked after tasks and resource keys."""
 
     queue_id = IdField(primary_key=True, db_comment="32 hex digits")
-    namespace = Reference(Namespace, db_comment="owner", related_name="queues", db_index=True)
-    application = Reference(Application, db_comment="owner of the namespace", db_index=True)
+    namespace = Reference(
+        Namespace, db_comment="the namespace that it belongs to", related_name="queues", db_index=True
+    )
+    application = Reference(Application, db_comment="the application that owns the namespace", db_index=True)
     name = ExactTextField(max_length=128, db_comment="printable, unique in the namespace")
-    paused = models.BooleanField(default=False, db_comment="paused: accepts, starts nothing")
+    paused = models.BooleanField(default=False, db_comment="a paused queue accepts tasks but starts none")
     pause_reason = models.CharField(max_length=1000, null=True, db_comment="why it was paused")
-    max_unfinished = models.BigIntegerField(null=True, db_comment="most unfinished tasks; NULL: no limit")
-    max_running = models.BigIntegerField(null=True, db_comment="most tasks reserved or running; NULL: no limit")
-    start_rate_starts = models.BigIntegerField(null=True, db_comment=START_RATE_HELP)
-    start_rate_per_ms = models.BigIntegerField(null=True, db_comment=START_RATE_HELP)
+    max_unfinished = models.BigIntegerField(null=True, db_comment="maximum number of unfinished tasks; NULL: no limit")
+    max_running = models.BigIntegerField(
+        null=True, db_comment="maximum number of reserved or running tasks; NULL: no limit"
+    )
+    start_rate_starts = models.BigIntegerField(null=True, db_comment="rate limit: starts per period; NULL: no limit")
+    start_rate_per_ms = models.BigIntegerField(null=True, db_comment="rate limit: length of the period")
     start_level = models.BigIntegerField(
-        default=0, db_comment="start budget left at start_level_at, in starts x per_us"
+        default=0, db_comment="tokens left in the rate limit's bucket, multiplied by the period in microseconds"
     )
-    start_level_at = InstantField(default=0, db_comment="when start_level was true (microseconds since the epoch)")
-    weight = models.SmallIntegerField(default=1, db_comment="STRICT: share among queues of one priority tier")
-    default_priority = models.SmallIntegerField(null=True, db_comment="STRICT: priority where the submit says none")
+    start_level_at = InstantField(default=0, db_comment="when start_level was computed")
+    weight = models.SmallIntegerField(default=1, db_comment="under STRICT, its share among tasks of equal priority")
+    default_priority = models.SmallIntegerField(
+        null=True, db_comment="under STRICT, the priority of tasks that set none"
+    )
     retry_priority = AsciiField(
-        max_length=5, choices=RetryPriority.choices, default=RetryPriority.KEEP, db_comment="KEEP or LOWER (STRICT)"
+        max_length=5,
+        choices=RetryPriority.choices,
+        default=RetryPriority.KEEP,
+        db_comment="under STRICT, the priority of a retry: KEEP or LOWER",
     )
-    unfinished = CountField(default=0, db_comment="tasks in an unfinished state")
-    running = CountField(default=0, db_comment="tasks reserved or running: running permits held")
-    revision = models.BigIntegerField(default=1, db_comment="grows with every change of the settings")
+    unfinished = CountField(default=0, db_comment="number of unfinished tasks; add orbit_count_part for the total")
+    running = CountField(
+        default=0, db_comment="number of reserved or running tasks; add orbit_count_part for the total"
+    )
+    revision = models.BigIntegerField(default=1, db_comment="increases with each change of the settings")
     created_at = InstantField(db_comment="microseconds since the epoch, UTC")
     updated_at = InstantField(db_comment="microseconds since the epoch, UTC")
-    key_max_running = models.BigIntegerField(null=True, db_comment="max_running of each fairness key; NULL: no limit")
-    key_start_rate_starts = models.BigIntegerField(null=True, db_comment="start rate of each fairness key: starts")
-    key_start_rate_per_ms = models.BigIntegerField(null=True, db_comment="start rate of each fairness key: period")
+    key_max_running = models.BigIntegerField(
+        null=True, db_comment="default max_running of each fairness key; NULL: no limit"
+    )
+    key_start_rate_starts = models.BigIntegerField(
+        null=True, db_comment="default rate limit of a fairness key: starts per period"
+    )
+    key_start_rate_per_ms = models.BigIntegerField(
+        null=True, db_comment="default rate limit of a fairness key: the period"
+    )
     has_fairness_keys = models.BooleanField(db_default=False, db_comment="whether an unfinished task may have a key")
     has_restricted_keys = models.BooleanField(
         db_default=False, db_comment="whether a fairness key is paused or has its own limit"
     )
-    key_clock = models.BigIntegerField(db_default=0, db_comment="the latest turn that a fairness key has taken")
-    keyless_turn = models.BigIntegerField(db_default=0, db_comment="the next turn of the tasks without a fairness key")
+    key_clock = models.BigIntegerField(
+        db_default=0, db_comment="current position of the round robin between fairness keys"
+    )
+    keyless_turn = models.BigIntegerField(
+        db_default=0, db_comment="round robin position of the tasks without a fairness key"
+    )
     deleted_at = InstantField(null=True, db_comment="when it was deleted; the row stays for its history")
-    parts_folded_at = InstantField(null=True, db_comment="when its count parts were last folded; NULL: it has none")
-    held_until = InstantField(null=True, db_comment="a snooze keeps its tasks from starting until then")
-    keys_held_until = InstantField(null=True, db_comment="no hold of a fairness key lasts longer")
+    parts_folded_at = InstantField(
+        null=True, db_comment="when its orbit_count_part rows were last added in; NULL: it has none"
+    )
+    held_until = InstantField(null=True, db_comment="the end of a hold set by a snooze; no task starts before it")
+    keys_held_until = InstantField(null=True, db_comment="the latest end of any fairness key's hold")
 
     class Meta:
         db_table = "orbit_queue"
@@ -192,25 +227,25 @@ class Queue(StartRated, Holdable, models.Model):
 
     @property
     def key_start_rate(self) -> tuple[int, int] | None:
-        """The (starts, per_ms) of each fairness key, or None without a limit."""
+        """Returns the default rate limit of a fairness key as (starts, per_ms), or None if there is none."""
         starts, per_ms = self.key_start_rate_starts, self.key_start_rate_per_ms
         return None if starts is None or per_ms is None else (starts, per_ms)
 
 
 class Credential(models.Model):
-    """A bearer token of one namespace. Only its SHA-256 is kept; the token itself was shown once."""
+    """A bearer token of one namespace. Orbit shows the token once, and stores its SHA-256."""
 
     credential_id = IdField(primary_key=True, db_comment="32 hex digits")
-    namespace = Reference(Namespace, db_comment="what it belongs to", db_index=True)
-    name = ExactTextField(max_length=64, default="", db_default="", db_comment="what people call it; may be empty")
+    namespace = Reference(Namespace, db_comment="the namespace that it gives access to", db_index=True)
+    name = ExactTextField(max_length=64, default="", db_default="", db_comment="display name; may be empty")
     token_digest = DigestField(max_length=32, db_comment="SHA-256 of the token")
-    token_prefix = AsciiField(max_length=16, db_comment="first characters, to recognise a token by")
-    actions = AsciiField(max_length=512, db_comment="space-separated actions, sorted")
-    all_queues = models.BooleanField(default=True, db_comment="scope: every queue of the namespace")
-    expires_at = InstantField(null=True, db_comment="no longer valid from then on; NULL: never")
+    token_prefix = AsciiField(max_length=16, db_comment="the token's first characters, for display")
+    actions = AsciiField(max_length=512, db_comment="permitted actions, sorted and separated by spaces")
+    all_queues = models.BooleanField(default=True, db_comment="whether it can use every queue of the namespace")
+    expires_at = InstantField(null=True, db_comment="when it expires; NULL: never")
     revoked_at = InstantField(null=True, db_comment="when it was revoked")
-    rotated_to = IdField(null=True, db_comment="the credential that takes its place")
-    last_used_at = InstantField(null=True, db_comment="to the minute")
+    rotated_to = IdField(null=True, db_comment="the credential that replaced it in a rotation")
+    last_used_at = InstantField(null=True, db_comment="when it was last used, to the minute")
     created_at = InstantField(db_comment="microseconds since the epoch, UTC")
 
     class Meta:
@@ -227,10 +262,12 @@ class Credential(models.Model):
 
 
 class CredentialQueue(models.Model):
-    """One queue in the scope of a credential that is not for all queues."""
+    """Gives a credential access to one queue. It applies only if `all_queues` is false."""
 
-    credential = Reference(Credential, related_name="queue_scope", db_comment="whose scope", db_index=True)
-    queue = Reference(Queue, db_comment="what it may touch", db_index=True)
+    credential = Reference(
+        Credential, related_name="queue_scope", db_comment="the restricted credential", db_index=True
+    )
+    queue = Reference(Queue, db_comment="a queue that it can use", db_index=True)
 
     class Meta:
         db_table = "orbit_credential_queue"
@@ -240,12 +277,12 @@ class CredentialQueue(models.Model):
 class Handler(models.Model):
     """Maps a handler to a small integer for the claim index, so that claims never scan tasks of other handlers."""
 
-    handler_ref = models.BigAutoField(primary_key=True, db_comment="stands for the handler in the claim index")
-    namespace = Reference(Namespace, db_comment="whose handler", db_index=True)
+    handler_ref = models.BigAutoField(primary_key=True, db_comment="surrogate key, which keeps the claim index small")
+    namespace = Reference(Namespace, db_comment="the namespace that it belongs to", db_index=True)
     handler = ExactTextField(max_length=128, db_comment="printable, compared byte for byte")
     handler_version = ExactTextField(max_length=128, db_comment="printable, compared byte for byte")
     with_steps = models.BooleanField(
-        db_default=False, db_comment="for tasks that have recorded steps: only workers that know steps claim them"
+        db_default=False, db_comment="true for tasks with recorded steps, which need a worker that supports steps"
     )
 
     class Meta:
@@ -261,14 +298,14 @@ class Handler(models.Model):
 
 
 class ResourceKey(models.Model):
-    """A key that at most `resource_limit` tasks of a namespace hold at once. Its row lock guards its waiters."""
+    """A key that at most `resource_limit` tasks of a namespace hold at once. Its row lock protects `held`."""
 
-    resource_ref = models.BigAutoField(primary_key=True, db_comment="stands for the key in task rows")
-    namespace = Reference(Namespace, db_comment="whose key", db_index=True)
+    resource_ref = models.BigAutoField(primary_key=True, db_comment="surrogate key, which task rows refer to")
+    namespace = Reference(Namespace, db_comment="the namespace that it belongs to", db_index=True)
     resource_key = ExactTextField(max_length=128, db_comment="printable, compared byte for byte")
-    held = models.IntegerField(default=0, db_comment="permits held: tasks RESERVED, RUNNING or UNKNOWN")
+    held = models.IntegerField(default=0, db_comment="number of RESERVED, RUNNING or UNKNOWN tasks with the key")
     recheck_at = InstantField(
-        null=True, db_comment="waiters were passed over because locked: look again; NULL: no need"
+        null=True, db_comment="when to check again for waiting tasks that can run; NULL: no check is needed"
     )
 
     class Meta:
@@ -286,8 +323,8 @@ class ResourceKey(models.Model):
 class OperatorTenant(models.Model):
     """Restricts an admin user to an application. A user without any row sees all applications."""
 
-    user_id = models.IntegerField(db_comment="of Django's users")
-    application = Reference(Application, db_comment="what they may see")
+    user_id = models.IntegerField(db_comment="primary key of the Django user")
+    application = Reference(Application, db_comment="an application that the user can see")
 
     class Meta:
         db_table = "orbit_operator_tenant"

@@ -6,7 +6,7 @@ from tasks_app.fields import IdField
 
 
 class UniqueKey(models.Model):
-    """The newest task of one queue, handler and unique key. Its row lock serializes the submits with that key."""
+    """The newest task of one queue, handler and unique key. Its row lock serializes submissions with that key."""
 
     key_id = IdField(primary_key=True, db_comment="first 32 hex digits of the SHA-256 of queue, handler and key")
     task_id = IdField(null=True, db_comment="the newest task; the key is free once it has ended")
@@ -20,10 +20,10 @@ class UniqueKey(models.Model):
 
 
 class JoinedCall(models.Model):
-    """The reference of a submit that joined an existing task."""
+    """Maps the reference of a submission to the existing task that it joined through a unique key."""
 
     call_id = IdField(primary_key=True, db_comment="32 hex digits, time-ordered")
-    namespace_id = IdField(db_comment="of the task")
+    namespace_id = IdField(db_comment="the task's namespace")
     reference = IdField(db_comment="the first 32 hex digits of the idempotency key's SHA-256")
     task_id = IdField(db_comment="the task that it joined")
 

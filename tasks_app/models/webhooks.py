@@ -12,22 +12,24 @@ class Webhook(models.Model):
     """A URL, the events that it subscribes to, and its position in the event feed."""
 
     webhook_id = IdField(primary_key=True, db_comment="32 hex digits")
-    namespace = Reference(Namespace, db_comment="whose tasks it hears of", db_index=True)
-    name = ExactTextField(max_length=WEBHOOK_NAME_LENGTH_MAX, db_comment="what people call it")
-    url = AsciiField(max_length=WEBHOOK_URL_LENGTH_MAX, db_comment="http or https; may hold a secret of the receiver's")
-    states = AsciiField(max_length=64, db_comment="space-separated: the ends that it hears of")
-    queue_ids = LongTextField(default="", db_comment="space-separated; empty: every queue")
-    secret = AsciiField(max_length=64, db_comment="signs what is sent")
-    old_secret = AsciiField(max_length=64, null=True, db_comment="signs as well until old_secret_until")
-    old_secret_until = InstantField(null=True, db_comment="the end of the overlap of a rotation")
-    since = InstantField(db_comment="what happened earlier is not sent")
-    position = models.BigIntegerField(db_comment="place in the namespace's feed up to which everything was answered")
-    next_at = InstantField(db_comment="when it is looked at next; a node that delivers keeps it in the future")
-    failures = models.IntegerField(default=0, db_comment="tries that failed since the last success")
-    failing_since = InstantField(null=True, db_comment="the first of them")
-    paused_at = InstantField(null=True, db_comment="nothing is sent since then, until somebody resumes it")
+    namespace = Reference(Namespace, db_comment="the namespace whose tasks it reports", db_index=True)
+    name = ExactTextField(max_length=WEBHOOK_NAME_LENGTH_MAX, db_comment="display name")
+    url = AsciiField(max_length=WEBHOOK_URL_LENGTH_MAX, db_comment="an HTTP or HTTPS URL, which may contain a secret")
+    states = AsciiField(max_length=64, db_comment="the task states that it reports, separated by spaces")
+    queue_ids = LongTextField(default="", db_comment="queue IDs separated by spaces; empty: every queue")
+    secret = AsciiField(max_length=64, db_comment="the key that signs each delivery")
+    old_secret = AsciiField(
+        max_length=64, null=True, db_comment="the previous key, which also signs until old_secret_until"
+    )
+    old_secret_until = InstantField(null=True, db_comment="when the previous key stops being used")
+    since = InstantField(db_comment="events before this time are not sent")
+    position = models.BigIntegerField(db_comment="position in the event feed up to which delivery is complete")
+    next_at = InstantField(db_comment="when to check it next; a delivering node keeps this in the future")
+    failures = models.IntegerField(default=0, db_comment="number of failed deliveries since the last success")
+    failing_since = InstantField(null=True, db_comment="when the first of those failures happened")
+    paused_at = InstantField(null=True, db_comment="when it was paused; nothing is sent until it is resumed")
     recent = LongTextField(default="[]", db_comment="JSON: the last deliveries, newest first")
-    changed_at = InstantField(db_comment="when an operator last did something to it: guards what the next one saw")
+    changed_at = InstantField(db_comment="when an operator last changed it, to detect conflicting edits")
 
     class Meta:
         db_table = "orbit_webhook"

@@ -1,6 +1,6 @@
-"""What Celery keeps in its broker or in a worker's memory. The tables are in the outbox's database.
+"""Models of the state that Celery normally keeps in its broker or in a worker's memory.
 
-Times are seconds since the epoch, so that USE_TZ does not affect them.
+The tables are in the outbox's database. Times are seconds since the epoch, so that USE_TZ does not affect them.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class InOutboxDatabase(models.Manager[M]):
 class State(models.TextChoices):
     """What Celery has been told about a message. `stages.py` divides WAITING and RUNNING further."""
 
-    WAITING = "WAITING"  # for its first run, or for a retry
+    WAITING = "WAITING"  # It waits for its first run or for a retry.
     RUNNING = "RUNNING"
     SUCCESS = "SUCCESS"
     FAILURE = "FAILURE"
@@ -95,7 +95,7 @@ class Revocation(models.Model):
 
 
 class RateLimit(models.Model):
-    """The starts of a task that has a `rate_limit`."""
+    """Records when a task that has a `rate_limit` may next start."""
 
     name_digest: Text = models.CharField(max_length=32, primary_key=True, help_text="a digest of the task's name")
     next_start: Seconds = models.FloatField(default=0.0)

@@ -13,17 +13,17 @@ OptionalText: TypeAlias = "models.Field[str | None, str | None]"
 Timestamp: TypeAlias = "models.Field[datetime, datetime]"
 
 # Error codes of a REFUSED entry that was canceled before it was sent. Relays of every release skip REFUSED entries.
-CANCELING = "CANCELING"  # a relay may have sent it already; the cancel command finds out
-CANCELED = "CANCELED"  # Orbit does not have the task; also the code of a superseded entry
-CANCEL_REFUSED = "CANCEL_REFUSED"  # the relay was not permitted to find out
+CANCELING = "CANCELING"  # A relay may have sent it already. The cancel command finds out.
+CANCELED = "CANCELED"  # Orbit does not have the task. A superseded entry has this code too.
+CANCEL_REFUSED = "CANCEL_REFUSED"  # The relay was not permitted to check whether Orbit has the task.
 
 
 class OutboxState(models.TextChoices):
     """An entry is PENDING until its outcome is known. Only a requested retry makes it PENDING again."""
 
     PENDING = "PENDING", "Pending"
-    SENT = "SENT", "Sent"  # accepted: `task_id` is set
-    REFUSED = "REFUSED", "Refused"  # not retried automatically: see `error_code`
+    SENT = "SENT", "Sent"  # Orbit accepted it, and `task_id` is set.
+    REFUSED = "REFUSED", "Refused"  # It is not retried automatically. `error_code` says why.
 
 
 class OutboxEntry(models.Model):
@@ -114,7 +114,7 @@ class OutboxTag(models.Model):
 
 
 class OutboxPlace(models.Model):
-    """The place of an unsent entry in its sequence (see `orbit_sdk.shared.outbox.sequences`)."""
+    """The position of an unsent entry in its sequence (see `orbit_sdk.shared.outbox.sequences`)."""
 
     id: models.BigIntegerField[int, int] = models.BigIntegerField(primary_key=True, help_text="of the entry")
     digest: Text = models.CharField(max_length=32, help_text="of the destination and the sequence key")
@@ -172,13 +172,13 @@ class FeedPosition(models.Model):
     Each task with `on_failure` has one too, for its position among the refused entries.
     """
 
-    cursor: Text = models.TextField()  # of the last processed event
+    cursor: Text = models.TextField()  # The cursor of the last processed event.
 
     objects: models.Manager[FeedPosition] = models.Manager()
 
 
 class JobLease(models.Model):
-    """Which process does a job that the copies of `manage.py orbit` share (see `leases`)."""
+    """Records which process runs a job that the instances of `manage.py orbit` share (see `leases`)."""
 
     job: Text = models.CharField(max_length=150, primary_key=True)
     holder: Text = models.CharField(max_length=300, help_text="HOSTNAME:PID:TOKEN; empty after a release")

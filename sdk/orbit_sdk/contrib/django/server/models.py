@@ -45,7 +45,7 @@ class NodeDatabase(models.Model):
 
 
 class ProjectDatabase(models.Model):
-    """One row, by which a copy of the project's database is told from the original."""
+    """A single row with a fingerprint, which distinguishes a clone of the project's database from the original."""
 
     id: models.Field[int, int] = models.SmallIntegerField(primary_key=True, help_text="always 1")
     fingerprint: models.Field[str, str] = models.TextField(help_text="JSON: where the database has been used")

@@ -32,6 +32,7 @@ from reader import (
     orbit_cli,
     paused,
     sent,
+    wait_for_outbox,
     worker_lines,
 )
 from shop import tasks
@@ -39,6 +40,7 @@ from shop.models import Account, Export
 
 from orbit_sdk import StartRate, SubmitTask
 from orbit_sdk.testing import orbit_in_memory
+from tests.guides import examples
 from tests.support.waiting import eventually
 
 TOMORROW = timezone.now() + timedelta(days=1)
@@ -67,6 +69,15 @@ def succeeded(task_id):
     task = orbit.get_task(task_id)
     assert task.state == "SUCCEEDED", task
     return task
+
+
+def passes(test_case):
+    wait_for_outbox()  # The in-memory Orbit would take its entries.
+    django_mail.outbox = []
+    with override_settings(EMAIL_BACKEND="django.core.mail.backends.locmem.EmailBackend"):
+        done = unittest.defaultTestLoader.loadTestsFromTestCase(test_case).run(unittest.TestResult())
+    assert done.testsRun
+    equal(done.errors + done.failures, [])
 
 
 def atomic_tasks(page):
@@ -305,7 +316,7 @@ def testing(page):
     with as_in_a_test_case():
         page.run("list_halted_sequences", orbit_in_memory=orbit_in_memory)
     with as_in_a_test_case():
-        page.run("orbit.enqueued", orbit_in_memory=orbit_in_memory)
+        page.run("order_id=22", orbit_in_memory=orbit_in_memory)
     with as_in_a_test_case():
         page.run("die_before_report", orbit_in_memory=orbit_in_memory)
     with as_in_a_test_case():
@@ -314,10 +325,15 @@ def testing(page):
     with as_in_a_test_case():
         page["test_sessions_are_purged"]()
     page.run("class ConfirmTests")
-    django_mail.outbox = []
-    with override_settings(EMAIL_BACKEND="django.core.mail.backends.locmem.EmailBackend"):
-        done = unittest.defaultTestLoader.loadTestsFromTestCase(page["ConfirmTests"]).run(unittest.TestResult())
-    equal((done.testsRun, done.errors, done.failures), (1, [], []))
+    passes(page["ConfirmTests"])
+
+    page.run("# shop/tests.py")
+    loader = ("django.template.loaders.locmem.Loader", {"shop/my_jobs.html": examples.guide("tags").code("<ul>")})
+    templates = [{"BACKEND": "django.template.backends.django.DjangoTemplates", "OPTIONS": {"loaders": [loader]}}]
+    for name in ("ImportTests", "WebhookTests", "RateLimitTests", "NightlyTests", "ApprovalTests", "MyJobsTests"):
+        page.run(f"class {name}")
+        with override_settings(ROOT_URLCONF="shop.views", TEMPLATES=templates):
+            passes(page[name])
 
 
 def unknown_outcomes(page):

@@ -7,7 +7,7 @@ from base_settings import OPTIONS, TASKS
 
 from tests.guides.examples import PAGES, define, guide
 
-INSTALLED_APPS = ["orbit_sdk.contrib.django", "shop"]
+INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", "orbit_sdk.contrib.django", "shop"]
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
 TASKS["strict"] = TASKS["default"] | {
@@ -19,6 +19,7 @@ TASKS["strict"] = TASKS["default"] | {
 
 queues = {"default", "imports", "work"}
 middleware = ["orbit_sdk.contrib.sentry.report_to_sentry", "shop.caller.restore_caller"]
+limits = {}
 for page in PAGES:
     for code in guide(page).programs:
         if code.startswith("TASKS = "):
@@ -26,5 +27,7 @@ for page in PAGES:
             assert "NODE" in shown["OPTIONS"], page
             queues.update(shown.get("QUEUES", ()))
             middleware += shown["OPTIONS"].get("MIDDLEWARE", ())
+            limits |= shown["OPTIONS"].get("QUEUE_LIMITS", {})
             OPTIONS.update(shown["OPTIONS"] | {"NODE": OPTIONS["NODE"], "MIDDLEWARE": middleware})
+OPTIONS["QUEUE_LIMITS"] = limits
 TASKS["default"]["QUEUES"] = sorted(queues)

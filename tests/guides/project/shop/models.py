@@ -6,6 +6,7 @@ from django.db import models
 class Order(models.Model):
     email = models.TextField(default="a@example.com")
     total = models.IntegerField(default=50)
+    status = models.TextField()
     result_id = models.TextField()
     payment = models.TextField()
     receipt = models.TextField()

@@ -32,7 +32,8 @@ class AlterColumnComments(Operation):
     def database_forwards(
         self, app_label: str, schema_editor: BaseDatabaseSchemaEditor, from_state: ProjectState, to_state: ProjectState
     ) -> None:
-        if schema_editor.connection.vendor != "postgresql":
+        features = schema_editor.connection.features
+        if not features.supports_comments or features.supports_comments_inline:
             return
         quote = schema_editor.quote_name
         for model_name, comments in self.comments.items():

@@ -1,4 +1,4 @@
-"""`make check`: the manual's links, lint, types, import rules, migrations and published schemas."""
+"""Runs `make check`: the manual's links, lint, types, import rules, migrations and published schemas."""
 
 import sys
 from dataclasses import dataclass, field
@@ -33,7 +33,7 @@ CHECKS = (
     Check("links", (PYTHON, "-m", "tools.manual.check"), "fix the links, and list new pages in docs/README.md"),
     Check("lint", (RUFF, "check", "."), "make format, then fix the remaining errors by hand"),
     Check("layout", (RUFF, "format", "--check", "."), "make format"),
-    Check("layers", (LINT_IMPORTS,), "fix the import, or change the contract in pyproject.toml and say why"),
+    Check("layers", (LINT_IMPORTS,), "fix the import, or change the contract in .importlinter and say why"),
     Check("engines", (PYTHON, "-m", "tools.engine_branches"), "see docs/internals/decisions/engines.md"),
     Check("types", (MYPY,), "fix the type errors in the log"),
     Check("types of sdk", (MYPY, "-p", "orbit_sdk"), "fix the type errors in the log", folder="sdk"),
@@ -55,6 +55,7 @@ CHECKS = (
 
 
 def main() -> int:
+    """Runs every check, even after one has failed, and returns the exit status."""
     prepare()
     steps = Steps("Orbit checks", len(CHECKS) + 1)
     ensure_step(steps, ["pyright"])

@@ -1,4 +1,4 @@
-"""Rules that the contracts in pyproject.toml cannot say: parts of packages, and what pure modules may need."""
+"""Rules that the contracts in .importlinter cannot say: parts of packages, and what pure modules may need."""
 
 import ast
 from collections.abc import Iterator

@@ -147,6 +147,15 @@ def test_applications_take_turns_whatever_they_bring() -> None:
     assert applications(take_turns(node, 10)) == "ab" * 5
 
 
+def test_applications_take_turns_and_so_do_their_queues_and_each_queues_connections() -> None:
+    node = Node(SchedulerLimits(claims_at_once=1))
+    node.connect("A", claimant("shop", "mail"), capacity=1000)
+    node.connect("B", claimant("shop", "mail"), capacity=1000)
+    node.connect("C", claimant("shop", "pdf"), capacity=1000)
+    node.connect("D", claimant("blog", "posts"), capacity=1000)
+    assert served(take_turns(node, 8)) == list("ADCDBDCD")
+
+
 def test_where_turns_coincide_the_application_with_fewer_running_attempts_goes_first() -> None:
     node = Node(SchedulerLimits(claims_at_once=1))
     for name in ("a", "b", "c"):

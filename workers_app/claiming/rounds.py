@@ -1,10 +1,10 @@
-"""Decides whose turn it is to claim: applications in rounds, their queues in turn, connections in order of request.
+"""Keeps the order in which applications, queues and connections take turns to claim. `scheduler.py` has an example.
 
-    application   one claim per round, and one at a time
-      queue       round robin within its application; in a STRICT namespace, the queue set of a session
-        waitlist  connections for which a claim would return the same tasks, in order of request
+    application   Each gets one claim per round, and runs one at a time.
+      queue       The queues of an application take turns. In a STRICT namespace, a session's queues count as one.
+        waitlist  Connections are served in the order of their requests.
 
-A connection that would only refill its reserve is served after those that have a free slot.
+A connection that would only prefetch tasks into its reserve is served after those that have a free slot.
 
 Within a round, the application with fewer running attempts goes first, then the least recently served. An application
 that could not be served for a while joins the current round, and a new one joins the next. Turns therefore cannot be
@@ -12,7 +12,8 @@ saved up, or gained by reconnecting. While two applications are both waiting, ne
 two turns of the other, however many queues and connections they have.
 
 `scheduler.py` puts connections on waitlists and suspends waitlists that have no work. This module chooses among the
-open waitlists, which are those with a request that can be served now.
+*open* waitlists, which are those with a request that can be served now. A queue is open if it has an open waitlist.
+An application is open if it has an open queue, is not paused, and has no running claim.
 """
 
 from __future__ import annotations
@@ -30,6 +31,12 @@ QueueKey = tuple[str, tuple[str, ...]]  # (namespace, queue ids)
 
 
 class WaitlistKey(NamedTuple):
+    """Identifies the connections for which a claim would return the same tasks, so that they share an empty result.
+
+    Connections with no free slot for an urgent task have a separate waitlist, because their empty result says nothing
+    about urgent tasks. So do silent workers (see `leftovers.py`).
+    """
+
     namespace_id: str
     queue_ids: tuple[str, ...]
     handler_refs: frozenset[int]
@@ -39,7 +46,7 @@ class WaitlistKey(NamedTuple):
 
 
 class Pacing(StrEnum):
-    """Which claims count towards a connection's limit per cycle (`ORBIT_CLAIM_PACING`)."""
+    """Selects which claims count towards a connection's limit per cycle (`ORBIT_CLAIM_PACING`)."""
 
     WORK = "work"  # speculative claims
     LITERAL = "literal"  # every claim
@@ -75,6 +82,7 @@ class Connection:
 
     @property
     def eligible_waitlists(self) -> tuple[Waitlist, ...]:
+        """The waitlists that it belongs on, which depend on whether it can take an urgent task."""
         return self.waitlist_sets[-1 if self.urgent_capacity == 0 else 0]
 
     @property
@@ -83,7 +91,7 @@ class Connection:
 
     @property
     def has_work(self) -> bool:
-        """Whether its last claim was full and it has freed capacity since."""
+        """Whether more tasks are likely: its last claim was full, and it has freed capacity since."""
         return self.last_full and self.freed
 
 
@@ -91,12 +99,13 @@ Request = tuple[Connection, int]  # a waiting connection and its ticket
 
 
 def _rank(request: Request) -> tuple[bool, int]:
+    """Returns a sort key that puts requests with a free slot first, and then older ones."""
     connection, ticket = request
     return not connection.free_slots, ticket
 
 
 def _first_of(tickets: dict[Connection, int]) -> Request | None:
-    """The oldest request with a free slot, or otherwise the oldest."""
+    """Returns the oldest request with a free slot, or otherwise the oldest request."""
     for request in tickets.items():
         if request[0].free_slots:
             return request
@@ -120,11 +129,11 @@ class Waitlist:
     passes: int = 0  # the claims in a row, since the last hint, that left tasks to other workers
 
     def serves(self, *, paced: bool) -> bool:
-        """Whether a claim may run here. `paced`: the connection has no claims left in this cycle."""
+        """Returns whether a claim may run here. `paced` means that the connection has no claims left in this cycle."""
         return not self.empty and (not paced or (self.expects_work and self.pacing is Pacing.WORK))
 
     def first(self) -> Request | None:
-        """The first request that a claim for this waitlist may serve now."""
+        """Returns the first request that a claim for this waitlist may serve now, if any."""
         if self.empty or not (self.waiting or self.paced):
             return None
         waiting = _first_of(self.waiting)
@@ -176,12 +185,13 @@ class Application:
     due: list[tuple[int, int, Queue]] = field(default_factory=list)  # heap of (last turn, number, queue), some closed
 
     def list_queue(self, queue: Queue) -> None:
+        """Adds the queue to the rotation, unless it is already there."""
         if not queue.listed:
             heapq.heappush(self.due, (queue.last_turn, queue.number, queue))
             queue.listed = True
 
     def next_queue(self) -> Queue:
-        """The open queue whose turn was longest ago."""
+        """Returns the open queue whose turn was longest ago, and drops the closed queues before it."""
         while True:
             _last_turn, _number, queue = self.due[0]
             if queue.open_waitlists:
@@ -199,7 +209,7 @@ class Application:
 
 
 class Turns:
-    """The open applications, and whose turn is next among them."""
+    """Tracks which applications can be served now, and whose turn is next."""
 
     def __init__(self) -> None:
         self.applications: dict[str, Application] = {}
@@ -222,7 +232,7 @@ class Turns:
         return application.queues[key]
 
     def first(self, running_attempts: Mapping[str, int]) -> tuple[Waitlist, Connection]:
-        """The waitlist and connection whose turn it is. Requires `any_open`."""
+        """Returns the waitlist and connection whose turn it is. Call it only if `any_open` is true."""
         application = min(
             self._open, key=lambda each: (each.round, running_attempts.get(each.name, 0), each.last_served)
         )
@@ -243,7 +253,7 @@ class Turns:
         self.refresh_application(application)
 
     def ended(self, application: Application) -> None:
-        """The application's claim has ended."""
+        """Records that the application's claim has ended, so that it can take another turn."""
         application.running = False
         self.refresh_application(application)
         self.drop_if_unused(application)
@@ -266,6 +276,7 @@ class Turns:
                 self.refresh_application(application)
 
     def refresh_application(self, application: Application) -> None:
+        """Opens or closes the application. One that missed rounds while it was closed joins the current round."""
         if application.open_queues == 0 or application.running or application.paused:
             self._open.pop(application, None)
         elif application not in self._open:

@@ -1,27 +1,18 @@
-"""The fair claim scheduler: decides which connection may ask the database for tasks next. No I/O.
+"""Decides which worker gets to claim tasks next, so that no tenant can crowd out another.
 
-The caller reports events (`request`, `finished`, `clear`) with their time in monotonic seconds. The scheduler returns
-the claims to run (`next`) and when to call it again (`next_wake_up`). It knows nothing about tasks: a claim may return
-none, and only the database decides who may run one. `rounds.py` decides whose turn it is.
+A *claim* is a database transaction that reserves tasks for one worker. A server runs only a few at once, and shares
+them by this rule: tenants take turns, each tenant's queues take turns, and each queue serves its workers in the order
+in which they asked. A tenant gains no turns by having more queues or workers.
 
-**Requests.** A connection has at most one request. The request occupies one of `requests_max` slots until its claim
-ends, and is repeated while the connection has free capacity. If all slots are taken, the request stays unqueued until
-the next cycle and is then queued before any later request. A request that cannot be served now loses its slot if other
-requests need one.
+For example, the tenant `shop` has the workers A and B on its queue `mail`, and C on its queue `pdf`. The tenant `blog`
+has only the worker D. If every queue has a backlog and the server runs one claim at a time, the order is:
 
-**Pacing.** A connection may make a few speculative claims per scan cycle. A claim is not speculative if work is
-expected: either the connection's last claim was full and it has freed capacity since, or a hint announced work for the
-waitlist and every claim since was full. `Pacing.LITERAL` counts every claim. A connection with more queues than claims
-cannot poll them all in one cycle. `skipped_queues` returns the rest, so that one cheap query can check them for work.
+    tenant   shop   blog    shop   blog    shop   blog    shop   blog
+    queue    mail   posts   pdf    posts   mail   posts   pdf    posts
+    worker   A      D       C      D       B      D       C      D
 
-**Empty results.** A waitlist whose claim returned nothing is suspended until the scan cycle ends, a hint clears the
-result, or the result is evicted from the LRU cache. There is one waitlist for each combination of namespace, queue (or
-queue set), capability set and support for resource keys. Sessions with no free slot for an urgent task have a separate
-waitlist, because their empty result says nothing about urgent tasks. So do silent workers (`leftovers.py`). No hint
-reaches their waitlists, so they poll once per cycle.
-
-A call costs a few dictionary operations for each queue of the connection concerned, and a scan of the waiting
-applications. All connections are scanned only at the start of a cycle and when no request slot is free.
+In the code, a tenant is an *application* and a worker is a *connection*. `rounds.py` keeps the order of turns. This
+module decides who takes part: it holds the workers' requests for tasks, and limits how often idle workers poll.
 """
 
 from collections import OrderedDict
@@ -39,6 +30,11 @@ _Scope = tuple[str, str]
 
 @dataclass(frozen=True, slots=True)
 class SchedulerLimits:
+    """Limits the load that claims put on the database, and the scheduler's memory.
+
+    A *cycle* is the polling interval. Each new one resets the connections' counts of claims and forgets empty results.
+    """
+
     claims_at_once: int = 4
     requests_max: int = 128  # waiting and running together
     claims_per_cycle: int = 4  # of one connection
@@ -50,10 +46,10 @@ class SchedulerLimits:
 
 @dataclass(frozen=True, slots=True)
 class ClaimTurn:
-    """One claim to be run now: at most `limit` tasks, of one queue (AGED) or across the queues (STRICT).
+    """One claim to run now, for at most `limit` tasks of one queue (AGED) or of several queues (STRICT).
 
-    At most `urgent_limit` of them may have a priority above 0; None means no limit. `counted`: the claim counts
-    towards the connection's limit for this cycle.
+    At most `urgent_limit` of them may have a priority above 0; None means no limit. `counted` says whether the claim
+    counts towards the connection's limit for this cycle.
     """
 
     number: int
@@ -77,7 +73,17 @@ class Occupancy:
 
 
 class ClaimScheduler:
-    """Not thread-safe: it belongs to the node's event loop."""
+    """Turns the workers' requests for tasks into a fair sequence of claims. It does no I/O.
+
+    The caller reports events with `request`, `finished` and `clear`. It asks `next` for the claims to run, and
+    `next_wake_up` for when to ask again. Times are in monotonic seconds. The scheduler knows nothing about tasks: a
+    claim may return none, and only the database decides who may run one.
+
+    A call costs a few dictionary operations for each queue of the connection concerned, and a scan of the waiting
+    applications. All connections are scanned only at the start of a cycle and when no request slot is free.
+
+    The scheduler belongs to the server's event loop, and is not thread-safe.
+    """
 
     def __init__(self, limits: SchedulerLimits | None = None) -> None:
         self.limits = limits or SchedulerLimits()
@@ -124,7 +130,7 @@ class ClaimScheduler:
         self._queue_unqueued()
 
     def set_silent(self, connection_id: Hashable, *, is_silent: bool) -> None:
-        """Moves the connection to the waitlists of silent workers, or back."""
+        """Moves the connection to the waitlists of silent workers (see `leftovers.py`), or back."""
         connection = self._connections[connection_id]
         before = connection.waitlist_sets
         connection.waitlist_sets = self._waitlist_sets(connection.application, connection.claimant, is_silent=is_silent)
@@ -144,7 +150,8 @@ class ClaimScheduler:
     ) -> None:
         """Requests `capacity` more tasks, at most `urgent_capacity` of them urgent (STRICT only; None is no limit).
 
-        Call it whenever the numbers change; 0 withdraws the request. `finished` subtracts the claimed tasks.
+        A connection has at most one request, which is repeated for as long as it has capacity. Call this whenever the
+        numbers change; 0 withdraws the request. `finished` subtracts the claimed tasks.
         """
         if capacity < 0:
             raise ValueError("capacity must not be negative")
@@ -171,7 +178,7 @@ class ClaimScheduler:
     def next(self, now: float, running_attempts: Mapping[str, int] | None = None) -> list[ClaimTurn]:
         """Returns the claims to run now, in order. Report each with `finished`, even if it fails.
 
-        `running_attempts`, by application, breaks ties.
+        `running_attempts` has a count for each application. Within a round, the one with fewer goes first.
         """
         self._advance(now)
         turns: list[ClaimTurn] = []
@@ -214,7 +221,7 @@ class ClaimScheduler:
         return self._turn(*self._turns.first({}))
 
     def _first(self, running_attempts: Mapping[str, int] | None) -> tuple[Waitlist, Connection] | None:
-        """The waitlist and connection of the next claim, if one may run now."""
+        """Returns the waitlist and connection of the next claim, or None if no claim may run now."""
         if not self._turns.any_open or len(self._running) >= self.limits.claims_at_once:
             return None
         return self._turns.first(running_attempts or {})
@@ -317,7 +324,8 @@ class ClaimScheduler:
     def skipped_queues(self) -> frozenset[str]:
         """Returns the queues that cannot be polled in this cycle only because their connections have no claims left.
 
-        Report those that have work with `clear`.
+        A connection with more queues than claims cannot poll them all in one cycle. The caller checks the rest with one
+        cheap query, and reports those that have work with `clear`.
         """
         if self.limits.pacing is Pacing.LITERAL:
             return frozenset()
@@ -328,7 +336,10 @@ class ClaimScheduler:
     # -- The node
 
     def next_wake_up(self, now: float) -> float | None:
-        """When to call `next` if no event occurs: `now`, the start of the next cycle, or None if no request waits."""
+        """Returns when to call `next` if no event occurs.
+
+        That is `now`, the start of the next cycle, or None if no request is waiting.
+        """
         if self._turns.any_open and len(self._running) < self.limits.claims_at_once:
             return now
         if self._cycle_began is None or not (self._request_slots or self._unqueued):
@@ -353,6 +364,7 @@ class ClaimScheduler:
     # -- Cycles and pacing
 
     def _advance(self, now: float) -> None:
+        """Starts a new cycle if one is due, so that suspended waitlists and paced connections can poll again."""
         if self._cycle_began is None:
             self._cycle_began = now
         cycles = int((now - self._cycle_began) // self.limits.cycle_seconds)
@@ -370,11 +382,18 @@ class ClaimScheduler:
         self._queue_unqueued()
 
     def _has_spent_its_claims(self, connection: Connection) -> bool:
+        """Returns whether the connection has used up this cycle's claims, and has no reason to expect more tasks."""
         if connection.claims_cycle != self._cycle or connection.claims < self.limits.claims_per_cycle:
             return False
         return self.limits.pacing is Pacing.LITERAL or not connection.has_work
 
     def _turn(self, waitlist: Waitlist, connection: Connection) -> ClaimTurn:
+        """Starts a claim for the connection, and uses up the turn of its application and queue.
+
+        A connection may make only `claims_per_cycle` speculative claims in a cycle. A claim is not speculative if work
+        is expected: either the connection's last claim was full and it has freed capacity since, or a hint announced
+        work for the waitlist and every claim since was full. `Pacing.LITERAL` counts every claim.
+        """
         self._turns.take(waitlist)
         counted = self.limits.pacing is Pacing.LITERAL or not (waitlist.expects_work or connection.has_work)
         if counted:
@@ -408,7 +427,10 @@ class ClaimScheduler:
     # -- Requests
 
     def _queue(self, connection: Connection) -> None:
-        """Gives the connection's request a slot, or leaves it unqueued."""
+        """Gives the connection's request one of the `requests_max` slots, which it holds until its claim ends.
+
+        If all slots are taken, the request stays unqueued until the next cycle, and then goes before any later request.
+        """
         others_waited_longer = next(iter(self._unqueued.values()), self._cycle) < self._cycle
         if others_waited_longer or not self._find_request_slot():
             self._leave_unqueued(connection)
@@ -438,6 +460,7 @@ class ClaimScheduler:
         return True
 
     def _is_blocked(self, connection: Connection) -> bool:
+        """Returns whether the request cannot be served now, and so must give up its slot if another needs one."""
         if connection.state is RequestState.RUNNING:
             return False
         paced = connection.state is RequestState.PACED
@@ -472,6 +495,7 @@ class ClaimScheduler:
         self._turns.refresh(connection.waitlists)
 
     def _leave(self, connection: Connection) -> None:
+        """Takes the connection off its waitlists."""
         waitlists, connection.waitlists = connection.waitlists, ()
         self._paced.pop(connection, None)
         for waitlist in waitlists:
@@ -503,6 +527,7 @@ class ClaimScheduler:
         return (tuple(join((queue_id,), True) for queue_id in queues),)
 
     def _waitlist(self, application: Application, key: WaitlistKey) -> Waitlist:
+        """Adds a member to the waitlist with this key, and returns it. Creates the waitlist if necessary."""
         waitlist = self._waitlists.get(key)
         if waitlist is None:
             queue = self._turns.queue(application, (key.namespace_id, key.queue_ids))
@@ -514,6 +539,7 @@ class ClaimScheduler:
         return waitlist
 
     def _drop_member(self, waitlist: Waitlist) -> None:
+        """Removes a member from the waitlist, and deletes the waitlist with its last member."""
         waitlist.members -= 1
         if waitlist.members:
             return
@@ -529,6 +555,10 @@ class ClaimScheduler:
             del waitlist.queue.application.queues[waitlist.queue.key]
 
     def _remember_empty(self, waitlist: Waitlist) -> None:
+        """Suspends a waitlist whose claim found nothing, so that its other connections do not repeat the query.
+
+        It stays suspended until the cycle ends, a hint clears the result, or the result is evicted from the LRU cache.
+        """
         waitlist.empty, waitlist.passes = True, 0
         self._empty[waitlist] = None
         if len(self._empty) > self.limits.empty_answers_max:
@@ -542,6 +572,10 @@ class ClaimScheduler:
 
 
 def _scopes_of(waitlist: Waitlist) -> Iterable[_Scope]:
+    """Yields the queues, namespace and application whose hints reach the waitlist.
+
+    No hint reaches the waitlists of silent workers, so they poll once per cycle.
+    """
     if waitlist.key.is_silent:
         return
     yield from (("queue", queue_id) for queue_id in waitlist.key.queue_ids)

@@ -21,7 +21,10 @@ _COLUMNS = "queue_id, lane, handler_ref, tier, dispatch_at"
 
 
 def current() -> "Fronts | None":
-    """None unless a snapshot is old."""
+    """Returns where the READY tasks begin in the claim index, or None if claims must read it from its start.
+
+    The fronts are kept only while an old snapshot keeps dead rows in the index.
+    """
     return bookmarks.place("task_to_claim", _scanned)
 
 

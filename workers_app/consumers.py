@@ -1,10 +1,10 @@
-"""Serves the WebSocket endpoint of workers, `/v1/workers/connect`: handshake, frames, close."""
+"""Serves `/v1/workers/connect`, the WebSocket endpoint of workers."""
 
 import asyncio
 from collections.abc import Mapping
 from typing import Any
 
-from channels.consumer import AsyncConsumer
+from channels.generic.websocket import AsyncWebsocketConsumer
 from django.conf import settings
 
 from tasks_app import limits
@@ -14,6 +14,7 @@ from tasks_app.errors import Unauthenticated
 from tasks_app.runtime.threads import PoolSaturated
 from tasks_app.states import Action
 from tasks_app.wire import handshakes
+from workers_app.connections.connection import WorkerConnection
 from workers_app.hub import WorkersHub
 from workers_app.protocol.client_messages import SUBPROTOCOL
 from workers_app.protocol.closing import CloseCode
@@ -24,51 +25,79 @@ REFUSED_REQUEST, REFUSED_TOKEN, REFUSED_ACTION, REFUSED_NOW = 4400, 4401, 4403, 
 
 
 class _Refused(Exception):
-    """The handshake is refused. The arguments are close code and reason."""
+    """Refuses the handshake. The arguments are the close code and the reason."""
 
 
-class WorkerConsumer(AsyncConsumer):
-    """Feeds the frames of one socket to a `WorkerConnection`, and is its transport."""
+class WorkerConsumer(AsyncWebsocketConsumer):
+    """Serves one worker's socket.
+
+    The protocol is in `WorkerConnection`, which gets each frame from `receive` and answers through `send` and `close`.
+    """
 
     def __init__(self, hub: WorkersHub) -> None:
+        super().__init__()
         self._hub = hub
+        self._connection: WorkerConnection | None = None  # Stays None if the handshake is refused.
 
-    async def __call__(self, scope: Mapping[str, Any], receive: Any, send: Any) -> None:
-        """Replaces Channels' own loop, which would close database connections in a shared thread before each frame."""
-        self.scope = scope
-        self.base_send = send
-        await receive()  # websocket.connect
+    async def connect(self) -> None:
+        """Authenticates the worker, accepts its socket and adds it to the hub."""
         try:
             principal = await self._admit()
         except _Refused as refused:
             await self.close(*refused.args)
             return
-        await send({"type": "websocket.accept", "subprotocol": SUBPROTOCOL})
+        await self.accept(SUBPROTOCOL)
         has_room = self._hub.make_room_for(principal.application_id)
         if not has_room:
-            await asyncio.sleep(limits.REFUSAL_SECONDS)  # otherwise a rejected client would reconnect immediately
-        connection = self._hub.connect(principal=principal, address=(scope.get("client") or ("", 0))[0], transport=self)
-        try:
-            if has_room:
-                connection.opened()
-            else:
-                reason = (
-                    f"the node has reached its limit of {settings.ORBIT.max_connections} connections; try another node"
-                )
-                connection.end(CloseCode.NODE_FULL, reason)
-            while (message := await receive())["type"] == "websocket.receive":
-                await connection.received(message.get("text"))
-        finally:  # also after an error, so that reservations are released before their leases expire
-            await connection.lost()
+            await asyncio.sleep(limits.REFUSAL_SECONDS)  # Otherwise a rejected client would reconnect immediately.
+        address = (self.scope.get("client") or ("", 0))[0]
+        self._connection = self._hub.connect(principal=principal, address=address, transport=self)
+        if has_room:
+            self._connection.opened()
+        else:
+            reason = f"the node has reached its limit of {settings.ORBIT.max_connections} connections; try another node"
+            self._connection.end(CloseCode.NODE_FULL, reason)
+
+    async def receive(self, text_data: str | None = None, bytes_data: bytes | None = None) -> None:
+        """Passes a frame to the connection, which treats a binary frame as a protocol error.
+
+        It waits while too many messages are unanswered, so that a worker cannot send faster than the server answers.
+        """
+        assert self._connection is not None
+        await self._connection.received(text_data)
+
+    async def disconnect(self, code: int | None) -> None:
+        """Removes the worker from the hub, and releases the tasks that were reserved for it."""
+        if self._connection is not None:
+            await self._connection.lost()
 
     async def send(self, text: str) -> None:
+        """Sends a text frame. Waits while the worker is not reading."""
         await self.base_send({"type": "websocket.send", "text": text})
 
     async def close(self, code: int, reason: str) -> None:
+        """Closes the socket or refuses the handshake, with a reason. Channels 4.0's own method cannot send one."""
         await self.base_send({"type": "websocket.close", "code": int(code), "reason": reason})
 
+    async def __call__(self, scope: Mapping[str, Any], receive: Any, send: Any) -> None:
+        """Calls `connect`, then `receive` for each frame, then `disconnect`.
+
+        This replaces Channels' own loop. For each frame, that loop creates an asyncio task and closes old database
+        connections in a thread that all sockets share. It also skips `disconnect` after an error.
+        """
+        self.scope, self.base_send = scope, send
+        message = await receive()  # websocket.connect
+        try:
+            await self.connect()
+            if self._connection is None:
+                return
+            while (message := await receive())["type"] == "websocket.receive":
+                await self.receive(message.get("text"), message.get("bytes"))
+        finally:  # This also runs after an error, so that reservations are released before their leases expire.
+            await self.disconnect(message.get("code"))
+
     async def _admit(self) -> Principal:
-        """Checks the handshake in the order in which the HTTP API checks a request."""
+        """Checks the handshake in the same order as the HTTP API, and returns the principal. Raises _Refused."""
         if handshakes.has_foreign_origin(self.scope):
             reason = "WebSocket connections from this origin are not allowed: omit the Origin header"
             raise _Refused(REFUSED_ACTION, reason)

@@ -1,4 +1,6 @@
-"""`Endpoint`, the base class of every view below `/v1`: authentication, permissions and validation in one fixed order.
+"""Defines `Endpoint`, the base class of every view below `/v1`, which authenticates and validates each request.
+
+The checks run in a fixed order, and the first that fails decides the status:
 
     route and method → 413 → 401 → missing action 403 → 415 → 400 → (in the view) object 404/403 → 409/429
 
@@ -43,7 +45,10 @@ _NO_BODY: Final = parse_document("{}")
 
 
 class Endpoint(APIView):
-    """The view of one path. Each method reads the principal, query and body, calls one domain function and responds."""
+    """Serves one path. Each method reads its input from the view, calls one domain function and responds.
+
+    `initial()` sets the attributes below. `task_views.py` explains why they replace `request.data` and serializers.
+    """
 
     http: HttpRequest
     operation: operation
@@ -66,7 +71,7 @@ class Endpoint(APIView):
         return Actor(ActorKind.CREDENTIAL, self.principal.credential_id, self.context.request_id)
 
     def initial(self, request: Request, *args: Any, **kwargs: Any) -> None:
-        """Runs all checks that precede the view. Replaces REST framework's own order."""
+        """Checks the request and parses its input before the method runs. Replaces REST framework's own checks."""
         self.http = http = request._request
         declared = operation_of(type(self), str(http.method))
         if declared is None:
@@ -108,11 +113,13 @@ class Endpoint(APIView):
         return read_object(self.document, required=schema.get("required", ()), optional=schema["properties"])
 
     def idempotency_key(self) -> str:
+        """Returns the validated `Idempotency-Key` header, which is required."""
         return check_idempotency_key(header_values(self.http, "idempotency-key"))
 
     def respond(
         self, data: Mapping[str, Any], *, status: int = 200, headers: Mapping[str, str] | None = None
     ) -> HttpResponse:
+        """Responds with `data` in the API's envelope."""
         sent = {"Cache-Control": "no-store", **(headers or {})}
         if "Location" in sent:
             sent["Location"] = get_script_prefix().rstrip("/") + sent["Location"]
@@ -124,7 +131,7 @@ class Endpoint(APIView):
         read: Callable[[int, Any], tuple[Sequence[T], Any]],
         document: Callable[[T], Mapping[str, Any]],
     ) -> HttpResponse:
-        """One page of the list that `binding` describes (see `cursors.py`).
+        """Responds with one page of the list that `binding` describes (see `cursors.py`).
 
         `read(limit, after)` returns the items and the position to continue from: None at the start and at the end.
         """
@@ -152,6 +159,7 @@ class Endpoint(APIView):
         return HttpResponse(body, status=status, content_type=JSON, headers=headers)
 
     def handle_exception(self, exc: Exception) -> Any:
+        """Turns an exception into the API's error response."""
         is_refusal = isinstance(exc, errors.OrbitError) and not isinstance(exc, errors.Unavailable)
         if self._principal_is_cached and is_refusal:
             try:
@@ -164,12 +172,15 @@ class Endpoint(APIView):
         return response
 
     def finalize_response(self, request: Request, response: Any, *args: Any, **kwargs: Any) -> Any:
-        """Nothing is negotiated: every response is JSON. HEAD runs GET, and the server drops the body."""
+        """Returns the response unchanged, without content negotiation: every response is JSON.
+
+        HEAD runs GET, and the server drops the body.
+        """
         return response
 
 
 def revision_of(fields: Fields) -> int:
-    """The required member `revision`: a decimal number as a string."""
+    """Parses the required field `revision`, which is a decimal number in a string."""
     text = fields.required_string("revision")
     if _REVISION.fullmatch(text) is None:
         raise errors.InvalidArgument.field(fields.path("revision"), 'must be a revision: a decimal number such as "7"')
@@ -177,6 +188,7 @@ def revision_of(fields: Fields) -> int:
 
 
 def reason_of(fields: Fields) -> str | None:
+    """Returns the optional field `reason`, after checking its length."""
     reason = fields.string("reason")
     errors.require_length("reason", reason, 1, REASON_LENGTH_MAX)
     return reason

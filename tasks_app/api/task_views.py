@@ -1,4 +1,21 @@
-"""Views of `/v1/tasks` and `/v1/tasks:batch`."""
+"""Serves `/v1/tasks` and `/v1/tasks:batch`: submitting, reading, canceling, signaling and reconciling tasks.
+
+These are REST framework views, but they have no serializers and do not read `request`. Before a method runs,
+`Endpoint.initial()` in `endpoints.py` checks the request against the method's `@operation`, and leaves the input on
+the view:
+
+    self.principal   the caller's credential, which has the action that the operation requires
+    self.query       the query string, in which only the declared parameters are allowed
+    self.document    the JSON body; `self.fields()` also checks its field names against the declared schema
+    self.http        Django's `HttpRequest`, for headers
+
+`request.data` and a serializer would lose what Orbit needs. A payload is stored exactly as it was sent, and ordinary
+parsing turns `1.10` into `1.1`. It also hides duplicate keys, and a serializer ignores unknown fields and converts
+types, all of which Orbit refuses. `docs/internals/decisions/strict-json.md` has the reasons.
+
+A serializer's three jobs are done elsewhere. `rules/submission_request.py` validates a submitted task, `documents.py`
+builds the responses, and `@operation` describes each method in the OpenAPI document.
+"""
 
 import contextlib
 import time
@@ -53,7 +70,7 @@ ACCEPTED_RESPONSES: Final = {
 
 
 class TaskEndpoint(Endpoint):
-    """An endpoint that answers with a task, a receipt or the results of a batch."""
+    """Adds what the views that submit or change tasks share: building a submission, and responding with the task."""
 
     def accepted(self, receipt: Receipt, task: TaskView | None) -> HttpResponse:
         """Responds with a receipt. If `task` is not given, its current state is read, unless it has been pruned."""
@@ -76,6 +93,7 @@ class TaskEndpoint(Endpoint):
         *,
         from_acceptance: bool = False,
     ) -> Submission:
+        """Combines a validated task with its idempotency key, its digest and the request's actor and trace."""
         content = digest(submit, self.principal.policy)
         return Submission(
             key,
@@ -104,6 +122,8 @@ class TaskEndpoint(Endpoint):
 
 
 class Tasks(TaskEndpoint):
+    """Submits a task, or lists tasks."""
+
     @operation(
         "submit_task",
         action=Action.TASKS_SUBMIT,
@@ -183,6 +203,8 @@ class Tasks(TaskEndpoint):
 
 
 class TaskBatch(TaskEndpoint):
+    """Submits many tasks, each of which is accepted or refused independently."""
+
     @operation(
         "submit_task_batch",
         action=Action.TASKS_SUBMIT,
@@ -238,6 +260,8 @@ class TaskBatch(TaskEndpoint):
 
 
 class Task(Endpoint):
+    """Returns one task. With `wait_ms`, the server holds the response until the task changes."""
+
     @operation(
         "get_task",
         action=Action.TASKS_READ,
@@ -280,6 +304,8 @@ class Task(Endpoint):
 
 
 class TaskSteps(Endpoint):
+    """Lists the recorded steps of a task."""
+
     @operation(
         "list_task_steps",
         action=Action.TASKS_READ,
@@ -295,6 +321,8 @@ class TaskSteps(Endpoint):
 
 
 class TaskAttempts(Endpoint):
+    """Lists the attempts of a task."""
+
     @operation(
         "list_task_attempts",
         action=Action.TASKS_READ,
@@ -320,6 +348,8 @@ class TaskAttempts(Endpoint):
 
 
 class TaskCancel(TaskEndpoint):
+    """Cancels a task, and its descendants if the caller asks for that or the task is a flow."""
+
     @operation(
         "cancel_task",
         action=Action.TASKS_CANCEL,
@@ -345,6 +375,8 @@ class TaskCancel(TaskEndpoint):
 
 
 class TaskSignal(TaskEndpoint):
+    """Sends a signal to a task."""
+
     @operation(
         "signal_task",
         action=Action.TASKS_SIGNAL,
@@ -371,6 +403,8 @@ class TaskSignal(TaskEndpoint):
 
 
 class TaskReconcile(TaskEndpoint):
+    """Records the caller's decision about a task whose outcome is UNKNOWN."""
+
     @operation(
         "reconcile_task",
         action=Action.TASKS_RECONCILE,
@@ -393,6 +427,7 @@ class TaskReconcile(TaskEndpoint):
 
 
 def _filter(query: Query) -> TaskFilter:
+    """Builds the task list's filter from the query string."""
     parent_task_id, with_results = query.identity("parent_task_id"), query.flag("results") or False
     if with_results and parent_task_id is None:
         raise InvalidArgument.field("results", "requires parent_task_id")
@@ -441,6 +476,7 @@ def _verdict(fields: Fields) -> reconciliation.Verdict:
 
 
 def _error(fields: Fields | None) -> tuple[str, str, str | None] | None:
+    """Validates the error of a FAILED decision, and returns its code, message and details."""
     if fields is None:
         return None
     code, message = fields.required_string("code"), fields.required_string("message")
@@ -450,7 +486,7 @@ def _error(fields: Fields | None) -> tuple[str, str, str | None] | None:
 
 
 def _bounded(node: JsonNode | None, bytes_max: int) -> str | None:
-    """The JSON text of a member as it was sent. Raises PayloadTooLarge."""
+    """Returns the JSON text of a field as it was sent. Raises PayloadTooLarge if it exceeds `bytes_max`."""
     if node is not None and len(node.raw.encode("utf-8")) > bytes_max:
         detail = {"field": node.path, "reason": f"must be at most {bytes_max} bytes as sent", "limit": bytes_max}
         raise PayloadTooLarge(f"{node.path}: {detail['reason']}", details=[detail])

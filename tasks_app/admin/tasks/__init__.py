@@ -1,1 +1,1 @@
-"""The task list, its search and export, and the page of one task."""
+"""The admin pages of tasks. Start with `TaskAdmin` in `task_admin.py`, which says where each page is."""

@@ -49,7 +49,7 @@ def _key(task: Task) -> str:
 
 
 def _members(task: Task) -> dict[str, Any]:
-    """Return the members of the request, except the payload and the start time and deadline, which have passed."""
+    """Returns the request's fields, except the payload, and the start time and deadline, which have passed."""
     members: dict[str, Any] = {
         "queue_id": task.queue_id,
         "handler": task.handler.handler,

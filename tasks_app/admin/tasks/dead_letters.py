@@ -1,4 +1,4 @@
-"""The page that groups dead letters by queue, handler and error code."""
+"""Serves the page that groups dead letters by queue, handler and error code."""
 
 from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext_lazy as _
@@ -16,7 +16,7 @@ from tasks_app.instants import to_datetime
 
 
 class DeadLetterPages(BulkSelectionPages):
-    """Adds the dead letters page to the task admin."""
+    """Serves the page of dead letters. Its base class serves the confirmation page of bulk actions."""
 
     def routes(self) -> list[Route]:
         return [("dead-letters/", self.groups_view, "tasks_app_dead_letters"), *super().routes()]

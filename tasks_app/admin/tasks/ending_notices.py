@@ -19,7 +19,10 @@ class Cancellation(NamedTuple):
 
 
 def cancellation(task: Task, children: Children) -> Cancellation | None:
-    """Returns None unless the task was canceled, or is being canceled."""
+    """Returns the reason for the task's cancellation, and whether it has unfinished children.
+
+    Returns None if the task has not been canceled and is not being canceled.
+    """
     is_stopping = task.state == TaskState.RUNNING and task.cancel_requested_at is not None
     if task.state != TaskState.CANCELED and not is_stopping:
         return None
@@ -32,7 +35,10 @@ def cancellation(task: Task, children: Children) -> Cancellation | None:
 
 
 def failed_child_address(task: Task, children: Children) -> str | None:
-    """Returns the page of the child to retry before this task. A replay has the children of its original."""
+    """Returns the URL of the failed child to retry before this task, if any.
+
+    A replay has the children of its original.
+    """
     if not is_dead_letter(task) or not (children.total or task.replayed_from):
         return None
     with reading() as tx:

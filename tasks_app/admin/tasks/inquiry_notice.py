@@ -1,4 +1,4 @@
-"""What the page of an UNKNOWN task says about its inquiry."""
+"""Builds the notice on an UNKNOWN task's page that says whether a worker is checking the outcome."""
 
 from datetime import datetime
 from typing import NamedTuple
@@ -19,7 +19,10 @@ class InquiryNotice(NamedTuple):
 
 
 def inquiry_notice(task_id: str, *, may_read: bool) -> InquiryNotice | None:
-    """Return None if no worker is, or was, to be asked about the current doubt."""
+    """Returns the status of the task's inquiry, and the worker's answer.
+
+    Returns None if no worker has been or will be asked about the current unknown outcome.
+    """
     current = Inquiry.objects.exclude(due_at=None, asked_at=None).exclude(due_at=None, kind=InquiryKind.RESTORED)
     inquiry = current.filter(pk=task_id).first()
     if inquiry is None:

@@ -1,4 +1,4 @@
-"""The tabs of the task list, and their counts."""
+"""Builds the tabs of the task list, and counts their tasks."""
 
 from typing import Any, Final, NamedTuple
 

@@ -18,7 +18,7 @@ FAIRNESS_KEY_REASONS: Final = frozenset({Reason.KEY_PAUSED, Reason.KEY_HELD, Rea
 
 
 def sentence(waiting: Waiting) -> str:
-    """Say what keeps the task from starting, and when that will change."""
+    """Says what keeps the task from starting, and when that will change."""
     if waiting.reason is Reason.WAITS:
         return _suspension(waiting.detail)
     detail = dict(waiting.detail)
@@ -54,7 +54,7 @@ def sentence(waiting: Waiting) -> str:
 
 
 def waiting_for(tasks: Sequence[Task]) -> dict[str, str]:
-    """Map the ID of each SCHEDULED task to a short phrase that says what it waits for. Makes at most one query."""
+    """Maps the ID of each SCHEDULED task to a short phrase that says what it waits for. Makes at most one query."""
     scheduled = [task for task in tasks if task.state == TaskState.SCHEDULED]
     snooze = Attempt.objects.filter(task_id=OuterRef("pk"), number=OuterRef("attempt"), snoozed_until__isnull=False)
     waits = Wait.objects.annotate(is_snooze=Exists(snooze)).in_bulk([task.pk for task in scheduled if task.attempts])
@@ -65,7 +65,7 @@ def waiting_for(tasks: Sequence[Task]) -> dict[str, str]:
 
 
 def suspended_ids(tasks: Sequence[Task]) -> set[str]:
-    """Return the IDs of the tasks that wait for a signal, child tasks or a sleep. Makes at most one query."""
+    """Returns the IDs of the tasks that wait for a signal, child tasks or a sleep. Makes at most one query."""
     scheduled = [task for task in tasks if task.state == TaskState.SCHEDULED and task.lane != Lane.BACK_OFF]
     attempts = {task.task_id: task.attempts for task in scheduled if task.attempts}
     waits = Wait.objects.filter(pk__in=list(attempts)).values_list("pk", "attempt")

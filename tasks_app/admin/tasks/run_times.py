@@ -1,4 +1,4 @@
-"""The run time that lists show for a task: that of its latest attempt."""
+"""Computes the run time that lists show for a task, which is that of its latest attempt."""
 
 from typing import Any
 
@@ -11,7 +11,10 @@ from tasks_app.states import AttemptState
 
 
 def with_run_time(tasks: QuerySet[Any]) -> QuerySet[Any]:
-    """A lost attempt has no run time, because nobody knows when it stopped."""
+    """Annotates each task with `run_us`, the duration of its latest attempt.
+
+    A lost attempt has no run time, because nobody knows when it stopped.
+    """
     latest = Attempt.objects.filter(task_id=OuterRef("pk"), number=OuterRef("attempts"))
     duration = ExpressionWrapper(F("finished_at") - F("started_at"), output_field=BigIntegerField())
     timed: QuerySet[Any] = tasks.annotate(run_us=Subquery(latest.exclude(state=AttemptState.LOST).values(us=duration)))

@@ -1,4 +1,4 @@
-"""The page of halted sequences, and what a task's page shows of its sequence."""
+"""Serves the page of halted sequences, and builds what a task's page shows of its sequence."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
@@ -28,7 +28,7 @@ _HEAD_ACTIONS: Final = {"replay": Right.REPLAY, "dismiss": Right.DISMISS}
 
 
 class HaltedSequencePages(OrbitModelAdmin):
-    """Adds the page of halted sequences to the task admin."""
+    """Serves the page of halted sequences, with buttons that replay or dismiss the task that halts each."""
 
     def routes(self) -> list[Route]:
         return [("halted-sequences/", self.halts_view, "tasks_app_halted_sequences"), *super().routes()]
@@ -60,7 +60,7 @@ def places(namespace_ids: Sequence[str], key: str) -> QuerySet[SequencePlace]:
 
 
 def halt_by(task: Task) -> halts.Halt | None:
-    """Returns None unless the task halts its sequence."""
+    """Returns the halt that this task causes in its sequence, or None if it causes none."""
     if task.sequence_key is None:
         return None
     headed = TaskSequence.objects.filter(pk=sequence_id(task.namespace_id, task.sequence_key), head_id=task.pk)

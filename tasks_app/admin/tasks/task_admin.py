@@ -1,4 +1,4 @@
-"""Admin pages of tasks, attempts, events and idempotency records."""
+"""Registers the admin pages of tasks, attempts, events and idempotency records."""
 
 from typing import Any
 
@@ -25,13 +25,32 @@ from tasks_app.models.records import Operation
 
 @admin.register(Task)
 class TaskAdmin(SubmitPage, TaskExport, TaskList, TaskPage, UnknownOutcomePages, DeadLetterPages, HaltedSequencePages):
+    """Combines the pages of tasks. Each base class serves the URLs beside it, below the task list's URL.
+
+        SubmitPage            do/submit/           the form that submits a task by hand
+        TaskExport            export/              the download of the tasks that match the list's filters
+        TaskList              (the list itself)    the task list, with its tabs, filters and search
+        TaskPage              <id>/change/         one task, with its timeline, payload and result
+        UnknownOutcomePages   unknown/             UNKNOWN tasks, grouped by incident
+                              bulk/resolve/        the confirmation that resolves many of them
+        DeadLetterPages       dead-letters/        dead letters, grouped by queue, handler and error code
+                              bulk/<action>/       the confirmation that replays, dismisses, cancels or runs many tasks
+        HaltedSequencePages   halted-sequences/    sequences that a failed task has halted
+
+    Reconciliation is called "Resolve" on these pages. It is in `admin/task_actions/`: `resolve_actions.py` resolves one
+    task, and `resolve_selection.py` resolves many. The rules are in `domain/tasks/reconciliation.py`, which the HTTP
+    API also uses.
+
+    `UnknownOutcomePages` must come before `DeadLetterPages`, because `bulk/<action>/` also matches `bulk/resolve/`.
+    """
+
     # Each of these only opens a confirmation page.
     actions = ("resolve_selected", "replay_selected", "dismiss_selected", "run_now_selected", "cancel_selected")
-    object_actions = ACTIONS
+    object_actions = ACTIONS  # These are the buttons on a task's page, each at `<id>/do/<action>/`.
 
 
 class _TaskRecordAdmin(OrbitModelAdmin):
-    """A list whose rows belong to a task."""
+    """Lists rows that belong to a task, each with a link to that task."""
 
     is_large = True
     created = columns.time_column("created_at", _("Created"))
@@ -41,6 +60,7 @@ class _TaskRecordAdmin(OrbitModelAdmin):
         return columns.task_link(row.task_id, getattr(row, "task_handler", None))
 
     def complete(self, rows: list[Any]) -> None:
+        """Adds the name of its task's handler to each row of a page."""
         tasks = Task.objects.filter(pk__in={row.task_id for row in rows} - {None})
         handlers = {task.pk: task.handler.handler for task in tasks.only("handler").prefetch_related("handler")}
         for row in rows:
@@ -64,7 +84,10 @@ class AttemptAdmin(_TaskRecordAdmin):
     finished = columns.time_column("finished_at", _("finished at"))
 
     def get_fields(self, request: HttpRequest, obj: Any = None) -> list[str]:
-        """Omits an empty result, which would suggest that the attempt returned nothing. The task has the result."""
+        """Returns the fields to show, without an empty result.
+
+        An empty one would suggest that the attempt returned nothing, although the result is stored with the task.
+        """
         has_no_result = obj is not None and obj.result is None
         return [name for name in super().get_fields(request, obj) if not (name == "result" and has_no_result)]
 
@@ -102,6 +125,9 @@ class IdempotencyRecordAdmin(_TaskRecordAdmin):
     key = columns.text_column("idempotency_key", _("idempotency key"))
 
     def indexed_conditions(self, request: HttpRequest, term: str) -> list[Q]:
-        """The index of keys starts with the namespace and the operation."""
+        """Returns the conditions that find a record by its key or ID.
+
+        The first also names the namespaces and operations, because the index of keys starts with those columns.
+        """
         by_key = Q(namespace_id__in=namespace_ids(request), operation__in=Operation.values, idempotency_key=term)
         return [by_key, Q(record_id=term)]

@@ -28,7 +28,10 @@ def children_address(task_id: str) -> str:
 
 
 def child_caption(child: Any) -> str:
-    """Tell siblings apart: by their arguments, or by ID. Their idempotency keys are usually generated."""
+    """Returns a caption that tells a child from its siblings: its arguments, or otherwise its ID.
+
+    Idempotency keys would not help, because those of children are usually generated.
+    """
     return calls.arguments_text(child.payload_start) or str(child.task_id)
 
 
@@ -57,7 +60,7 @@ class Children:
         return self._read(self.counts, 0, limit)
 
     def page(self, number: object, state: str | None) -> tuple[Any, list[Task]]:
-        """Return a page and its tasks, optionally of one state. Each task has `child_count` set."""
+        """Returns a page and its tasks, optionally of one state. Each task has `child_count` set."""
         counts = {one: count for one, count in self.counts.items() if state in (None, one)}
         page = Paginator(range(sum(counts.values())), CHILDREN_PER_PAGE).get_page(str(number))
         tasks = self._read(counts, (page.number - 1) * CHILDREN_PER_PAGE, CHILDREN_PER_PAGE)
@@ -73,7 +76,7 @@ class Children:
         return [(state, bool(handled), int(count)) for state, handled, count in self._select(columns, "GROUP BY 1, 2")]
 
     def _read(self, counts: dict[TaskState, int], offset: int, limit: int) -> list[Task]:
-        """Read a slice of the children in the states of `counts`, one state after the other."""
+        """Reads a slice of the children in the states of `counts`, one state after the other."""
         task_ids: list[str] = []
         for state, count in counts.items():
             wanted = min(count - offset, limit - len(task_ids))

@@ -48,11 +48,13 @@ class ExportForm(forms.Form):
 
 
 class TaskExport(OrbitModelAdmin):
+    """Serves the export page of the task list."""
+
     def routes(self) -> list[Route]:
         return [*super().routes(), ("export/", self.export_view, "tasks_app_task_export")]
 
     def export_view(self, request: HttpRequest) -> HttpResponseBase:
-        """GET shows the options. POST records the export and streams the file."""
+        """Shows the export's options on GET. On POST, records the export in the audit log and streams the file."""
         form = ExportForm(request.POST if request.method == "POST" else None)
         with_payloads = form.is_valid() and form.cleaned_data["with_payloads"]
         self.authorize(request, Right.EXPORT_TASKS, *([Right.READ_PAYLOAD] if with_payloads else []))

@@ -1,4 +1,4 @@
-"""Filters of the task list."""
+"""Defines the filters of the task list."""
 
 from abc import abstractmethod
 from collections.abc import Callable, Iterator
@@ -56,7 +56,10 @@ def listed_namespace_ids(request: HttpRequest) -> list[str] | None:
 
 
 def _queue_ids(request: HttpRequest) -> list[str]:
-    """The claim index starts with the queue and the state, so conditions on the state must name the queues."""
+    """Returns the IDs of the queues that the list covers.
+
+    The claim index starts with the queue and the state, so conditions on the state must name the queues.
+    """
     listed = listed_namespace_ids(request)
     queues = Queue.objects.all() if listed is None else Queue.objects.filter(namespace_id__in=listed)
     return list(queues.values_list("queue_id", flat=True))
@@ -120,7 +123,10 @@ def _late(request: HttpRequest) -> Q:
 
 
 def _retrying(request: HttpRequest) -> Q:
-    """Every kind of retry waits in this lane. Delayed tasks and waiting workflows do not."""
+    """Returns the condition for tasks that are waiting for a retry.
+
+    Every kind of retry waits in the lane BACK_OFF. Delayed tasks and waiting workflows do not.
+    """
     retrying = Q(state=TaskState.SCHEDULED, lane=Lane.BACK_OFF)
     entries = Q(retrying, queue_id__in=_queue_ids(request))
     tasks = using_index(Task.objects.filter(entries), "task_to_claim")
@@ -256,7 +262,7 @@ def _created_from(request: HttpRequest, at_us: int) -> Q:
 
 
 class PayloadFilter(NameFilter):
-    """No index covers payloads, so this filter always applies to a time range."""
+    """Finds tasks whose payload contains a text. No index covers payloads, so it always applies to a time range."""
 
     title = _("Payload contains")
     parameter_name = "payload_text"

@@ -1,4 +1,4 @@
-"""The task list: its columns, tabs, filters and search."""
+"""Serves the task list, with its columns, tabs, filters and search."""
 
 from typing import Any, Final
 
@@ -42,6 +42,8 @@ _BULK_ACTIONS: Final = (
 
 
 class TaskList(OrbitModelAdmin):
+    """Serves the task list, which is the admin's change list."""
+
     list_per_page = 25  # The theme renders two widget templates per row, which takes longer than the queries.
     list_select_related = ("queue__namespace__application", "handler")
     list_filter = (
@@ -71,7 +73,10 @@ class TaskList(OrbitModelAdmin):
         return task_search.search_modes(request)
 
     def scanned(self, request: HttpRequest, rows: QuerySet[Any]) -> Scanned:
-        """Scans only the namespaces that can match. An index has the tasks of each one in order."""
+        """Returns what a page scans if no index answers its filters: only the namespaces that can match.
+
+        An index has the tasks of each namespace in order.
+        """
         namespaces = task_filters.listed_namespace_ids(request)
         if namespaces is None:
             return Scanned(rows, PRIMARY)
@@ -98,7 +103,10 @@ class TaskList(OrbitModelAdmin):
     next_attempt = columns.time_column("available_at", _("Next attempt"))
 
     def get_list_display(self, request: HttpRequest) -> tuple[str, ...]:
-        """The details and the time depend on the filters: failed tasks show their error, running ones their start."""
+        """Chooses the columns for the current filters and the operator's permissions.
+
+        For example, failed tasks show their error, and running tasks show when they started.
+        """
         states = _possible_states(request)
         may_read = operator_of_request(request).may(Right.READ_PAYLOAD)
         details, time = "details_with_message" if may_read else "details", "created"
@@ -143,7 +151,10 @@ class TaskList(OrbitModelAdmin):
 
     @admin.display(description=_("task"))
     def handler_and_key(self, task: Any) -> SafeString:
-        """Except for Celery's, an ID is shown only in place of hidden arguments."""
+        """Renders the task's handler, with its arguments and its Celery ID or idempotency key below.
+
+        Orbit's own ID is shown only if there is nothing else to show.
+        """
         key = task.submitted_key
         below = SafeString()
         if task.payload_start:
@@ -193,7 +204,10 @@ class TaskList(OrbitModelAdmin):
 
     @admin.display(description=_("attempts"))
     def attempt_count(self, task: Any) -> str:
-        """Shows the limit only if it is fixed. Each wait raises it, and Celery keeps its own."""
+        """Shows the number of attempts, and their limit if it is fixed.
+
+        The limit is not fixed for a task that has waited, because each wait raises it. Celery keeps its own limit.
+        """
         if task.has_waited or task.handler.handler_version == celery_calls.VERSION:
             return str(task.attempts)
         return _("%(attempts)d of %(limit)d") % {"attempts": task.attempts, "limit": task.max_attempts}
@@ -216,7 +230,7 @@ def _message(task: Task) -> str:
 
 
 def _remove_empty_columns(change_list: KeysetChangeList) -> None:
-    """Gives the calls the space of columns in which no task on this page has a value."""
+    """Removes the columns in which no task on this page has a value, to leave more room for the calls."""
     tasks, empty = change_list.result_list, set()
     if not any(task.waiting_for or task.error_code or task.state == TaskState.RESERVED for task in tasks):
         empty |= {"details", "details_with_message"}
@@ -274,7 +288,7 @@ def _is_exempt(task: Any, action: str) -> bool:
 
 
 def _offer_for_selection(context: dict[str, Any], usable: set[str]) -> None:
-    """Removes the other actions from the menu for selected rows. If none is left, the checkboxes go too."""
+    """Limits the menu for selected rows to the `usable` actions. Removes the checkboxes if none is left."""
     if context["action_form"] is None:
         return
     menu = context["action_form"].fields["action"]

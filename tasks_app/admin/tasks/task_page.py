@@ -1,4 +1,4 @@
-"""The admin page of one task: its state and error, its history in tabs, and its payload and result."""
+"""Serves the page of one task: its state and error, its history in tabs, and its payload and result."""
 
 import json
 from collections.abc import Mapping
@@ -55,6 +55,8 @@ _LAST_PAGE: Final = 0  # Django's paginator returns the last page for a number t
 
 
 class TaskPage(OrbitModelAdmin):
+    """Serves the page of one task, which is the admin's change view, and the full text of its JSON documents."""
+
     payload_fields = ("payload", "result", "error")
     hidden_fields = (
         *payload_fields,
@@ -77,7 +79,10 @@ class TaskPage(OrbitModelAdmin):
         css = {"all": ("orbit/task.css",)}
 
     def get_fields(self, request: HttpRequest, obj: Any = None) -> list[str]:
-        """The stored mode of a task that retries on request is NEVER, which would mislead."""
+        """Returns the fields to show, with only one of `retry_mode` and `retry_on_request`.
+
+        The stored mode of a task that retries on request is NEVER, which would mislead.
+        """
         unused = "retry_mode" if obj is not None and obj.retry_on_request else "retry_on_request"
         return [name for name in super().get_fields(request, obj) if name != unused]
 
@@ -85,13 +90,16 @@ class TaskPage(OrbitModelAdmin):
         return [*super().routes(), ("<str:object_id>/json/<slug:name>/", self.document_view, "tasks_app_task_json")]
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
-        """A lookup such as `?payload__contains=` would reveal a sensitive payload piece by piece."""
+        """Returns the tasks, without those whose payload is hidden if the query string filters by payload.
+
+        Otherwise a lookup such as `?payload__contains=` would reveal a sensitive payload piece by piece.
+        """
         tasks = super().get_queryset(request)
         looks_at_payloads = any(name.partition("__")[0] == "payload" for name in request.GET)
         return tasks.filter(HAS_SHOWN_PAYLOAD) if looks_at_payloads else tasks
 
     def panel(self, target: Task, operator: Operator) -> dict[str, Any]:
-        """Return what both the task's page and the pages of its actions show."""
+        """Returns the template context that the task's page shares with the pages of its actions."""
         why, may_read = wait_reasons.explain(target.task_id), operator.may(Right.READ_PAYLOAD)
         is_unknown, has_ended = target.state == TaskState.UNKNOWN, target.state in FINAL_STATES
         now = to_datetime(database_now_us())
@@ -132,7 +140,7 @@ class TaskPage(OrbitModelAdmin):
         }
 
     def render_change_form(self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
-        """Add the parts that only the task's own page has. They depend on the query string."""
+        """Adds the parts that only the task's own page has. They depend on the query string."""
         task = context["target"]
         available = {action.name for action, _address, _form in context["action_buttons"]}
         context["main_action"] = next((name for name in _NEXT_ACTIONS if name in available), None)
@@ -149,7 +157,7 @@ class TaskPage(OrbitModelAdmin):
         return super().render_change_form(request, context, *args, **kwargs)
 
     def document_view(self, request: HttpRequest, object_id: str, name: str) -> HttpResponse:
-        """Return a whole payload, result or error exactly as it is stored. Pages shorten long ones."""
+        """Returns a whole payload, result or error exactly as it is stored. Pages shorten long ones."""
         self.authorize(request, Right.READ_PAYLOAD)
         task, row_id, text = self.get_object(request, object_id), request.GET.get("id", ""), None
         if task is not None and _is_hidden(task, name):
@@ -176,7 +184,7 @@ class _Document(NamedTuple):
 
 
 def _tabs(task: Task, panel: Mapping[str, Any], query: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the tabs with their counts, and the content of the selected one."""
+    """Returns the tabs with their counts, and the content of the selected one."""
     children, may_read = panel["children"], panel["may_read"]
     tabs = {"timeline": _Tab(_("Timeline"), None)}
     if children.total or query.get("tab") == "children":
@@ -202,7 +210,7 @@ def _tabs(task: Task, panel: Mapping[str, Any], query: Mapping[str, Any]) -> dic
 
 
 def _contents(task: Task, unresolved_step: str | None) -> dict[str, Any]:
-    """Return the part of the panel that needs the permission to read payloads."""
+    """Returns the part of the panel that needs the permission to read payloads."""
     step = unresolved_step or next(iter(answered_steps(task) if is_dead_letter(task) else ()), None)
     example = example_result(task, step) if step else None
     latest = Attempt.objects.filter(task_id=task.task_id, number=task.attempts).first() if unresolved_step else None
@@ -225,7 +233,10 @@ def _contents(task: Task, unresolved_step: str | None) -> dict[str, Any]:
 
 
 def _name(task: Task, key: str | None, *, may_read: bool) -> dict[str, Any]:
-    """A Celery task is named by its call, which is hard to find in its payload."""
+    """Returns the Celery ID and the call that name the task on its page.
+
+    A Celery task's call includes its arguments, because they are hard to find in its payload.
+    """
     celery_id = calls.celery_id(task.handler, key, task.payload)
     shows_arguments = celery_id and may_read and not task.is_sensitive
     return {"celery_id": celery_id, "call": calls.call(task.handler.handler, task.payload if shows_arguments else "")}
@@ -240,7 +251,7 @@ def _is_hidden(task: Task, document: str) -> bool:
 
 
 def _error(text: str | None) -> dict[str, Any]:
-    """Return the message of an error, and the message and traceback of the worker's error if Orbit wrapped it."""
+    """Returns the message of an error, and the message and traceback of the worker's error if Orbit wrapped it."""
     error = json.loads(text or "{}", parse_int=str)
     cause = _object(error.get("cause"))
     traceback = _object((cause or error).get("details")).get("traceback")
@@ -267,7 +278,7 @@ def _tasks(task_ids: list[str]) -> list[Task]:
 
 
 def _related(task: Task) -> list[tuple[Any, str, Task | None]]:
-    """Return the label, ID and row of each related task. The row is None if retention has deleted it."""
+    """Returns the label, ID and row of each related task. The row is None if retention has deleted it."""
     links = (
         (_("Parent task"), task.parent_task_id),
         (_("Replay of"), task.replayed_from),

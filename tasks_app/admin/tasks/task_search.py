@@ -41,7 +41,7 @@ _AFTER_EVERY_KEY: Final = "\x7f"  # keys are printable ASCII
 
 
 def search_modes(request: HttpRequest) -> list[SearchMode]:
-    """Returns the modes in the order in which they are tried."""
+    """Returns the search modes that the operator may use, in the order in which they are tried."""
     may_read = _may_read_errors(request)
     return [
         SearchMode("exact", _("ID, key or tag"), _by_id_or_key),
@@ -106,7 +106,7 @@ def _by_argument(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match
 
 
 def _by_argument_or_error(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
-    """Finds both in one scan, because no index can tell which of them a text is."""
+    """Matches an argument or an error in one scan, because no index can tell which of them a text is."""
     if len(term) > argument_search.TERM_CHARACTERS_MAX:
         return None
     return Match(argument_search.has_argument(term) | _by_error(request, rows, term).condition)

@@ -1,4 +1,4 @@
-"""Short descriptions of a task, shared by the task list and the task page."""
+"""Formats a task's state, error and URLs for both the task list and the task page."""
 
 import json
 
@@ -20,7 +20,7 @@ _SUSPENDED = _("Suspended until a signal arrives, child tasks finish or a sleep 
 
 
 def state_badge(task: Task, *, is_suspended: bool = False) -> SafeString:
-    """Render the task's state. A failed task that was replayed or dismissed looks different from a dead letter."""
+    """Renders the task's state. A failed task that was replayed or dismissed looks different from a dead letter."""
     is_handled = task.state == TaskState.FAILED and not is_dead_letter(task)
     kind = "dealt" if is_handled else task.state.lower()
     label = state_text(task, is_suspended=is_suspended)
@@ -43,7 +43,7 @@ def task_address(task_id: str) -> str:
 
 
 def document_address(task_id: str, name: str, row_id: str | None = None) -> str:
-    """Return the URL of a whole JSON document of the task, or of its step or attempt with the ID `row_id`."""
+    """Returns the URL of a whole JSON document of the task, or of its step or attempt with the ID `row_id`."""
     address = reverse("admin:tasks_app_task_json", args=[task_id, name])
     return address if row_id is None else f"{address}?id={row_id}"
 

@@ -1,4 +1,4 @@
-"""The Child tasks, Logs and Events tabs of a task's page. Each shows one page of a complete list."""
+"""Builds the Child tasks, Logs and Events tabs of a task's page. Each shows one page of a complete list."""
 
 import json
 from collections.abc import Mapping
@@ -67,7 +67,7 @@ def children_tab(children: Children, query: Mapping[str, Any], *, may_read: bool
 
 
 def logged_attempts(task: Task) -> QuerySet[Attempt]:
-    """The attempts of a task that have a log, newest first."""
+    """Returns the attempts of a task that have a log, newest first."""
     logged = TaskLog.objects.values("attempt_id")
     return Attempt.objects.filter(task_id=task.task_id, attempt_id__in=logged).only("number").order_by("-number")
 
@@ -97,7 +97,7 @@ def events_tab(task: Task, query: Mapping[str, Any], *, may_read: bool) -> dict[
 
 
 def _describe(event: Event, waits: Mapping[str, Entry], *, may_read: bool) -> tuple[str, str]:
-    """Return the label and the details of an event. `waits` has the entry of each of the SDK's own records."""
+    """Returns the label and the details of an event. `waits` has the entry of each of the SDK's own records."""
     data = json.loads(event.data or "{}")
     step = data.get("step")
     if step in waits and waits[step].kind is Kind.EXCEPTION:

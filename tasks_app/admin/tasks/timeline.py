@@ -78,7 +78,7 @@ class Row:
 
 
 class _Item(NamedTuple):
-    """An attempt, or an entry that the attempt recorded."""
+    """An item of the paginated timeline: an attempt, or an entry that the attempt recorded."""
 
     attempt: int
     place: int = 0
@@ -95,7 +95,7 @@ class Timeline:
 
     @cached_property
     def page(self) -> Any:
-        """Pages count attempt numbers and entries together. Each entry follows the attempt that recorded it."""
+        """The requested page of attempts and entries, counted together. Each entry follows its attempt."""
         items = [_Item(number) for number in range(1, self.task.attempts + 1)]
         items += [_Item(entry.first.attempt, entry.first.number, entry) for entry in self._entries]
         items.sort(key=lambda item: (item.attempt, item.place))
@@ -136,7 +136,7 @@ class Timeline:
 
     @cached_property
     def _wait(self) -> Wait | None:
-        """The wait in which the latest attempt ended, if it ended in one that is no retry or snooze."""
+        """The wait in which the latest attempt ended, if any. Retries and snoozes do not count."""
         latest = Attempt.objects.filter(task_id=self.task.task_id, number=self.task.attempts)
         retry = latest.exclude(error=None, snoozed_until=None)
         return Wait.objects.filter(~Exists(retry), task_id=self.task.task_id, attempt=self.task.attempts).first()
@@ -163,7 +163,7 @@ class Timeline:
 
     @property
     def _stopped_at(self) -> datetime:
-        """When the latest attempt ended, or when the task was submitted if it has none."""
+        """The time at which the latest attempt ended, or at which the task was submitted if it has no attempt."""
         latest = self._attempts.get(self.task.attempts)
         return self.task.created_at if latest is None else latest.finished_at or self.end
 
@@ -177,7 +177,7 @@ class Timeline:
         return list(entries.order_by("audit_id"))
 
     def _run_now_rows(self, attempt: int) -> Iterator[Row]:
-        """The requests that brought this attempt forward."""
+        """Yields a row for each "Run now" request that brought this attempt forward."""
         for entry in self._run_now_entries:
             data = json.loads(entry.data or "{}")
             if data["attempt"] == attempt:
@@ -291,7 +291,10 @@ class Timeline:
         return row
 
     def _suspended_for(self, signal: Step) -> datetime | None:
-        """When the task began to wait for a signal without a timeout. Such a wait has no record of its own."""
+        """Returns when the task began to wait for a signal without a timeout, if it did.
+
+        Such a wait has no record of its own.
+        """
         attempt = self._attempts.get(signal.attempt)
         if attempt is None or attempt.state != AttemptState.WAITING or attempt.snoozed_until:
             return None
@@ -316,7 +319,10 @@ class Timeline:
         return row
 
     def _gathered_at(self, entry: Entry) -> datetime | None:
-        """When a gather ended. Large outcomes are not recorded, so without a record the children are read."""
+        """Returns when a gather ended, or None if it has not.
+
+        Large outcomes are not recorded, so without a record this reads the children.
+        """
         if entry.last is not None:
             return entry.last.done_at
         is_latest = not any(one.kind is Kind.GATHER and one.first.number > entry.first.number for one in self._entries)
@@ -328,14 +334,14 @@ class Timeline:
         return None if found["unfinished"] or finished_at > self.end else finished_at
 
     def _pending(self, kind: str, name: str, start: datetime | None, until: datetime | None = None) -> Row:
-        """A wait that has not ended, or that the end of the task interrupted."""
+        """Returns the row of a wait that has not ended, or that the end of the task interrupted."""
         if self.has_ended:
             return Row(kind, name, _("Interrupted"), "neutral", start, self.end)
         notes = [] if until is None else [_("Until %(time)s") % {"time": exact_time(until)}]
         return Row(kind, name, _("Waiting"), "waiting", start, self.end, notes=notes)
 
     def _unrecorded_waits(self) -> Iterator[Row]:
-        """The parts of the latest wait that have no step record, such as a signal wait without a timeout."""
+        """Yields rows for the parts of the latest wait that have no step record, such as an untimed signal wait."""
         wait = self._wait
         if wait is None or not (self._is_suspended or self.has_ended):
             return
@@ -363,7 +369,7 @@ class Timeline:
         return row
 
     def _current_state(self) -> Iterator[Row]:
-        """The time since the latest attempt, if no wait accounts for it."""
+        """Yields a row for the time since the latest attempt, if no wait accounts for it."""
         task = self.task
         if task.state == TaskState.UNKNOWN:
             name = _("Checking the outcome") if is_being_checked(task.task_id) else _("Waiting for an operator")
@@ -385,13 +391,16 @@ def is_retry(attempt: Attempt) -> bool:
 
 
 def _error_text(attempt: Attempt) -> str:
-    """A retry also names its exception's class, which the page shows nowhere else once the task has succeeded."""
+    """Returns the attempt's error message, after the exception's class if the attempt was retried.
+
+    Once the task has succeeded, the page shows that class nowhere else.
+    """
     code = json.loads(attempt.error or "{}", parse_int=str).get("code") if is_retry(attempt) else None
     return ": ".join(filter(None, (code, error_message(attempt.error))))
 
 
 def place(rows: Sequence[Row]) -> None:
-    """Set the bars of the rows, on an axis from their earliest to their latest time."""
+    """Sets the bars of the rows, on an axis from their earliest to their latest time."""
     if (span := _span(rows)) is None:
         return
     earliest, latest = span

@@ -1,4 +1,4 @@
-"""The page that groups UNKNOWN tasks by incident and handler, and what the task list shows of incidents."""
+"""Serves the page that groups UNKNOWN tasks by incident and handler, and describes incidents in the task list."""
 
 from collections.abc import Container, Sequence
 from itertools import islice
@@ -65,7 +65,7 @@ class _Group(NamedTuple):
 
 
 class UnknownOutcomePages(ResolveSelectionPage):
-    """Adds the unknown outcomes page to the task admin."""
+    """Serves the page of unknown outcomes. Its base class serves the page that resolves many tasks at once."""
 
     def routes(self) -> list[Route]:
         return [("unknown/", self.incidents_view, "tasks_app_unknown"), *super().routes()]

@@ -374,6 +374,15 @@ def test_the_children_of_a_killed_supervisor_finish_their_tasks_and_exit(site):
         site.wait(lambda: not is_running(pid))
 
 
+@pytest.mark.parametrize("flags", [(), ("--processes", "1")], ids=["alone", "supervised"])
+def test_a_worker_does_not_outlive_its_killed_reloader(site, flags):
+    with site.running(*APP_WORKER, "--reload", *flags) as reloader:
+        worker = site.result(site.submit("pid"))
+        reloader.kill()
+
+        assert eventually(lambda: not is_running(worker), SECONDS)
+
+
 def test_the_reloader_restarts_the_supervisor_and_its_processes(site):
     with site.running(*APP_WORKER, "--reload", "--processes", "1") as reloader:
         old = site.result(site.submit("pid"))

@@ -23,7 +23,7 @@ from orbit_sdk.worker.running.background import in_background
 from orbit_sdk.worker.supervision.burst import Burst, share_name, take_shared_name
 from orbit_sdk.worker.supervision.health import Health, serving_health
 from orbit_sdk.worker.supervision.process import SupervisedProcess, restarting_when_stuck, run_unsupervised
-from orbit_sdk.worker.supervision.reloading import run_reloading
+from orbit_sdk.worker.supervision.reloading import run_reloading, stop_with_reloader
 from orbit_sdk.worker.supervision.supervisor import ProcessOptions, Supervisor
 from orbit_sdk.worker.worker import BACKGROUND_JOIN_SECONDS, Worker
 
@@ -59,6 +59,7 @@ def worker(
         command = list(session.project.command_line())
     if reload and RELOADED not in os.environ:
         raise Exit(run_reloading(command, Path.cwd(), {RELOADED: "1"}))
+    stop_with_reloader()
     supervised = SupervisedProcess.attach(options)
     if supervised is not None:
         supervised.watch_supervisor()

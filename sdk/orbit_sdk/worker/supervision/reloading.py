@@ -3,15 +3,17 @@
 import os
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from orbit_sdk.shared.stop_signals import SIGNAL_POLL_SECONDS, stop_signals
+from orbit_sdk.shared.stop_signals import SIGNAL_POLL_SECONDS, request_stop, stop_signals
 from orbit_sdk.worker.running.system.zombies import collecting_zombies
 
 _SKIPPED = {"__pycache__", "node_modules", "site-packages"}
+_RELOADER_PID = "_ORBIT_RELOADER_PID"
 
 
 def run_reloading(command: Sequence[str], folder: Path, environ: Mapping[str, str], *, is_service: bool = False) -> int:
@@ -19,7 +21,7 @@ def run_reloading(command: Sequence[str], folder: Path, environ: Mapping[str, st
 
     A service whose code has never changed ends with its child, so that a process manager can restart it.
     """
-    code = 0
+    code, environ = 0, {**environ, _RELOADER_PID: str(os.getpid())}
     with stop_signals() as signals, collecting_zombies():
         while not signals:
             seen = fingerprint(folder)
@@ -35,6 +37,22 @@ def run_reloading(command: Sequence[str], folder: Path, environ: Mapping[str, st
                 )
                 print(f"orbit: restarting, because {reason}", file=sys.stderr)  # noqa: T201
     return code
+
+
+def stop_with_reloader() -> None:
+    """Make a child of `run_reloading` drain once its parent is gone. It starts a thread, so call it after any fork.
+
+    The child has a session of its own, so it would otherwise outlive a killed parent, and run tasks with old code.
+    """
+    pid = os.environ.pop(_RELOADER_PID, None)  # Our own children have another parent.
+
+    def watch() -> None:
+        while str(os.getppid()) == pid:
+            time.sleep(SIGNAL_POLL_SECONDS)
+        request_stop()
+
+    if pid is not None and os.name == "posix":  # On Windows, a process keeps its parent's ID.
+        threading.Thread(target=watch, name="orbit-reloader", daemon=True).start()
 
 
 def _wait(child: subprocess.Popen[bytes], folder: Path, seen: int, signals: list[int], is_service: bool) -> int:

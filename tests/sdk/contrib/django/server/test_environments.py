@@ -34,8 +34,9 @@ from tasks_app.errors import FailedPrecondition
 from tasks_app.models import Namespace
 from tests.support.databases import private_database
 from tests.support.fixtures import copy_schema
-from tests.support.sdk.node_project import SECONDS, SECRET_KEY, execute, project_on
+from tests.support.sdk.node_project import SECONDS, SECRET_KEY, Project, children_of, command_of, execute, project_on
 from tests.support.server import free_port
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.database
 BACKEND = {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend"}
@@ -277,3 +278,21 @@ def test_one_refusal_has_every_step_for_a_project_whose_database_has_moved(tmp_p
     for command in re.findall(r"`manage.py (.*?)`", refusal):
         project.manage(*command.split())
     start_and_stop("after")
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_the_worker_of_a_reloading_service_does_not_outlive_it(tmp_path):
+    with ExitStack() as stack:
+        project = Project(tmp_path, stack.enter_context(private_database("reloading")), stack)
+        copy_schema(project.database_url)
+        with (tmp_path / "settings.py").open("a") as settings:
+            settings.write("DEBUG = True\n")
+        project.manage("migrate")
+        service = project.start("service")
+        service.wait_until_ready()
+        (worker,) = set(children_of(service.process.pid)) - set(service.nodes())
+
+        service.process.kill()
+
+        assert eventually(lambda: not command_of(worker), SECONDS, describe=service.output)

@@ -41,7 +41,7 @@ from orbit_sdk.worker.running.django_project import load_checked_modules
 from orbit_sdk.worker.supervision.burst import PATIENCE_SECONDS, share_name, take_shared_name
 from orbit_sdk.worker.supervision.health import Health, serving_health
 from orbit_sdk.worker.supervision.process import SupervisedProcess, restarting_when_stuck, run_unsupervised
-from orbit_sdk.worker.supervision.reloading import run_reloading
+from orbit_sdk.worker.supervision.reloading import run_reloading, stop_with_reloader
 from orbit_sdk.worker.supervision.supervisor import ProcessOptions, Supervisor
 from orbit_sdk.worker.worker import DEFAULT_CONCURRENCY, DEFAULT_DRAIN_SECONDS, ExtensibleWorker
 
@@ -123,6 +123,7 @@ class Command(BaseCommand):
             if notice := patching_notice():
                 self._warn(notice)
             guard_connections()
+            stop_with_reloader()
             yield libraries
 
     @contextmanager

@@ -64,7 +64,7 @@ def write_shop(folder):
     append(folder / "__init__.py")
     append(folder / "models.py", MODELS)
     append(folder / "tasks.py", imports("def import_orders"), tags("def pack"), export, "export_one = print")
-    append(folder / "views.py", views, "from shop.tasks import export", tags("def my_jobs"))
+    append(folder / "views.py", views, tags("def my_jobs"))
     append(folder / "templates/shop/import.html", imports("<progress"))
     append(folder / "templates/shop/my_jobs.html", tags("<ul>"))
 

@@ -7,17 +7,21 @@ import subprocess
 import sys
 import traceback
 import unittest
-from contextlib import redirect_stdout, suppress
+from contextlib import nullcontext, redirect_stdout, suppress
 from datetime import timedelta
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import mail
 import shop
 from django.conf import settings
+from django.contrib.auth.models import AnonymousUser
 from django.core import mail as django_mail
 from django.core.files.base import ContentFile
 from django.core.files.storage import default_storage
+from django.core.handlers.base import BaseHandler
+from django.db import connection, transaction
+from django.http import Http404
 from django.template import Context, Engine
 from django.test import RequestFactory, override_settings
 from django.utils import timezone, translation
@@ -35,15 +39,18 @@ from reader import (
     wait_for_outbox,
     worker_lines,
 )
-from shop import tasks
-from shop.models import Account, Export
+from shop import tasks, views
+from shop.models import Account, Export, Order
 
-from orbit_sdk import StartRate, SubmitTask
+from orbit_sdk import Fail, StartRate, SubmitTask, Unknown
 from orbit_sdk.testing import orbit_in_memory
+from orbit_sdk.worker.outcomes import Died
 from tests.guides import examples
 from tests.support.waiting import eventually
 
 TOMORROW = timezone.now() + timedelta(days=1)
+PRUNED_ID = "0" * 32
+check = unittest.TestCase()
 
 
 def main(pages):
@@ -78,6 +85,26 @@ def passes(test_case):
         done = unittest.defaultTestLoader.loadTestsFromTestCase(test_case).run(unittest.TestResult())
     assert done.testsRun
     equal(done.errors + done.failures, [])
+
+
+def request_of(user_id, **data):
+    request = RequestFactory().post("/", data)
+    request.user = SimpleNamespace(pk=user_id, is_authenticated=True, has_perms=lambda names: True)
+    return request
+
+
+def check_retry_after(task, method, *args):
+    """An empty header holds the queue for 30 seconds. A malformed one uses an attempt, and holds nothing."""
+    for header, is_held in (("", True), ("soon", False)):
+        refused = Mock(status_code=429, headers={"Retry-After": header})
+        requests = SimpleNamespace(**{method: Mock(return_value=refused)})
+        with as_in_a_test_case(), orbit_in_memory() as memory, patch.dict(task.func.__globals__, requests=requests):
+            result = task.enqueue(*args)
+            memory.run_pending()
+            result.refresh()
+            held_until = memory.get_queue(memory.get_task(result.id).queue_id).held_until
+            errors = [error.exception_class.__name__ for error in result.errors]
+            equal((held_until is not None, errors), (is_held, [] if is_held else ["ConfigError"]))
 
 
 def atomic_tasks(page):
@@ -125,6 +152,9 @@ def defining_tasks(page):
     equal(page.run("transaction.atomic"), "SUCCESSFUL\n")
     equal(ended(tasks.check_link.enqueue("https://shop.example")).result, 204)
     equal(ended(tasks.invoice.enqueue(99)).resource_key, "order-99")
+    options = {"sequence_key": lambda ids: f"export:{ids[0]}", "tags": lambda ids: f"first:{ids[0]}"}
+    keyed = ended(tasks.export.using(**options).enqueue([3]))  # The task takes a context.
+    equal((keyed.sequence_key, list(keyed.tags)), ("export:3", ["first:3"]))
     ended(tasks.confirm_all.enqueue([page["order"].pk]))
     equal(worker_lines("Total:", 2), "Total: 50\n" * 2)
     page.run("TaskContext", since="invoice.enqueue", invoice=tasks.typed.invoice)
@@ -193,6 +223,7 @@ def queues_and_limits(page):
     equal(ended(waiting).queue_id, orbit.get_queue("mail").queue_id)
     orbit_cli("queue", "create", "mail", "--backend", "strict")  # No worker serves it there.
     contains(page.command("queue delete", "--backend", "strict"), "is deleted")
+    check_retry_after(tasks.push_contact, "put", 1, "a@example.com")
 
 
 def results(page):
@@ -203,19 +234,33 @@ def results(page):
     equal(page.run("result.refusals"), "")
     page.run("enqueue_many", subscribers=[page["order"]])
     ended(*page["results"])
+    page.run("def export_status")
     page.run("def export_now")
     equal(json.loads(asyncio.run(page["export_now"](None)).content), {"status": "SUCCESSFUL"})
-    ended(export := tasks.export.enqueue([4]))
+    ended(export := tasks.export.using(tags="user:5").enqueue([4]))
     finished = {"finished": True, "percent": 100, "message": "1 of 1"}
-    eventually(lambda: json.loads(tasks.export_status(None, export.id).content) == finished, SECONDS)
+    eventually(lambda: json.loads(views.export_status(request_of(5), export.id).content) == finished, SECONDS)
+    for user_id, result_id in ((6, export.id), (5, "missing"), (5, PRUNED_ID), (5, page["result"].id)):
+        check.assertRaises(Http404, views.export_status, request_of(user_id), result_id)
+    anonymous = request_of(None)
+    anonymous.user = AnonymousUser()
+    with override_settings(ROOT_URLCONF="shop.views", ALLOWED_HOSTS=["testserver"]):
+        equal(views.export_status(anonymous, export.id).status_code, 302)
+    with as_in_a_test_case(), orbit_in_memory() as memory:
+        interrupted = tasks.export.using(tags="user:5").enqueue([4])
+        with patch.object(tasks, "export_one", side_effect=[Died, None]) as export_one:
+            for _ in range(2):
+                memory.run_pending()
+                memory.advance(60)
+        equal(export_one.call_count, 2)
+        equal(json.loads(views.export_status(request_of(5), interrupted.id).content), finished)
 
 
 def tags(page):
     page.run("def my_jobs")
     template = Engine().from_string(page.guide.code("<ul>"))
     page.names.update(redirect=str, render=lambda request, template, context: context["jobs"])
-    request = RequestFactory().post("/", {"id": [1, 2]})
-    request.user = SimpleNamespace(pk=7, is_authenticated=True)
+    request = request_of(7, id=[1, 2])
     page["start_export"](request)
     (job,) = page["my_jobs"](request)
     equal((job.args, job.tags), ([["1", "2"]], ("user:7",)))
@@ -227,6 +272,11 @@ def tags(page):
     contains(template.render(Context({"jobs": page["my_jobs"](request)})), "Canceled")
     replay = orbit.replay_task("my-jobs", original.task_id)
     equal([one.metadata["task_id"] for one in page["my_jobs"](request)], [replay.task_id, sent(job).task_id])
+    with as_in_a_test_case(), orbit_in_memory() as memory, patch.object(tasks, "export_one", side_effect=Unknown("?")):
+        page["start_export"](request_of(8, id=1))
+        memory.run_pending()
+        shown = template.render(Context({"jobs": page["my_jobs"](request_of(8))}))
+        equal(("Interrupted" in shown, "Running" in shown), (True, False))
     packing = delayed(tasks.pack, page["order"].pk)
     page.run("cancel_all")
     ended(packing, "CANCELED")
@@ -238,6 +288,9 @@ def sequences(page):
         event = {"id": number, "type": "paid", "customer": 7, "delivery": delivery}
         equal(page["provider_webhook"](RequestFactory().post("/", event, "application/json")).status_code, 204)
     equal(worker_lines("applying", 3), "applying 1 paid\napplying 2 paid\napplying 3 paid\n")
+    for invalid in ("a b", "é"):
+        request = RequestFactory().post("/", event | {"id": invalid}, "application/json")
+        check.assertRaisesRegex(Exception, "ASCII", page["provider_webhook"], request)
     equal(ended(tasks.post_message.enqueue(1, "Hello")).sequence_on_failure, "continue")
 
 
@@ -254,6 +307,15 @@ def imports(page):
     worker_lines("501 orders were imported")
     template = Engine().from_string(page.guide.code("<progress"))
     contains(template.render(Context({"result": result, "parts": result.child_counts()})), "2 of 2 parts")
+    with as_in_a_test_case(), orbit_in_memory() as memory:
+        tasks.import_orders.enqueue(name, "ada@example.com")
+        with patch.object(Order, "save", side_effect=[Fail("BROKEN", "a bad row"), *[None] * 500]):
+            memory.run_pending()
+        for handler in ("shop.tasks.import_part", "shop.tasks.import_orders"):  # The clock does not move.
+            (failed,) = memory.list_tasks(handler=handler, states=["FAILED"])
+            replay = memory.replay_task(handler, failed.task_id)
+            memory.run_pending()
+            equal(memory.get_task(replay.task_id).state, "SUCCEEDED")
     page.guide.code("def show_import")  # The views need a login. tests/browser/test_recipes.py runs them.
 
 
@@ -272,6 +334,7 @@ def retries(page):
     held_until = orbit.get_queue(task.queue_id).held_until
     orbit.lift_hold(task.queue_id)
     equal(held_until, task.available_at)
+    check_retry_after(guide.fetch_rates, "get", "EUR")
 
 
 def schedules(page):
@@ -299,10 +362,18 @@ def sensitive_tasks(page):
 
 def steps(page):
     page.run("def fulfil(context", since="result_id =")
+    page.run("Your approval was sent")
+    contains(page["message"], "was sent")
     done = ended(tasks.fulfil.get_result(page["result_id"]))
     equal(done.result, {"payment": "paid", "labels": ["label 1", "label 2"], "decision": "approved", "by": "ada"})
-    page.run("def fulfil(context", since="# Later", result_id=ended(tasks.load.enqueue(1)).task_id, fulfil=tasks.load)
-    contains(page["message"], "no longer")
+    attempts = tasks.fulfil.get_result(page["result_id"]).attempts
+    assert attempts > 1, done
+    equal(done.retry["max_attempts"], 3 + attempts - 1)
+    for result_id in (page["result_id"], PRUNED_ID):
+        for block in (nullcontext(), transaction.atomic()):
+            with block:
+                page.run("Your approval was sent", result_id=result_id)
+            contains(page["message"], "no longer")
     equal(ended(tasks.load.enqueue(1)).result, [1, 2])
     equal(ended(tasks.pay.enqueue(tasks.ORDER_WITH_BAD_CARD)).result, "wallet")
     unknown = ended(tasks.fulfil.enqueue(tasks.ORDER_WITHOUT_ANSWER), "UNKNOWN")
@@ -313,6 +384,11 @@ def steps(page):
 
 
 def testing(page):
+    with as_in_a_test_case(), orbit_in_memory() as memory, check.assertLogs() as logs:
+        retried = tasks.apply_event.enqueue(7, {})
+        memory.run_pending()
+        equal(memory.get_task(retried.id).state, "SCHEDULED")
+    contains("".join(logs.output), "Traceback")
     with as_in_a_test_case():
         page.run("list_halted_sequences", orbit_in_memory=orbit_in_memory)
     with as_in_a_test_case():
@@ -364,7 +440,33 @@ def webhooks(page):
     page["notify_operator"].assert_called_once_with("1")
 
 
+def answer(order, button):
+    """The status of the approval view's response in a project with `ATOMIC_REQUESTS`."""
+    with patch.dict(connection.settings_dict, ATOMIC_REQUESTS=True):
+        view = BaseHandler().make_view_atomic(views.answer_approval)
+    return view(request_of(1, **{button: "yes"}), order.pk).status_code
+
+
+def check_approval(order):
+    equal([answer(one, "approve") for one in (order, Order.objects.create(result_id=PRUNED_ID))], [409, 409])
+    with paused("default"):
+        views.start_approval(order, "manager@example.com")
+        wait_for_outbox()
+        equal([answer(order, button) for button in ("approve", "approve", "reject")], [200, 200, 409])
+    ended(tasks.request_approval.get_result(order.result_id))
+    equal(answer(order, "reject"), 409)
+    order.refresh_from_db()
+    equal(order.status, "approved")
+    with as_in_a_test_case(), orbit_in_memory() as memory:
+        views.start_approval(order, "manager@example.com")
+        memory.run_pending()
+        equal([answer(order, "approve"), answer(order, "reject")], [200, 409])
+        memory.run_pending()
+        equal(answer(order, "reject"), 409)
+
+
 def workflow_patterns(page):
+    check_approval(page["order"])
     equal(ended(tasks.book.enqueue(1, "Hotel A")).result, {"booked": False})
     (undecided := tasks.decide.enqueue("Hotel B")).signal("decision", "withdrawn")
     equal(ended(undecided).result, {"booked": False})

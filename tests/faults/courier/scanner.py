@@ -27,7 +27,8 @@ from tests.support.api import Api, task_request
 ROUTES = 16  # sequence keys; few, so that scanners meet
 PAUSE_SECONDS = 0.3, 1.5
 BACKLOG_MAX = 60  # outbox entries and waiting tasks; more would delay the old server's visits
-FATES = 20 * ["arrives"] + 6 * ["stumbles"] + 2 * ["expires"] + ["raises", "vanishes"]
+# Most scans meet a mishap, because only a few hundred run in ten minutes of faults.
+FATES = 8 * ["arrives"] + 6 * ["stumbles", "needs a replay"] + 4 * ["expires"] + ["raises", "vanishes"]
 
 
 class Scan(NamedTuple):

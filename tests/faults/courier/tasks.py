@@ -63,6 +63,8 @@ def _meet(context: Any, fate: str) -> None:
             raise RuntimeError("nobody is at home")
         case "stumbles" if random.random() < 0.7:
             raise RuntimeError("the label is unreadable")
+        case "needs a replay" if not _is_replay(context):
+            raise RuntimeError("the scanner is broken")
         case "dies":
             os.kill(os.getpid(), signal.SIGKILL)
         case "vanishes":
@@ -75,6 +77,10 @@ def _meet(context: Any, fate: str) -> None:
             raise _snooze(context, HOLD_SECONDS, "queue")
         case "holds its key" if context.attempt == 1:
             raise _snooze(context, HOLD_SECONDS, "fairness_key")
+
+
+def _is_replay(context: Any) -> bool:
+    return scan.get_backend().client.get_task(context.task.task_id).replayed_from is not None
 
 
 def _snooze(context: Any, seconds: float, hold: Literal["queue", "fairness_key"] | None = None) -> Snooze:

@@ -5,7 +5,10 @@ from unittest.mock import sentinel
 import pytest
 
 from tasks_app.domain.tasks.claims.values import ClaimOutcome, EmptyReason
+from tasks_app.runtime.overload import Load
 from workers_app.claiming.races import Races
+from workers_app.hint_relay import HintRelay
+from workers_app.hub import WorkersHub
 
 WON, LOST = ClaimOutcome((sentinel.offer,)), ClaimOutcome((), EmptyReason.NO_WORK)
 
@@ -42,3 +45,17 @@ def test_one_workers_races_do_not_delay_the_tasks_of_another():
     races.unregister("other")
     races.note("other", WON, expected_work=True)
     assert polls_in_60_ticks(races) == 12
+
+
+@pytest.mark.parametrize(
+    ("is_busy", "awaited", "polls"), [(True, None, 12), (True, "task", 60), (True, "events", 60), (False, None, 60)]
+)
+def test_the_hub_skips_polls_only_if_it_is_busy_and_no_client_waits(monkeypatch, is_busy, awaited, polls):
+    monkeypatch.setattr("workers_app.telemetry._pools", [])
+    relay = HintRelay()
+    relay.polled_ids = lambda kind: ["an id"] if kind == awaited else []
+    hub = WorkersHub(node_id="here", relay=relay, admit_claim=lambda _, then: then(), load=Load())
+    hub.dispatcher.races = after(*[LOST] * 10)
+    hub._tail.is_busy = is_busy
+
+    assert sum(hub._take_poll() for _ in range(60)) == polls

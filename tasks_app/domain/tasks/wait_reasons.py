@@ -150,7 +150,7 @@ def explain(task_id: str) -> Waiting | None:
 
 def _by_sequence(namespace_id: str, key: str) -> Waiting | None:
     sequence = TaskSequence.objects.filter(pk=sequences.sequence_id(namespace_id, key))
-    head = Task.objects.filter(pk=Subquery(sequence.values("head_id"))).values_list("pk", "state").first()
+    head = Task.objects.filter(pk=Subquery(sequence.values("head_id")[:1])).values_list("pk", "state").first()
     if head is None:
         return None
     head_id, state = head

@@ -56,7 +56,7 @@ class Controller(CeleryWorker):
     """The sender of `worker_init`, and the parent of the worker's bootsteps. Raises ConfigError."""
 
     Blueprint = Bootsteps
-    app_path: str | None = None  # the value of `celery --app`
+    app_path: str | Celery | None = None  # the value of `celery --app`, which older versions replace with the app
     has_celery_defaults = False  # See `Identity`.
     heartbeat_seconds = 5.0
 

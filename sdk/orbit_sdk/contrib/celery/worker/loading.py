@@ -43,7 +43,7 @@ def set_up(index: int, kind: str = "Fork") -> None:
     add_finalizer(shut_down)
 
 
-def set_up_spawned(worker: Identity, app_path: str | None, modules: Iterable[str], index: int) -> None:
+def set_up_spawned(worker: Identity, app_path: str | Celery | None, modules: Iterable[str], index: int) -> None:
     """As in Celery, the signals of the worker's startup are not sent again."""
     this_process.identity = worker
     this_process.app = find_app(app_path) if app_path else None

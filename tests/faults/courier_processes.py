@@ -25,6 +25,7 @@ WATCH_SECONDS = 0.25
 SEQUENCE_ROWS = "SELECT COUNT(*) + (SELECT COUNT(*) FROM orbit_sequence_place) FROM orbit_sequence"
 FROZEN_SECONDS = 6.0, 14.0  # longer than a lease
 CALM_SECONDS = 6.0  # before each fault, so that a killed worker has started again
+FAILURE_SECONDS = 15.0  # to wait for a commit that calls `on_failure`
 IDLE_SECONDS_MAX = 240  # Faults continue meanwhile, so the run's patience does not apply.
 
 
@@ -53,7 +54,9 @@ class Courier(Project):
         return {
             "on_failure's worker killed": partial(inject, self._kill_worker),
             "on_failure's worker frozen": partial(inject, self._freeze_worker),
-            "on_failure's COMMIT unanswered": partial(inject, partial(self._lose_commits, [b"tasks.notify"])),
+            "on_failure's COMMIT unanswered": partial(
+                inject, partial(self._lose_commits, [b"tasks.notify"], seconds=FAILURE_SECONDS)
+            ),
             "sequences' relay frozen": partial(inject, lambda dice: freeze(self.processes["courier-relay"].pid, dice)),
             "sequences' COMMIT unanswered": partial(inject, partial(self._lose_commits, [b"tasks.scan", b"SENT"])),
         }

@@ -69,14 +69,14 @@ class Project:
             time.sleep(dice.uniform(0, 1))
 
     def _lose_commits(
-        self, statements: Sequence[bytes], dice: random.Random, proxy: DatabaseProxy | None = None
+        self, statements: Sequence[bytes], dice: random.Random, proxy: DatabaseProxy | None = None, seconds: float = 5
     ) -> int:
         """Never in silence: a web process would wait for the answer forever."""
         proxy = proxy or self._proxy
         assert proxy is not None
         loss = Loss(dice.choice(list(When)), dice.choice([How.CLOSE, How.RESET]))
         saying = dice.choice(statements)
-        return lose_commits(proxy, loss, times=dice.randint(1, 3), saying=saying, autocommit=True)
+        return lose_commits(proxy, loss, times=dice.randint(1, 3), seconds=seconds, saying=saying, autocommit=True)
 
     def _start(self, name: str) -> None:
         url, arguments = self._commands[name]

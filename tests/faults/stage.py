@@ -45,6 +45,7 @@ from tests.support.waiting import eventually
 FULL_SECONDS = 1.0, 6.0
 PAUSE_SECONDS = 2.0  # at most, between two faults of a series
 PROGRESS_SECONDS = 60.0
+OVERTIME_POLL_SECONDS = 10
 PROCESSES = "processes"  # the series whose faults take long to come back from
 LOST = "answer of COMMIT lost"
 DATABASES: dict[str, Callable[[], contextlib.AbstractContextManager[DatabaseServer]]] = {
@@ -149,6 +150,10 @@ class Stage(abc.ABC):
     def missing(self, kinds: Sequence[str]) -> list[str] | None:
         """What the run has too little of so far, given the kinds of faults in it; None if only time ends it."""
 
+    def has_met_rare_cases(self) -> bool:
+        """Whether the cases of the load that a run can wait for have occurred often enough."""
+        return True
+
     @abc.abstractmethod
     def rest(self) -> None:
         """Stops the clients and waits until all accepted work has ended."""
@@ -165,7 +170,8 @@ class Stage(abc.ABC):
         """Injects faults until nothing is `missing`, for `seconds` at most; then lets all work end, and audits it.
 
         `only`: an expression that selects faults by name. `pause`: seconds at most between two faults of processes.
-        `hits_min`: how often each kind of fault must have hit in the end.
+        `hits_min`: how often each kind of fault must have hit in the end. For that and for rare cases, a run that only
+        time ends can take half as long again.
         """
         series = {
             name: {kind: act for kind, act in faults.items() if re.search(only, kind)}
@@ -186,7 +192,7 @@ class Stage(abc.ABC):
                 for name, faults in series.items()
                 if faults
             ]
-            self._await_enough(seconds, kinds)
+            self._await_enough(seconds, kinds, hits_min)
             self.stopped.set()
             result.broken += [f"an injection failed: {error!r}" for one in injections if (error := one.exception())]
             begin = time.monotonic()
@@ -198,7 +204,7 @@ class Stage(abc.ABC):
         result.broken += [f"only {hits} x {kind}" for kind in kinds if (hits := result.hits[kind]) < hits_min]
         return result
 
-    def _await_enough(self, seconds: float, kinds: Sequence[str]) -> None:
+    def _await_enough(self, seconds: float, kinds: Sequence[str], hits_min: int) -> None:
         end = time.monotonic() + seconds
         report_at = time.monotonic() + PROGRESS_SECONDS
         try:
@@ -207,10 +213,21 @@ class Stage(abc.ABC):
                     print(f"{left / 60:.0f} minutes left: {'; '.join(missing[:4])}", file=sys.stderr, flush=True)
                     report_at += PROGRESS_SECONDS
                 time.sleep(min(left, self.poll_seconds))
+            if missing is None and hits_min:
+                self._await_rare_cases(seconds / 2, kinds, hits_min)
         except KeyboardInterrupt:
             self.result.lines.append("ended early, by hand")
         else:
             self.result.broken += missing or []
+
+    def _await_rare_cases(self, seconds: float, kinds: Sequence[str], hits_min: int) -> None:
+        """How often the slowest faults and the rarest cases occur depends on chance and on the machine."""
+        begin = time.monotonic()
+        while time.monotonic() - begin < seconds:
+            if all(self.result.hits[kind] >= hits_min for kind in kinds) and self.has_met_rare_cases():
+                break
+            time.sleep(OVERTIME_POLL_SECONDS)
+        self.result.lines.append(f"continued for {time.monotonic() - begin:.0f} s to meet rare faults and cases")
 
     # -- faults
 
@@ -382,12 +399,12 @@ class WallClock:
         self._file.write_text(f"{hours:+}h")
 
 
-def lose_commits(proxy: DatabaseProxy, loss: Loss, *, times: int, **which: Any) -> int:
-    """Loses the answers of up to `times` commits within five seconds, and returns how many it was."""
+def lose_commits(proxy: DatabaseProxy, loss: Loss, *, times: int, seconds: float = 5, **which: Any) -> int:
+    """Loses the answers of up to `times` commits within `seconds`, and returns how many it was."""
     before = proxy.losses
     proxy.lose(loss, times=times, **which)
     with contextlib.suppress(AssertionError):
-        eventually(lambda: proxy.losses - before >= times, 5)
+        eventually(lambda: proxy.losses - before >= times, seconds)
     proxy.policy = None
     return proxy.losses - before
 
@@ -408,7 +425,7 @@ def argument_parser(
 ) -> argparse.ArgumentParser:
     """The options that every long run has, with its defaults."""
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--minutes", type=float, default=minutes, help="at most")
+    parser.add_argument("--minutes", type=float, default=minutes, help="of faults; more if a case is still rare")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--only", default="", help="an expression: of the faults, those whose names match")
     parser.add_argument("--pause", type=float, default=pause, help="seconds at most between two faults of processes")

@@ -44,6 +44,7 @@ from tests.faults.auditor import (
     Books,
     Database,
     History,
+    Report,
     audit,
     audit_rows,
     decided_by,
@@ -461,6 +462,16 @@ class Torture(Stage):
             return [f"nobody could count: {error}"]
         return celery_too_rare(audit_celery(evidence).counts, tasks=self.tasks, at_least=self.cases_min)
 
+    def has_met_rare_cases(self) -> bool:
+        if not self.courier:
+            return True
+        paths = [self.folder / f"{name}.history" for name in self.courier.processes]
+        try:
+            counts = self._audit_sequences(self.courier, History.read(paths)).counts
+        except outage_errors():
+            return False
+        return not too_rare(counts, SEQUENCES_MIN, tasks=self.tasks, at_least=self.cases_min)
+
     # -- the end
 
     def rest(self) -> None:
@@ -657,10 +668,15 @@ class Torture(Stage):
         self.result.broken += failures.faults + snoozes.faults
         self.result.broken += too_rare(counts, COURIER_MIN, tasks=self.tasks, at_least=self.cases_min)
 
-    def _judge_sequences(self, courier: Courier, history: list[dict[str, Any]]) -> None:
+    def _audit_sequences(self, courier: Courier, history: list[dict[str, Any]]) -> Report:
         with self.database() as database, courier.database() as project:
             report = audit_sequences(read_calls(history), read_tasks(database, history))
-            counts = report.counts + count_refusals(project, history) + Counter({LOOKS: courier.operator.looks})
+            report.counts.update(count_refusals(project, history) + Counter({LOOKS: courier.operator.looks}))
+        return report
+
+    def _judge_sequences(self, courier: Courier, history: list[dict[str, Any]]) -> None:
+        report = self._audit_sequences(courier, history)
+        counts = report.counts
         self.result.lines += [f"{case}: {count:,}" for case, count in sorted(counts.items())]
         self.result.broken += report.faults + too_rare(counts, SEQUENCES_MIN, tasks=self.tasks, at_least=self.cases_min)
 

@@ -30,7 +30,7 @@ def test_check_reports_more_queues_than_a_worker_can_serve():
     queues = [f"queue-{number}" for number in range(HELLO_QUEUES_MAX + 1)]
 
     with override_settings(TASKS={"default": {"BACKEND": BACKEND, "QUEUES": queues}}):
-        messages = [found.msg for found in run_checks() if found.id == "orbit_sdk.W010"]
+        messages = [found.msg for found in run_checks(databases=[]) if found.id == "orbit_sdk.W010"]
 
     assert len(messages) == 1 and f"the limit per worker is {HELLO_QUEUES_MAX}" in messages[0]
 

@@ -14,7 +14,7 @@ def check(settings, monkeypatch):
 
     def messages(limits):
         settings.TASKS = settings_of(QUEUE_LIMITS=limits)
-        return {one.id: one.msg for one in run_checks() if "QUEUE_LIMITS" in one.msg}
+        return {one.id: one.msg for one in run_checks(databases=[]) if "QUEUE_LIMITS" in one.msg}
 
     return messages
 
@@ -51,4 +51,4 @@ def test_an_option_outside_options_gets_a_warning(settings, monkeypatch, name):
     monkeypatch.setattr(OrbitBackend, "known_tasks", {})
     settings.TASKS = {"default": settings_of()["default"] | {name: {}}}
 
-    assert f"TASKS['default']: {name} has no effect outside OPTIONS." in [one.msg for one in run_checks()]
+    assert f"TASKS['default']: {name} has no effect outside OPTIONS." in [one.msg for one in run_checks(databases=[])]

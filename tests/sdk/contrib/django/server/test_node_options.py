@@ -31,7 +31,7 @@ def check(settings, node, **options) -> dict[str, str]:
     settings.TASKS = {
         "default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "OPTIONS": {"NODE": node, **options}}
     }
-    return {found.id.removeprefix("orbit_sdk."): found.msg for found in run_checks() if "NODE" in found.msg}
+    return {found.id.removeprefix("orbit_sdk."): found.msg for found in run_checks(databases=[]) if "NODE" in found.msg}
 
 
 @pytest.mark.parametrize("node", [None, DATABASE, {"URL": "https://orbit.example.com"}])

@@ -50,7 +50,7 @@ def node(tmp_path, settings, monkeypatch):
 
 
 def findings():
-    return [found.id for found in run_checks() if "NODE" in found.msg]
+    return [found.id for found in run_checks(databases=[]) if "NODE" in found.msg]
 
 
 @pytest.mark.parametrize(

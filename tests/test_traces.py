@@ -14,6 +14,7 @@ from tasks_app.release import VERSION
 from tests.support.api import Api, task_request
 from tests.support.fixtures import RunningOrbit
 from tests.support.python import run_python
+from tests.support.receiver import complete_body
 from tests.support.server import ROOT, orbit_environ
 from tests.support.waiting import eventually
 
@@ -52,7 +53,8 @@ class Receiver:
             def do_POST(self) -> None:
                 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 
-                body = self.rfile.read(int(self.headers["Content-Length"]))
+                if (body := complete_body(self)) is None:
+                    return
                 receiver.bodies.append(body)
                 for resource in ExportTraceServiceRequest.FromString(body).resource_spans:
                     receiver.resources.append(attributes(resource.resource))

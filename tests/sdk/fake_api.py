@@ -12,6 +12,7 @@ from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
 from orbit_sdk import SubmitTask
+from tests.support.receiver import complete_body
 
 QUEUE = "1" * 32
 TASK = "2" * 32
@@ -52,7 +53,8 @@ class _Handler(BaseHTTPRequestHandler):
 
     def handle_any(self) -> None:
         url, headers = urlsplit(self.path), {name.lower(): value for name, value in self.headers.items()}
-        body = self.rfile.read(int(headers.get("content-length", 0)))
+        if (body := complete_body(self)) is None:
+            return
         query = parse_qsl(url.query, keep_blank_values=True)
         reply = self.server.answer(Seen(self.command, url.path, query, headers, body))
         if reply is None:

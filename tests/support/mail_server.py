@@ -58,7 +58,9 @@ class _Session(socketserver.StreamRequestHandler):
             case "DATA":
                 self._reply("354 go on")
                 data = b""
-                while (line := self.rfile.readline()) not in (b".\r\n", b""):
+                while (line := self.rfile.readline()) != b".\r\n":
+                    if not line:  # The sender went away in mid-message.
+                        return
                     data += line.removeprefix(b".")
                 self.server.got.append(email.message_from_bytes(data, policy=email.policy.default))
                 self._reply("250 queued")

@@ -17,6 +17,13 @@ class Received:
         return json.loads(self.body)
 
 
+def complete_body(request: BaseHTTPRequestHandler) -> bytes | None:
+    """None if the sender went away before it had sent the whole body, as a killed process can."""
+    length = int(request.headers.get("Content-Length", 0))
+    body = request.rfile.read(length)
+    return body if len(body) == length else None
+
+
 class Receiver:
     """`answers`: the next statuses; then 204. While `is_silent` is set, nobody gets an answer."""
 
@@ -30,7 +37,8 @@ class Receiver:
 
         class Handler(BaseHTTPRequestHandler):
             def do_POST(self) -> None:
-                body = self.rfile.read(int(self.headers["Content-Length"]))
+                if (body := complete_body(self)) is None:
+                    return
                 receiver.got.append(Received({name.lower(): value for name, value in self.headers.items()}, body))
                 if receiver.is_silent:
                     receiver._goes.wait(60)

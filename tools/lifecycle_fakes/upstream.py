@@ -93,7 +93,10 @@ class _Handler(BaseHTTPRequestHandler):
     upstream: FakeUpstream
 
     def do_GET(self) -> None:
-        body = json.loads(self.rfile.read(int(self.headers.get("Content-Length", 0))) or b"{}")
+        length = int(self.headers.get("Content-Length", 0))
+        if len(content := self.rfile.read(length)) < length:  # The sender was killed in mid-request.
+            return
+        body = json.loads(content or b"{}")
         token = self.upstream.token
         match [self.command, *self.path.strip("/").split("/")]:
             case ["GET", "control"]:

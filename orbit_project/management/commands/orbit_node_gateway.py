@@ -5,7 +5,7 @@ import asyncio
 from typing import Any
 
 from django.conf import settings
-from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.core.management.base import CommandError, CommandParser
 
 from lifecycle_app.domain.ownership import Owner
 from lifecycle_app.limits import NODE_CONNECTIONS_MAX
@@ -16,12 +16,14 @@ from orbit_project.config.setting_values import Address, parse_address
 from orbit_project.serving.sockets.file_descriptors import connections_allowed
 from tasks_app.databases.pool import pooling
 from tasks_app.domain.upkeep.copies import CopyGuard
+from tasks_app.management import arguments
+from tasks_app.management.base import ServerCommand
 from tasks_app.runtime import watchdog
 from tasks_app.runtime.first_start import first_start
 from tasks_app.shared.stop_signals import on_stop_signal
 
 
-class Command(BaseCommand):
+class Command(ServerCommand):
     help = "Serve storage nodes over TCP: reports, commands, recovery and notifications, without the HTTP API."
     requires_migrations_checks = True
 
@@ -33,6 +35,10 @@ class Command(BaseCommand):
             metavar="HOST:PORT",
             help="address to listen on for storage nodes (default: ORBIT_NODE_ADDR)",
         )
+
+    def check_migrations(self) -> None:
+        with arguments.as_command_errors():
+            super().check_migrations()
 
     def handle(self, *args: Any, bind: Address | None, **options: Any) -> None:
         if bind is None:

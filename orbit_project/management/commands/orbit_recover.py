@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from django.conf import settings
-from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.core.management.base import CommandError, CommandParser
 from django.db import Error as DatabaseError
 from django.db import connection
 from django.db.migrations.executor import MigrationExecutor
@@ -23,6 +23,7 @@ from tasks_app.domain.tenants.project_outboxes import ProjectOutbox, objection_t
 from tasks_app.domain.upkeep.copies import CopyGuard
 from tasks_app.instants import format_rfc3339, from_datetime, parse_rfc3339
 from tasks_app.management import arguments
+from tasks_app.management.base import ServerCommand
 from tasks_app.models import Attempt, Namespace
 from tasks_app.models.nodes import DatabaseIdentity
 from tasks_app.shared.fingerprints import OUTBOX_VARIABLE
@@ -45,7 +46,7 @@ Orbit cannot know what else happened after the backup. Check these:
 """
 
 
-class Command(BaseCommand):
+class Command(ServerCommand):
     help = "After a restore, pause all queues, recover lost tasks, and make those that must not run twice UNKNOWN."
 
     def add_arguments(self, parser: CommandParser) -> None:

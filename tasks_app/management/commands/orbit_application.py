@@ -2,18 +2,19 @@
 
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandParser
+from django.core.management.base import CommandParser
 
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.tenants import applications
 from tasks_app.domain.tenants.applications import APPLICATION_QUOTAS, limit_text
 from tasks_app.management import arguments, tables
+from tasks_app.management.base import ServerCommand
 
 ACTOR = audit.command("orbit_application")
 
 
-class Command(BaseCommand):
+class Command(ServerCommand):
     help = "Show or set the quotas of an application."
 
     def add_arguments(self, parser: CommandParser) -> None:

@@ -4,12 +4,13 @@ from pathlib import Path
 from typing import Any
 
 from django.contrib.auth.models import User
-from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.core.management.base import CommandError, CommandParser
 
 from tasks_app.domain import audit
 from tasks_app.domain.tenants.applications import APPLICATION_QUOTAS
 from tasks_app.domain.tenants.bootstrap import BootstrapRequest, Superuser, bootstrap
 from tasks_app.management import arguments
+from tasks_app.management.base import ServerCommand
 from tasks_app.management.credential_files import write_credential_file
 from tasks_app.management.password_files import read_password
 from tasks_app.states import Action, Policy
@@ -20,7 +21,7 @@ NAMESPACE_SETTINGS = ("environment", "policy", "default_priority", "resource_lim
 USERNAME_LENGTH_MAX = 150  # of Django's user model
 
 
-class Command(BaseCommand):
+class Command(ServerCommand):
     help = (
         "Create an application, a namespace and its queues if they do not exist, and write a new credential "
         "to a file that only its owner can read. If the application or namespace exists and an option differs "

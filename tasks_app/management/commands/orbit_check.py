@@ -4,7 +4,7 @@ import json
 import time
 from typing import Any, Final
 
-from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.core.management.base import CommandError, CommandParser
 from django.db import connection
 
 from tasks_app.databases.backend import backend_of
@@ -12,6 +12,7 @@ from tasks_app.domain import audit
 from tasks_app.domain.upkeep import checks, row_checks
 from tasks_app.domain.upkeep.checks import Finding
 from tasks_app.management import arguments
+from tasks_app.management.base import ServerCommand
 
 ACTOR = audit.command("orbit_check")
 SHOWN_MAX: Final = 50  # findings per check; one bug causes many
@@ -19,7 +20,7 @@ SHOWN_MAX: Final = 50  # findings per check; one bug causes many
 row_checks.register_checks()
 
 
-class Command(BaseCommand):
+class Command(ServerCommand):
     help = (
         "Check the consistency of the database, for example that counters match rows, each task has at most "
         "one live attempt, each receipt has a task, and revisions have no gaps. Safe to run while Orbit is "

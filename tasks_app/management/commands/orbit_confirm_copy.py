@@ -2,14 +2,15 @@
 
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.core.management.base import CommandError, CommandParser
 
 from tasks_app.domain.upkeep.copies import UNFINISHED_RECOVERY, CopyGuard, is_recovering
 from tasks_app.ids import is_id
 from tasks_app.management import arguments
+from tasks_app.management.base import ServerCommand
 
 
-class Command(BaseCommand):
+class Command(ServerCommand):
     help = "Let nodes run the tasks, schedules and webhooks in a copied or restored database. Use the nodes' settings."
 
     def add_arguments(self, parser: CommandParser) -> None:

@@ -6,7 +6,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.core.management.base import CommandError, CommandParser
 
 from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain import audit
@@ -16,6 +16,7 @@ from tasks_app.domain.tenants.credentials import Expiry, issue_for_file, revoke_
 from tasks_app.ids import is_id
 from tasks_app.instants import to_datetime
 from tasks_app.management import arguments, tables
+from tasks_app.management.base import ServerCommand
 from tasks_app.management.credential_files import write_credential_file
 from tasks_app.models import Credential
 
@@ -27,7 +28,7 @@ PROJECT_WARNING = (
 )
 
 
-class Command(BaseCommand):
+class Command(ServerCommand):
     help = (
         "Issue, list, revoke and rotate credentials. Tokens are never printed: each is written once to the "
         "--output file."

@@ -2,19 +2,20 @@
 
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandParser
+from django.core.management.base import CommandParser
 
 from tasks_app.domain import audit
 from tasks_app.domain.tenants import applications
 from tasks_app.domain.tenants.applications import NAMESPACE_LIMITS, limit_text
 from tasks_app.domain.upkeep.policy_change import change_policy
 from tasks_app.management import arguments, tables
+from tasks_app.management.base import ServerCommand
 from tasks_app.states import Policy
 
 ACTOR = audit.command("orbit_namespace")
 
 
-class Command(BaseCommand):
+class Command(ServerCommand):
     help = "Show or set the limits and the priority policy of a namespace."
 
     def add_arguments(self, parser: CommandParser) -> None:

@@ -5,19 +5,20 @@ from typing import Any
 
 import qrcode
 from django.contrib.auth import get_user_model
-from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.core.management.base import CommandError, CommandParser
 
 from tasks_app.domain import audit
 from tasks_app.domain.operators import rights, second_factors
 from tasks_app.domain.tenants import applications
 from tasks_app.management import arguments, tables
+from tasks_app.management.base import ServerCommand
 from tasks_app.management.credential_files import write_secret_file
 from tasks_app.models import Application
 
 ACTOR = audit.command("orbit_operator")
 
 
-class Command(BaseCommand):
+class Command(ServerCommand):
     help = (
         "Restrict admin site users to specific applications, so that they cannot view or change any others, "
         "and enable or disable two-factor authentication."
@@ -54,7 +55,8 @@ class Command(BaseCommand):
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
-        self.stdout.write(_table() if options["verb"] == "list" else _change(options))
+        with arguments.as_command_errors():
+            self.stdout.write(_table() if options["verb"] == "list" else _change(options))
 
 
 def _change(options: dict[str, Any]) -> str:
@@ -74,9 +76,8 @@ def _change(options: dict[str, Any]) -> str:
         had_one = second_factors.disable(user, actor=ACTOR)
         return f"{user.get_username()}: two-factor authentication {'disabled' if had_one else 'was not enabled'}"
     names = options.get("application") or []
-    with arguments.as_command_errors():
-        wanted = frozenset(applications.find(name).application_id for name in names)
-        rights.restrict_to_applications(user.pk, user.get_username(), wanted, actor=ACTOR)
+    wanted = frozenset(applications.find(name).application_id for name in names)
+    rights.restrict_to_applications(user.pk, user.get_username(), wanted, actor=ACTOR)
     return f"{user.get_username()}: {', '.join(sorted(names)) or 'every application'}"
 
 

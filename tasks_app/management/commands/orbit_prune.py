@@ -3,13 +3,14 @@
 import time
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandParser
+from django.core.management.base import CommandParser
 
 from tasks_app.domain.upkeep import retention
 from tasks_app.management import arguments
+from tasks_app.management.base import ServerCommand
 
 
-class Command(BaseCommand):
+class Command(ServerCommand):
     help = (
         "Delete finished tasks, events, receipts, firings and audit entries that are older than their "
         "retention period (ORBIT_RETAIN_…). Deletes in small batches with pauses, so it is safe to run while "

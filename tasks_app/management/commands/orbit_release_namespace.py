@@ -2,14 +2,15 @@
 
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.core.management.base import CommandError, CommandParser
 
 from tasks_app.domain import audit
 from tasks_app.domain.tenants.project_outboxes import release_namespace
 from tasks_app.management import arguments
+from tasks_app.management.base import ServerCommand
 
 
-class Command(BaseCommand):
+class Command(ServerCommand):
     help = "Give a namespace and its tasks to the next Django project that starts `manage.py orbit` with its name."
 
     def add_arguments(self, parser: CommandParser) -> None:

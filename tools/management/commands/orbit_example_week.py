@@ -3,10 +3,11 @@
 import time
 from typing import Any, Final
 
-from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.core.management.base import CommandError, CommandParser
 
 from tasks_app.instants import parse_rfc3339
 from tasks_app.management import arguments
+from tasks_app.management.base import ServerCommand
 from tools.example_week.writing import write_week
 
 TASKS_MIN: Final = 1000  # with fewer, some queues would be empty
@@ -14,7 +15,7 @@ TASKS_MAX: Final = 10_000_000
 REPORT_EVERY: Final = 50_000
 
 
-class Command(BaseCommand):
+class Command(ServerCommand):
     help = (
         "Fill an empty database with sample data for ten tenants: tasks in every state, dead letters, unknown "
         "outcomes, a starving priority, a full queue, a paused one, plans, silent nodes. The data covers one week. "

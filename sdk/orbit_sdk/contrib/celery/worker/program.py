@@ -244,7 +244,8 @@ def _run_checks(log_file: LogFile) -> None:
     """As in Celery, the checks load the project, and its own errors do not stop the worker. Orbit's do."""
     if os.environ.get("CELERY_SKIP_CHECKS"):
         return
-    own = [one for one in run_checks() if str(one.id).startswith("orbit_") and not one.is_silenced()]
+    messages = run_checks(databases=[])  # Django 6.1 would connect to all of them.
+    own = [one for one in messages if str(one.id).startswith("orbit_") and not one.is_silenced()]
     log_file.connect()
     for message in own:
         if log_file.path:

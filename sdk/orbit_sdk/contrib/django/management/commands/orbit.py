@@ -48,7 +48,13 @@ from orbit_sdk.worker.worker import DEFAULT_CONCURRENCY, DEFAULT_DRAIN_SECONDS, 
 LOG_LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL")
 
 
-class Command(BaseCommand):
+class ServiceCommand(BaseCommand):
+    def get_check_kwargs(self, options: dict[str, Any]) -> dict[str, Any]:
+        """Django 6.1's checks would connect to every database, and one that is down would prevent the start."""
+        return {**super().get_check_kwargs(options), "databases": []}
+
+
+class Command(ServiceCommand):
     help = (
         "Relay enqueued tasks to Orbit and run them. On SIGTERM or Ctrl-C, drain and exit. Also run the node of "
         f'OPTIONS["NODE"] or, with DEBUG and no Orbit server configured, a local one in {connection.FOLDER}/. '

@@ -9,14 +9,14 @@ from functools import partial
 from typing import Any
 
 from django.conf import settings
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 from django.utils import timezone
 
 from orbit_sdk.client import in_memory
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.contrib.django.destinations import orbit_backends
-from orbit_sdk.contrib.django.management.commands.orbit import command_errors
+from orbit_sdk.contrib.django.management.commands.orbit import ServiceCommand, command_errors
 from orbit_sdk.contrib.django.outbox.relay.relay import POLL_SECONDS, Relay, RoundResult
 from orbit_sdk.contrib.django.pooling import release_pooled_connections
 from orbit_sdk.contrib.django.server.connection import create_client
@@ -32,7 +32,7 @@ from orbit_sdk.worker.supervision.health import Health, serving_health
 PRUNE_DAYS_MAX = 365_000  # keeps the cutoff within the range of dates
 
 
-class Command(BaseCommand):
+class Command(ServiceCommand):
     help = "Send committed outbox entries to Orbit. Safe to kill at any point."
 
     def add_arguments(self, parser: ArgumentParser) -> None:

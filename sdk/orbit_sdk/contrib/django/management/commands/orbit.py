@@ -15,8 +15,9 @@ from functools import partial
 from typing import Any
 
 from django.conf import settings
-from django.core.management.base import BaseCommand, CommandError, OutputWrapper
+from django.core.management.base import CommandError, OutputWrapper
 
+from orbit_sdk.contrib.django.management.base import ServiceCommand
 from orbit_sdk.contrib.django.mounts import mounted_path
 from orbit_sdk.contrib.django.pooling import release_connections
 from orbit_sdk.contrib.django.server import connection
@@ -46,12 +47,6 @@ from orbit_sdk.worker.supervision.supervisor import ProcessOptions, Supervisor
 from orbit_sdk.worker.worker import DEFAULT_CONCURRENCY, DEFAULT_DRAIN_SECONDS, ExtensibleWorker
 
 LOG_LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL")
-
-
-class ServiceCommand(BaseCommand):
-    def get_check_kwargs(self, options: dict[str, Any]) -> dict[str, Any]:
-        """Django 6.1's checks would connect to every database, and one that is down would prevent the start."""
-        return {**super().get_check_kwargs(options), "databases": []}
 
 
 class Command(ServiceCommand):

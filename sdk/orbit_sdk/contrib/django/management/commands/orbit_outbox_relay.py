@@ -16,7 +16,8 @@ from orbit_sdk.client import in_memory
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.contrib.django.destinations import orbit_backends
-from orbit_sdk.contrib.django.management.commands.orbit import ServiceCommand, command_errors
+from orbit_sdk.contrib.django.management.base import ServiceCommand
+from orbit_sdk.contrib.django.management.commands.orbit import command_errors
 from orbit_sdk.contrib.django.outbox.relay.relay import POLL_SECONDS, Relay, RoundResult
 from orbit_sdk.contrib.django.pooling import release_pooled_connections
 from orbit_sdk.contrib.django.server.connection import create_client

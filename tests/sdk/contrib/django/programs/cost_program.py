@@ -170,6 +170,7 @@ class CostChecks(unittest.TestCase):
                 self.assertFalse(hasattr(seen[0].task, "missing"))
 
     def test_connections_of_tasks_follow_conn_max_age(self) -> None:
+        self.run_task(writes)  # Once per thread, Django 6.1 opens an extra connection to tell MySQL from MariaDB.
         for max_age, expected in ((0, 3), (60, 1)):
             with self.subTest(max_age):
                 connections.settings[ALIAS]["CONN_MAX_AGE"] = max_age

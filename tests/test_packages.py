@@ -61,10 +61,12 @@ def python_with_only(requirements: list[str], folder: Path) -> Path:
     """Return the Python of a new environment that links to these installed packages and their dependencies."""
     venv.create(folder, symlinks=True)
     [packages] = folder.glob("lib/python3*/site-packages")
-    for distribution in map(metadata.distribution, closure(requirements, sys.path)):
-        for name in {file.parts[0] for file in distribution.files}:
-            if not (packages / name).exists():
-                (packages / name).symlink_to(distribution.locate_file(name))
+    distributions = map(metadata.distribution, closure(requirements, sys.path))
+    sources = [(name, one.locate_file(name)) for one in distributions for name in {file.parts[0] for file in one.files}]
+    # As in an import, a package wins over a folder of its name, such as the `twisted` with autobahn's plugins.
+    for name, source in sorted(sources, key=lambda pair: not (pair[1] / "__init__.py").exists()):
+        if not (packages / name).exists():
+            (packages / name).symlink_to(source)
     return folder / "bin" / "python"
 
 

@@ -16,13 +16,14 @@ from tests.faults.database_servers import DatabaseServer, outage_errors
 from tests.faults.projects import RELAY, WEB, WORKER, Project
 from tests.faults.sequence_operator import SequenceOperator
 from tests.faults.stage import Stage, Tls
-from tests.support.server import bootstrap
+from tests.support.server import COMMAND_SECONDS_MAX, bootstrap
 from tests.support.waiting import eventually
 
 NAME = "courier"  # of the project's database and of its application
 SLOTS = 8
 WATCH_SECONDS = 0.25
 SEQUENCE_ROWS = "SELECT COUNT(*) + (SELECT COUNT(*) FROM orbit_sequence_place) FROM orbit_sequence"
+WATCHES, TASKS_WITH_ON_FAILURE = "SELECT COUNT(*) FROM orbit_outbox_feedposition", 3
 FROZEN_SECONDS = 6.0, 14.0  # longer than a lease
 CALM_SECONDS = 6.0  # before each fault, so that a killed worker has started again
 FAILURE_SECONDS = 15.0  # to wait for a commit that calls `on_failure`
@@ -40,10 +41,12 @@ class Courier(Project):
         self.operator.make_queues()
         scanner = "tests.faults.courier.scanner", json.dumps(self.operator.queues)
         self._add("courier-relay", RELAY, self._stage.urls[-1], "django", "orbit_outbox_relay")  # beside the workers'
-        self._add("courier-web", WEB, self._stage.urls[0], "tests.faults.courier.web")
         for number, url in enumerate(self._stage.urls):
             self._add(f"courier-worker-{number}", WORKER, url, "django", "orbit", f"--concurrency={SLOTS}")
             self._add(f"scanner-{number}", WEB, url, *scanner, url, self._stage.urls[number - 1])
+        with self.database() as project:  # Failures count only after a worker has begun to watch for them.
+            eventually(lambda: project.value(WATCHES) >= TASKS_WITH_ON_FAILURE, COMMAND_SECONDS_MAX)
+        self._add("courier-web", WEB, self._stage.urls[0], "tests.faults.courier.web")
 
     def faults(self) -> dict[str, Act]:
         def inject(fault: Act, dice: random.Random) -> int | None:

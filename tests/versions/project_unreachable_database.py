@@ -3,14 +3,13 @@
 import os
 import shutil
 import subprocess
-import sys
 
 import pytest
 
 from tests.support.ports import free_port
-from tests.support.project_environments import server_python
 from tests.support.server import COMMAND_SECONDS_MAX, ROOT, orbit_environ
 from tests.support.waiting import eventually
+from tests.versions.project_server import python_with
 
 pytestmark = pytest.mark.parametrize("django", ["5.2", "6.1"])
 
@@ -42,9 +41,8 @@ def leave_mark():
 
 @pytest.fixture
 def shop(tmp_path):
-    folder = shutil.copytree(
-        ROOT / "examples/shop", tmp_path / "shop", ignore=shutil.ignore_patterns("*.sqlite3", ".*")
-    )
+    left_by_earlier_runs = shutil.ignore_patterns("*.sqlite3*", ".*", "sent-mail")
+    folder = shutil.copytree(ROOT / "examples/shop", tmp_path / "shop", ignore=left_by_earlier_runs)
     append(folder / "shop/settings.py", SETTINGS.format(port=free_port()))
     append(folder / "shop/tasks.py", TASK)
     return folder
@@ -52,10 +50,6 @@ def shop(tmp_path):
 
 def append(path, text):
     path.write_text(path.read_text() + text)
-
-
-def python_with(django):
-    return sys.executable if django == "5.2" else server_python(django)
 
 
 def project_environ(folder):

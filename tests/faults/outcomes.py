@@ -99,7 +99,8 @@ class Outcomes(Stage):
         history = History.read(self.folder.glob("*.history"))
         with self.database() as database, self.teller.database() as project:
             report = audit_outcomes(read_evidence(database, project, history), self.transfers)
-            self.result.broken += report.faults + audit(database, []) + too_rare(report.counts, self.transfers)
+            self.result.broken += report.faults + audit(database, [])
+            self.result.too_rare += too_rare(report.counts, self.transfers)
         self.result.lines += [f"{case}: {count:,}" for case, count in sorted(report.counts.items())]
         self.result.lines += [f"{count:5} x {kind}" for kind, count in sorted(self.result.hits.items())]
 

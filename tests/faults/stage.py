@@ -61,9 +61,10 @@ _AWAY = re.compile(r"OperationalError|InterfaceError|PoolTimeout|Unavailable|Com
 
 @dataclass
 class Result:
-    """What was injected, what it did, and every broken promise."""
+    """What was injected, what it did, every broken promise, and the cases that were too rare to prove anything."""
 
     broken: list[str] = field(default_factory=list)
+    too_rare: list[str] = field(default_factory=list)
     hits: Counter[str] = field(default_factory=Counter)
     repaired: list[tuple[str, float]] = field(default_factory=list)  # kind of fault, when it was over
     lines: list[str] = field(default_factory=list)
@@ -71,6 +72,20 @@ class Result:
     @property
     def unknown_commits(self) -> int:
         return sum(count for kind, count in list(self.hits.items()) if kind.startswith(LOST))
+
+    @property
+    def has_passed(self) -> bool:
+        return not self.broken and not self.too_rare
+
+    def summary(self) -> str:
+        """The last lines of a run's output. Similar broken promises have one example."""
+        kinds: dict[str, set[str]] = defaultdict(set)  # each audit at work finds the same again
+        for fault in self.broken:
+            kinds[re.sub(r"[0-9a-f]{8,}|[0-9]+", "", fault.removeprefix("at work: "))].add(fault)
+        examples = [min(alike) + f" (and {len(alike) - 1} like it)" * (len(alike) > 1) for alike in kinds.values()]
+        rare = [f"{len(self.too_rare)} cases met too seldom", *self.too_rare]
+        broken = [f"{self.hits.total():,} faults; {sum(map(len, kinds.values()))} broken promises", *examples]
+        return "\n".join("\n  ".join(section) for section in (rare, broken))
 
 
 class Tls:
@@ -201,7 +216,7 @@ class Stage(abc.ABC):
             result.lines.append(f"at rest {time.monotonic() - begin:.0f} s after the last fault")
             result.broken += [f"an observer failed: {error!r}" for one in observers if (error := one.exception())]
         self.judge()
-        result.broken += [f"only {hits} x {kind}" for kind in kinds if (hits := result.hits[kind]) < hits_min]
+        result.too_rare += [f"only {hits} x {kind}" for kind in kinds if (hits := result.hits[kind]) < hits_min]
         return result
 
     def _await_enough(self, seconds: float, kinds: Sequence[str], hits_min: int) -> None:
@@ -218,7 +233,7 @@ class Stage(abc.ABC):
         except KeyboardInterrupt:
             self.result.lines.append("ended early, by hand")
         else:
-            self.result.broken += missing or []
+            self.result.too_rare += missing or []
 
     def _await_rare_cases(self, seconds: float, kinds: Sequence[str], hits_min: int) -> None:
         """How often the slowest faults and the rarest cases occur depends on chance and on the machine."""
@@ -453,14 +468,10 @@ def run_and_report(
             raise
         finally:
             print(f"{(time.monotonic() - begin) / 60:.0f} minutes in all", *result.lines, sep="\n", flush=True)
-            if options.keep or result.broken:
+            if options.keep or not result.has_passed:
                 _keep(server, result, options.keep or ROOT / "var" / "faults" / time.strftime("%Y%m%d-%H%M%S"))
-    kinds: dict[str, set[str]] = defaultdict(set)  # each audit at work finds the same again
-    for fault in result.broken:
-        kinds[re.sub(r"[0-9a-f]{8,}|[0-9]+", "", fault.removeprefix("at work: "))].add(fault)
-    examples = [min(alike) + f" (and {len(alike) - 1} like it)" * (len(alike) > 1) for alike in kinds.values()]
-    print(f"{result.hits.total():,} faults; {sum(map(len, kinds.values()))} broken promises", *examples, sep="\n  ")
-    return 1 if result.broken else 0
+    print(result.summary())
+    return 0 if result.has_passed else 1
 
 
 def current_commit() -> str:
@@ -476,5 +487,6 @@ def _keep(server: DatabaseServer, result: Result, folder: Path) -> None:
     shutil.rmtree(folder / "database", ignore_errors=True)  # of an earlier run
     command = server.keep(folder)
     (folder / "findings.txt").write_text("".join(f"{fault}\n" for fault in result.broken))
+    (folder / "too-rare.txt").write_text("".join(f"{case}\n" for case in result.too_rare))
     (folder / "faults.txt").write_text("".join(f"{at:.3f} repaired: {kind}\n" for kind, at in result.repaired))
     print(f"kept in {folder}; open its database with: {command}")

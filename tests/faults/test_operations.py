@@ -17,4 +17,4 @@ def test_no_operation_is_submitted_twice_revived_or_acknowledged_early_whatever_
     with migrated_database("operations") as url:
         result = Site(url, intents=INTENTS, seed=1).run(seconds=300, only=FAULTS)
     print(*result.lines, sep="\n")  # shown when it fails
-    assert result.broken == []
+    assert result.has_passed, result.summary()

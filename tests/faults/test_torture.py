@@ -24,7 +24,7 @@ def test_nothing_is_lost_or_doubled_whatever_is_killed_frozen_or_cut() -> None:
         copy_schema(server.url)
         result = Torture(server, seed=1, tasks=TASKS[chosen]).run(seconds=SECONDS_MAX)
     print(*result.lines, sep="\n")  # shown when it fails
-    assert result.broken == [], "\n".join(result.broken)
+    assert result.has_passed, result.summary()
 
 
 def test_every_planted_bug_has_its_place_in_the_code() -> None:

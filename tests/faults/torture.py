@@ -411,7 +411,7 @@ class Torture(Stage):
                 pause = max(LOOK_SECONDS, 20 * (time.monotonic() - begin))
         self.result.lines.append(f"audits while everything was at work: {looks}")
         if self.cases_min and not looks:
-            self.result.broken.append("no audit while everything was at work")
+            self.result.too_rare.append("no audit while everything was at work")
 
     def look_at_keys(self) -> None:
         """These checks read only a few rows, so they can run much more often than the others."""
@@ -422,7 +422,7 @@ class Torture(Stage):
             looks += faults is not None
         self.result.lines.append(f"audits of fairness keys while everything was at work: {looks}")
         if looks < self.cases_min:
-            self.result.broken.append(f"only {looks} audits of fairness keys while everything was at work")
+            self.result.too_rare.append(f"only {looks} audits of fairness keys while everything was at work")
 
     def missing(self, kinds: Sequence[str]) -> list[str] | None:
         if not (tasks := self.tasks):
@@ -576,7 +576,7 @@ class Torture(Stage):
         if sessions:
             self.result.broken.append(f"{sessions} worker sessions are still connected, to nobody")
         if not handed_over:
-            self.result.broken.append("no task was started by a finish, so that path was not tested")
+            self.result.too_rare.append("no task was started by a finish, so that path was not tested")
         events = Counter(entry["event"] for entry in history)
         self.result.hits["client hung up"] = events["hung up"]
         self.result.lines += [
@@ -607,7 +607,7 @@ class Torture(Stage):
             self._judge_sequences(self.courier, history)
         if self.takeovers:
             self.result.lines += self.takeovers.summary()
-            self.result.broken += self.takeovers.too_rare(self.cases_min)
+            self.result.too_rare += self.takeovers.too_rare(self.cases_min)
         self.result.lines.append(self.snapshots.summary())
         self._list_faults(history)
 
@@ -630,7 +630,7 @@ class Torture(Stage):
             count, wanted = self.samples.cases[case], minimum * self.cases_min
             self.result.lines.append(f"{case}: {count:,}")
             if count < wanted:
-                self.result.broken.append(f"only {count:,} {case}, not {wanted:,}")
+                self.result.too_rare.append(f"only {count:,} {case}, not {wanted:,}")
 
     def _judge_keys_and_outbox(self, shop: Shop, history: list[dict[str, Any]]) -> None:
         counts = Counter(dict.fromkeys(CASES_MIN, 0))
@@ -645,7 +645,7 @@ class Torture(Stage):
                 self.result.broken += report.faults
                 counts.update(report.counts)
         self.result.lines += [f"{case}: {count:,}" for case, count in counts.items()]
-        self.result.broken += too_rare(counts, CASES_MIN, tasks=self.tasks, at_least=self.cases_min)
+        self.result.too_rare += too_rare(counts, CASES_MIN, tasks=self.tasks, at_least=self.cases_min)
 
     def _judge_outcomes(self, teller: Teller, history: list[dict[str, Any]]) -> None:
         transfers = max(entry["transfers"] for entry in history if entry["event"] == "enqueued")
@@ -653,12 +653,13 @@ class Torture(Stage):
             report = audit_outcomes(read_evidence(database, project, history), transfers, LOSSES_MAX)
         self.result.lines += [f"{case}: {count:,}" for case, count in sorted(report.counts.items())]
         self.result.broken += report.faults
-        self.result.broken += too_rare(report.counts, OUTCOMES_MIN, tasks=self.tasks, at_least=self.cases_min)
+        self.result.too_rare += too_rare(report.counts, OUTCOMES_MIN, tasks=self.tasks, at_least=self.cases_min)
 
     def _judge_celery(self, depot: Depot) -> None:
         report = audit_celery(depot.evidence())
         self.result.lines += [f"{case}: {count:,}" for case, count in sorted(report.counts.items())]
-        self.result.broken += report.faults + celery_too_rare(report.counts, tasks=self.tasks, at_least=self.cases_min)
+        self.result.broken += report.faults
+        self.result.too_rare += celery_too_rare(report.counts, tasks=self.tasks, at_least=self.cases_min)
 
     def _judge_failures_and_snoozes(self, courier: Courier, history: list[dict[str, Any]]) -> None:
         with self.database() as database:
@@ -666,7 +667,7 @@ class Torture(Stage):
         counts = failures.counts + snoozes.counts
         self.result.lines += [f"{case}: {count:,}" for case, count in sorted(counts.items())]
         self.result.broken += failures.faults + snoozes.faults
-        self.result.broken += too_rare(counts, COURIER_MIN, tasks=self.tasks, at_least=self.cases_min)
+        self.result.too_rare += too_rare(counts, COURIER_MIN, tasks=self.tasks, at_least=self.cases_min)
 
     def _audit_sequences(self, courier: Courier, history: list[dict[str, Any]]) -> Report:
         with self.database() as database, courier.database() as project:
@@ -678,7 +679,8 @@ class Torture(Stage):
         report = self._audit_sequences(courier, history)
         counts = report.counts
         self.result.lines += [f"{case}: {count:,}" for case, count in sorted(counts.items())]
-        self.result.broken += report.faults + too_rare(counts, SEQUENCES_MIN, tasks=self.tasks, at_least=self.cases_min)
+        self.result.broken += report.faults
+        self.result.too_rare += too_rare(counts, SEQUENCES_MIN, tasks=self.tasks, at_least=self.cases_min)
 
     def _list_faults(self, history: list[dict[str, Any]]) -> None:
         accepted_at = sorted(entry["at"] for entry in history if entry["event"] == "accepted")

@@ -39,6 +39,19 @@ def wake_heads(tasks: Mapping[str, TaskRow], now: datetime) -> None:
             head.available_at, head.due_at_turn = max(now, head.due_at_turn), None
 
 
+def waiting_for_ancestors(tasks: Mapping[str, TaskRow], parent_id: str | None, queue_id: str) -> int:
+    """Count the tasks of a queue that wait in the sequences of a parent and of its ancestors."""
+    keys = set()
+    ancestor = tasks.get(parent_id or "")
+    while ancestor is not None and (ancestor.state not in ENDS or ancestor.state is TaskState.FAILED):
+        keys.add(ancestor.sequence_key)
+        ancestor = tasks.get(ancestor.parent_task_id or "")
+    if not keys - {None}:
+        return 0
+    waiting = (task for task in tasks.values() if task.due_at_turn is not None and task.state not in ENDS)
+    return sum(task.queue_id == queue_id and task.sequence_key in keys for task in waiting)
+
+
 def check_ancestors(tasks: Mapping[str, TaskRow], task: TaskRow) -> None:
     """Raise Refused if the task would wait behind a task that may wait for it."""
     ancestor = task

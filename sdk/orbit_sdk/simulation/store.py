@@ -25,7 +25,7 @@ from orbit_sdk.shared.outbox.bursts import remaining_wait_ms
 from orbit_sdk.shared.tags import tags_of_child
 from orbit_sdk.simulation.erasure import erase_unneeded
 from orbit_sdk.simulation.fairness import KeySettings, QueueKeys
-from orbit_sdk.simulation.sequences import check_ancestors, halts, heads, wake_heads
+from orbit_sdk.simulation.sequences import check_ancestors, halts, heads, waiting_for_ancestors, wake_heads
 from orbit_sdk.simulation.submissions import ATTEMPTS_MAX, Refused, call_digest_of, digest_of, invalid, read_submission
 from orbit_sdk.states import ENDS, PRIORITY_RANGES, EventType, Policy, TaskState
 from orbit_sdk.worker.outcomes import Report
@@ -311,8 +311,12 @@ class Store:
         *,
         from_acceptance: bool = False,
         place: int = 0,
+        parent_id: str | None = None,
     ) -> dict[str, Any]:
-        """Returns the receipt. A replay that takes the `place` of a halting task needs no room in its queue."""
+        """Returns the receipt. A replay that takes the `place` of a halting task needs no room in its queue.
+
+        `parent_id` is the parent of the task that is replayed.
+        """
         queue = self.queue(document["queue_id"])
         submission = read_submission(document, self.policy)
         call_digest = call_digest_of(submission) if operation == "task.submit" else None
@@ -323,8 +327,9 @@ class Store:
             return {**receipt, "deduplicated": True}
         self._call_digests[operation, key] = call_digest
         self.require_not_deleted(queue.queue_id)
-        holder = self._holder(document)
+        holder = None if place else self._holder(document)
         unfinished = sum(task.state not in ENDS for task in self.tasks.values() if task.queue_id == queue.queue_id)
+        unfinished -= waiting_for_ancestors(self.tasks, document.get("parent_task_id", parent_id), queue.queue_id)
         replaced = self._replaced_by(submission)
         in_outbox = timedelta(0) if enqueued_at is None or from_acceptance else self._time_since(enqueued_at)
         task = self._new_task(queue, document, submission, replaced, in_outbox)
@@ -357,13 +362,17 @@ class Store:
         self.records[operation, key] = digest_of(submission), receipt
         return receipt
 
-    def _holder(self, document: dict[str, Any]) -> TaskRow | None:
-        """The unfinished task that has the submission's unique key, unless it is being canceled."""
+    def _holder(self, document: dict[str, Any], *, may_borrow: bool = False) -> TaskRow | None:
+        """The unfinished task that has the submission's unique key, unless it is being canceled.
+
+        The replay of a halting task may borrow the key from a task that waits for its turn in a sequence.
+        """
         if (scope := _unique_scope(document)) is None:
             return None
         self.run_maintenance()
         unfinished = (task for task in self.tasks.values() if task.state not in ENDS and not task.cancel_requested)
-        return next((task for task in unfinished if _unique_scope(task.document) == scope), None)
+        holders = [task for task in unfinished if _unique_scope(task.document) == scope]
+        return next((task for task in holders if not may_borrow or task.due_at_turn is None), None)
 
     def _follows_stopping_task(self, task: TaskRow) -> bool:
         """Whether a canceled task with the same unique key is still running."""
@@ -691,10 +700,12 @@ class Store:
             return {**self.records["task.replay", key][1], "deduplicated": True}  # Its request cannot be rebuilt.
         with_steps = document.pop("steps", True)
         resubmission = _resubmission(source)
-        if ("task.replay", key) not in self.records and (holder := self._holder(resubmission)) is not None:
+        place = source.place if halts(source) else 0
+        holder = self._holder(resubmission, may_borrow=bool(place))
+        if ("task.replay", key) not in self.records and holder is not None:
             detail = {"field": "unique_key", "reason": "is held by an unfinished task", "task_id": holder.task_id}
             raise Refused("FAILED_PRECONDITION", "an unfinished task has the same unique key", **detail)
-        receipt = self.accept("task.replay", key, resubmission | document, place=source.place if halts(source) else 0)
+        receipt = self.accept("task.replay", key, resubmission | document, place=place, parent_id=source.parent_task_id)
         if not receipt["deduplicated"]:
             task = self.tasks[receipt["task_id"]]
             task.replayed_from, task.tags = source.task_id, source.tags

@@ -128,6 +128,7 @@ def replay(
         operation=operation,
         action=Action.TASKS_REPLAY,
         replayed_from=source_id,
+        replayed_parent_id=source.parent_task_id,
         replayed_tags=decode_tags(source.tags),
         origin=origin_of(source_id, source.origin),
         traceparent=traceparent,

@@ -46,3 +46,15 @@ def test_the_commands(node, orbit: OrbitClient, queue: str, monkeypatch, capsys,
     assert head in shown and f"{key} (continues if this task fails)" in shown
     output("task", "dismiss", head, "--reason", "Applied by hand")
     assert key not in output("sequence", "halted")
+
+
+def test_the_in_memory_orbit_lends_a_unique_key_to_the_replay_of_a_head() -> None:
+    orbit, call = InMemoryOrbit(queues=["q"]), SubmitTask("q", "h", None, sequence_key="a", unique_key="u")
+    head = orbit.submit_task("1", call).task_id
+    orbit.become_unknown(head)
+    orbit.reconcile_task(head, orbit.get_task(head).revision, "FAILED", "checked")
+    behind = orbit.submit_task("2", call).task_id
+
+    replay = orbit.replay_task("3", head).task_id
+    assert [task.task_id for task in orbit.list_tasks(in_sequence="a")] == [replay, behind]
+    assert orbit.submit_task("4", call).task_id == behind

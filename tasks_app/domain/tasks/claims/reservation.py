@@ -9,7 +9,7 @@ from django.conf import settings
 from tasks_app import ids
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.limits import resource_keys
-from tasks_app.domain.tasks import late_attempts
+from tasks_app.domain.tasks import borrowed_keys, late_attempts
 from tasks_app.domain.tasks.attempts.starting import Grants, authorized_consumer, move_to_running
 from tasks_app.domain.tasks.claims.capacity import Capacity
 from tasks_app.domain.tasks.claims.lookahead import Line
@@ -124,6 +124,8 @@ def assign_tasks(
     """Assigns the locked tasks to the session and subtracts them from `capacity`. Skips expired and blocked ones."""
     permits.lock(locked.unassigned)
     too_early = late_attempts.waiting_for_earlier_run(ledger.tx, [offer.task for offer in locked.unassigned])
+    may_lend_key = [offer.task for offer in locked.unassigned if offer.is_exclusive and offer.task.sequence_key]
+    too_early |= borrowed_keys.lenders_that_must_wait([task.task_id for task in may_lend_key])
     assigned: list[Offer] = []
     for offer in locked.unassigned:
         task = offer.task

@@ -20,6 +20,7 @@ from tasks_app.domain.tasks.rows import TaskRow, lock
 from tasks_app.domain.tasks.standing_cancels import Order
 from tasks_app.domain.tasks.submission import duplicates, sequence_places
 from tasks_app.domain.tasks.submission.bursts import Bursts, lock_bursts
+from tasks_app.domain.tasks.submission.sequence_room import SequenceRoom
 from tasks_app.domain.tasks.submission.unique_keys import UniqueKeys, lock_unique_keys, new_task_id
 from tasks_app.domain.tasks.submission.values import (
     Accepted,
@@ -82,6 +83,7 @@ class Snapshot(NamedTuple):
     bursts: Bursts  # locked; `admit` adds the new tasks to them
     unique_keys: UniqueKeys  # locked; `admit` adds the new tasks and the joined submissions to them
     cancels: Sequence[Order]
+    sequence_room: SequenceRoom
 
 
 def to_candidates(principal: Principal, submissions: Sequence[Submission]) -> list[Candidate]:
@@ -124,12 +126,16 @@ def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> tuple[
         elif accepted.task is not None:
             queue_id = accepted.task.queue_id
             if snapshot.bursts.open_for(submission.request) is None and not submission.ignores_quotas:
-                if snapshot.queues[queue_id].quota_error(added_by_queue[queue_id], added_by_queue.total()) is not None:
+                added = added_by_queue[queue_id], added_by_queue.total()
+                if _quota_error(snapshot, submission, *added) is not None:
                     break
+                if snapshot.queues[queue_id].quota_error(*added) is not None:
+                    submission = replace(submission, uses_sequence_room=True)
                 added_by_queue[queue_id] += 1
             new_by_key[submission.key] = NewTask(_with_inherited_token(tx, snapshot, submission), accepted.task)
             snapshot.bursts.add(new_by_key[submission.key])
-            snapshot.unique_keys.add(submission.request, accepted.receipt, ends_at_once=False)
+            may_borrow = submission.resumes_sequence
+            snapshot.unique_keys.add(submission.request, accepted.receipt, ends_at_once=False, may_borrow=may_borrow)
         outcomes.append(accepted)
 
     # Reading an absent key locks nothing, so a concurrent request may have committed the same key since. A submission
@@ -153,7 +159,7 @@ def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
         return Accepted(receipt, task=None)
 
     _raise_if_error(candidate.validation_error)
-    queue = _require_queue(snapshot, request)
+    _require_queue(snapshot, request)
     _require_unused_key(snapshot, submission)
     burst = snapshot.bursts.open_for(request)
     _raise_if_error(time_fault(request, time_of_call(tx.now_us, submission.periods_start_at), burst))
@@ -171,11 +177,22 @@ def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
         task = replace(task, state=TaskState.SCHEDULED, available_at=available_at)
     if submission.before_insert is not None:
         submission.before_insert(tx, task)
-    _raise_if_error(snapshot.unique_keys.refusal(submission))
+    _raise_if_error(snapshot.unique_keys.refusal(tx, submission))
     adds_unfinished_task = burst is None and canceled_by is None and not NewTask(submission, task).has_expired
     if adds_unfinished_task and not submission.ignores_quotas:
-        _raise_if_error(queue.quota_error())
+        _raise_if_error(_quota_error(snapshot, submission))
     return Accepted(Receipt(task.task_id, task.queue_id, task.created_at, deduplicated=False), task, canceled_by)
+
+
+def _quota_error(
+    snapshot: Snapshot, submission: Submission, added_to_queue: int = 0, added_to_application: int = 0
+) -> OrbitError | None:
+    """Returns the error if the task does not fit. The tasks that wait in a sequence for its ancestors do not count."""
+    queue = snapshot.queues[submission.request.queue_id]
+    if queue.quota_error(added_to_queue, added_to_application) is None:
+        return None
+    room = snapshot.sequence_room.of(submission)
+    return queue.quota_error(added_to_queue - room.in_queue, added_to_application - room.in_application)
 
 
 def _with_inherited_token(tx: Tx, snapshot: Snapshot, submission: Submission) -> Submission:
@@ -210,15 +227,14 @@ def _earlier_receipt(tx: Tx, snapshot: Snapshot, submission: Submission) -> Rece
     return duplicates.receipt_of(snapshot.principal, record, digest)
 
 
-def _require_queue(snapshot: Snapshot, request: SubmitRequest) -> QueueRow:
-    """Returns the queue. Raises NotFound, or PermissionDenied if it is outside the credential's scope."""
+def _require_queue(snapshot: Snapshot, request: SubmitRequest) -> None:
+    """Raises NotFound, or PermissionDenied if the queue is outside the credential's scope."""
     queue = snapshot.queues.get(request.queue_id)
     if queue is None:
         raise errors.NotFound.about("queue_id", "no such queue", "no such queue")
     snapshot.principal.require_queue(request.queue_id)
     if queue.deleted_at is not None:
         raise queue_deleted()
-    return queue
 
 
 def _require_unused_key(snapshot: Snapshot, submission: Submission) -> None:
@@ -349,6 +365,7 @@ def read_snapshot(tx: Tx, principal: Principal, candidates: Sequence[Candidate])
         bursts=bursts,
         unique_keys=unique_keys,
         cancels=cancels,
+        sequence_room=SequenceRoom(tx),
     )
 
 

@@ -56,8 +56,8 @@ def write_tasks(tx: Tx, snapshot: Snapshot, new_tasks: Sequence[NewTask], claim:
     references = require_references(principal.namespace_id, [new.task for new in new_tasks], snapshot.resource_refs)
     added = _add_tasks(ledger, snapshot, new_tasks, references)
     claimed: set[str] = set()
-    # A hook may still change its task, and the limits that a recovery ignores must apply to every claim.
-    if claim is None or any(new.submission.after_insert or new.submission.recovered_id for new in new_tasks):
+    # A hook may still change its task, and the limits that a submission ignores must apply to every claim.
+    if claim is None or any(new.submission.after_insert or new.submission.ignores_quotas for new in new_tasks):
         ledger.flush()
     else:
         claimed = claim.flush(ledger, added)

@@ -5,8 +5,6 @@ ended never becomes unfinished again. A task that is being canceled, or is only 
 no key, because a call that joined it would not run. See docs/internals/decisions/unique-keys.md.
 """
 
-import hashlib
-import json
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
@@ -15,6 +13,8 @@ from tasks_app import ids
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query, insert_statement
 from tasks_app.databases.transactions import Tx
+from tasks_app.domain.tasks import borrowed_keys, rows, sequences
+from tasks_app.domain.tasks.borrowed_keys import loan_id
 from tasks_app.domain.tasks.placeholders import is_placeholder_request
 from tasks_app.domain.tasks.references import reference_of
 from tasks_app.domain.tasks.stopping import with_key_of_stopping_task
@@ -48,11 +48,12 @@ class UniqueKeys:
     """The unique keys that one transaction has locked, and the submissions that take them or join their tasks."""
 
     def __init__(self, newest: Mapping[str, str | None], tasks: Mapping[str, _Task]) -> None:
-        """`newest` maps the ids of keys to those of tasks. `tasks` lacks the tasks that were pruned."""
+        """`newest` maps the ids of keys and their loans to those of tasks. `tasks` lacks the tasks that were pruned."""
         self.joined: dict[str, tuple[Submission, Receipt]] = {}  # by idempotency key
         self._newest = dict(newest)
         self._tasks = dict(tasks)
         self._taken: set[str] = set()
+        self._lent: set[str] = set()
 
     @property
     def has_locks(self) -> bool:
@@ -66,22 +67,30 @@ class UniqueKeys:
             return recovered.receipt
         return self._holder(submission.request) if submission.if_held is IfHeld.JOIN and not is_canceled else None
 
-    def refusal(self, submission: Submission) -> UniqueKeyHeld | None:
-        if submission.if_held is IfHeld.REFUSE and (holder := self._holder(submission.request)) is not None:
-            return UniqueKeyHeld.about("unique_key", "is held by an unfinished task", task_id=holder.task_id)
+    def refusal(self, tx: Tx, submission: Submission) -> UniqueKeyHeld | None:
+        """Returns the error if the submission needs a key that is held, and that it cannot borrow."""
+        if submission.if_held is not IfHeld.REFUSE:
+            return None
+        for holder in self._holders(submission.request):
+            if not (submission.resumes_sequence and _waits_for_turn(tx, holder.task_id)):
+                return UniqueKeyHeld.about("unique_key", "is held by an unfinished task", task_id=holder.task_id)
         return None
 
     def must_wait(self, request: SubmitRequest) -> bool:
         """Whether a canceled task with the request's key is still running."""
-        task = self._newest_task(request)
-        return task is not None and task.delays_next
+        return any(task.delays_next for task in self._tasks_with_key(request))
 
-    def add(self, request: SubmitRequest, receipt: Receipt, *, ends_at_once: bool) -> None:
-        """Notes an admitted task. Unless it ends at once, it takes its key."""
+    def add(self, request: SubmitRequest, receipt: Receipt, *, ends_at_once: bool, may_borrow: bool = False) -> None:
+        """Notes an admitted task. Unless it ends at once, it takes or borrows its key."""
         if (key_id := _key_id(request)) is None:
             return
         self._tasks[receipt.task_id] = _Task(replace(receipt, deduplicated=True), holds_key=not ends_at_once)
-        if not ends_at_once:
+        if ends_at_once:
+            return
+        if may_borrow and self._holder(request) is not None:
+            self._newest[loan_id(key_id)] = receipt.task_id
+            self._lent.add(loan_id(key_id))
+        else:
             self._newest[key_id] = receipt.task_id
             self._taken.add(key_id)
 
@@ -89,6 +98,9 @@ class UniqueKeys:
         """Writes the keys that were taken, and the idempotency records and references of the joined submissions."""
         update = "UPDATE orbit_unique_key SET task_id = %s WHERE key_id = %s"
         statements: list[Query] = [(update, [self._newest[key_id], key_id]) for key_id in self._taken]
+        for loan in self._lent:
+            statements.append(("DELETE FROM orbit_unique_key WHERE key_id = %s", [loan]))
+            statements.append(insert_statement("orbit_unique_key", ["key_id", "task_id"], [[loan, self._newest[loan]]]))
         records, calls = [], []
         for key, (submission, receipt) in sorted(self.joined.items()):
             identity = (ids.new_id(tx.now_us), namespace_id)
@@ -106,12 +118,24 @@ class UniqueKeys:
             tx.script(statements)
 
     def _holder(self, request: SubmitRequest) -> Receipt | None:
-        task = self._newest_task(request)
-        return task.receipt if task is not None and task.holds_key else None
+        return next(iter(self._holders(request)), None)
 
-    def _newest_task(self, request: SubmitRequest) -> _Task | None:
+    def _holders(self, request: SubmitRequest) -> list[Receipt]:
+        return [task.receipt for task in self._tasks_with_key(request) if task.holds_key]
+
+    def _tasks_with_key(self, request: SubmitRequest) -> list[_Task]:
+        """Returns the key's newest task, and then the one that borrowed the key last."""
         key_id = _key_id(request)
-        return None if key_id is None else self._tasks.get(self._newest[key_id] or "")
+        if key_id is None:
+            return []
+        task_ids = [self._newest[key_id], self._newest.get(loan_id(key_id))]
+        return [self._tasks[task_id] for task_id in task_ids if task_id in self._tasks]
+
+
+def _waits_for_turn(tx: Tx, task_id: str) -> bool:
+    """Whether the task is behind the head of a sequence. It is locked, so that no claim can miss the loan."""
+    task = rows.lock(tx, [task_id]).get(task_id)
+    return task is not None and sequences.is_behind(task)
 
 
 def lock_unique_keys(tx: Tx, submissions: Sequence[Submission]) -> UniqueKeys:
@@ -122,12 +146,13 @@ def lock_unique_keys(tx: Tx, submissions: Sequence[Submission]) -> UniqueKeys:
     # Unlike a locking read, this also locks the keys that have no row yet.
     insert, params = insert_statement("orbit_unique_key", ["key_id"], [[key_id] for key_id in key_ids])
     tx.execute(f"{insert} {tx.dialect.on_conflict('orbit_unique_key', ['key_id'], {'task_id': '{old}'})}", params)
-    rows = tx.rows(
+    row_ids = [*key_ids, *map(loan_id, key_ids)]
+    found = tx.rows(
         f"SELECT key_id, task_id FROM orbit_unique_key{tx.dialect.force_primary_key()}"
-        f" WHERE key_id IN ({dialect.placeholders(key_ids)}){tx.dialect.for_update()}",
-        key_ids,
+        f" WHERE key_id IN ({dialect.placeholders(row_ids)}){tx.dialect.for_update()}",
+        row_ids,
     )
-    newest = dict(rows)
+    newest = dict(found)
     task_ids = {*newest.values(), *(one.recovered_id for one in submissions)}
     return UniqueKeys(newest, _read_tasks(tx, [task_id for task_id in task_ids if task_id is not None]))
 
@@ -146,26 +171,24 @@ def mark_of(idempotency_key: str) -> str:
 def _read_tasks(tx: Tx, task_ids: Collection[str]) -> dict[str, _Task]:
     if not task_ids:
         return {}
-    rows = tx.rows(
+    found = tx.rows(
         f"SELECT task_id, queue_id, created_at, state, {_IS_ENDING} FROM orbit_task t{tx.dialect.force_primary_key()}"
         f" WHERE task_id IN ({dialect.placeholders(task_ids)})",
         [tx.now_us, *sorted(task_ids)],
     )
     tasks = {
         task_id: _Task(Receipt(task_id, queue_id, created_at, deduplicated=True), state in UNFINISHED and not is_ending)
-        for task_id, queue_id, created_at, state, is_ending in rows
+        for task_id, queue_id, created_at, state, is_ending in found
     }
     # A task that was canceled or expired may itself have been waiting for an earlier one.
-    given_up = [task_id for task_id, *_, state, is_ending in rows if is_ending or state in ("CANCELED", "EXPIRED")]
+    given_up = [task_id for task_id, *_, state, is_ending in found if is_ending or state in ("CANCELED", "EXPIRED")]
     for task_id in with_key_of_stopping_task(tx, given_up):
         tasks[task_id] = tasks[task_id]._replace(delays_next=True)
     return tasks
 
 
 def _key_id(request: SubmitRequest) -> str | None:
-    """The handler's version is left out, so that a key holds through a deploy. The format must never change."""
     # The placeholder of a canceled outbox entry never runs. Its cancel must not end a task that other calls wait for.
     if request.unique_key is None or is_placeholder_request(request):
         return None
-    identity = json.dumps([request.queue_id, request.handler, request.unique_key])
-    return hashlib.sha256(identity.encode("ascii")).hexdigest()[:32]
+    return borrowed_keys.key_id(request.queue_id, request.handler, request.unique_key)

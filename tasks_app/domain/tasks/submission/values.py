@@ -39,6 +39,7 @@ class Submission:
     action: Action = Action.TASKS_SUBMIT
     replayed_tags: tuple[str, ...] = ()  # With inherited ones, they may be more than a request can have.
     replayed_from: str | None = None
+    replayed_parent_id: str | None = None
     origin: str | None = None  # of the task that it replays
     plan_id: str | None = None
     traceparent: str | None = None
@@ -53,12 +54,13 @@ class Submission:
     if_held: IfHeld = IfHeld.JOIN
     from_acceptance: bool = False  # `enqueued_at` counts only for bulk cancels
     resumes_sequence: bool = False  # It replays the dead letter that halts its sequence.
+    uses_sequence_room: bool = False  # It fits only without the tasks that wait for its ancestors.
     held_back: OrbitError | None = None  # refuses it unless it is a duplicate; see `sequence_places.remaining_items`
 
     @property
     def ignores_quotas(self) -> bool:
         """Whether it is accepted into a full queue. The tasks of a halted sequence may be what fills it."""
-        return self.recovered_id is not None or self.resumes_sequence
+        return self.recovered_id is not None or self.resumes_sequence or self.uses_sequence_room
 
     @property
     def periods_start_at(self) -> int | None:

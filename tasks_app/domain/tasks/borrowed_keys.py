@@ -1,0 +1,42 @@
+"""Lets the replay of a halting task borrow its unique key from a task that waits for its turn in a sequence.
+
+The waiting task may wait for that replay, so refusing the replay would be a deadlock. It keeps the key's row, and a
+second row names the replay. The lock on the first row protects both.
+"""
+
+import hashlib
+import json
+from collections.abc import Collection
+
+from tasks_app.databases.index_hints import with_ids
+from tasks_app.models import Task, UniqueKey
+
+
+def lenders_that_must_wait(task_ids: Collection[str]) -> set[str]:
+    """Returns those of the tasks whose unique key another unfinished task has borrowed."""
+    if not task_ids:
+        return set()
+    unique = with_ids(Task, task_ids).exclude(unique_key=None)
+    scopes = unique.values_list("pk", "queue_id", "handler__handler", "unique_key")
+    loan_ids = {task_id: loan_id(key_id(*scope)) for task_id, *scope in scopes}
+    borrowers = dict(with_ids(UniqueKey, loan_ids.values()).values_list("pk", "task_id"))
+    if not borrowers:
+        return set()
+    unfinished = with_ids(Task, borrowers.values()).filter(finished_at=None)
+    active = set(unfinished.values_list("pk", flat=True))
+    return {task_id for task_id, loan in loan_ids.items() if borrowers.get(loan) in active - {task_id}}
+
+
+def key_id(queue_id: str, handler: str, unique_key: str) -> str:
+    """Returns the ID of a key's row. It has no handler version, so that a key holds through a deploy."""
+    return _stored_id([queue_id, handler, unique_key])
+
+
+def loan_id(key_id: str) -> str:
+    """Returns the ID of the row that names the task that borrowed the key last."""
+    return _stored_id([key_id, "borrowed"])
+
+
+def _stored_id(parts: list[str]) -> str:
+    """The format must never change."""
+    return hashlib.sha256(json.dumps(parts).encode("ascii")).hexdigest()[:32]

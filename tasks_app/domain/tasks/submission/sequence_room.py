@@ -1,0 +1,57 @@
+"""Keeps the tasks that wait in a sequence from filling the quota that the descendants of its head need."""
+
+from typing import NamedTuple
+
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain.tasks.sequences import IS_BEHIND_SQL, sequence_id
+from tasks_app.domain.tasks.submission.values import Submission
+from tasks_app.models import Task
+from tasks_app.states import UNFINISHED, TaskState
+
+_MAY_NEED_CHILDREN = {*UNFINISHED, TaskState.FAILED}  # The replay of a failed task reads its children's replays.
+
+
+class Room(NamedTuple):
+    """How many unfinished tasks do not count against a submission."""
+
+    in_queue: int
+    in_application: int
+
+
+class SequenceRoom:
+    """Counts the tasks that wait behind the ancestors of one transaction's submissions."""
+
+    def __init__(self, tx: Tx) -> None:
+        self._tx = tx
+        self._waiting: dict[str, list[tuple[str, int]]] = {}  # by parent: the number of tasks in each queue
+
+    def of(self, submission: Submission) -> Room:
+        """Runs no statement unless the submission is a child or the replay of one."""
+        parent_id = submission.request.parent_task_id or submission.replayed_parent_id
+        if parent_id is None:
+            return Room(0, 0)
+        if parent_id not in self._waiting:
+            self._waiting[parent_id] = [pair for sequence in _sequences_of(parent_id) for pair in self._count(sequence)]
+        counts = self._waiting[parent_id]
+        in_queue = sum(count for queue_id, count in counts if queue_id == submission.request.queue_id)
+        return Room(in_queue, sum(count for _, count in counts))
+
+    def _count(self, sequence: str) -> list[tuple[str, int]]:
+        rows = self._tx.rows(
+            "SELECT t.queue_id, COUNT(*) FROM orbit_sequence_place p JOIN orbit_task t ON t.task_id = p.task_id"
+            f" WHERE p.sequence_id = %s AND {IS_BEHIND_SQL} GROUP BY t.queue_id",
+            [sequence],
+        )
+        return [(queue_id, int(count)) for queue_id, count in rows]
+
+
+def _sequences_of(parent_id: str) -> set[str]:
+    """Returns the IDs of the sequences of a task and of its ancestors, as far as they may wait for their children."""
+    found = set()
+    ancestors = Task.objects.only("state", "namespace_id", "sequence_key", "parent_task_id")
+    ancestor = ancestors.filter(pk=parent_id).first()
+    while ancestor is not None and ancestor.state in _MAY_NEED_CHILDREN:
+        if ancestor.sequence_key is not None:
+            found.add(sequence_id(ancestor.namespace_id, ancestor.sequence_key))
+        ancestor = ancestors.filter(pk=ancestor.parent_task_id).first() if ancestor.parent_task_id else None
+    return found

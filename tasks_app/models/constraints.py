@@ -24,6 +24,10 @@ def in_range(name: str, column: str, minimum: int, maximum: int, *, null: bool =
     return CheckConstraint(name=name, condition=rule | Q(**{f"{column}__isnull": True}) if null else rule)
 
 
+def not_empty(name: str, column: str) -> CheckConstraint:
+    return CheckConstraint(name=name, condition=~Q(**{column: ""}))
+
+
 def is_member(name: str, column: str, values: Iterable[str]) -> CheckConstraint:
     return CheckConstraint(name=name, condition=Q(**{f"{column}__in": list(values)}))
 

@@ -3,6 +3,7 @@
 from django.db import models
 
 from tasks_app.fields import ExactTextField, IdField, InstantField
+from tasks_app.models.constraints import at_least, not_empty
 
 
 class FailureWatch(models.Model):
@@ -16,7 +17,10 @@ class FailureWatch(models.Model):
     class Meta:
         db_table = "orbit_failure_watch"
         default_permissions = ()
-        constraints = [models.UniqueConstraint(fields=["handler", "namespace_id"], name="failure_watch_unique")]
+        constraints = [
+            models.UniqueConstraint(fields=["handler", "namespace_id"], name="failure_watch_unique"),
+            not_empty("failure_watch_handler_not_empty", "handler"),
+        ]
 
     def __str__(self) -> str:
         return self.handler
@@ -33,6 +37,7 @@ class Failure(models.Model):
         db_table = "orbit_failure"
         default_permissions = ()
         indexes = [models.Index(fields=["watch_id", "task_id"], name="failure_of_watch")]
+        constraints = [at_least("failure_watch_id_positive", "watch_id", 1)]
 
     def __str__(self) -> str:
         return self.task_id

@@ -1,8 +1,10 @@
 """The models of sequences (docs/internals/decisions/sequences.md)."""
 
 from django.db import models
+from django.db.models import F, Q
 
 from tasks_app.fields import ExactTextField, IdField, InstantField
+from tasks_app.models.constraints import at_least, check, not_empty, only_when
 
 
 class TaskSequence(models.Model):
@@ -24,6 +26,16 @@ class TaskSequence(models.Model):
             models.Index(fields=["halted_at"], name="sequence_halted"),
             models.Index(fields=["recheck_at"], name="sequence_to_recheck"),
         ]
+        constraints = [
+            not_empty("sequence_key_not_empty", "sequence_key"),
+            at_least("sequence_head_position_positive", "head_position", 1),
+            # A new row has no head until its transaction gives out the first position.
+            check(
+                "sequence_head_not_after_last",
+                Q(head_position__lte=F("last_position")) | Q(head_id="", head_position=F("last_position") + 1),
+            ),
+            only_when("sequence_halted_only_with_head", "halted_at", condition=~Q(head_id="")),
+        ]
 
     def __str__(self) -> str:
         return self.sequence_key
@@ -41,6 +53,7 @@ class SequencePlace(models.Model):
         db_table = "orbit_sequence_place"
         default_permissions = ()
         indexes = [models.Index(fields=["sequence_id", "position"], name="place_in_sequence")]
+        constraints = [at_least("place_position_positive", "position", 1)]
 
     def __str__(self) -> str:
         return self.task_id

@@ -3,6 +3,7 @@
 from django.db import models
 
 from tasks_app.fields import ExactTextField, IdField
+from tasks_app.models.constraints import not_empty
 
 
 class TaskTag(models.Model):
@@ -17,6 +18,7 @@ class TaskTag(models.Model):
         db_table = "orbit_task_tag"
         default_permissions = ()
         indexes = [models.Index(fields=["namespace_id", "tag", "task_id"], name="task_with_tag")]
+        constraints = [not_empty("task_tag_not_empty", "tag")]
 
     def __str__(self) -> str:
         return self.tag

@@ -20,6 +20,13 @@ def an_id(number: int) -> str:
 VALID: dict[type[models.Model], Row] = {
     orbit.Application: {"application_id": an_id(1), "name": "app", "created_at": AT},
     orbit.FailureWatch: {"watch_id": 1, "namespace_id": an_id(2), "handler": "h", "expires_at": AT},
+    orbit.Failure: {"task_id": an_id(5), "queue_id": an_id(3), "watch_id": 1},
+    orbit.TaskTag: {"task_id": an_id(5), "namespace_id": an_id(2), "tag": "mailing"},
+    orbit.TaskSequence: {
+        "sequence_id": an_id(16), "namespace_id": an_id(2), "sequence_key": "ledger", "head_id": an_id(5),
+        "head_position": 7, "last_position": 7,
+    },
+    orbit.SequencePlace: {"task_id": an_id(5), "sequence_id": an_id(16), "position": 7},
     orbit.Namespace: {
         "namespace_id": an_id(2), "application_id": an_id(1), "name": "ns", "environment": "test", "policy": "AGED",
         "created_at": AT,

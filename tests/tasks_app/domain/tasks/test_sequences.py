@@ -211,7 +211,7 @@ def test_retention_catches_up_with_a_head_that_an_older_server_has_ended(tenant,
     [
         ("UPDATE orbit_task SET available_at = 1 WHERE task_id = %s", "does not wait for the head"),
         ("DELETE FROM orbit_sequence_place WHERE task_id = %s", "has no place"),
-        ("UPDATE orbit_sequence_place SET position = 0 WHERE task_id = %s", "but its first task is"),
+        ("UPDATE orbit_sequence_place SET position = 1 WHERE task_id = %s", "but its first task is"),
     ],
 )
 def test_orbit_check_finds_a_damaged_sequence(tenant, damage, text):

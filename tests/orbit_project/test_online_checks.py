@@ -1,0 +1,50 @@
+"""The migration that adds CHECK constraints to tables in use can be repeated, and lets PostgreSQL keep writing."""
+
+import pytest
+from django.db import IntegrityError, connection
+from django.db.migrations.loader import MigrationLoader
+from django.test.utils import CaptureQueriesContext
+
+from tasks_app.models import SequencePlace, TaskTag
+from tests.support.domain.valid_rows import insert
+from tests.tasks_app import factories as f
+
+pytestmark = [pytest.mark.each_engine, pytest.mark.django_db(transaction=True)]
+KEY = ("tasks_app", "0048_sequence_tag_failure_checks")
+
+
+def migrate(*, backwards=False, operations=None):
+    loader = MigrationLoader(None)
+    migration, state = loader.graph.nodes[KEY], loader.project_state(KEY, at_end=False)
+    migration.operations = migration.operations[:operations]
+    with connection.schema_editor(atomic=False) as editor:
+        (migration.unapply if backwards else migration.apply)(state, editor)
+
+
+def test_an_interrupted_run_is_finished_and_keeps_the_rows():
+    migrate(backwards=True)
+    tenant = f.make_tenant()
+    for _ in range(2):
+        f.submit(tenant, sequence_key="ledger", tags=("mailing",))
+
+    migrate(operations=4)
+    migrate()
+
+    assert (TaskTag.objects.count(), SequencePlace.objects.count()) == (2, 2)
+    for model, row in [(TaskTag, {"tag": ""}), (SequencePlace, {"position": 0})]:
+        with pytest.raises(IntegrityError):
+            insert(model, row)
+
+
+@pytest.mark.postgresql_only("the other engines copy the table")
+def test_rows_are_checked_apart_from_the_statement_that_blocks_writes():
+    migrate(backwards=True)
+
+    with CaptureQueriesContext(connection) as queries:
+        migrate()
+
+    additions = [query["sql"] for query in queries if "ADD CONSTRAINT" in query["sql"]]
+    assert additions and all(sql.endswith("NOT VALID") for sql in additions)
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT conname FROM pg_constraint WHERE NOT convalidated")
+        assert cursor.fetchall() == []

@@ -66,10 +66,20 @@ def claim(channel: Channel, find: Callable[[], Sequence[Problem]]) -> Claim | No
         if pause or json.dumps(sent) != row.sent:
             _update(row, pause, sent=json.dumps(sent))
         return None
-    found = Claim(ids.new_id(now_us), due if len(due) > allowed else due[:1])
+    found = Claim(ids.new_id(now_us), due if len(due) > allowed else [_next_problem(row, due)])
     claimed = json.dumps(sent | {one.key: _Sent(max(one.times), now_us) for one in found.problems})
     is_ours = _update(row, CLAIM_SECONDS, claim_id=found.claim_id, claimed=claimed, refilled_at=refilled_at)
     return found if is_ours else None
+
+
+def _next_problem(row: AlertChannel, due: Sequence[Problem]) -> Problem:
+    """Returns the first problem, or the one after that of an unconfirmed claim, whose text may always be refused."""
+    sent, claimed = json.loads(row.sent), json.loads(row.claimed or _NOTHING_SENT)
+    for index, problem in enumerate(due):
+        claimed_at = _Sent(*claimed.get(problem.key, ())).at
+        if claimed_at > _Sent(*sent.get(problem.key, ())).at:
+            return due[(index + 1) % len(due)]
+    return due[0]
 
 
 def confirm(channel: Channel, claim_id: str) -> None:

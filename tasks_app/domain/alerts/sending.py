@@ -43,11 +43,7 @@ class Alerts:
             self._backlog_checked_at = time.monotonic()
             searches += _backlog_searches()
         for destination, send in configured.items():
-            try:
-                _send_due(destination, send, searches)
-            except NotSent as error:
-                extra = {"destination": destination, "reason": str(error)}
-                logger.error("alert could not be sent and will be retried", extra=extra)
+            _send_due(destination, send, searches)
 
 
 def next_alert_sql(tx: Tx) -> str:
@@ -89,8 +85,13 @@ def _send_due(destination: str, send: Send, searches: Sequence[_Search]) -> None
     for namespace_id, kind, find in searches:
         channel = Channel(namespace_id, kind, destination)
         while claim := channels.claim(channel, find):
-            send(problems.summarize(namespace_id, kind, claim.problems))
-            channels.confirm(channel, claim.claim_id)
+            try:
+                send(problems.summarize(namespace_id, kind, claim.problems))
+            except NotSent as error:  # The channel stays claimed. The destination may accept the others' alerts.
+                extra = {"destination": destination, "reason": str(error)}
+                logger.error("alert could not be sent and will be retried", extra=extra)
+            else:
+                channels.confirm(channel, claim.claim_id)
             if time.monotonic() > ends_at:
                 return
 

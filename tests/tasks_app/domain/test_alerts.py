@@ -266,3 +266,27 @@ def test_workers_get_an_alert_until_one_with_the_same_scope_confirms_it(tenant: 
     second.post(f"/v1/alerts/{again['alert_id']}:confirm").expect(200)
     age_alerts(HOUR)
     assert claimed(first) == []
+
+
+def test_an_alert_that_is_refused_delays_no_other_tenant(tenant: Tenant):
+    for owner in (tenant, f.make_tenant()):
+        f.lose(f.running(owner))
+    with Receiver() as chat, alerting(ORBIT_ALERT_WEBHOOK_URL=chat.url):
+        chat.answers = [400]
+
+        Alerts().step()
+
+        assert len(chat.got) == 2
+
+
+def test_problems_take_turns_while_their_alerts_are_refused(tenant: Tenant):
+    for number in range(3):
+        f.lose(f.running(session(tenant, number)))
+    channel, claimed = channels.Channel(tenant.namespace_id, Kind.INCIDENTS, "chat"), set()
+
+    for _ in range(3):
+        claim = channels.claim(channel, lambda: problems.all_incidents(tenant.namespace_id))
+        claimed.update(problem.key for problem in claim.problems)
+        age_alerts(channels.CLAIM_SECONDS)
+
+    assert len(claimed) == 3

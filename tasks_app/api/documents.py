@@ -275,6 +275,7 @@ def _task(task: TaskView, policy: Policy, *, payload: Any, error: Any, waiting: 
         "replayed_from": task.replayed_from,
         "replayed_as": task.replayed_as,
         "superseded_by": task.superseded_by,
+        "restore_token": None if task.restore_token is None else str(task.restore_token),
         "plan_id": task.plan_id,
         "parent_task_id": task.parent_task_id,
         "yields": task.yields or None,

@@ -26,11 +26,14 @@ class FailuresWatch(Endpoint):
         responses={200: Returns(response_object(task_ids=array_of(ref("Id"))), f"Up to {FAILURES_MAX}, oldest first.")},
     )
     def post(self, request: Request) -> HttpResponse:
-        nodes = self.fields().required_elements("handlers", at_most=HANDLERS_MAX)
+        fields = self.fields()
+        nodes = fields.required_elements("handlers", at_most=HANDLERS_MAX)
         for node in nodes:
             if reason := printable_fault(read_string(node), length_max=NAME_LENGTH_MAX):
                 raise InvalidArgument.field(node.path, reason)
-        return self.respond({"task_ids": failure_watches.watch(self.principal, [read_string(node) for node in nodes])})
+        handlers = [read_string(node) for node in nodes]
+        task_ids = failure_watches.watch(self.principal, handlers, after=fields.identity("after"))
+        return self.respond({"task_ids": task_ids})
 
 
 class FailuresConfirm(Endpoint):

@@ -15,3 +15,18 @@ RAISED_TOKEN: Final = re.compile(r"[1-9][0-9]{15}")
 def may_have_run(fencing_token: int) -> bool:
     """Whether the task may have had attempts, steps and children of which Orbit has no record."""
     return fencing_token >= _RAISED_TOKEN_MIN
+
+
+def token_after_ending(
+    fencing_token: int, recovered_at: int | None, *, created_at: int, finished_at: int | None, is_canceled: bool
+) -> int | None:
+    """Returns the token that tasks inherit if this task's ending causes them, or None if they cannot have run.
+
+    A task that ended before the recovery may have had its follow-up tasks after the backup. A task that was not due
+    may have been canceled after the backup, and the manual tells the operator to repeat that.
+    """
+    if finished_at is None:
+        return None
+    if recovered_at is not None and (created_at if is_canceled else finished_at) < recovered_at:
+        return recovered_at
+    return fencing_token if may_have_run(fencing_token) else None

@@ -12,6 +12,7 @@ import logging
 import secrets
 import threading
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from orbit_sdk.app.tasks import AppTask
@@ -20,7 +21,10 @@ from orbit_sdk.encoding.typed_marks import wrapped_arguments
 from orbit_sdk.errors import ConfigError, IdempotencyConflict, InvalidRequest, OrbitError, PayloadTooLarge
 from orbit_sdk.models.events import Event
 from orbit_sdk.models.tasks import SubmitTask, Task
+from orbit_sdk.states import EventType
 from orbit_sdk.tasks.controls import DirectControl
+from orbit_sdk.tasks.postponed import Postponed
+from orbit_sdk.tasks.restore_tokens import inheriting, restore_token_of
 from orbit_sdk.tasks.settled import (
     SIGNATURE_WARNING,
     can_follow,
@@ -59,6 +63,7 @@ class SettledAppTasks:
         self._checkpoint_handler = f"orbit.settled.{followed}"
         self._cursor: str | None = None
         self._unsaved_events = 0
+        self._postponed = Postponed()
 
     def run(self, stopping: threading.Event) -> None:
         """Read events until `stopping` is set. A persistent failure is logged once, and retried."""
@@ -77,12 +82,16 @@ class SettledAppTasks:
         """Handle one page of events, and return how many there were."""
         if not self._followers:
             return 0
+        self._postponed.retry_due()
         page, restarted = read_feed(client, self._cursor or self._saved_cursor(client), wait_ms=wait_ms)
         for event in page.items:
-            self.follow(client, event, client.submit_task)
+            follow = partial(self.follow, client, event, client.submit_task)
+            if event.type is EventType.RECONCILED:
+                self._postponed.attempt(f"on_settled task of task {event.task_id}", follow)
         self._cursor = page.next_cursor
         self._unsaved_events += len(page.items)
-        if restarted or self._unsaved_events >= EVENTS_PER_CHECKPOINT:
+        is_due = restarted or self._unsaved_events >= EVENTS_PER_CHECKPOINT
+        if is_due and not self._postponed:  # A new worker must start before their events.
             self._unsaved_events = 0  # If saving fails, reading continues.
             self._save_cursor(client)
         return len(page.items)
@@ -100,7 +109,8 @@ class SettledAppTasks:
                 _log.exception("The on_settled task %s of task %s is skipped.", follower.name, settled.task_id)
             return
         try:
-            submit(follower_key(event), request)
+            with inheriting(restore_token_of(settled)):
+                submit(follower_key(event), request)
         except IdempotencyConflict:
             _log.debug("Another version of the code has submitted %s for task %s.", follower.name, settled.task_id)
         except (InvalidRequest, PayloadTooLarge) as error:  # A retry would fail too.

@@ -7,7 +7,7 @@ from orbit_sdk.shared.failures import FAILURES_MAX
 from orbit_sdk.simulation.store import Store
 
 
-def watch_failures(store: Store, handlers: Collection[str]) -> dict[str, Any]:
+def watch_failures(store: Store, handlers: Collection[str], after: str = "") -> dict[str, Any]:
     store.run_maintenance()
     tasks = [task for task in store.tasks.values() if task.document["handler"] in handlers]
     for task in tasks:
@@ -15,7 +15,8 @@ def watch_failures(store: Store, handlers: Collection[str]) -> dict[str, Any]:
         if task.document["handler"] not in store.watched_handlers and not task.attempts:
             task.is_watched = True
     store.watched_handlers.update(handlers)
-    return {"task_ids": [task.task_id for task in tasks if task.has_unconfirmed_failure][:FAILURES_MAX]}
+    task_ids = sorted(task.task_id for task in tasks if task.has_unconfirmed_failure and task.task_id > after)
+    return {"task_ids": task_ids[:FAILURES_MAX]}
 
 
 def confirm_failures(store: Store, task_ids: Collection[str]) -> dict[str, Any]:

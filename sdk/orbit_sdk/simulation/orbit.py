@@ -310,11 +310,13 @@ class _MemoryTransport:
             case "POST /v1/tasks/{id}:replay":
                 return self._accepted(key, store.replay(key, task_id, document))
             case "POST /v1/failures:watch":
-                return watch_failures(store, document["handlers"])
+                return watch_failures(store, document["handlers"], document.get("after", ""))
             case "POST /v1/failures:confirm":
                 return confirm_failures(store, document["task_ids"])
             case "POST /v1/outbox:cancel":
                 return cancel_for_relay(store, [task["task_id"] for task in document["tasks"]])
+            case "GET /v1/recovery":
+                return {"restore_token": None}
             case "POST /v1/outbox:release":
                 return {"days": None, "keys": []}
             case "GET /v1/events":

@@ -126,6 +126,9 @@ _TASK_RESPONSE: Final[Mapping[str, Schema]] = {
     "replayed_from": ref("Id"),
     "replayed_as": ref("Id"),
     "superseded_by": described(ref("Id"), "The later task of a debounced burst that replaced this one."),
+    "restore_token": described(
+        STRING, "Set if work that follows the task's ending may have run before a restore. Submit that work with it."
+    ),
     "plan_id": ref("Id"),
     "parent_task_id": ref("Id"),
     "yields": POSITIVE,
@@ -142,7 +145,7 @@ _TASK_RESPONSE: Final[Mapping[str, Schema]] = {
 _OPTIONAL_OF_TASK: Final = (
     "priority losses deadline_at attempt_timeout_ms resource_key fairness_key finished_at result error cancel_requested"
     " replayed_from replayed_as superseded_by plan_id parent_task_id yields waiting progress contents_hidden unique_key"
-    " sensitive erased_at tags sequence_key sequence_on_failure"
+    " sensitive erased_at tags sequence_key sequence_on_failure restore_token"
 ).split()
 _NOT_IN_SUMMARY: Final = ("payload", "waiting", "progress", "contents_hidden")
 

@@ -39,7 +39,11 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         delay_ms=described(integer(0, limits.HORIZON_MS_MAX), "Until the first task is due. 0 by default."),
         interval_ms=described(integer(0, limits.HORIZON_MS_MAX), "Between two tasks. 0 by default."),
     ),
-    "FailureWatch": request_object(["handlers"], handlers={**array_of(STRING), "maxItems": failures.HANDLERS_MAX}),
+    "FailureWatch": request_object(
+        ["handlers"],
+        handlers={**array_of(STRING), "maxItems": failures.HANDLERS_MAX},
+        after=described(ref("Id"), "Lists only later tasks, so that a worker can leave failures unconfirmed."),
+    ),
     "FailureConfirmation": request_object(
         ["task_ids"], task_ids={**array_of(ref("Id")), "minItems": 1, "maxItems": failures.FAILURES_MAX}
     ),

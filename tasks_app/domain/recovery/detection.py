@@ -5,6 +5,7 @@ from django.conf import settings
 from tasks_app import ids
 from tasks_app.domain.upkeep import short_history
 from tasks_app.domain.upkeep.retention import cutoff_of
+from tasks_app.instants import from_datetime
 from tasks_app.models import Task
 from tasks_app.models.nodes import DatabaseIdentity, Node
 
@@ -22,3 +23,9 @@ def has_lost(task_id: str) -> bool:
         or Node.objects.filter(heartbeat_at__gte=accepted_at).exists()
         or DatabaseIdentity.objects.filter(recovered_at__gte=accepted_at).exists()
     )
+
+
+def last_recovery_token() -> int | None:
+    """Returns the token of the last finished recovery, which is also its time."""
+    recovered_at = DatabaseIdentity.objects.values_list("recovered_at", flat=True).first()
+    return None if recovered_at is None else from_datetime(recovered_at)

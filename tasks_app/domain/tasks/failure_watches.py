@@ -21,7 +21,7 @@ _VERSIONS_WITHOUT_WATCHES: Final = [f"1.{minor}.0" for minor in range(9)]
 _RENEWAL_INTERVAL: Final = timedelta(hours=1)
 
 
-def watch(principal: Principal, handlers: Collection[str]) -> list[str]:
+def watch(principal: Principal, handlers: Collection[str], *, after: str | None = None) -> list[str]:
     """Starts or renews the watches of the handlers. Returns the IDs of their oldest unconfirmed failures."""
     now = to_datetime(database_now_us())
     _report_older_servers(now)
@@ -33,6 +33,8 @@ def watch(principal: Principal, handlers: Collection[str]) -> list[str]:
         run_idempotent_transaction(partial(_renew, principal.namespace_id, handlers, expires_at))
         watch_ids = list(watches.values_list("pk", flat=True))
     failures = Failure.objects.filter(watch_id__in=watch_ids)
+    if after is not None:
+        failures = failures.filter(pk__gt=after)
     if principal.queue_scope is not None:
         failures = failures.filter(queue_id__in=sorted(principal.queue_scope))
     return list(failures.order_by("pk").values_list("pk", flat=True)[:FAILURES_MAX])

@@ -21,6 +21,7 @@ from tasks_app.errors import NotFound
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.limits import CHILD_RESULTS_BYTES_MAX, LIST_SCAN_ROWS, LIST_SECONDS_MAX
 from tasks_app.models import Handler, ResourceKey
+from tasks_app.rules.restores import token_after_ending
 from tasks_app.rules.retries import RetryPolicy, mode_of
 from tasks_app.shared.messages import NO_SUCH_TASK
 from tasks_app.shared.tags import decode_tags
@@ -67,6 +68,19 @@ class TaskView:
     error: str | None = None
     superseded_by: str | None = None
     erased_at: int | None = None
+    fencing_token: int = 0
+    recovered_at: int | None = None  # of the database
+
+    @property
+    def restore_token(self) -> int | None:
+        """The token that the tasks which follow this one's ending must inherit, if any."""
+        return token_after_ending(
+            self.fencing_token,
+            self.recovered_at,
+            created_at=self.created_at,
+            finished_at=self.finished_at,
+            is_canceled=self.state == TaskState.CANCELED,
+        )
 
 
 _ID_TIME_DIGITS: Final = 16  # the time and a counter; the rest of an id is random
@@ -78,7 +92,8 @@ _COLUMNS: Final = (
     " t.updated_at, t.retry_mode, t.retry_on_request, t.max_attempts, t.initial_backoff_ms, t.max_backoff_ms,"
     " t.multiplier, t.fairness_key, t.unique_key, t.is_sensitive, t.tags, t.sequence_key, t.sequence_continues,"
     " t.revision, t.attempts, t.losses, t.yields, t.finished_at, t.cancel_requested_at,"
-    " t.replayed_from, t.replayed_as, {result}, t.error, t.superseded_by, t.erased_at"
+    " t.replayed_from, t.replayed_as, {result}, t.error, t.superseded_by, t.erased_at, t.fencing_token,"
+    " (SELECT i.recovered_at FROM orbit_database_identity i WHERE i.identity_id = 1)"
 )
 _RETRY_COLUMNS: Final = slice(16, 22)  # from `retry_mode` to `multiplier`; they become `TaskView.retry`
 _TAGS_COLUMN: Final = _COLUMNS.split(", ").index("t.tags")

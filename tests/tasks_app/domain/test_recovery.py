@@ -36,6 +36,7 @@ from tests.support.domain import plans
 from tests.support.domain.consistency import assert_sound
 from tests.support.placeholders import BACKDATE_SQL, PLACEHOLDER
 from tests.tasks_app import factories as f
+from tests.tasks_app.api.callers import Caller
 from tests.tasks_app.factories import SAFE, SAFE_AT_ONCE, SECOND
 
 HOUR = 3600 * SECOND
@@ -501,3 +502,23 @@ def test_the_placeholder_of_a_canceled_task_is_not_offered_for_a_retry(tenant):
     f.sweep()
 
     assert f.state(task) is S.CANCELED
+
+
+def test_an_ended_task_has_a_token_if_what_follows_it_may_have_run(tenant):
+    caller = Caller.of(tenant)
+    ended, due = f.in_state(tenant, S.SUCCEEDED), f.submit(tenant)
+    canceled, not_due = (f.submit(tenant, delay_ms=3_600_000) for _ in range(2))
+    assert caller.get("/v1/recovery").expect(200).data == {"restore_token": None}
+    recover_and_resume()
+    f.reconcile(tenant, due, Decision.FAILED)
+    f.cancel(tenant, canceled)
+    f.come_due(not_due)
+    f.run_one(tenant)
+    later = f.in_state(tenant, S.CANCELED)
+
+    token = caller.get("/v1/recovery").expect(200).data["restore_token"]
+    paths = [f"/v1/tasks/{f.id_of(task)}" for task in (ended, due, canceled, not_due, later)]
+    tokens = [caller.get(path).expect(200).data["task"].get("restore_token") for path in paths]
+
+    assert int(token) == f.row(due).fencing_token
+    assert tokens == [token, token, token, None, None]

@@ -122,7 +122,7 @@ def reference_in(payload: object) -> str | None:
     """The reference of the payload's `Delivery`, or None if this is not the payload of a Celery task."""
     match payload:
         case {"celery": {"reference": str(reference)}} if len(reference) == 32 and reference.isalnum():
-            return reference
+            return reference if reference.isascii() else None  # A database may be unable to look up other letters.
     return None
 
 

@@ -322,3 +322,27 @@ def test_a_burst_settles_results_and_leaves_a_restored_retry_to_an_operator(idle
 
     task_id = idle("deliveries_of('restored').get().task_id")
     assert idle.project.rows(f"SELECT state FROM orbit_task WHERE task_id = '{task_id}'") == [("UNKNOWN",)]
+
+
+@pytest.mark.parametrize(("decision", "follower"), [("FAILED", "sent_errback"), ("SUCCEEDED", "plain")])
+def test_what_follows_a_decision_about_a_restored_task_is_unknown_too(tmp_path, decision, follower):
+    with ExitStack() as stack:
+        driver = Driver(celery_project(tmp_path, stack, tasks=TASKS, settings=SETTINGS))
+        project = driver.project
+        project.manage("orbit", "--burst")
+        driver.send("restored", "plain.s().on_error(sent_errback.s())")
+        project.manage("orbit_recover")
+        project.manage("orbit_recover", "--resume")
+        service = project.start("after")
+        service.wait_until_ready()
+        driver.wait_in_orbit("restored", "UNKNOWN")
+
+        driver(f"decide('restored', {decision!r})")
+
+        query = (
+            "SELECT handler, state FROM orbit_task JOIN orbit_handler USING (handler_ref)"
+            " WHERE state IN ('UNKNOWN', 'SUCCEEDED') ORDER BY task_id DESC"
+        )
+        eventually(lambda: len(project.rows(query)) == 1 + (decision == "SUCCEEDED"), SECONDS, describe=service.output)
+        handler, state = project.rows(query)[0]
+        assert (handler.rpartition(".")[2], state) == (follower, "UNKNOWN")

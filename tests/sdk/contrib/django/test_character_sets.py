@@ -1,4 +1,4 @@
-"""The checks report a project's database that cannot store every character, with statements that repair it."""
+"""A project's database that cannot store every character is reported by the checks, and blocks no follow-up task."""
 
 import re
 from contextlib import ExitStack
@@ -6,7 +6,8 @@ from contextlib import ExitStack
 import pytest
 
 from tests.support.databases import private_database
-from tests.support.sdk.node_project import execute, project_on
+from tests.support.fixtures import copy_schema
+from tests.support.sdk.node_project import TASKS, create_orbit_database, execute, project_on
 
 pytestmark = [pytest.mark.database, pytest.mark.processes, pytest.mark.mariadb_only("only MySQL has utf8mb3")]
 CHECK = ("check", "--database", "default")
@@ -15,6 +16,16 @@ from jobs.tasks import held
 from orbit_sdk.contrib.django.models import OutboxEntry
 held.enqueue("😀")
 assert "😀" in OutboxEntry.objects.get().request
+"""
+FAILING = """
+@task
+def failed(number, error):
+    with open("calls", "a") as calls:
+        print(error["message"], file=calls)
+
+@task(on_failure=failed)
+def export(number):
+    raise ValueError(["disk full 😀", "plain"][number])
 """
 
 
@@ -39,3 +50,22 @@ def test_a_narrow_character_set_is_reported_until_the_hints_are_followed(tmp_pat
 
         settings.write_text(usual + 'DATABASES["default"]["OPTIONS"]["charset"] = "utf8"\n')
         assert re.search(r"W050.*connection.*utf8mb3", project.manage(*CHECK))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("connection_charset", ["utf8mb4", "utf8"])
+def test_an_error_with_an_emoji_gets_its_call_and_so_do_later_failures(tmp_path, connection_charset):
+    with private_database("utf8mb3") as url, ExitStack() as stack:
+        execute(url, "ALTER DATABASE CHARACTER SET utf8mb3")
+        project = project_on(url, tmp_path, stack)
+        with (tmp_path / "settings.py").open("a") as settings:
+            settings.write(f'DATABASES["default"]["OPTIONS"]["charset"] = "{connection_charset}"\n')
+        (tmp_path / "jobs/tasks.py").write_text(TASKS + FAILING)
+        create_orbit_database(url)
+        copy_schema(project.database_url)
+        project.manage("migrate")
+        project.manage("shell", "-c", "from jobs.tasks import export; export.enqueue(0); export.enqueue(1)")
+
+        project.manage("orbit", "--burst", "--concurrency", "1")
+
+        assert sorted((tmp_path / "calls").read_text().splitlines()) == ["disk full 😀", "plain"]

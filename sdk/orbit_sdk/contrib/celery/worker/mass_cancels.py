@@ -16,8 +16,10 @@ from orbit_sdk.contrib.celery.worker.concealing import concealed
 from orbit_sdk.contrib.celery.worker.settling import Settlement
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.contrib.django.worker.restored_entries import RestoredEntries
 from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.tasks.restore_tokens import inheriting
 from orbit_sdk.worker.databases.guard import own_statements
 
 RESULTS_PER_TRANSACTION = 50
@@ -27,7 +29,10 @@ def settle(app: Celery, client: OrbitClient, entry_ids: Sequence[int], claim: fl
     """End the entries' waiting deliveries whose `check_at` is still `claim`. Raises what the result backend does."""
     connection = connections[entries.database()]
     sent = OutboxEntry.objects.using(connection.alias).filter(pk__in=entry_ids)
-    rows = {reference_of(one.key): one for one in sent.values_list("key", "task_id", "request", named=True)}
+    columns = ("key", "task_id", "request", "created_at")
+    rows = {reference_of(row.key): row for row in sent.values_list(*columns, named=True)}
+    restored = RestoredEntries(client)
+    restore_tokens = {reference: restored.token_of(row.request, row.created_at) for reference, row in rows.items()}
     task_ids = {reference: row.task_id for reference, row in rows.items()}
     requests: dict[str, Request] = {}
 
@@ -49,11 +54,13 @@ def settle(app: Celery, client: OrbitClient, entry_ids: Sequence[int], claim: fl
     def finish(committed: list[Delivery]) -> None:
         # An error in a canvas must not cost the others their signals, so they come first.
         for delivery in sorted(committed, key=lambda one: _is_in_canvas(requests[one.reference])):
-            if _is_in_canvas(request := requests.pop(delivery.reference)):
-                Settlement(app, client, delivery).run_canceled(task_ids[delivery.reference], request)
-            else:
-                with slow_hooks.watching(request, delivery.reference):
-                    _announce(request)
+            request = requests.pop(delivery.reference)
+            with inheriting(restore_tokens[delivery.reference]):
+                if _is_in_canvas(request):
+                    Settlement(app, client, delivery).run_canceled(task_ids[delivery.reference], request)
+                else:
+                    with slow_hooks.watching(request, delivery.reference):
+                        _announce(request)
 
     references = list(rows)
     with own_statements():

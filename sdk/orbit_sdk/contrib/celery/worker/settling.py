@@ -25,10 +25,12 @@ from orbit_sdk.contrib.celery.worker.concealing import concealing
 from orbit_sdk.contrib.celery.worker.tracing import Trace
 from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.contrib.django.worker.restored_entries import RestoredEntries
 from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.errors import Conflict, NotFound, PermissionDenied
 from orbit_sdk.models.tasks import Task
 from orbit_sdk.states import Decision, TaskState
+from orbit_sdk.tasks.restore_tokens import inheriting, restore_token_of
 from orbit_sdk.worker.databases.guard import project_statements
 from orbit_sdk.worker.outcomes import Fail
 
@@ -83,7 +85,10 @@ class Settlement:
             return NextCheck.SOON
         if task.state is TaskState.UNKNOWN:
             self._resolve_unknown(task)
-        return self._settle_ended(task) if task.ended else NextCheck.ROUTINE
+        if not task.ended:
+            return NextCheck.ROUTINE
+        with inheriting(restore_token_of(task)):
+            return self._settle_ended(task)
 
     def run_canceled(self, task_id: str, request: Request) -> None:
         """Settle a waiting delivery without asking Orbit, whose feed has said that its task is canceled."""
@@ -106,10 +111,11 @@ class Settlement:
             return NextCheck.SOON if delivery.is_urgent else NextCheck.ROUTINE
         if delivery.state in UNFINISHED:
             request = self.request_in(decode(entry.request))
-            if entry.error_code == CANCELED:
-                requests.revoke(request, delivery, "revoked")
-            else:
-                requests.fail(request, delivery, TaskError(f"{entry.error_code}: {entry.error_message}"))
+            with inheriting(RestoredEntries(self._client).token_of(entry.request, entry.created_at)):
+                if entry.error_code == CANCELED:
+                    requests.revoke(request, delivery, "revoked")
+                else:
+                    requests.fail(request, delivery, TaskError(f"{entry.error_code}: {entry.error_message}"))
         return NextCheck.AFTER_RETENTION
 
     def _resolve_unknown(self, task: Task) -> None:

@@ -7,7 +7,7 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from datetime import datetime, timedelta
 
-from django.db import IntegrityError, connections, router, transaction
+from django.db import DatabaseError, IntegrityError, connections, router, transaction
 from django.db.models import QuerySet
 from django.utils import timezone
 
@@ -29,6 +29,7 @@ from orbit_sdk.limits import AGED_PRIORITY_MAX, PAYLOAD_BYTES_MAX
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.shared.generated_keys import new_outbox_key
 from orbit_sdk.shared.outbox import erasures
+from orbit_sdk.shared.outbox.characters import escaped, is_character_error
 from orbit_sdk.shared.sensitive import CHECK_SECONDS_MIN
 from orbit_sdk.tasks.repeated_calls import Definition
 from orbit_sdk.tasks.submission_rules import check_request
@@ -228,8 +229,7 @@ def get_or_insert(entry: OutboxEntry, alias: str) -> OutboxEntry:
     if vendor != "sqlite" and (stored := same_key.first()) is not None:
         return stored
     try:
-        with transaction.atomic(using=alias):  # The savepoint keeps the caller's transaction usable.
-            entry.save(using=alias, force_insert=True)
+        _insert(entry, alias)
     except IntegrityError:
         stored = same_key.first()
         if stored is None and vendor == "mysql":
@@ -238,6 +238,18 @@ def get_or_insert(entry: OutboxEntry, alias: str) -> OutboxEntry:
             raise
         return stored
     return entry
+
+
+def _insert(entry: OutboxEntry, alias: str) -> None:
+    """Insert the entry. If the database lacks a character of its request, store the same JSON with escapes."""
+    try:
+        with transaction.atomic(using=alias):  # The savepoint keeps the caller's transaction usable.
+            entry.save(using=alias, force_insert=True)
+    except (DatabaseError, UnicodeEncodeError) as error:
+        if not is_character_error(error) or entry.request.isascii():
+            raise
+        entry.request = escaped(entry.request)
+        _insert(entry, alias)
 
 
 def begin_writing(alias: str) -> None:

@@ -30,6 +30,7 @@ class FailedEntries:
         self._destination = destination
         self._since: dict[str, datetime] = {}  # by handler
         self._seen: set[tuple[int, datetime]] = set()
+        self._searched_at = datetime.now(UTC)
         self._due_at = 0.0
 
     @property
@@ -45,7 +46,7 @@ class FailedEntries:
 
     def new(self) -> Iterator[OutboxEntry]:
         """Yield the watched entries that this process has not handled. One is handled when the next is requested."""
-        now, started_at = datetime.now(UTC), time.monotonic()
+        self._searched_at, started_at = datetime.now(UTC), time.monotonic()
         failed = OutboxEntry.objects.using(database()).filter(
             state=OutboxState.REFUSED,
             destination=self._destination,
@@ -58,7 +59,6 @@ class FailedEntries:
         for pk, updated_at in sorted(current - self._seen):
             yield from filter(self._is_watched, failed.filter(pk=pk, updated_at=updated_at))
             self._seen.add((pk, updated_at))
-        self._advance(now - OVERLAP)
 
     def _is_watched(self, entry: OutboxEntry) -> bool:
         try:
@@ -67,7 +67,9 @@ class FailedEntries:
             return False
         return since is not None and entry.updated_at >= project_time(since)
 
-    def _advance(self, to: datetime) -> None:
+    def advance(self) -> None:
+        """Save that every entry which `new` has yielded has its follow-up task."""
+        to = self._searched_at - OVERLAP
         if behind := [handler for handler, since in self._since.items() if since < to - OVERLAP]:
             FeedPosition.objects.filter(pk__in=map(self._position_id, behind)).update(cursor=to.isoformat())
             self._since.update(dict.fromkeys(behind, to))

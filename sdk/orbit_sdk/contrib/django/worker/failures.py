@@ -8,6 +8,7 @@ import logging
 import time
 from collections.abc import Callable, Collection
 from datetime import UTC
+from functools import partial
 from typing import Any, NamedTuple
 
 from django.db import Error as DatabaseError
@@ -22,13 +23,17 @@ from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import CANCELED, OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.worker.failed_entries import FailedEntries
+from orbit_sdk.contrib.django.worker.restored_entries import RestoredEntries
 from orbit_sdk.contrib.django.worker.task_worker import orbit_backend
 from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.encoding.typed_marks import wrapped_arguments
-from orbit_sdk.encoding.wire import Answer, post
+from orbit_sdk.encoding.wire import Answer, post, without_none
 from orbit_sdk.errors import ConfigError, IdempotencyConflict, InvalidRequest, NotFound, OrbitError, PermissionDenied
 from orbit_sdk.models.tasks import Task
 from orbit_sdk.shared.failures import FAILURES_MAX, HANDLERS_MAX
+from orbit_sdk.states import TaskState
+from orbit_sdk.tasks.postponed import Postponed
+from orbit_sdk.tasks.restore_tokens import inheriting, restore_token_of
 from orbit_sdk.tasks.tags import inherited
 from orbit_sdk.worker.reporting.masking.scopes import masking
 
@@ -45,6 +50,7 @@ class _Failure(NamedTuple):
     tags: Collection[str]
     state: str
     error: dict[str, str] | None
+    restore_token: str | None
 
 
 class FailedTasks:
@@ -55,6 +61,7 @@ class FailedTasks:
         self._client = client
         self._backend = orbit_backend(alias)
         self._entries = FailedEntries(destination_of(alias))
+        self._postponed = Postponed(check_outbox_database)
         self._due_at = 0.0
 
     def watch(self) -> None:
@@ -81,33 +88,54 @@ class FailedTasks:
         """Handle one page of Orbit's failures and those in the outbox, and return how many there were."""
         if not self.watched():
             return 0
-        task_ids = self._unconfirmed()[:FAILURES_MAX]
-        for task_id in task_ids:
-            try:
-                task = task_with_payload(self._client, task_id)
-            except NotFound:
-                _log.error("The on_failure task of task %s is skipped: retention has deleted that task.", task_id)
-            else:
-                self._follow(_failure_of_task(task))
-        if task_ids:
-            self._client.call(post("/v1/failures:confirm", {"task_ids": task_ids}, lambda answer: None))
-        count = len(task_ids)
-        for entry in self._entries.new() if with_outbox else ():
-            self._follow(_failure_of_entry(entry))
-            count += 1
+        restored = RestoredEntries(self._client)
+        self._postponed.retry_due()
+        count = self._follow_tasks(restored)
+        if with_outbox:
+            for entry in self._entries.new():
+                name = _name_of(entries.reference_of(entry.key))
+                self._postponed.attempt(name, partial(self._follow_entry, entry, restored))
+                count += 1
+            if not self._postponed:
+                self._entries.advance()
         return count
 
-    def _unconfirmed(self) -> list[str]:
-        """Start or renew the watches, and return the IDs of the tasks that Orbit lists."""
+    def _follow_tasks(self, restored: RestoredEntries) -> int:
+        """Handle the first page that has a new failure, and return its length. Postponed ones stay unconfirmed."""
+        page = self._unconfirmed()
+        while len(page) == FAILURES_MAX and all(_name_of(task_id) in self._postponed for task_id in page):
+            page = self._unconfirmed(after=page[-1])
+        new = [task_id for task_id in page if _name_of(task_id) not in self._postponed]
+        handled = []
+        for task_id in new:
+            if self._postponed.attempt(_name_of(task_id), partial(self._follow_task, task_id, restored)):
+                handled.append(task_id)
+        if handled:
+            self._client.call(post("/v1/failures:confirm", {"task_ids": handled}, lambda answer: None))
+        return len(page) if new else 0
+
+    def _follow_task(self, task_id: str, restored: RestoredEntries) -> None:
+        try:
+            task = task_with_payload(self._client, task_id)
+        except NotFound:
+            _log.error("The on_failure task of task %s is skipped: retention has deleted that task.", task_id)
+        else:
+            self._follow(_failure_of_task(task, restored))
+
+    def _follow_entry(self, entry: OutboxEntry, restored: RestoredEntries) -> None:
+        self._follow(_failure_of_entry(entry, restored))
+
+    def _unconfirmed(self, *, after: str | None = None) -> list[str]:
+        """Start or renew the watches, and return a page of the IDs of the tasks that Orbit lists."""
         names, task_ids = sorted(self.watched()), []
         for first in range(0, len(names), HANDLERS_MAX):
-            document = {"handlers": names[first : first + HANDLERS_MAX]}
+            document = without_none({"handlers": names[first : first + HANDLERS_MAX], "after": after})
             task_ids += self._client.call(post("/v1/failures:watch", document, _read_task_ids))
         self._entries.watch(names)
-        return sorted(task_ids)
+        return sorted(task_ids)[:FAILURES_MAX]
 
     def _follow(self, failure: _Failure) -> None:
-        """Enqueue the failure's task. Raise only an error that a retry can fix, because later failures wait."""
+        """Enqueue the failure's task. Raise an error only if a retry may fix it."""
         if entries.find(entries.reference_of(failure.key)) is not None:
             return
         with masking(failure.payload, when=failure.sensitive):
@@ -132,8 +160,17 @@ class FailedTasks:
         args, kwargs = types_of(follower).readable_arguments(*wrapped_arguments(call.args, call.kwargs, call.typed))
         kwargs = {name: details[name] for name in details_for(task, follower)} | kwargs
         follower = follower.using(key=failure.key, sensitive=failure.sensitive or None, tags=inherited(failure.tags))
-        with unchecked_arguments():
+        with unchecked_arguments(), inheriting(failure.restore_token):
             follower.enqueue(*args, **kwargs)
+
+
+def _name_of(failure_id: str) -> str:
+    return f"on_failure task of task {failure_id}"
+
+
+def check_outbox_database() -> None:
+    """Raise DatabaseError if no follow-up task can be written at present."""
+    OutboxEntry.objects.using(entries.database()).filter(pk=0).exists()
 
 
 def _read_task_ids(answer: Answer) -> list[str]:
@@ -141,7 +178,7 @@ def _read_task_ids(answer: Answer) -> list[str]:
     return task_ids
 
 
-def _failure_of_task(task: Task) -> _Failure:
+def _failure_of_task(task: Task, restored: RestoredEntries) -> _Failure:
     return _Failure(
         key=f"failed:{task.task_id}",
         id=task.task_id,
@@ -151,10 +188,20 @@ def _failure_of_task(task: Task) -> _Failure:
         tags=task.tags,
         state=str(task.state),
         error=None if task.error is None else {"code": task.error.code, "message": task.error.message},
+        restore_token=restore_token_of(task) or _token_of_canceled_call(task, restored),
     )
 
 
-def _failure_of_entry(entry: OutboxEntry) -> _Failure:
+def _token_of_canceled_call(task: Task, restored: RestoredEntries) -> str | None:
+    """Orbit does not know the age of a delayed call that was still in the outbox at the recovery."""
+    call = read_payload(task.payload) if task.state is TaskState.CANCELED else None
+    entry = entries.find(call.reference) if call and call.reference else None
+    if entry is None or entry.task_id != task.task_id:
+        return None
+    return restored.token_of(entry.request, entry.created_at)
+
+
+def _failure_of_entry(entry: OutboxEntry, restored: RestoredEntries) -> _Failure:
     request, reference = decode(entry.request), entries.reference_of(entry.key)
     is_canceled = entry.error_code == CANCELED
     return _Failure(
@@ -166,4 +213,5 @@ def _failure_of_entry(entry: OutboxEntry) -> _Failure:
         tags=request.get("tags", ()),
         state="CANCELED" if is_canceled else "REFUSED",
         error=None if is_canceled else {"code": entry.error_code, "message": entry.error_message},
+        restore_token=restored.token_of(entry.request, entry.created_at),
     )

@@ -2,7 +2,7 @@
 
 `@task(on_settled="shop.tasks.charge_settled")` names the task that is then enqueued, with the arguments of the first
 one, `outcome` and, if it has such a parameter, `result`. Reconciliations are read from Orbit's event feed. The feed's
-cursor is committed together with the new task, so none is missed. The task's idempotency key prevents duplicates when
+cursor is saved after the new task is enqueued, so none is missed. The task's idempotency key prevents duplicates when
 several processes read the feed. The tasks of the project's Apps are followed in the same pass.
 """
 
@@ -12,10 +12,11 @@ import zlib
 from collections.abc import Callable, Collection
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from typing import Any, cast
 
 from django.db import Error as DatabaseError
-from django.db import router, transaction
+from django.db import router
 
 from orbit_sdk.app.settled import SettledAppTasks
 from orbit_sdk.client.blocking import OrbitClient
@@ -30,7 +31,7 @@ from orbit_sdk.contrib.django.models import FeedPosition
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.outbox.entries import OutboxConflict
 from orbit_sdk.contrib.django.pooling import job_connection, release_pooled_connections
-from orbit_sdk.contrib.django.worker.failures import FailedTasks
+from orbit_sdk.contrib.django.worker.failures import FailedTasks, check_outbox_database
 from orbit_sdk.contrib.django.worker.polling import in_turn, poll
 from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks, project_task
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
@@ -38,8 +39,10 @@ from orbit_sdk.encoding.typed_marks import payload_of, wrapped_arguments
 from orbit_sdk.encoding.typed_writing import stored
 from orbit_sdk.errors import ApplicationFull, IdempotencyConflict, InvalidRequest, OrbitError, QueueFull
 from orbit_sdk.models.events import Event
-from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.models.tasks import SubmitTask, Task
 from orbit_sdk.states import EventType
+from orbit_sdk.tasks.postponed import Postponed
+from orbit_sdk.tasks.restore_tokens import inheriting, restore_token_of
 from orbit_sdk.tasks.settled import follower_key, follower_kwargs, is_too_late, pause_after, read_feed, settled_task
 from orbit_sdk.tasks.tags import inherited
 from orbit_sdk.worker.reporting.masking.scopes import masking
@@ -62,6 +65,8 @@ class SettledTasks:
         self._has_relay = has_relay
         self._alias = backend
         self._destination = destination_of(backend)
+        self._postponed = Postponed(check_outbox_database)
+        self._unsaved_cursor: str | None = None
 
     def run(
         self,
@@ -101,29 +106,30 @@ class SettledTasks:
     def run_once(self, *, wait_ms: int | None = None) -> int:
         """Handle one page of events, and return how many there were."""
         position = _position_of(self._destination)
+        cursor = self._unsaved_cursor or position.cursor or None
+        self._postponed.retry_due()
         release_pooled_connections()
         with job_connection.returned():
-            page, restarted = read_feed(self._client, position.cursor or None, wait_ms=wait_ms)
-        if page.items or restarted:
-            self._follow_app_tasks([event for event in page.items if event.type is EventType.RECONCILED])
-            followers = [follower for event in page.items if (follower := self._follower(event)) is not None]
-            with transaction.atomic(using=router.db_for_write(FeedPosition)):
-                for task, args, kwargs, payload in followers:
-                    with masking(payload, when=bool(task.sensitive)):
-                        _enqueue(task, args, kwargs)
-                position.cursor = page.next_cursor
-                position.save()
+            page, restarted = read_feed(self._client, cursor, wait_ms=wait_ms)
+        for event in page.items:
+            if event.type is EventType.RECONCILED:
+                self._postponed.attempt(f"on_settled task of task {event.task_id}", partial(self._follow, event))
+        if self._postponed:  # Another process must start before their events.
+            self._unsaved_cursor = page.next_cursor
+        elif page.items or restarted or self._unsaved_cursor:
+            position.cursor = page.next_cursor
+            position.save()
+            self._unsaved_cursor = None
         return len(page.items)
 
-    def _follow_app_tasks(self, events: list[Event]) -> None:
-        """These are submitted before the cursor moves past their events."""
-        if not events:
-            return
+    def _follow(self, event: Event) -> None:
+        self._follow_django_task(event)
+        self._follow_app_task(event)
+
+    def _follow_app_task(self, event: Event) -> None:
         for app in {app for alias in orbit_backends() for app in ProjectTasks(alias).apps}:
-            following = SettledAppTasks(app)
             submit = self._submit_or_store if self._has_relay or app.config.outbox else self._client.submit_task
-            for event in events:
-                following.follow(self._client, event, submit)
+            SettledAppTasks(app).follow(self._client, event, submit)
 
     def _submit_or_store(self, key: str, request: SubmitTask) -> None:
         """A task for which Orbit has no room waits in the outbox, so that it does not delay later events."""
@@ -141,11 +147,19 @@ class SettledTasks:
         except OutboxConflict:
             _log.info("Another version of the code has enqueued %s (key %s).", request.handler, key)
 
-    def _follower(self, event: Event) -> tuple[OrbitTask, list[Any], dict[str, Any], object] | None:
-        """The `on_settled` task to enqueue for this event, with its arguments and their JSON form."""
+    def _follow_django_task(self, event: Event) -> None:
         settled = settled_task(self._client, event)
         if settled is None:
-            return None
+            return
+        with masking(settled.payload, when=settled.sensitive):
+            follower = self._follower(event, settled)
+        if follower is not None:
+            task, args, kwargs, payload = follower
+            with masking(payload, when=bool(task.sensitive)), inheriting(restore_token_of(settled)):
+                _enqueue(task, args, kwargs)
+
+    def _follower(self, event: Event, settled: Task) -> tuple[OrbitTask, list[Any], dict[str, Any], object] | None:
+        """The `on_settled` task to enqueue for this event, with its arguments and their JSON form."""
         call, task = read_payload(settled.payload), project_task(settled)
         on_settled = None if task is None else options_of(task).on_settled
         if on_settled is None or is_too_late(self._client, event, settled) or call is None:
@@ -179,7 +193,7 @@ def _position_of(destination: str) -> FeedPosition:
 
 
 def _enqueue(follower: OrbitTask, args: list[Any], kwargs: dict[str, Any]) -> None:
-    """Raise only an error that a retry can fix, because the feed does not move on until this returns."""
+    """Raise an error only if a retry may fix it."""
     try:
         with unchecked_arguments():
             follower.enqueue(*args, **kwargs)

@@ -1,0 +1,40 @@
+"""Finds the outbox entries that may have been refused or canceled in the time that a restore has erased."""
+
+from datetime import UTC, datetime
+from functools import cached_property
+
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contrib.django.results.building import project_time
+from orbit_sdk.encoding.jsoncodec import decode
+from orbit_sdk.encoding.wire import Answer, get
+from orbit_sdk.errors import NotFound
+
+
+class RestoredEntries:
+    """Asks Orbit about its last recovery at most once, so use a new instance for each batch of entries."""
+
+    def __init__(self, client: OrbitClient) -> None:
+        self._client = client
+
+    def token_of(self, request: str, created_at: datetime) -> str | None:
+        """Return the `restore_token` for the tasks that follow an entry's refusal or cancel, if they need one."""
+        token = self._last_recovery
+        if token is None:
+            return None
+        recovered_at = datetime.fromtimestamp(int(token) / 1_000_000, UTC)
+        if created_at < project_time(recovered_at):
+            return token
+        inherited: str | None = decode(request).get("restore_token")
+        return inherited
+
+    @cached_property
+    def _last_recovery(self) -> str | None:
+        try:
+            return self._client.call(get("/v1/recovery", _read_token))
+        except NotFound:  # Servers before 1.10 lack the route.
+            return None
+
+
+def _read_token(answer: Answer) -> str | None:
+    token: str | None = answer.member("restore_token", str | None)
+    return token

@@ -1,0 +1,19 @@
+"""Passes the doubt about a task that may have run before a restore on to the tasks that follow its ending."""
+
+from contextlib import AbstractContextManager, nullcontext
+
+from orbit_sdk.models import attempt_scope
+from orbit_sdk.models.tasks import Task
+
+
+def restore_token_of(task: Task) -> str | None:
+    """Return a token if what follows the task's ending may have run in the time that a restore has erased."""
+    token: str | None = task.raw.get("restore_token")
+    return token
+
+
+def inheriting(restore_token: str | None) -> AbstractContextManager[None]:
+    """Return a context in which every submission has the token, so that Orbit runs it only if that is safe."""
+    if restore_token is None:
+        return nullcontext()
+    return attempt_scope.entered(attempt_scope.current()._replace(restore_token=restore_token))

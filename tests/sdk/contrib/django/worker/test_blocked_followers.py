@@ -1,0 +1,132 @@
+"""A follow-up task that cannot be enqueued is retried, and does not block those behind it."""
+
+import pytest
+from django.db import DataError
+from django.test import override_settings
+
+from orbit_sdk import App, PermissionDenied, Unknown
+from orbit_sdk.app import settled
+from orbit_sdk.app.settled import SettledAppTasks
+from orbit_sdk.contrib.django import task
+from orbit_sdk.contrib.django.backend import OrbitBackend
+from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.shared.failures import FAILURES_MAX
+from orbit_sdk.testing import orbit_in_memory
+from tests.support.sdk.backend import sent, settings_of
+
+pytestmark = pytest.mark.django_db
+CALLS = []
+BROKEN = set()
+
+
+def fail(job):
+    if job != "good":
+        raise ValueError
+
+
+def lose(job):
+    raise Unknown
+
+
+def record(job, outcome=None):
+    CALLS.append(job)
+
+
+def key_from_database(job, **details):
+    if job in BROKEN:
+        raise DataError("value too long")
+    return "key"
+
+
+@pytest.fixture(autouse=True)
+def orbit():
+    known = OrbitBackend.known_tasks.copy()
+    OrbitBackend.known_tasks.clear()
+    CALLS.clear()
+    BROKEN.clear()
+    with orbit_in_memory() as orbit, override_settings(TASKS=settings_of()):
+        yield orbit
+    OrbitBackend.known_tasks.clear()
+    OrbitBackend.known_tasks.update(known)
+
+
+def settle(orbit, handles):
+    for handle in handles:
+        unknown = orbit.get_task(handle.id)
+        orbit.reconcile_task(unknown.task_id, unknown.revision, "SUCCEEDED", "The bank confirmed it.")
+
+
+@pytest.mark.parametrize("count", [1, FAILURES_MAX + 1])
+def test_failures_pass_those_whose_calls_cannot_be_written(orbit, caplog, count):
+    failing = task(on_failure=task(fairness_key=key_from_database)(record))(fail)
+    BROKEN.update(range(count))
+    for job in range(count + 1):
+        sent(orbit, failing.enqueue(job))
+
+    orbit.run_pending()
+    assert [count] == CALLS
+    assert "cannot be enqueued, and will be retried" in caplog.text
+
+    BROKEN.clear()
+    orbit.run_pending()
+    assert sorted(CALLS) == list(range(count + 1))
+
+
+def test_refused_entries_pass_one_whose_call_cannot_be_written(orbit):
+    failing = task(on_failure=task(fairness_key=key_from_database)(record))(fail)
+    BROKEN.add("first")
+    for job in ("first", "second"):
+        sent(orbit, failing.using(key=job).enqueue("good"))
+        OutboxEntry.objects.filter(key=job).delete()
+    for job in ("first", "second"):
+        failing.using(key=job).enqueue(job)
+
+    orbit.run_pending()
+    assert CALLS == ["second"]
+
+    BROKEN.clear()
+    orbit.run_pending()
+    assert CALLS == ["second", "first"]
+
+
+def test_a_decision_passes_one_whose_call_cannot_be_written_and_a_new_worker_finds_that(orbit):
+    lost = task(on_settled=task(fairness_key=key_from_database)(record))(lose)
+    results = [lost.enqueue(job) for job in ("first", "second")]
+    orbit.run_pending()
+    BROKEN.add("first")
+    settle(orbit, results)
+
+    orbit.run_pending()
+    assert CALLS == ["second"]
+
+    BROKEN.clear()
+    orbit.run_pending()
+    assert CALLS == ["second", "first"]
+
+
+@pytest.mark.parametrize("worker_is_new", [False, True])
+def test_an_app_passes_a_follower_that_it_may_not_submit(orbit, monkeypatch, worker_is_new):
+    app, submit = App(), orbit.submit_task
+    lost = app.task(name="lose", on_settled=app.task(name="record")(record))(lose)
+    handles = [lost.delay(job) for job in ("first", "second")]
+    orbit.run_pending(app.handlers)
+    settle(orbit, handles)
+
+    def submit_unless_broken(key, request):
+        if request.handler == "record" and request.payload["args"][0] in BROKEN:
+            raise PermissionDenied(code="PERMISSION_DENIED", status=403, message="outside the credential's scope")
+        return submit(key, request)
+
+    monkeypatch.setattr(orbit, "submit_task", submit_unless_broken)
+    monkeypatch.setattr(settled, "EVENTS_PER_CHECKPOINT", 1)
+    BROKEN.add("first")
+    worker = SettledAppTasks(app)
+
+    worker.run_once(orbit)
+    orbit.run_pending(app.handlers)
+    assert CALLS == ["second"]
+
+    BROKEN.clear()
+    (SettledAppTasks(app) if worker_is_new else worker).run_once(orbit)
+    orbit.run_pending(app.handlers)
+    assert CALLS == ["second", "first"]

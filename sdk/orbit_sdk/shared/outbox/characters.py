@@ -2,10 +2,24 @@
 
 import json
 import re
+from collections.abc import Callable
+from typing import Any, TypeVar
 
 _MYSQL_CODES = (1267, 1270, 1300, 1366, 3854, 3988)  # mixed collations, invalid strings and failed conversions
 _UNTRANSLATABLE = "22P05"  # on PostgreSQL
 _NOT_ASCII = re.compile(r"[^\x00-\x7f]+")
+
+ResultT = TypeVar("ResultT")
+
+
+def with_storable_text(execute: Callable[..., ResultT], statement: str, *values: Any) -> ResultT:
+    """Run a statement that stores an error's message. If the database lacks a character, escape the texts."""
+    try:
+        return execute(statement, *values)
+    except Exception as error:  # This package does not import Django's errors.
+        if not is_character_error(error):
+            raise
+    return execute(statement, *(escaped(value) if isinstance(value, str) else value for value in values))
 
 
 def is_character_error(error: Exception) -> bool:

@@ -12,6 +12,7 @@ never be accepted. If it conflicts, Orbit has the original. Either way there is 
 from abc import ABC, abstractmethod
 from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 
+from .characters import with_storable_text
 from .erasures import Database
 from .table import COMMAND_TABLE, ENTRY_TABLE, Timestamp
 
@@ -74,7 +75,7 @@ class Delivery(ABC, Generic[TaskT]):
         due_at = None if seconds is None else self._database.timestamp(seconds=seconds)
         later = "attempts = %s, next_attempt_at = COALESCE(%s, next_attempt_at), error_code = %s, error_message = %s"
         values = (command.attempts + 1, due_at, code[:64], message, command.reference, self._destination)
-        self._database.execute(f"UPDATE {COMMAND_TABLE} SET {later} WHERE {_PENDING}", *values)
+        with_storable_text(self._database.execute, f"UPDATE {COMMAND_TABLE} SET {later} WHERE {_PENDING}", *values)
 
     def _task_id(self, command: Command) -> str | None:
         """Orbit's ID of the command's task, or None if the task was canceled and Orbit does not have it."""
@@ -111,7 +112,8 @@ class Delivery(ABC, Generic[TaskT]):
     def _end_canceling(self, command: Command, **changes: str) -> None:
         columns = ", ".join(f"{column} = %s" for column in (*changes, "updated_at"))
         values = (*changes.values(), self._database.timestamp(), command.entry_id)
-        self._database.execute(f"UPDATE {ENTRY_TABLE} SET {columns} WHERE id = %s AND {IS_CANCELING}", *values)
+        statement = f"UPDATE {ENTRY_TABLE} SET {columns} WHERE id = %s AND {IS_CANCELING}"
+        with_storable_text(self._database.execute, statement, *values)
 
     @abstractmethod
     def _submit_placeholder(self, key: str, request: str) -> str: ...
@@ -143,7 +145,7 @@ def record_delivery(database: Database, command_id: int) -> None:
 def record_refusal(database: Database, command_id: int, code: str, message: str) -> None:
     refused = "state = 'REFUSED', error_code = %s, error_message = %s, next_attempt_at = %s"
     values = (code, message, database.timestamp(), command_id)
-    database.execute(f"UPDATE {COMMAND_TABLE} SET {refused} WHERE id = %s", *values)
+    with_storable_text(database.execute, f"UPDATE {COMMAND_TABLE} SET {refused} WHERE id = %s", *values)
 
 
 def prune_refused(database: Database, destination: str, before: Timestamp) -> None:

@@ -1,8 +1,10 @@
 """The statements on outbox entries that both relays use. A `database` is one of Django's connections."""
 
 from collections.abc import Iterable, Mapping
+from functools import partial
 from typing import Any
 
+from .characters import with_storable_text
 from .table import COMMAND_TABLE, ENTRY_TABLE, PLACE_TABLE, TAG_TABLE, BurstEntry
 
 BURST_INDEX = "orbit_outbox_burst"  # the last thing that migration 0006 creates
@@ -128,6 +130,10 @@ def _update(database: Any, changes: Mapping[int, Changes], guard: str) -> int:
         statement = f"UPDATE ({unlocked}) unlocked STRAIGHT_JOIN {table} ON id = unlocked_id SET {assignments}"
     else:
         statement = f"UPDATE {table} SET {assignments} WHERE id IN ({unlocked})"
+    return with_storable_text(partial(_count_changed, database), statement, *values)
+
+
+def _count_changed(database: Any, statement: str, *values: Any) -> int:
     with database.cursor() as cursor:
         cursor.execute(statement, values)
         return int(cursor.rowcount)

@@ -44,6 +44,7 @@ from orbit_sdk.encoding.wire import Answer, post
 from orbit_sdk.errors import (
     ApiError,
     BatchItemError,
+    FailedPrecondition,
     InvalidArgument,
     InvalidRequest,
     NotFound,
@@ -382,14 +383,10 @@ class Relay:
                 for entry in entries
             ]
             result = self._client.submit_tasks(items)
-        except (InvalidRequest, InvalidArgument, PayloadTooLarge) as error:
-            if len(entries) == 1:
-                yield entries[0], _refused(entries[0], getattr(error, "code", "INVALID_ARGUMENT"), _message(error))
-            else:
-                # One malformed entry fails the whole batch: find it, and let the others through.
-                for entry in entries:
-                    yield from self._submit([entry])
         except OrbitError as error:
+            if _is_caused_by_entry(error):
+                yield from self._refuse_cause(entries, error)
+                return
             for entry in entries:
                 if not self._sequences.must_wait(entry.id):
                     yield entry, self._postponed(entry, error)
@@ -399,6 +396,14 @@ class Relay:
             for entry, item in zip(entries, result.items, strict=True):
                 if not self._sequences.must_wait(entry.id):
                     yield entry, self._outcome(entry, item)
+
+    def _refuse_cause(self, entries: Sequence[DueEntry], error: OrbitError) -> Iterator[tuple[DueEntry, Changes]]:
+        """Find the entry that has failed the whole batch, and let the others through."""
+        if len(entries) == 1:
+            yield entries[0], _refused(entries[0], getattr(error, "code", "INVALID_ARGUMENT"), _message(error))
+            return
+        for entry in entries:
+            yield from self._submit([entry])
 
     def _outcome(self, entry: DueEntry, item: BatchItemResult) -> Changes:
         if item.receipt is not None:
@@ -450,6 +455,13 @@ class Relay:
         self._commands.prune_refused(before)
         # Superseded entries are deleted first, because this query runs only while there are old sent entries.
         return self._table.delete([*self._table.expired(before, limit, superseded=True), *sent_ids][:limit])
+
+
+def _is_caused_by_entry(error: OrbitError) -> bool:
+    """Whether an entry is malformed, or needs a new queue although the namespace has reached its limit."""
+    if isinstance(error, FailedPrecondition):
+        return error.detail("field") == "queues"
+    return isinstance(error, InvalidRequest | InvalidArgument | PayloadTooLarge)
 
 
 def _read_release(answer: Answer) -> Release:

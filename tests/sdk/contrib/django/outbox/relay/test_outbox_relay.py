@@ -11,7 +11,7 @@ from django.core.management.base import CommandError
 from django.test import Client
 from django.utils import timezone
 
-from orbit_sdk import OrbitClient
+from orbit_sdk import FailedPrecondition, OrbitClient, SubmitTask
 from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxEntry
@@ -172,3 +172,20 @@ def test_the_admin_shows_an_entry_that_cannot_be_decoded(admin_client: Client, r
 
     for page in (pages, f"{pages}{entry.pk}/change/"):
         assert "damaged-entry" in admin_client.get(page).content.decode()
+
+
+def test_an_entry_that_needs_a_queue_beyond_the_limit_is_refused_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    def create_queue(name: str) -> None:
+        details = [{"field": "queues", "reason": "is reached"}]
+        raise FailedPrecondition(code="FAILED_PRECONDITION", status=409, message="too many queues", details=details)
+
+    orbit = InMemoryOrbit(queues=["work"])
+    make_missing_queues(orbit)
+    monkeypatch.setattr(orbit, "create_queue", create_queue)
+    for queue in ("new", "work"):
+        outbox.add(queue, SubmitTask(queue, "h", None))
+
+    Relay(orbit).run_once()
+
+    outcomes = OutboxEntry.objects.order_by("pk").values_list("state", "error_code")
+    assert list(outcomes) == [("REFUSED", "FAILED_PRECONDITION"), ("SENT", "")]

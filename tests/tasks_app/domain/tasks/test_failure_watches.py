@@ -14,6 +14,7 @@ from tasks_app.rules.debounce import Debounce
 from tasks_app.rules.endings import Report
 from tasks_app.states import TaskState
 from tests.tasks_app import factories as f
+from tests.tasks_app.api.callers import Caller
 
 pytestmark = pytest.mark.each_engine
 
@@ -112,3 +113,14 @@ def test_each_running_server_that_records_no_failures_is_logged_once(tenant, cap
     listed(tenant)
 
     assert [line.partition(",")[0] for line in caplog.messages if "on_failure" in line] == ["server a runs Orbit 1.8.0"]
+
+
+def test_a_worker_can_list_the_failures_behind_one_that_it_leaves_unconfirmed(tenant):
+    listed(tenant)
+    first, second = failed(tenant), failed(tenant)
+    request = {"handlers": [f.request(tenant).handler], "after": first}
+
+    answer = Caller.of(tenant).post("/v1/failures:watch", request).expect(200)
+
+    assert answer.data["task_ids"] == [second]
+    assert listed(tenant) == [first, second]

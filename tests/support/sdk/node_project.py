@@ -125,7 +125,8 @@ class Project:
 
     def popen(self, *arguments: str, environ=(), **options):
         inherited = {name: value for name, value in os.environ.items() if not name.startswith(("ORBIT_", "DJANGO_"))}
-        own = {"NODE": json.dumps(self.node), "KEYS": json.dumps(self.keys), "PYTHONPATH": str(ROOT)}
+        import_path = os.pathsep.join([str(ROOT), str(ROOT / "sdk")])
+        own = {"NODE": json.dumps(self.node), "KEYS": json.dumps(self.keys), "PYTHONPATH": import_path}
         # None of these may affect the node or the connections to it.
         leftovers = {
             "ORBIT_DEBUG": "1",

@@ -15,6 +15,7 @@ from orbit_sdk.cli.options import Cursor, Limit, QueueName, checked_duration
 from orbit_sdk.cli.session import session
 from orbit_sdk.cli.tables import cell_text, render_table
 from orbit_sdk.client.blocking import UNSET
+from orbit_sdk.errors import NotFound, PermissionDenied
 from orbit_sdk.models.queues import Queue, QueueStats
 from orbit_sdk.models.rates import rate_text
 from orbit_sdk.states import TaskState
@@ -56,6 +57,18 @@ def status(
         session.show(_backlogs(found), data=data)
     else:
         session.show_table(STATUS_HEADERS, starmap(_row, found), data=data)
+    if not queue:
+        _warn_of_halts()
+
+
+def _warn_of_halts() -> None:
+    """A halted sequence has work left even if no task is unfinished, so the counts alone would mislead."""
+    try:
+        halt = next(iter(session.client.list_halted_sequences(page_size=1)), None)
+    except (NotFound, PermissionDenied):  # The server has no sequences yet, or the credential cannot read tasks.
+        return
+    if halt is not None:
+        session.warn(f"the sequence {halt.sequence_key} is halted; `orbit sequence halted` lists all that are")
 
 
 def _read_status(names: list[str] | None) -> Status:

@@ -62,3 +62,13 @@ def test_an_edited_schedule_keeps_its_sequence(world: World, administrator):
     edit(administrator, plan := Plan.objects.get(), priority="3")
     task = active(plan).task
     assert (task.priority, task.sequence_key, task.sequence_on_failure) == (3, "ledger", "continue")
+
+
+def test_the_page_of_an_overdue_head_says_that_it_still_runs(world: World, viewer):
+    head = f.running(world.tenant, sequence_key="a", attempt_timeout_ms=1000)
+    path = f"{TASKS}{f.id_of(head)}/change/"
+    assert "Still running" not in text(viewer.get(path, follow=True))
+    f.set_columns(head, started_at=f.now() - 3600 * f.SECOND)
+    f.renew(head)
+    page = text(viewer.get(path, follow=True))
+    assert "Still running: worker" in page and "Its sequence waits until the code has stopped" in page

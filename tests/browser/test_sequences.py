@@ -1,9 +1,12 @@
 """A halted sequence in a browser, from the dashboard to its tasks."""
 
+from urllib.parse import urljoin
+
 import pytest
 
-from tests.admin.world import World
+from tests.admin.world import TASKS, World
 from tests.browser.conftest import overflow
+from tests.tasks_app import factories as f
 
 pytestmark = pytest.mark.database
 
@@ -26,3 +29,16 @@ def test_an_operator_follows_a_halt_to_its_tasks(world: World, log_in, picture, 
         assert overflow(page) == 0
         page.click(link)
     page.wait_for_selector("#orbit-halt")
+
+
+@pytest.mark.parametrize("language", ["en", "zh-hans"])
+@pytest.mark.parametrize("width", ["desktop", "phone"])
+def test_an_overdue_head_is_shown_as_still_running(world: World, log_in, picture, width: str, language: str):
+    head = f.running(world.tenant, sequence_key="customer:42", attempt_timeout_ms=1000)
+    f.set_columns(head, started_at=f.now() - 60 * f.SECOND)
+    f.renew(head)
+    page = log_in("operator", width=width, language=language)
+    page.goto(urljoin(page.url, f"{TASKS}{f.id_of(head)}/change/"))
+    page.wait_for_selector("#orbit-still-running")
+    picture(page, f"sequence-overdue-{width}-{language}")
+    assert overflow(page) == 0

@@ -34,10 +34,11 @@ def continue_command(task: Task, step: str) -> str:
 
 def lost_worker(task: Task) -> str | None:
     """Describes the loss of the lease, if that is how the task's last attempt ended."""
-    if not task.losses:
+    runs_in_sequence = task.state == "RUNNING" and task.sequence_key is not None
+    if not task.losses and not runs_in_sequence:
         return None
     attempts = _read("a lost worker", lambda: session.client.task_attempts(task.task_id, page_size=200))
-    if not attempts or attempts[-1].state != "LOST":
+    if not attempts or not (attempts[-1].state == "LOST" or attempts[-1].still_running):
         return None
     last = attempts[-1]
     if last.still_running:

@@ -110,6 +110,7 @@ class TaskPage(OrbitModelAdmin):
         if why is not None and "head_task_id" in why.detail:
             blocker_ids.append(why.detail["head_task_id"])
         key = idempotency_keys([target.task_id]).get(target.task_id)
+        may_still_run = target.losses or target.sequence_key is not None
         return {
             "has_own_header": True,
             "heading": target.handler.handler,
@@ -129,7 +130,7 @@ class TaskPage(OrbitModelAdmin):
             "has_more_blockers": len(blocker_ids) >= wait_reasons.HOLDERS_MAX,
             "halt": sequences.halt_by(target),
             "is_unknown": is_unknown,
-            "still_running_on": target.losses and reporting_workers([target.task_id]).get(target.task_id),
+            "still_running_on": may_still_run and reporting_workers([target.task_id]).get(target.task_id),
             "inquiry": inquiry_notice(target.task_id, may_read=may_read) if is_unknown else None,
             "open_step": unresolved_step,
             "left_open": open_step(target) if has_ended else None,

@@ -1,7 +1,8 @@
 """Follows attempts that still run after their lease has expired, so that their work never runs twice at once.
 
 The worker keeps renewing such an attempt, and sends `finish` when it has ended. Most attempts must stop at once. A
-Celery task that nothing would repeat or reconcile may continue (docs/internals/decisions/inquiries.md).
+Celery task that nothing would repeat or reconcile may continue (docs/internals/decisions/inquiries.md). A task in a
+sequence keeps its place meanwhile (docs/internals/decisions/sequences.md).
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -14,7 +15,6 @@ from tasks_app.databases.dialect import Query
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, database_now_us
 from tasks_app.domain.limits import key_gates, queue_limits
-from tasks_app.domain.tasks.replay_order import in_batches
 from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.instants import US_PER_MS, to_datetime
 from tasks_app.models import Attempt, Handler
@@ -33,7 +33,7 @@ def note_renewals(tx: Tx, rows: Mapping[str, TaskRow], refused: Sequence[Attempt
         for held in refused
         if (row := rows.get(held.task_id)) is not None
         and (row.namespace_id, row.fencing_token) == (held.namespace_id, held.fencing_token)
-        and (row.retry_mode != RetryMode.SAFE or row.state is TaskState.UNKNOWN)
+        and (row.retry_mode != RetryMode.SAFE or row.state is TaskState.UNKNOWN or row.sequence_key is not None)
     }
     if not newest:
         return set()
@@ -60,12 +60,30 @@ def ended_statement(attempt_id: str) -> Query:
 def waiting_for_earlier_run(tx: Tx, tasks: Sequence[TaskRow]) -> set[str]:
     """Returns the IDs of the tasks whose last attempt, or that of the task that they replay, may still be running.
 
-    After an outage, a decision can come before the worker has reconnected. So a silent worker gets one more lease.
+    This applies to Celery tasks, and to the tasks of sequences.
     """
-    repeated = _plain_celery_tasks([task for task in tasks if task.losses or task.replayed_from])
-    if not repeated:
+    repeated = [task for task in tasks if task.losses or task.replayed_from]
+    in_sequences = [task for task in repeated if task.sequence_key is not None]
+    return _with_unfinished_celery_run(tx, _plain_celery_tasks(repeated)) | with_reported_run(tx, in_sequences)
+
+
+def with_reported_run(tx: Tx, tasks: Collection[TaskRow]) -> set[str]:
+    """Returns the IDs of the tasks whose lost last attempt, or that of the task that they replay, is still reported."""
+    successors = _by_last_run([task for task in tasks if task.losses or task.replayed_from])
+    reported = [attempt for attempt in _last_if_lost(successors) if is_still_reported(attempt, tx.now_us)]
+    return {successors[attempt.task_id].task_id for attempt in reported}
+
+
+def _by_last_run(tasks: Sequence[TaskRow]) -> dict[str, TaskRow]:
+    """Maps each task's ID to the task. A replay that has not started is listed under the ID of its original."""
+    return {(task.replayed_from if not task.attempts else None) or task.task_id: task for task in tasks}
+
+
+def _with_unfinished_celery_run(tx: Tx, tasks: Sequence[TaskRow]) -> set[str]:
+    """After an outage, a decision can come before the worker has reconnected. So a silent one gets one more lease."""
+    if not tasks:
         return set()
-    successors = {(task.replayed_from if not task.attempts else None) or task.task_id: task for task in repeated}
+    successors = _by_last_run(tasks)
     now, lease = to_datetime(tx.now_us), timedelta(milliseconds=settings.ORBIT.lease_ms)
     return {
         successors[attempt.task_id].task_id
@@ -77,8 +95,9 @@ def waiting_for_earlier_run(tx: Tx, tasks: Sequence[TaskRow]) -> set[str]:
 
 
 def reporting_workers(task_ids: Collection[str]) -> dict[str, str]:
-    """Returns the name of the worker for each of the tasks whose lost last attempt is still reported as running."""
-    renewed = [attempt for attempt in _last_if_lost(task_ids) if attempt.runs_until is not None]
+    """Returns the name of the worker for each of the tasks whose last attempt still runs after it was told to stop."""
+    unreported = _last_in(task_ids, [AttemptState.LOST, AttemptState.RUNNING])
+    renewed = [attempt for attempt in unreported if attempt.runs_until is not None]
     now_us = database_now_us() if renewed else 0
     return {attempt.task_id: attempt.worker_name for attempt in renewed if is_still_reported(attempt, now_us)}
 
@@ -89,9 +108,15 @@ def is_still_reported(attempt: Attempt, now_us: int) -> bool:
 
 
 def _last_if_lost(task_ids: Collection[str]) -> list[Attempt]:
-    lost = Attempt.objects.filter(number=F("task__attempts"), state=AttemptState.LOST).defer(*_LARGE_COLUMNS)
-    batches = in_batches(list(task_ids), _TASKS_PER_READ)
-    return [attempt for batch in batches for attempt in lost.filter(task_id__in=batch)]
+    return _last_in(task_ids, [AttemptState.LOST])
+
+
+def _last_in(task_ids: Collection[str], states: Sequence[AttemptState]) -> list[Attempt]:
+    """Returns the last attempts of the tasks, as far as they are in one of the states."""
+    last = Attempt.objects.filter(number=F("task__attempts"), state__in=states).defer(*_LARGE_COLUMNS)
+    ordered = list(task_ids)
+    batches = (ordered[start : start + _TASKS_PER_READ] for start in range(0, len(ordered), _TASKS_PER_READ))
+    return [attempt for batch in batches for attempt in last.filter(task_id__in=batch)]
 
 
 def _has_ended(attempt: Attempt) -> bool:

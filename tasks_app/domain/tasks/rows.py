@@ -4,12 +4,14 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, fields
 from operator import attrgetter
 
+from django.conf import settings
+
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import FailedPrecondition, NotFound, RevisionConflict, first_or_not_found
-from tasks_app.instants import US_PER_MS
+from tasks_app.instants import NEVER_AT, US_PER_MS
 from tasks_app.models import Task
 from tasks_app.rules.attempt_items import Answer, AttemptRef, Result
 from tasks_app.rules.endings import Running
@@ -70,6 +72,19 @@ class TaskRow:
         if self.started_at is None or self.attempt_timeout_ms is None:
             return None
         return self.started_at + self.attempt_timeout_ms * US_PER_MS
+
+    @property
+    def stop_by(self) -> int:
+        """When the running attempt must have ended: after its deadline or timeout, and the grace period."""
+        limits = [limit for limit in (self.deadline_at, self.attempt_timeout_at) if limit is not None]
+        return min(limits) + settings.ORBIT.finish_grace_ms * US_PER_MS if limits else NEVER_AT
+
+    @property
+    def granted_until(self) -> int:
+        """Until when the attempt may go on. In a sequence, the task stays RUNNING until `lease_until` regardless."""
+        lease_until = self.lease_until or 0
+        is_extended = self.state is TaskState.RUNNING and self.sequence_key is not None
+        return min(lease_until, self.stop_by) if is_extended else lease_until
 
     def is_past_deadline(self, now_us: int) -> bool:
         return self.deadline_at is not None and self.deadline_at <= now_us
@@ -167,7 +182,8 @@ def held_by_session(tx: Tx, session_id: str, queue_ids: Sequence[str]) -> tuple[
     )
     params = [value for state in ("RESERVED", "RUNNING") for value in (*queue_ids, state, session_id, tx.now_us)]
     rows = tx.rows(tx.dialect.union_all([in_state, in_state]), params)
-    return tuple(sorted(map(from_columns, rows), key=attrgetter("attempt_id")))
+    granted = [task for task in map(from_columns, rows) if task.granted_until > tx.now_us]
+    return tuple(sorted(granted, key=attrgetter("attempt_id")))
 
 
 def lock_own(tx: Tx, principal: Principal, task_id: str) -> TaskRow:

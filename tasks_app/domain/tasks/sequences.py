@@ -14,7 +14,7 @@ from django.db.models import Q
 
 from tasks_app.databases.dialect import Query, placeholders
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.tasks import rows, stopping
+from tasks_app.domain.tasks import late_attempts, rows, stopping
 from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.instants import NEVER_AT, from_datetime, to_datetime
 from tasks_app.models import Task
@@ -67,7 +67,8 @@ class Changes:
     def __init__(self) -> None:
         self.sequence_ids: set[str] = set()  # whose heads may have changed or failed
         self.leaving: set[str] = set()  # the tasks that give up their places
-        self.tasks: dict[str, TaskRow] = {}  # those whose stored rows are out of date
+        self.rechecked: set[str] = set()  # the sequences whose `recheck_at` is being served
+        self.tasks: dict[str, TaskRow] = {}  # locked; their stored rows may be out of date
 
     def __bool__(self) -> bool:
         return bool(self.sequence_ids)
@@ -84,13 +85,17 @@ def advance(tx: Tx, changes: Changes) -> tuple[list[Turn], list[Query]]:
     locked = lock(tx, changes.sequence_ids)
     if not locked:
         return [], []
-    first = _first_remaining(tx, locked.values(), changes.leaving)
-    changed = [one for one in first if one.task_id in changes.tasks or _is_new_head(locked[one.sequence_id], one)]
+    still_running = _still_running_heads(tx, locked.values(), changes)
+    first = _first_remaining(tx, locked.values(), changes.leaving - still_running)
+    changed = [place for place in first if _needs_update(locked[place.sequence_id], place, changes)]
     # Tasks come before sequences in the lock order, so a locked one is left to a recheck.
     tasks = rows.lock(tx, {one.task_id for one in changed} - changes.tasks.keys(), skip_locked=True) | changes.tasks
     for place in changed:
         sequence, head = locked[place.sequence_id], tasks.get(place.task_id)
         sequence.head_id, sequence.head_position = place.task_id, place.position
+        if place.task_id in still_running:
+            sequence.recheck_at, sequence.halted_at = tx.now_us + stopping.RECHECK_US, None
+            continue
         sequence.recheck_at = tx.now_us if head is None else None
         is_halted = head is not None and head.state is TaskState.FAILED
         sequence.halted_at = (sequence.halted_at or tx.now_us) if is_halted else None
@@ -98,13 +103,20 @@ def advance(tx: Tx, changes: Changes) -> tuple[list[Turn], list[Query]]:
     if empty := locked.keys() - {place.sequence_id for place in first}:
         writes.append(tx.dialect.delete_by_id("orbit_sequence", "sequence_id", empty))
     heads = [(tasks[place.task_id], place.due_at) for place in changed if place.task_id in tasks]
-    if len(heads) < len(changed):
+    if still_running or len(heads) < len(changed):
         tx.after_commit(recheck_expected.set)
     return _turns(tx, [(task, due_at) for task, due_at in heads if is_behind(task)]), writes
 
 
-def _is_new_head(sequence: SequenceRow, first: Place) -> bool:
-    return first.task_id != sequence.head_id or sequence.recheck_at is not None
+def _still_running_heads(tx: Tx, sequences: Collection[SequenceRow], changes: Changes) -> set[str]:
+    """Returns the heads that keep their places although they have ended, because a worker still reports their code."""
+    leaving = changes.leaving & changes.tasks.keys() & {sequence.head_id for sequence in sequences}
+    return late_attempts.with_reported_run(tx, [changes.tasks[task_id] for task_id in leaving])
+
+
+def _needs_update(sequence: SequenceRow, first: Place, changes: Changes) -> bool:
+    is_new_head = first.task_id != sequence.head_id
+    return is_new_head or first.task_id in changes.tasks or sequence.sequence_id in changes.rechecked
 
 
 def _first_remaining(tx: Tx, sequences: Collection[SequenceRow], leaving: Collection[str]) -> list[Place]:

@@ -26,6 +26,7 @@ from tasks_app.states import HOLDS_RESOURCE_KEY, LEASED, WAITING, Lane, Steps, T
 
 AHEAD_MAX: Final = 1000  # tasks ahead are counted up to this number
 HOLDERS_MAX: Final = 10
+_HEAD_COLUMNS: Final = ("state", "dismissed_at", "sequence_key", "sequence_continues")
 
 
 class Reason(Enum):
@@ -150,11 +151,10 @@ def explain(task_id: str) -> Waiting | None:
 
 def _by_sequence(namespace_id: str, key: str) -> Waiting | None:
     sequence = TaskSequence.objects.filter(pk=sequences.sequence_id(namespace_id, key))
-    head = Task.objects.filter(pk=Subquery(sequence.values("head_id")[:1])).values_list("pk", "state").first()
+    head = Task.objects.filter(pk=Subquery(sequence.values("head_id")[:1])).only(*_HEAD_COLUMNS).first()
     if head is None:
         return None
-    head_id, state = head
-    detail = {"sequence_key": key, "head_task_id": head_id, "head_state": state, "halted": state == TaskState.FAILED}
+    detail = {"sequence_key": key, "head_task_id": head.pk, "head_state": head.state, "halted": sequences.halts(head)}
     return Waiting(Reason.SEQUENCE, detail)
 
 

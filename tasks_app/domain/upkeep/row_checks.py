@@ -56,16 +56,16 @@ def _attempt_faults(rows: list[_TaskAttempt]) -> Iterator[str]:
 
 
 def leases() -> Iterator[Finding]:
-    """Checks that no lease outlasts the deadline or attempt timeout plus grace, and that no tasks share an attempt."""
+    """Checks that only leases in sequences outlast a time limit plus grace, and that no tasks share an attempt."""
     grace = settings.ORBIT.finish_grace_ms * US_PER_MS
     rows = walk(
-        "SELECT task_id, lease_until, deadline_at, started_at + attempt_timeout_ms * 1000, attempt_id,"
+        "SELECT task_id, lease_until, deadline_at, started_at + attempt_timeout_ms * 1000, attempt_id, sequence_key,"
         " (SELECT COUNT(*) FROM orbit_attempt a WHERE a.attempt_id = t.attempt_id AND a.task_id <> t.task_id)"
         f" FROM orbit_task t WHERE task_id > %s AND task_id <= %s AND state = '{TaskState.RUNNING.value}'"
     )
-    for task_id, lease_until, deadline_at, timeout_at, attempt_id, shared in rows:
+    for task_id, lease_until, deadline_at, timeout_at, attempt_id, sequence_key, shared in rows:
         for limit, what in ((deadline_at, "deadline"), (timeout_at, "attempt time-out")):
-            if limit is not None and lease_until > limit + grace:
+            if sequence_key is None and limit is not None and lease_until > limit + grace:
                 beyond = (lease_until - limit) // US_PER_MS
                 yield Finding("leases", f"task {task_id}", f"its lease ends {beyond} ms after its {what}")
         if shared:

@@ -20,12 +20,14 @@ def check() -> Iterator[Finding]:
     """Checks that the right tasks have places, that only heads can run, and that no sequence waits for nothing."""
     tasks = walk(
         f"SELECT t.task_id, t.state, {KEEPS_PLACE_SQL} AND NOT {IS_PLACEHOLDER_SQL}, s.head_id,"
-        f" {IS_BEHIND_SQL} OR t.state = 'FAILED' FROM orbit_task t"
+        f" {IS_BEHIND_SQL} OR t.state = 'FAILED', s.recheck_at FROM orbit_task t"
         " LEFT JOIN orbit_sequence_place p ON p.task_id = t.task_id"
         " LEFT JOIN orbit_sequence s ON s.sequence_id = p.sequence_id"
         " WHERE t.task_id > %s AND t.task_id <= %s AND t.sequence_key IS NOT NULL"
     )
-    for task_id, state, needs_place, head_id, is_held in tasks:
+    for task_id, state, needs_place, head_id, is_held, recheck_at in tasks:
+        if task_id == head_id and recheck_at is not None:
+            continue  # It may have ended while its code still runs.
         if bool(needs_place) != (head_id is not None):
             text = f"is {state}, but has {'no' if needs_place else 'a'} place in its sequence"
             yield Finding("sequences", f"task {task_id}", text)

@@ -141,3 +141,22 @@ def test_a_step_that_returns_late_lets_the_next_attempt_continue(orbit: OrbitCli
         eventually(lambda: orbit.get_task(task_id).state is TaskState.SUCCEEDED)
 
     assert orbit.get_task(task_id).result < continued_in[0]
+
+
+def test_a_stuck_head_gives_up_its_slot_but_not_its_place(orbit: OrbitClient, queue: str) -> None:
+    bank_answers, in_sequence = threading.Event(), {"sequence_key": queue, "retry": RetryPolicy.safe()}
+    worker = Worker.from_credentials(orbit.credentials, queues=[queue], concurrency=1)
+    worker.handler("charge")(lambda ctx, payload: bank_answers.wait(60) and "R-77")
+    worker.handler("next")(lambda ctx, payload: bank_answers.is_set())
+    head = orbit.submit_task(f"{queue}/1", SubmitTask(queue, "charge", None, attempt_timeout_ms=1000, **in_sequence))
+    behind = orbit.submit_task(f"{queue}/2", SubmitTask(queue, "next", None, **in_sequence))
+    unrelated = orbit.submit_task(f"{queue}/3", SubmitTask(queue, "next", None))
+
+    with worker:
+        assert orbit.wait_task(unrelated.task_id, timeout=30).state is TaskState.SUCCEEDED
+        eventually(lambda: next(orbit.task_attempts(head.task_id)).still_running, 30)
+        bank_answers.set()
+        assert orbit.wait_task(behind.task_id, timeout=30).result is True
+
+    task = orbit.get_task(head.task_id)
+    assert (task.result, task.attempts) == ("R-77", 1)

@@ -73,6 +73,11 @@ class Attempt:
         return f"<Attempt {self.attempt_id} {self.phase.value}>"
 
     @property
+    def reports_its_end(self) -> bool:
+        """Whether the server must hear of it until its handler ends, because a retry or a sequence waits for that."""
+        return self.is_awaited or "sequence_key" in self.task
+
+    @property
     def task_ids(self) -> dict[str, Any]:
         """The log fields that identify the task."""
         return {"task_id": self.task.get("task_id"), **result_id_field(self.task.get("payload"))}

@@ -8,7 +8,7 @@ from orbit_sdk.worker.session.attempts import Attempt, StepReport
 @dataclass(slots=True)
 class LateWork:
     are_results_accepted: bool = False  # The worker asked for that, and the latest node supports it.
-    # Their handlers still run. They are renewed in vain, which keeps the task from starting again.
+    # Their handlers still run. They are renewed in vain, which holds back their retries and sequences.
     running: set[Attempt] = field(default_factory=set)
     finishes: set[Attempt] = field(default_factory=set)  # Not acknowledged yet.
     # The unacknowledged results of once steps. They are sent even if the lease is lost in the meantime.

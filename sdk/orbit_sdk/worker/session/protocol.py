@@ -563,7 +563,7 @@ class WorkerProtocol:
         self.slots.lease_lost(attempt)
         handler = attempt.task.get("handler"), attempt.task.get("handler_version")
         is_reconciled = attempt.has_reconciled_step or handler in self.profile.reconcilers
-        if attempt.phase is Phase.RUNNING and (is_reconciled or attempt.is_awaited):
+        if attempt.phase is Phase.RUNNING and (is_reconciled or attempt.reports_its_end):
             self._late.running.add(attempt)
         if not attempt.expired:
             self._cancel_without_lease(attempt)
@@ -578,7 +578,7 @@ class WorkerProtocol:
     def report(self, attempt: Attempt, report: Report | None) -> None:
         """Queue a handler's result. Without a `report`, the lease is left to expire."""
         self.slots.handler_ended(attempt)
-        if attempt.is_awaited and (attempt.lost or (attempt.expired and report is None)):
+        if attempt.reports_its_end and (attempt.lost or (attempt.expired and report is None)):
             self.slots.remove(attempt)
             self.report_late(attempt, report)
         elif report is None or (attempt.lost and report.outcome == "LOST"):
@@ -605,7 +605,7 @@ class WorkerProtocol:
         """
         self._late.running.discard(attempt)
         has_outcome = report is not None and report.outcome in ("SUCCEEDED", "FAILED")
-        if has_outcome or attempt.is_awaited:
+        if has_outcome or attempt.reports_its_end:
             attempt.report = report if has_outcome else lost("LEASE_LOST", "it ended after it had lost its lease")
             self._late.finishes.add(attempt)
             self._outgoing.finishes.append(attempt)
@@ -616,6 +616,7 @@ class WorkerProtocol:
         """Free the slot of a stuck handler. When it ends, call `report_late` instead of `report`."""
         if not attempt.lost:
             self._lose_lease(attempt)
+            attempt.renew_at = 0.0  # If it is still renewed, operators see at once that it runs.
         self.slots.handler_ended(attempt)
 
     def progress(self, attempt: Attempt, progress: Progress) -> None:

@@ -14,8 +14,8 @@ from tasks_app.domain.tasks.rows import LockedTasks, TaskRow
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.instants import US_PER_MS
 from tasks_app.limits import PROGRESS_EVENTS_PER_LEASE
-from tasks_app.rules.attempt_items import Answer, RenewItem, Result
-from tasks_app.states import EventType
+from tasks_app.rules.attempt_items import Answer, AttemptRef, RenewItem, Result
+from tasks_app.states import EventType, TaskState
 
 
 def renew_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[RenewItem]) -> list[Result]:
@@ -25,11 +25,12 @@ def renew_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[RenewItem]) ->
     renewed: set[str] = set()
     reporting = {item.held.task_id for item in items if item.percent is not None and item.with_event}
     may_emit_progress = _below_progress_limit(tx, tasks.rows, reporting & tasks.rows.keys())
-    refused = [item.held for item in items if tasks.running(item.held) is None]
+    refused = [item.held for item in items if _renewable(tx, tasks, item.held) is None]
     may_continue = late_attempts.note_renewals(tx, tasks.rows, refused)
     for item in items:
-        row, attempt_id = tasks.running(item.held), item.held.attempt_id
+        row, attempt_id = _renewable(tx, tasks, item.held), item.held.attempt_id
         if row is None:
+            _keep_running_in_sequence(ledger, tasks.rows.get(item.held.task_id), item.held)
             inquiry_rows.restart_wait(tx, tasks.rows.get(item.held.task_id), item.held, is_running=True)
             results.append(replace(tasks.refusal(item.held), may_continue=attempt_id in may_continue))
             continue
@@ -43,17 +44,26 @@ def renew_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[RenewItem]) ->
                 may_emit_progress.remove(row.task_id)
                 ledger.note(row, event=EventType.PROGRESS, data={"percent": item.percent, "message": item.message})
         canceled = row.cancel_requested_at is not None
-        results.append(Result(attempt_id, Answer.RENEWED, lease_until=lease_until, cancel_requested=canceled))
+        results.append(Result(attempt_id, Answer.RENEWED, lease_until=row.granted_until, cancel_requested=canceled))
     return results
 
 
+def _renewable(tx: Tx, tasks: LockedTasks, held: AttemptRef) -> TaskRow | None:
+    """Returns the task if the attempt may go on."""
+    row = tasks.running(held)
+    return row if row is not None and row.granted_until > tx.now_us else None
+
+
+def _keep_running_in_sequence(ledger: Ledger, row: TaskRow | None, held: AttemptRef) -> None:
+    """Keeps a task RUNNING although its worker is told to stop, because nothing in its sequence may start beside it."""
+    if row is not None and row.sequence_key is not None and row.is_held_by(held, TaskState.RUNNING):
+        ledger.note(row, changes={"lease_until": lease_end(row, ledger.tx.now_us)})
+
+
 def lease_end(row: TaskRow, now_us: int) -> int:
-    """Returns when a lease granted now ends: no later than the deadline or attempt timeout plus the grace period."""
+    """Returns when a lease granted now ends. Only in a sequence can that be after the attempt should have ended."""
     end = now_us + settings.ORBIT.lease_ms * US_PER_MS
-    for limit in (row.deadline_at, row.attempt_timeout_at):
-        if limit is not None:
-            end = min(end, limit + settings.ORBIT.finish_grace_ms * US_PER_MS)
-    return end
+    return min(end, row.stop_by) if row.sequence_key is None else end
 
 
 def _below_progress_limit(tx: Tx, rows: Mapping[str, TaskRow], task_ids: set[str]) -> set[str]:

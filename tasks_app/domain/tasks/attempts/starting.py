@@ -200,8 +200,8 @@ def _start_one(ledger: Ledger, batch: StartBatch, item: StartItem, *, steps_fit:
     if row.state is TaskState.RUNNING:  # a repeated start
         if not steps_fit:
             return Result(held.attempt_id, Answer.LIMITED)
-        answer = Answer.STARTED if row.has_lease(ledger.tx.now_us) else Answer.LEASE_LOST
-        return Result(held.attempt_id, answer, lease_until=row.lease_until)
+        answer = Answer.STARTED if row.granted_until > ledger.tx.now_us else Answer.LEASE_LOST
+        return Result(held.attempt_id, answer, lease_until=row.granted_until)
     answer = _admit(ledger, batch, row, item.starter, steps_fit=steps_fit)
     if answer is Answer.STARTED:
         if inquiry_rows.is_needed_before_start(row, item.starter):
@@ -267,7 +267,7 @@ def move_to_running(ledger: Ledger, row: TaskRow, starter: Starter, changes: Map
         tallies.count(EventType.STARTED, row.queue_id, row.handler_ref, waited_us=waited)
 
     ledger.tx.after_commit(record_metrics)
-    return lease_until
+    return row.granted_until
 
 
 def flush_and_spend(ledger: Ledger, batch: StartBatch) -> None:

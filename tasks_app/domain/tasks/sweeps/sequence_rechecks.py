@@ -1,8 +1,12 @@
-"""Wakes the heads of sequences that were locked when their turn came, or whose turn an older server has missed."""
+"""Wakes the heads of sequences that were locked when their turn came, or whose turn an older server has missed.
+
+It also releases the place of an ended head once its worker no longer reports that its code runs.
+"""
 
 from functools import partial
 
 from tasks_app.databases.transactions import Tx, reading, run_transaction
+from tasks_app.domain.tasks import rows
 from tasks_app.domain.tasks.sequences import KEEPS_PLACE_SQL, recheck_expected
 from tasks_app.domain.tasks.sweeps.key_rechecks import RECHECK_BATCH
 from tasks_app.domain.tasks.transitions import Ledger
@@ -40,5 +44,7 @@ def _recheck(tx: Tx, sequence_id: str) -> None:
     )
     ledger = Ledger(tx)
     ledger.sequences.sequence_ids.add(sequence_id)
+    ledger.sequences.rechecked.add(sequence_id)
     ledger.sequences.leaving.update(task_id for (task_id,) in abandoned)
+    ledger.sequences.tasks.update(rows.lock(tx, ledger.sequences.leaving))
     ledger.flush()

@@ -16,9 +16,12 @@ def lenders_that_must_wait(task_ids: Collection[str]) -> set[str]:
     """Returns those of the tasks whose unique key another unfinished task has borrowed."""
     if not task_ids:
         return set()
-    unique = with_ids(Task, task_ids).exclude(unique_key=None)
-    scopes = unique.values_list("pk", "queue_id", "handler__handler", "unique_key")
-    loan_ids = {task_id: loan_id(key_id(*scope)) for task_id, *scope in scopes}
+    scopes = with_ids(Task, task_ids).values_list("pk", "queue_id", "handler__handler", "unique_key")
+    loan_ids = {
+        task_id: loan_id(key_id(queue_id, handler, unique_key))
+        for task_id, queue_id, handler, unique_key in scopes
+        if unique_key is not None
+    }
     borrowers = dict(with_ids(UniqueKey, loan_ids.values()).values_list("pk", "task_id"))
     if not borrowers:
         return set()

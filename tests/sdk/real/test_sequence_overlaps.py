@@ -110,4 +110,6 @@ def test_the_next_task_and_the_retry_wait_until_the_code_has_stopped(tmp_path):
     assert orders == {name: ["start", "end", "next"] for name in names} | {"process": ["start", "next"]}
     assert {name: outcomes[name] for name in RETURNING} == {name: [True, "SUCCEEDED"] for name in RETURNING}
     assert outcomes["process"] == [False, "EXPIRED"]
+    if "atomic" in names:
+        assert outcomes["atomic"] == [True, "SUCCEEDED"]
     assert not (tmp_path / "on_failure was called").exists()

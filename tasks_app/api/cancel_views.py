@@ -13,9 +13,10 @@ from tasks_app.api.endpoints import Endpoint, reason_of
 from tasks_app.api.openapi import Returns, operation
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.tasks import bulk_cancellation
-from tasks_app.domain.tasks.bulk_cancellation import Cancellations, CancelOptions, Outcome
+from tasks_app.domain.tasks.bulk_cancellation import Position
 from tasks_app.domain.tasks.cancellation import CANCELABLE
 from tasks_app.domain.tasks.reads import TaskFilter
+from tasks_app.domain.tasks.workflows.trees import Cancel, Cancellations, Outcome, Scope
 from tasks_app.errors import InvalidArgument
 from tasks_app.instants import format_rfc3339
 from tasks_app.states import Action, TaskState
@@ -48,26 +49,22 @@ class TasksCancel(Endpoint):
     def post(self, request: Request) -> HttpResponse:
         fields = self.fields()
         task_filter, is_dry_run = _filter(fields), bool(fields.boolean("dry_run"))
-        order = CancelOptions(self.actor, reason_of(fields), children=bool(fields.boolean("children")))
-        *filters, fairness_key, tag = astuple(task_filter)
-        if fairness_key is not None:  # only if set, so that nodes of earlier releases share other cursors
-            filters.append(fairness_key)
-        # A dry run's cursor must not continue a real run, which would skip the tasks that were only counted.
-        binding = ["cancel", self.principal.namespace_id, *filters, order.children, is_dry_run, *tag_binding(tag)]
+        cancel = Cancel(self.actor, reason_of(fields), _scope(fields))
+        binding = self._binding(task_filter, cancel.scope, is_dry_run=is_dry_run)
         cursor = fields.string("cursor")
         if cursor is None and not is_dry_run:
             # This comes first, so that the selection includes the tasks that arrive until it is stored.
             before = _end_of_selection(task_filter)
-            bulk_cancellation.cancel_on_arrival(self.principal, task_filter, order, before=before)
-        created_to, after = (_end_of_selection(task_filter), None) if cursor is None else unsign_cursor(cursor, binding)
+            bulk_cancellation.cancel_on_arrival(self.principal, task_filter, cancel, before=before)
+        created_to, *start = [_end_of_selection(task_filter)] if cursor is None else unsign_cursor(cursor, binding)
         task_filter = replace(task_filter, created_to=created_to)
         if is_dry_run:
             done = Cancellations()
-            matched, position = bulk_cancellation.count_page(self.principal, task_filter, after=after)
+            matched, position = bulk_cancellation.count_page(self.principal, task_filter, Position.decode(start))
         else:
             ends_at = time.monotonic() + WORK_SECONDS
             done, position = bulk_cancellation.cancel_page(
-                self.principal, task_filter, order, after=after, is_over=lambda: time.monotonic() >= ends_at
+                self.principal, task_filter, cancel, Position.decode(start), is_over=lambda: time.monotonic() >= ends_at
             )
             matched = len(done.outcomes)
         return self.respond(
@@ -77,11 +74,26 @@ class TasksCancel(Endpoint):
                 "cancel_requested": len(done.task_ids(Outcome.REQUESTED)),
                 "skipped": len(done.task_ids(Outcome.SKIPPED)),
                 "refused": done.task_ids(Outcome.REFUSED),
-                "children_canceled": done.descendants.total(),
+                "children_canceled": done.descendants,
                 "created_to": format_rfc3339(created_to),
-                "next_cursor": None if position is None else sign_cursor(binding, [created_to, position]),
+                "next_cursor": None if position is None else sign_cursor(binding, [created_to, *position.encode()]),
             }
         )
+
+    def _binding(self, task_filter: TaskFilter, scope: Scope, *, is_dry_run: bool) -> list[object]:
+        """Returns what a cursor is valid for. A dry run's must not continue a real run, which would skip tasks."""
+        *filters, fairness_key, tag = astuple(task_filter)
+        if fairness_key is not None:  # only if set, so that nodes of earlier releases share other cursors
+            filters.append(fairness_key)
+        descendants = "tree" if scope is Scope.TREE else scope is Scope.CHILDREN
+        return ["cancel", self.principal.namespace_id, *filters, descendants, is_dry_run, *tag_binding(tag)]
+
+
+def _scope(fields: Fields) -> Scope:
+    children = fields.boolean("children")
+    if fields.boolean("tree"):
+        return Scope.TREE
+    return Scope.CHILDREN if children else Scope.TASK
 
 
 def _end_of_selection(task_filter: TaskFilter) -> int:

@@ -39,14 +39,15 @@ from tasks_app.api.query import Query
 from tasks_app.api.references import accepts_reference
 from tasks_app.api.schema_components.common import PRIORITY, STATE
 from tasks_app.databases.transactions import database_now_us, reading, transaction_deadline
-from tasks_app.domain.tasks import cancellation, reads, reconciliation, wait_reasons
+from tasks_app.domain.tasks import reads, reconciliation, wait_reasons
 from tasks_app.domain.tasks.attempts import history
 from tasks_app.domain.tasks.reads import TaskFilter, TaskView
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.tasks.submission import batches
 from tasks_app.domain.tasks.submission.gathered_submits import accept_batched
 from tasks_app.domain.tasks.submission.submission import Receipt, Submission
-from tasks_app.domain.tasks.workflows import children, signals, steps
+from tasks_app.domain.tasks.workflows import children, signals, steps, trees
+from tasks_app.domain.tasks.workflows.trees import Cancel, Scope
 from tasks_app.errors import InvalidArgument, NotFound, PayloadTooLarge, require_length
 from tasks_app.rules.submission_request import SubmitRequest, digest, read_batch, read_task
 from tasks_app.states import WAITING, Action, TaskState
@@ -366,11 +367,11 @@ class TaskCancel(TaskEndpoint):
     @accepts_reference
     def post(self, request: Request, task_id: str) -> HttpResponse:
         fields = self.fields()
+        scope = Scope.CHILDREN if fields.boolean("children") else Scope.TASK
         revision, reason = revision_of(fields), reason_of(fields)
-        if not fields.boolean("children") and not children.is_flow(self.principal.namespace_id, task_id):
-            cancellation.cancel(self.principal, task_id, revision=revision, reason=reason, actor=self.actor)
+        canceled = trees.cancel_task(self.principal, task_id, Cancel(self.actor, reason, scope, revision))
+        if scope is Scope.TASK and not children.is_flow(self.principal.namespace_id, task_id):
             return self.respond_with_task(task_id)
-        canceled = children.cancel_family(self.principal, task_id, revision=revision, reason=reason, actor=self.actor)
         return self.respond_with_task(task_id, children_canceled=canceled)
 
 

@@ -9,6 +9,7 @@ from tasks_app.api.references import accepts_reference
 from tasks_app.api.schema_components.common import COUNT
 from tasks_app.api.task_views import TaskEndpoint
 from tasks_app.domain.tasks.workflows import descendants, trees
+from tasks_app.domain.tasks.workflows.trees import Cancel, Scope
 from tasks_app.states import Action
 from tasks_app.wire.json_schema import ref, response_object
 
@@ -43,5 +44,5 @@ class TaskCancelTree(TaskEndpoint):
     )
     @accepts_reference
     def post(self, request: Request, task_id: str) -> HttpResponse:
-        trees.cancel_tree(self.principal, task_id, reason=reason_of(self.fields()), actor=self.actor)
+        trees.cancel_task(self.principal, task_id, Cancel(self.actor, reason_of(self.fields()), Scope.TREE))
         return self.respond_with_task(task_id)

@@ -52,6 +52,9 @@ class BulkOperation(models.Model):
     cancel_requested = models.IntegerField(
         db_default=0, db_comment="CANCEL: how many of the done tasks were running and were asked to stop"
     )
+    first_pass = models.IntegerField(
+        db_default=0, db_comment="CANCEL: number of tasks that the first of its two passes has handled"
+    )
     left_out = models.IntegerField(
         db_default=0, db_comment="number of matching tasks beyond the selection's size limit"
     )

@@ -71,3 +71,17 @@ def test_a_count_that_stops_early_says_so_and_all_are_canceled(family: Family, o
     send(operator, "task.cancel", family.parent, children="cancel")
 
     assert states(family) == ["CANCELED", "UNKNOWN", "CANCELED", "CANCELED"]
+
+
+@pytest.mark.parametrize("action", ["task.cancel", "task.cancel-children"])
+def test_children_that_the_running_task_submits_later_are_canceled_too(world: World, operator: Client, action):
+    parent = world.started()
+    first = f.submit_child(world.tenant, parent)
+    if action == "task.cancel":
+        f.cancel(world.tenant, first)  # The choice is offered even while no child is unfinished.
+    else:
+        f.cancel(world.tenant, parent)
+
+    send(operator, action, task(f.id_of(parent)), children="cancel")
+
+    assert f.state(first) == f.state(f.submit_child(world.tenant, parent)) == "CANCELED"

@@ -28,7 +28,7 @@ from orbit_sdk.testing import InMemoryOrbit
 from tasks_app import errors
 from tasks_app.domain import deletion
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tasks import cancellation
+from tasks_app.domain.tasks.workflows.trees import Cancel, cancel_task
 from tasks_app.domain.tenants.credentials import operator_of
 from tasks_app.models import Namespace, Queue, Task
 from tasks_app.shared.outbox import bursts as outbox_bursts
@@ -100,7 +100,7 @@ def node_relays(monkeypatch: pytest.MonkeyPatch) -> Relays:
 
     def cancel(task_id: str) -> None:
         revision = Task.objects.get(task_id=task_id).revision
-        cancellation.cancel(operator_of(namespace.namespace_id), task_id, revision=revision, reason=None, actor=SYSTEM)
+        cancel_task(operator_of(namespace.namespace_id), task_id, Cancel(SYSTEM, revision=revision))
 
     namespace = Namespace.objects.select_related("application").get(namespace_id=make_tenant().namespace_id)
     place = OutboxConfig(f"{namespace.application.name}/{namespace.name}", collected_database())

@@ -20,7 +20,7 @@ from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.fairness import key_settings
 from tasks_app.domain.limits.key_gates import KeySettings
-from tasks_app.domain.tasks import cancellation, reconciliation
+from tasks_app.domain.tasks import reconciliation
 from tasks_app.domain.tasks.attempts import attempts
 from tasks_app.domain.tasks.claims import claims
 from tasks_app.domain.tasks.claims.claims import ClaimOutcome, ClaimRequest, Offer
@@ -29,7 +29,7 @@ from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.domain.tasks.submission import submission
 from tasks_app.domain.tasks.submission.submission import Accepted, Submission
 from tasks_app.domain.tasks.sweeps import sweeps
-from tasks_app.domain.tasks.workflows import signals, steps
+from tasks_app.domain.tasks.workflows import signals, steps, trees
 from tasks_app.domain.tenants import applications, credentials, queues
 from tasks_app.domain.tenants.applications import NamespaceSettings
 from tasks_app.domain.tenants.credentials import Principal
@@ -450,9 +450,17 @@ def sweep() -> int:
     return sum(iter(lambda: sweeps.sweep_due().changed, 0))
 
 
-def cancel(tenant: Tenant, task: Task, *, revision: int | None = None, reason: str | None = None) -> TaskRow:
+def cancel(
+    tenant: Tenant,
+    task: Task,
+    *,
+    revision: int | None = None,
+    reason: str | None = None,
+    scope: trees.Scope = trees.Scope.TASK,
+) -> SimpleNamespace:
     seen = row(task).revision if revision is None else revision
-    return cancellation.cancel(tenant.principal, id_of(task), revision=seen, reason=reason, actor=SYSTEM)
+    trees.cancel_task(tenant.principal, id_of(task), trees.Cancel(SYSTEM, reason, scope, seen))
+    return row(task)
 
 
 def reconcile(tenant: Tenant, task: Task, decision: Decision, *, revision: int | None = None, **more: Any) -> TaskRow:

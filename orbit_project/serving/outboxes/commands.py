@@ -4,7 +4,6 @@ import hashlib
 import json
 import logging
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from functools import partial
 from typing import Final, Protocol
 
@@ -12,11 +11,12 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from orbit_project.serving.outboxes.schedules import apply_change
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tasks import cancellation, reads, references
-from tasks_app.domain.tasks.bulk_cancellation import cancel_for_relay
+from tasks_app.domain.tasks import reads, references
+from tasks_app.domain.tasks.relayed_cancels import cancel_for_relay
 from tasks_app.domain.tasks.submission.outbox_requests import submission_of
 from tasks_app.domain.tasks.submission.submission import Accepted, Outcome, accept_some
-from tasks_app.domain.tasks.workflows import children, signals, trees
+from tasks_app.domain.tasks.workflows import signals
+from tasks_app.domain.tasks.workflows.trees import Cancel, Scope, cancel_task
 from tasks_app.domain.tenants.applications import queues_by_name
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import (
@@ -28,12 +28,13 @@ from tasks_app.errors import (
     OrbitError,
     PayloadTooLarge,
     PermissionDenied,
-    RevisionConflict,
 )
 from tasks_app.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
 from tasks_app.shared.messages import NO_SUCH_TASK
 from tasks_app.shared.outbox import commands, schedules
-from tasks_app.shared.outbox.bulk_cancels import TOO_LATE, BulkCancels
+from tasks_app.shared.outbox.bulk_cancels import CancelAnswer, CancelRequest, RoundDelivery
+from tasks_app.shared.outbox.commands import Command
+from tasks_app.shared.outbox.due_commands import DUE_COMMANDS
 from tasks_app.shared.outbox.erasures import DUE_ERASURES, Database, erase_due
 from tasks_app.shared.outbox.tree_cancels import is_tree, reason_in
 from tasks_app.states import FINAL_STATES
@@ -63,24 +64,19 @@ class Commands:
 
     def deliver_due(self) -> bool:
         """Deliver some of what is due, and return whether there was anything."""
-        # A row without a reference stands for erasures and changes of schedules. It saves a statement.
+        # NULL stands for erasures and changes of schedules. It saves a statement.
         erasures = f"SELECT NULL FROM (SELECT 1 {DUE_ERASURES} LIMIT 1) erasures"
-        statement = f"SELECT * FROM ({commands.DUE_REFERENCES}) commands UNION ALL {erasures}"
+        statement = (
+            f"SELECT * FROM (SELECT 1 {DUE_COMMANDS} ORDER BY next_attempt_at LIMIT 1) commands UNION ALL {erasures}"
+        )
         now = self._project.timestamp()
         due = self._project.execute(statement, "", now, "", now)
-        if task_references := [reference for (reference,) in dict.fromkeys(due) if reference is not None]:
-            self._deliver(task_references, self._principal())
+        if (1,) in due:
+            _Delivery(self._project, self._principal()).deliver_round()
         if (None,) in due:
             self._change_schedules(self._principal())
             erase_due(self._project, "", partial(_has_ended, self._principal()))
         return bool(due)
-
-    def _deliver(self, task_references: list[str], principal: Principal) -> None:
-        together = _BulkCancels(self._project, principal).send(task_references)
-        for command, message in together.refused.items():
-            _log.error("The CANCEL for the task %s was refused: %s: %s", command.reference, TOO_LATE, message)
-        for reference in together.left:
-            _Delivery(self._project, principal).deliver_in_order(reference)
 
     def _change_schedules(self, principal: Principal) -> None:
         for change in schedules.claim_due(self._project, ""):
@@ -95,9 +91,13 @@ class Commands:
                 commands.record_delivery(self._project, change.id)
 
 
-class _BulkCancels(BulkCancels):
+class _Delivery(RoundDelivery[None]):
+    key_conflict, unacceptable, permission_denied = IdempotencyConflict, _INVALID, PermissionDenied
+    orbit_error, permanent_errors = OrbitError, _PERMANENT
+
     def __init__(self, project: Project, principal: Principal) -> None:
-        super().__init__(project, project.connection, destination="")
+        super().__init__(project, lambda: project.connection, destination="")
+        self._project = project
         self._principal = principal
 
     def _submit_placeholders(self, requests: Mapping[str, str]) -> dict[str, str]:
@@ -110,35 +110,22 @@ class _BulkCancels(BulkCancels):
             return {}
         return {key: outcome.receipt.task_id for key, outcome in outcomes if isinstance(outcome, Accepted)}
 
-    def _cancel(self, payloads: Mapping[str, str]) -> dict[str, str | None]:
-        reasons = {task_id: json.loads(payload) for task_id, payload in payloads.items()}
+    def _cancel_together(self, requests: Mapping[str, CancelRequest]) -> dict[str, CancelAnswer]:
         try:
-            return cancel_for_relay(self._principal, reasons, SYSTEM)
+            return cancel_for_relay(self._principal, requests, SYSTEM)
         except OrbitError as error:
             _log.debug("Cancels are delivered one by one: %s", error.message)
             return {}
 
+    def _describe(self, error: OrbitError) -> tuple[str, str]:
+        return error.code, error.message
 
-class _Delivery(commands.Delivery[None]):
-    key_conflict, unacceptable, permission_denied = IdempotencyConflict, _INVALID, PermissionDenied
+    def _log_refusal(self, command: Command, code: str, message: str) -> None:
+        _log.error("The %s for the task %s was refused: %s: %s", command.action, command.reference, code, message)
 
-    def __init__(self, project: Project, principal: Principal) -> None:
-        super().__init__(project, destination="")
-        self._project = project
-        self._principal = principal
-
-    def deliver_in_order(self, reference: str) -> None:
-        for command in self.pending(reference):
-            try:
-                self.send(command)
-            except _PERMANENT as error:
-                refusal = error.code, error.message
-                _log.error("The %s for the task %s was refused: %s: %s", command.action, reference, *refusal)
-                commands.record_refusal(self._project, command.id, *refusal)
-            except OrbitError as error:
-                delay = max(min(2**command.attempts, LONGEST_DELAY_SECONDS), (error.retry_after_ms or 0) / 1000)
-                self.postpone(command, delay, error.code, error.message)
-                return
+    def _back_off(self, command: Command, error: OrbitError) -> None:
+        delay = max(min(2**command.attempts, LONGEST_DELAY_SECONDS), (error.retry_after_ms or 0) / 1000)
+        self.postpone(command, delay, error.code, error.message)
 
     def _submit_placeholder(self, key: str, request: str) -> str:
         return _accepted_id(self._project.submit_one(self._principal, key, _placeholder(request), any_form=False))
@@ -162,16 +149,8 @@ class _Delivery(commands.Delivery[None]):
             raise AlreadyExists(f"the signal {name!r} was already sent to this task with another payload") from None
 
     def _cancel(self, task_id: str, payload: str) -> None:
-        if is_tree(payload):
-            trees.cancel_tree(self._principal, task_id, reason=reason_in(payload), actor=SYSTEM)
-            return
-        principal, reason = self._principal, json.loads(payload)
-        cancel = children.cancel_family if children.is_flow(principal.namespace_id, task_id) else cancellation.cancel
-        while True:
-            revision = reads.get(principal, task_id).revision
-            with suppress(RevisionConflict):  # it changed since it was read: read it again
-                cancel(principal, task_id, revision=revision, reason=reason, actor=SYSTEM)
-                return
+        reason, scope = (reason_in(payload), Scope.TREE) if is_tree(payload) else (json.loads(payload), Scope.TASK)
+        cancel_task(self._principal, task_id, Cancel(SYSTEM, reason, scope))
 
     def _not_found(self, message: str) -> Exception:
         return NotFound(message)

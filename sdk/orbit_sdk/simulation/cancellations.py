@@ -5,9 +5,11 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from orbit_sdk.models.batches import ENQUEUED_HEADER
+from orbit_sdk.shared.follow_up_keys import cause_in
 from orbit_sdk.simulation.store import Store, TaskRow
 from orbit_sdk.simulation.submissions import Refused
-from orbit_sdk.states import TaskState
+from orbit_sdk.simulation.trees import cancel_descendants
+from orbit_sdk.states import ENDS, TaskState
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER
 
 _CANCELABLE = (TaskState.READY, TaskState.RESERVED, TaskState.RUNNING, TaskState.SCHEDULED)
@@ -23,19 +25,25 @@ def cancel_matching(store: Store, matching: Sequence[TaskRow], document: Mapping
     if "created_to" in document:
         created_to = min(created_to, datetime.fromisoformat(document["created_to"]))
     selected = [task for task in matching if task.state in _CANCELABLE]
-    changed = [] if document.get("dry_run") else selected
+    caused = {
+        receipt["task_id"]
+        for (_, key), (_, receipt) in store.records.items()
+        if _is_caused_by_cancel(store, key, document)
+    }
+    wanted = [task for task in selected if (task.parent_task_id or task.task_id) not in caused]
+    changed = [] if document.get("dry_run") else wanted
     if not document.get("dry_run") and "parent_task_id" not in document:
-        store.standing_cancels.append(_covering(document, min(created_to, store.now()), store.clock_offset))
+        store.standing_cancels.append(_covering(store, document, min(created_to, store.now())))
     children_canceled = 0
     for task in changed:
         store.stop(task)
-        if document.get("children") or task.document["handler"] == FLOW_HANDLER:
-            children_canceled += store.cancel_children(task)
+        if document.get("children") or document.get("tree") or _is_flow(task):
+            children_canceled += cancel_descendants(store, task, is_tree=bool(document.get("tree")))
     return {
         "matched": len(selected),
         "canceled": sum(task.state is TaskState.CANCELED for task in changed),
         "cancel_requested": sum(task.state is TaskState.RUNNING for task in changed),
-        "skipped": 0,  # no task can finish between its selection and its cancellation
+        "skipped": 0 if document.get("dry_run") else len(selected) - len(wanted),
         "refused": [],  # the credential has no queue scope
         "children_canceled": children_canceled,
         "created_to": created_to.strftime("%Y-%m-%dT%H:%M:%S.%fZ"),
@@ -43,16 +51,27 @@ def cancel_matching(store: Store, matching: Sequence[TaskRow], document: Mapping
     }
 
 
-def cancel_for_relay(store: Store, task_ids: Sequence[str]) -> dict[str, Any]:
+def cancel_for_relay(store: Store, requests: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """Nothing is deferred, because no task starts while a relay has cancels to deliver."""
     store.run_maintenance()
     items = []
-    for task in filter(None, map(store.tasks.get, task_ids)):
-        if task.document["handler"] != FLOW_HANDLER:
-            is_allowed = task.state in (*_CANCELABLE, TaskState.CANCELED) or task.cancel_requested
-            if is_allowed:
-                store.stop(task)
-            items.append({"task_id": task.task_id, "refusal": None if is_allowed else f"the task is {task.state}"})
+    for request in requests:
+        task = store.tasks.get(request["task_id"])
+        if task is None or (_is_flow(task) and "scope" not in request):
+            continue
+        is_tree = request.get("scope") == "TREE"
+        is_cancelable = task.state in (*_CANCELABLE, TaskState.CANCELED) or task.cancel_requested
+        is_allowed = is_cancelable or (is_tree and task.state in ENDS)
+        if is_cancelable:
+            store.stop(task)
+        if is_allowed and (is_tree or _is_flow(task)):
+            cancel_descendants(store, task, is_tree=is_tree)
+        items.append({"task_id": task.task_id, "refusal": None if is_allowed else f"the task is {task.state}"})
     return {"items": items}
+
+
+def _is_flow(task: TaskRow) -> bool:
+    return bool(task.document["handler"] == FLOW_HANDLER)
 
 
 def enqueue_times(headers: Mapping[str, str]) -> dict[int, datetime]:
@@ -61,19 +80,32 @@ def enqueue_times(headers: Mapping[str, str]) -> dict[int, datetime]:
     return {index: datetime.fromtimestamp(int(time) / 1_000_000, UTC) for index, time in enumerate(times)}
 
 
-def _covering(filters: Mapping[str, Any], end: datetime, offset: timedelta) -> Callable[[TaskRow, datetime], bool]:
-    """A test for the tasks that arrive later. The store's clock is ahead of their enqueue times by `offset`."""
+def _covering(store: Store, filters: Mapping[str, Any], end: datetime) -> Callable[[TaskRow, str, datetime], bool]:
+    """A test for the tasks that arrive later. The store's clock is ahead of their enqueue times by its offset."""
     start = datetime.fromisoformat(filters["created_from"]) if "created_from" in filters else None
+    offset = store.clock_offset
 
-    def covers(task: TaskRow, enqueued_at: datetime) -> bool:
-        values = {**task.document, "priority": task.priority}
-        compared = filters.keys() & {"queue_id", "handler", "priority", "resource_key", "fairness_key"}
+    def covers(task: TaskRow, key: str, enqueued_at: datetime) -> bool:
         return (
             enqueued_at + offset < end
             and (start is None or start <= enqueued_at + offset)
             and task.state in filters.get("states", _CANCELABLE)
-            and filters.get("tag") in (None, *task.tags)
-            and all(filters[name] == values.get(name) for name in compared)
+            and _matches(task, filters)
+            and not _is_caused_by_cancel(store, key, filters)
         )
 
     return covers
+
+
+def _matches(task: TaskRow, filters: Mapping[str, Any]) -> bool:
+    values = {**task.document, "priority": task.priority}
+    compared = filters.keys() & {"queue_id", "handler", "priority", "resource_key", "fairness_key"}
+    return filters.get("tag") in (None, *task.tags) and all(filters[name] == values.get(name) for name in compared)
+
+
+def _is_caused_by_cancel(store: Store, key: str, filters: Mapping[str, Any]) -> bool:
+    """Whether this is the key of the `on_failure` or `on_settled` task of a canceled task that matches the filters."""
+    cause = store.tasks.get(cause_in(key) or "")
+    if cause is None or "parent_task_id" in filters:
+        return False
+    return (cause.state is TaskState.CANCELED or cause.cancel_requested) and _matches(cause, filters)

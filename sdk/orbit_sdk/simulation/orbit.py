@@ -37,7 +37,7 @@ from orbit_sdk.simulation.sequences import halts, in_order
 from orbit_sdk.simulation.store import QueueRow, Store, TaskRow, as_json
 from orbit_sdk.simulation.submissions import Refused, check_name, invalid
 from orbit_sdk.simulation.subscriptions import PollingClient, async_client
-from orbit_sdk.simulation.trees import cancel_tree, child_counts
+from orbit_sdk.simulation.trees import cancel_descendants, cancel_tree, child_counts
 from orbit_sdk.simulation.unknown_tasks import UnknownTasks
 from orbit_sdk.states import BatchStatus, Policy, TaskState
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, built_in_handler
@@ -284,7 +284,7 @@ class _MemoryTransport:
             case "POST /v1/tasks/{id}:cancel":
                 task = store.cancel(task_id, document["revision"])
                 if document.get("children") or task.document["handler"] == FLOW_HANDLER:
-                    store.cancel_children(task)
+                    cancel_descendants(store, task, is_tree=False)
                 return _task(task)
             case "POST /v1/tasks/{id}:cancel-tree":
                 return _task(cancel_tree(store, store.task(task_id)))
@@ -314,7 +314,7 @@ class _MemoryTransport:
             case "POST /v1/failures:confirm":
                 return confirm_failures(store, document["task_ids"])
             case "POST /v1/outbox:cancel":
-                return cancel_for_relay(store, [task["task_id"] for task in document["tasks"]])
+                return cancel_for_relay(store, document["tasks"])
             case "GET /v1/recovery":
                 return {"restore_token": None}
             case "POST /v1/outbox:release":

@@ -244,7 +244,7 @@ class Store:
         self.records: dict[tuple[str, str], tuple[bytes, dict[str, Any]]] = {}  # operation, key: digest, receipt
         self._call_digests: dict[tuple[str, str], str | None] = {}  # of the records
         self.events: list[dict[str, Any]] = []
-        self.standing_cancels: list[Callable[[TaskRow, datetime], bool]] = []  # given a task and its enqueue time
+        self.standing_cancels: list[Callable[[TaskRow, str, datetime], bool]] = []  # given a key and enqueue time
         self.watched_handlers: set[str] = set()
         self.clock_offset = timedelta(0)
         self._advances: list[tuple[datetime, timedelta]] = []  # with the real time of each
@@ -335,7 +335,9 @@ class Store:
         task = self._new_task(queue, document, submission, replaced, in_outbox)
         check_ancestors(self.tasks, task)
         has_expired = task.is_past_deadline(task.created_at)
-        is_canceled = enqueued_at is not None and any(covers(task, enqueued_at) for covers in self.standing_cancels)
+        is_canceled = enqueued_at is not None and any(
+            covers(task, key, enqueued_at) for covers in self.standing_cancels
+        )
         if holder is not None and not is_canceled:
             receipt = {**as_json(holder, Receipt), "revision": "1", "deduplicated": True}
             self.records[operation, key] = digest_of(submission), receipt
@@ -627,17 +629,6 @@ class Store:
             self.move(task, TaskState.RUNNING, "CANCEL_REQUESTED")
         else:
             self.move(task, TaskState.CANCELED)
-
-    def cancel_children(self, task: TaskRow) -> int:
-        """Cancel the unfinished descendants, except those that are UNKNOWN. Return their number."""
-        count, left = 0, self.children(task)
-        while left:
-            child = left.pop(0)
-            left += self.children(child)
-            if child.state not in ENDS and child.state is not TaskState.UNKNOWN:
-                self.stop(child)
-                count += 1
-        return count
 
     def reconcile(self, task_id: str, document: dict[str, Any], *, is_automatic: bool = False) -> TaskRow:
         task = self.task(task_id)

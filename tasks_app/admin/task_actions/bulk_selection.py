@@ -17,6 +17,7 @@ from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
 from django.urls import reverse
 from django.utils.translation import gettext_lazy as _
+from django.utils.translation import ngettext
 from unfold.widgets import UnfoldBooleanWidget
 
 from tasks_app.admin import calls, error_messages, fields
@@ -32,11 +33,13 @@ from tasks_app.admin.task_actions.delayed_selection import (
     delayed_summary,
     includes_delayed,
 )
-from tasks_app.admin.task_actions.outbox_selection import cancel_on_arrival, covers_outboxes
+from tasks_app.admin.task_actions.outbox_selection import arrival_order, covers_outboxes
 from tasks_app.admin.tenant_scope import application_ids, namespace_ids
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators import bulk
 from tasks_app.domain.operators.rights import Right
+from tasks_app.domain.tasks import standing_cancels
+from tasks_app.domain.tasks.cancel_effects import caused_by_cancel
 from tasks_app.domain.tasks.cancellation import CANCELABLE
 from tasks_app.domain.tasks.placeholders import IS_PLACEHOLDER
 from tasks_app.domain.tasks.sequences import IS_BEHIND
@@ -166,7 +169,10 @@ class BulkSelectionPages(OrbitModelAdmin):
         form = BulkForm(request.POST, verb=verb)
         if form.is_valid():
             try:
-                return redirect("admin:tasks_app_bulk_operation", self._store(request, listing, selection, form))
+                bulk_id = self._store(request, listing, selection, form)
+                if bulk_id is None:
+                    return redirect(f"{self.address('changelist')}?{request.GET.urlencode()}")
+                return redirect("admin:tasks_app_bulk_operation", bulk_id)
             except IdempotencyConflict:
                 messages.warning(
                     request, _("This form was already sent with other values. Review the selection again.")
@@ -214,7 +220,10 @@ class BulkSelectionPages(OrbitModelAdmin):
         # A search that no longer finds anything tries its next mode, whose matches the operator has not seen.
         return tasks if listing.scan.search_mode == selection.search_mode else tasks.none()
 
-    def _store(self, request: HttpRequest, listing: KeysetChangeList, selection: Selection, form: BulkForm) -> str:
+    def _store(
+        self, request: HttpRequest, listing: KeysetChangeList, selection: Selection, form: BulkForm
+    ) -> str | None:
+        """Returns the ID of the new operation, or None if a repeated cancel has nothing to do."""
         revisions, left_out = selection.revisions, 0
         if selection.query is not None:
             tasks = self._large_selection(request, listing, selection)
@@ -222,21 +231,10 @@ class BulkSelectionPages(OrbitModelAdmin):
             if len(revisions) == bulk.SELECTED_MAX:
                 last_id, _revision = revisions[-1]
                 left_out = tasks.filter(task_id__gt=last_id).count()
-        entered = form.cleaned_data
-        operator = operator_of_request(request)
-        bulk_id = bulk.confirm(
-            operator,
-            form.verb,
-            dict(revisions),
-            key=selection.key,
-            reason=entered["reason"],
-            priority=entered.get("priority"),
-            children=entered.get("children", False),
-            left_out=left_out,
-        )
-        if form.verb is BulkVerb.CANCEL and request.GET.urlencode() in (selection.query, selection.listed_by):
-            cancel_on_arrival(request, before=selection.rendered_at_us, actor=operator.actor, reason=entered["reason"])
-        return bulk_id
+        is_whole_list = request.GET.urlencode() in (selection.query, selection.listed_by)
+        if form.verb is BulkVerb.CANCEL and is_whole_list and covers_outboxes(request):
+            return _store_cancel_by_filter(request, selection, form, dict(revisions), left_out)
+        return _store_operation(request, selection, form, dict(revisions), left_out)
 
     def _confirmation(
         self, request: HttpRequest, listing: KeysetChangeList, form: BulkForm, selection: Selection
@@ -274,6 +272,43 @@ class BulkSelectionPages(OrbitModelAdmin):
         if form.verb is BulkVerb.RUN_NOW:
             context["delayed"] = delayed_summary(request, _scheduled(request, listing), groups_max=GROUPS_SHOWN_MAX)
         return self.render(request, "select.html", TITLES[form.verb], **context)
+
+
+def _store_operation(
+    request: HttpRequest, selection: Selection, form: BulkForm, revisions: dict[str, int], left_out: int
+) -> str:
+    entered = form.cleaned_data
+    return bulk.confirm(
+        operator_of_request(request),
+        form.verb,
+        revisions,
+        key=selection.key,
+        reason=entered["reason"],
+        priority=entered.get("priority"),
+        children=entered.get("children", False),
+        left_out=left_out,
+    )
+
+
+def _store_cancel_by_filter(
+    request: HttpRequest, selection: Selection, form: BulkForm, revisions: dict[str, int], left_out: int
+) -> str | None:
+    """Also covers the matching calls in outboxes, and spares the tasks that the same cancel has caused before."""
+    actor, reason = operator_of_request(request).actor, form.cleaned_data["reason"]
+    namespaces, order = arrival_order(request, before=selection.rendered_at_us, actor=actor, reason=reason)
+    spared = caused_by_cancel(namespaces, order.criteria, list(revisions))
+    remaining = {task_id: revision for task_id, revision in revisions.items() if task_id not in spared}
+    bulk_id = None if spared and not remaining else _store_operation(request, selection, form, remaining, left_out)
+    standing_cancels.store(namespaces, order)
+    if spared:
+        message = ngettext(
+            "%(count)s task was left out because it runs in response to a canceled task. To cancel it, select its row.",
+            "%(count)s tasks were left out because they run in response to canceled tasks. "
+            "To cancel them, filter by their handler.",
+            len(spared),
+        )
+        messages.warning(request, message % {"count": len(spared)})
+    return bulk_id
 
 
 def read_selected(

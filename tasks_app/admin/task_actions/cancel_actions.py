@@ -7,10 +7,10 @@ from tasks_app.admin import fields
 from tasks_app.admin.actions import AdminActions, FormData, Outcome, ReasonForm
 from tasks_app.admin.task_actions.task_forms import guarded, seen_state, sentences
 from tasks_app.domain.operators.rights import Operator, Right, allowed
-from tasks_app.domain.tasks.cancellation import cancel
 from tasks_app.domain.tasks.workflows import children
 from tasks_app.domain.tasks.workflows.descendants import Unfinished, count_unfinished
-from tasks_app.models import Task
+from tasks_app.domain.tasks.workflows.trees import Cancel, Scope, cancel_task
+from tasks_app.models import Child, Task
 from tasks_app.states import NOT_STARTED, TaskState
 
 CANCEL_CHILDREN, KEEP_CHILDREN = "cancel", "keep"
@@ -24,6 +24,10 @@ def _is_cancelable(task: Task) -> bool:
 
 def _may_have_children(found: Unfinished) -> bool:
     return found.cancelable > 0 or not found.is_complete
+
+
+def _is_submitting_children(task: Task) -> bool:
+    return task.state == TaskState.RUNNING and Child.objects.filter(parent_id=task.pk).exists()
 
 
 def _describe(found: Unfinished) -> str:
@@ -72,7 +76,7 @@ class CancelForm(ReasonForm):
             self.caution = sentences(_describe(found), _("Canceling a flow cancels its parts.") if is_flow else None)
         else:
             self.caution = sentences(_unknown_note(found))
-        if is_flow or not _may_have_children(found):
+        if is_flow or not (_may_have_children(found) or _is_submitting_children(self.target)):
             del self.fields["children"]
 
 
@@ -85,14 +89,11 @@ class CancelForm(ReasonForm):
 )
 def _cancel(operator: Operator, task: Task, data: FormData) -> Outcome:
     principal = allowed(operator, Right.CANCEL, task)
-    arguments = {"reason": data["reason"], **guarded(operator, data)}
-    if data.get("children") == CANCEL_CHILDREN or children.is_flow(principal.namespace_id, task.pk):
-        count = children.cancel_family(principal, task.pk, **arguments)
-        left = _unknown_note(count_unfinished(task.pk))
-    else:
-        cancel(principal, task.pk, **arguments)
-        count, found = 0, count_unfinished(task.pk)
-        left = _describe(found) if _may_have_children(found) else _unknown_note(found)
+    scope = Scope.TREE if data.get("children") == CANCEL_CHILDREN else Scope.TASK
+    count = cancel_task(principal, task.pk, Cancel(reason=data["reason"], scope=scope, **guarded(operator, data)))
+    found = count_unfinished(task.pk)
+    keeps_children = scope is Scope.TASK and not children.is_flow(principal.namespace_id, task.pk)
+    left = _describe(found) if keeps_children and _may_have_children(found) else _unknown_note(found)
     results = {
         TaskState.CANCELED.value: _("The task was canceled."),
         TaskState.UNKNOWN.value: _("The task will be canceled unless its work has already taken effect."),
@@ -124,6 +125,6 @@ class CancelChildrenForm(ReasonForm):
 )
 def _cancel_children(operator: Operator, task: Task, data: FormData) -> Outcome:
     principal = allowed(operator, Right.CANCEL, task)
-    count = children.cancel_descendants(principal, task.pk, reason=data["reason"], actor=operator.actor)
+    count = cancel_task(principal, task.pk, Cancel(operator.actor, data["reason"], Scope.DESCENDANTS))
     left = _unknown_note(count_unfinished(task.pk))
     return Outcome(sentences(_children_canceled(count), left), is_warning=left is not None)

@@ -8,7 +8,6 @@ from django.http import HttpRequest
 from tasks_app.admin.filters import CREATED_WITHIN_SECONDS, parse_time
 from tasks_app.admin.tenant_scope import namespace_ids
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.tasks import standing_cancels
 from tasks_app.domain.tasks.standing_cancels import Criteria, Order
 from tasks_app.instants import US_PER_SECOND
 
@@ -32,10 +31,8 @@ def covers_outboxes(request: HttpRequest) -> bool:
     return _filters(request).keys() <= _ARRIVAL_FILTERS
 
 
-def cancel_on_arrival(request: HttpRequest, *, before: int, actor: Actor, reason: str) -> None:
-    """Stores the task list's filters, if they cover outboxes."""
-    if not covers_outboxes(request):
-        return
+def arrival_order(request: HttpRequest, *, before: int, actor: Actor, reason: str) -> tuple[list[str], Order]:
+    """Returns the namespaces and the standing cancel for the task list's filters, which must cover outboxes."""
     given = _filters(request)
     chosen_namespaces = given.pop("namespace__namespace_id__exact", None)
     queue_ids = given.pop("queue__queue_id__exact", None)
@@ -54,7 +51,7 @@ def cancel_on_arrival(request: HttpRequest, *, before: int, actor: Actor, reason
         tag=filters.pop("tag", None),
     )
     namespaces = [one for one in namespace_ids(request) if chosen_namespaces is None or one in chosen_namespaces]
-    standing_cancels.store(namespaces, Order(before if end is None else min(before, end), criteria, actor, reason))
+    return namespaces, Order(before if end is None else min(before, end), criteria, actor, reason)
 
 
 def _filters(request: HttpRequest) -> dict[str, list[str]]:

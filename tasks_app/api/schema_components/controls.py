@@ -55,6 +55,9 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         parent_task_id=ref("Id"),
         all=described(BOOLEAN, "Must be true if no filter is given."),
         children=described(BOOLEAN, "Whether to also cancel unfinished descendants. Always applies to a flow."),
+        tree=described(
+            BOOLEAN, "Like `children`, but also covers their replays and children that are submitted later."
+        ),
         reason=REASON,
         dry_run=described(BOOLEAN, "Whether to only count the tasks, in `matched`."),
         cursor=described(STRING, "The `next_cursor` of the previous response."),
@@ -63,7 +66,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
         matched=described(COUNT, "The matching tasks that this request handled."),
         canceled=COUNT,
         cancel_requested=described(COUNT, "Running tasks whose workers were asked to stop."),
-        skipped=described(COUNT, "Tasks that finished, or otherwise stopped matching, before their turn."),
+        skipped=described(COUNT, "Tasks that stopped matching before their turn, or that an earlier cancel caused."),
         refused=described(
             array_of(ref("Id")), "Tasks left unchanged because a descendant's queue is outside the credential's scope."
         ),
@@ -93,7 +96,17 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
     "OutboxCancels": request_object(
         ["tasks"],
         tasks={
-            **array_of(request_object(["task_id"], task_id=ref("Id"), reason=REASON)),
+            **array_of(
+                request_object(
+                    ["task_id"],
+                    task_id=ref("Id"),
+                    reason=REASON,
+                    scope=described(one_of(["TASK", "TREE"]), "Whether to cancel as `:cancel` or `:cancel-tree` does."),
+                    defer=described(
+                        BOOLEAN, "Whether later requests have more tasks of the same cancel. Needs `scope`."
+                    ),
+                )
+            ),
             "minItems": 1,
             "maxItems": CANCELS_MAX,
         },

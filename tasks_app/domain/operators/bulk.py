@@ -11,7 +11,6 @@ The first part of RUN_NOW has a number too, which hides it from the lists of nod
 """
 
 import json
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -19,6 +18,7 @@ from itertools import groupby
 from typing import Any, Final, NamedTuple
 
 from django.db.models import Expression, F, Q
+from django.db.models.functions import Greatest
 
 from tasks_app import ids
 from tasks_app.databases.index_hints import with_ids
@@ -33,10 +33,10 @@ from tasks_app.databases.transactions import (
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.operators.rights import Operator, Right, clean_reason, require_own_namespace
-from tasks_app.domain.tasks import bulk_cancellation, bulk_reconciliation, replays, run_now
-from tasks_app.domain.tasks.bulk_cancellation import CancelOptions, Outcome
+from tasks_app.domain.tasks import bulk_reconciliation, replays, run_now
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.tasks.replay_order import children_first
+from tasks_app.domain.tasks.workflows.trees import Cancel, Cancellations, Outcome, Scope, cancel_tasks
 from tasks_app.domain.tenants.credentials import Principal, operator_of
 from tasks_app.errors import (
     IdempotencyConflict,
@@ -283,14 +283,33 @@ def run(operator: Operator, bulk_id: str, *, is_over: Callable[[], bool]) -> Pro
     tries that task again.
     """
     progress = get(operator, bulk_id)
-    for part, namespace_id, items in _remaining_batches(progress):
+    if progress.operation.verb == BulkVerb.CANCEL and not _make_first_pass(progress, operator.actor, is_over):
+        return progress_of(progress.operation.form_key)
+    for part, namespace_id, items in _remaining_batches(progress_of(progress.operation.form_key)):
         apply = {BulkVerb.CANCEL: _cancel, BulkVerb.RUN_NOW: _run_now}.get(BulkVerb(part.verb), _apply_one_by_one)
         results, descendants = apply(part, operator_of(namespace_id), items, operator.actor, is_over)
-        if results:
+        if results or descendants:
             _store(part.bulk_id, results, descendants)
         if len(results) < len(items):
             break
     return progress_of(progress.operation.form_key)
+
+
+def _make_first_pass(progress: Progress, actor: Actor, is_over: Callable[[], bool]) -> bool:
+    """Continues the first pass of a cancel, and returns whether it is complete. Deferred tasks get no result yet."""
+    for part in progress.parts:
+        if part.first_pass == part.selected:
+            continue
+        position = part.first_pass
+        for namespace_id, items in _batches(_by_namespace(_items(part))[position:]):
+            done = _cancel_batch(part, operator_of(namespace_id), items, actor, is_over, is_final=False)
+            handled = len(done.leading([item.task_id for item in items]))
+            position += handled
+            if done.outcomes:
+                _store(part.bulk_id, _results_of_cancel(done), done.descendants, first_pass=position)
+            if handled < len(items):
+                return False
+    return True
 
 
 def _remaining_batches(progress: Progress) -> Iterator[tuple[BulkOperation, str, list[_Item]]]:
@@ -300,16 +319,25 @@ def _remaining_batches(progress: Progress) -> Iterator[tuple[BulkOperation, str,
             continue
         tried = json.loads(part.results)
         remaining = [item for item in _items(part) if item.task_id not in tried]
-        remaining.sort(key=lambda item: item.namespace_id)  # the order within each namespace stays the same
-        for namespace_id, group in groupby(remaining, key=lambda item: item.namespace_id):
-            items = list(group)
-            for start in range(0, len(items), BATCH_MAX):
-                yield part, namespace_id, items[start : start + BATCH_MAX]
+        for namespace_id, items in _batches(_by_namespace(remaining)):
+            yield part, namespace_id, items
+
+
+def _by_namespace(items: Iterable[_Item]) -> list[_Item]:
+    """Sorts by namespace. The order within each stays the same."""
+    return sorted(items, key=lambda item: item.namespace_id)
+
+
+def _batches(items: Iterable[_Item]) -> Iterator[tuple[str, list[_Item]]]:
+    for namespace_id, group in groupby(items, key=lambda item: item.namespace_id):
+        own = list(group)
+        for start in range(0, len(own), BATCH_MAX):
+            yield namespace_id, own[start : start + BATCH_MAX]
 
 
 def _apply_one_by_one(
     part: BulkOperation, principal: Principal, items: Sequence[_Item], actor: Actor, is_over: Callable[[], bool]
-) -> tuple[dict[str, Result], Counter[str]]:
+) -> tuple[dict[str, Result], int]:
     results: dict[str, Result] = {}
     for task_id, _, revision in items:
         if is_over():
@@ -341,53 +369,74 @@ def _apply_one_by_one(
             results[task_id] = Result(False, NOT_AS_SELECTED if part.verb == BulkVerb.RESOLVE else CHANGED)
         except OrbitError as error:
             results[task_id] = Result(False, error.message)
-    return results, Counter()
+    return results, 0
 
 
 def _cancel(
     part: BulkOperation, principal: Principal, items: Sequence[_Item], actor: Actor, is_over: Callable[[], bool]
-) -> tuple[dict[str, Result], Counter[str]]:
-    """Returns the results, and the number of canceled descendants of each task."""
+) -> tuple[dict[str, Result], int]:
+    """Returns the results, and the number of canceled descendants."""
+    done = _cancel_batch(part, principal, items, actor, is_over, is_final=True)
+    return _results_of_cancel(done), done.descendants
+
+
+def _cancel_batch(
+    part: BulkOperation,
+    principal: Principal,
+    items: Sequence[_Item],
+    actor: Actor,
+    is_over: Callable[[], bool],
+    *,
+    is_final: bool,
+) -> Cancellations:
     if is_over():
-        return {}, Counter()
-    order = CancelOptions(actor, part.reason, children=part.children)
+        return Cancellations()
+    cancel = Cancel(actor, part.reason, Scope.TREE if part.children else Scope.TASK, is_final=is_final)
     try:
-        done = bulk_cancellation.cancel_tasks(principal, [item.task_id for item in items], order, is_over=is_over)
+        return cancel_tasks(principal, {item.task_id: cancel for item in items}, is_over=is_over)
     except (Unavailable, *UNAVAILABLE_ERRORS):
-        return {}, Counter()
+        return Cancellations()
+
+
+def _results_of_cancel(done: Cancellations) -> dict[str, Result]:
     # Outcome.REFUSED cannot occur, because an operator's principal has no queue scope.
-    successes = {Outcome.CANCELED: Result(True, ""), Outcome.REQUESTED: Result(True, CANCEL_REQUESTED)}
-    skipped = Result(False, NOT_CANCELABLE)
-    return {task_id: successes.get(outcome, skipped) for task_id, outcome in done.outcomes.items()}, done.descendants
+    results = {
+        Outcome.CANCELED: Result(True, ""),
+        Outcome.REQUESTED: Result(True, CANCEL_REQUESTED),
+        Outcome.SKIPPED: Result(False, NOT_CANCELABLE),
+    }
+    return {task_id: results[outcome] for task_id, outcome in done.outcomes.items() if outcome in results}
 
 
 def _run_now(
     part: BulkOperation, principal: Principal, items: Sequence[_Item], actor: Actor, is_over: Callable[[], bool]
-) -> tuple[dict[str, Result], Counter[str]]:
+) -> tuple[dict[str, Result], int]:
     if is_over():
-        return {}, Counter()
+        return {}, 0
     revisions = {item.task_id: item.revision for item in items}
     try:
         refusals = run_now.run_many_now(principal, revisions, reason=part.reason, actor=actor)
     except (Unavailable, *UNAVAILABLE_ERRORS):
-        return {}, Counter()
-    return {task_id: Result(refusal is None, refusal or "") for task_id, refusal in refusals.items()}, Counter()
+        return {}, 0
+    return {task_id: Result(refusal is None, refusal or "") for task_id, refusal in refusals.items()}, 0
 
 
-def _store(part_id: str, batch: dict[str, Result], descendants: Counter[str]) -> None:
+def _store(part_id: str, batch: dict[str, Result], descendants: int, *, first_pass: int = 0) -> None:
     """Adds results. The first result of a task is kept, so that two concurrent runs agree."""
 
     def run(tx: Tx) -> None:
         row = BulkOperation.objects.filter(pk=part_id)
         stored = json.loads(row.select_for_update().values_list("results", flat=True).get())
         results = batch | stored
+        is_repeated = bool(batch) and results == stored
         done = sum(is_done for is_done, _text in results.values())
         row.update(
             results=json.dumps(results),
             done=done,
             refused=len(results) - done,
             cancel_requested=sum(text == CANCEL_REQUESTED for _is_done, text in results.values()),
-            children_canceled=F("children_canceled") + sum(descendants[one] for one in batch if one not in stored),
+            children_canceled=F("children_canceled") + (0 if is_repeated else descendants),
+            first_pass=Greatest("first_pass", first_pass),
             updated_at=tx.now_us,
         )
 

@@ -27,7 +27,7 @@ from tasks_app.databases.transactions import (
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks import idempotency_locks, restored, sequences
-from tasks_app.domain.tasks.cancellation import cancel_locked
+from tasks_app.domain.tasks.cancellation import add_cancel
 from tasks_app.domain.tasks.origins import origin_of
 from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.domain.tasks.replay_order import children_first, in_batches
@@ -274,9 +274,10 @@ def undo(principal: Principal, source_id: str, *, actor: Actor) -> None:
         if source.sequence_key is not None and sequences.halts(Task.objects.get(pk=source_id)):
             sequences.lock(tx, [sequences.sequence_id(source.namespace_id, source.sequence_key)])
             sequences.hand_over(tx, new.task_id, source_id)
-        cancel_locked(tx, new, revision=new.revision, reason="the replay was undone", actor=actor)
-        Failure.objects.filter(pk=new.task_id).delete()  # The original's failure stands, and has been reported.
         ledger = Ledger(tx)
+        add_cancel(ledger, new, reason="the replay was undone", actor=actor)
+        ledger.flush()
+        Failure.objects.filter(pk=new.task_id).delete()  # The original's failure stands, and has been reported.
         ledger.note(source, event=EventType.REPLAYED, data={"replayed_as": None}, changes={"replayed_as": None})
         ledger.flush()
 

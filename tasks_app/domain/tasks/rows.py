@@ -188,7 +188,11 @@ def held_by_session(tx: Tx, session_id: str, queue_ids: Sequence[str]) -> tuple[
 
 def lock_own(tx: Tx, principal: Principal, task_id: str) -> TaskRow:
     """Locks a task of the principal's namespace. Raises NotFound; PermissionDenied if its queue is out of scope."""
-    row = lock(tx, [task_id]).get(task_id)
+    return require_visible(principal, lock(tx, [task_id]).get(task_id))
+
+
+def require_visible(principal: Principal, row: TaskRow | None) -> TaskRow:
+    """Returns the row if the principal may see it. Raises the errors of `lock_own`."""
     if row is None or row.namespace_id != principal.namespace_id:
         raise NotFound(NO_SUCH_TASK)
     principal.require_queue(row.queue_id)

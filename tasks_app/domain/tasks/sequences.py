@@ -10,14 +10,15 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, fields
 from typing import Final, NamedTuple
 
-from django.db.models import Q
+from django.db.models import F, Q
 
 from tasks_app.databases.dialect import Query, placeholders
+from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.tasks import late_attempts, rows, stopping
 from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.instants import NEVER_AT, from_datetime, to_datetime
-from tasks_app.models import Task
+from tasks_app.models import Task, TaskSequence
 from tasks_app.rules.restores import may_have_run
 from tasks_app.states import FINAL_STATES, TaskState
 
@@ -153,6 +154,13 @@ def is_behind(task: Task | TaskRow) -> bool:
     """Whether the task waits for an earlier task of its sequence."""
     available_at = task.available_at if isinstance(task.available_at, int) else from_datetime(task.available_at)
     return available_at == NEVER_AT and not task.attempts and task.state not in FINAL_STATES
+
+
+def heads_with_followers(tasks: Collection[TaskRow]) -> set[str]:
+    """Returns the IDs of those tasks that head a sequence which later tasks have joined."""
+    ids = {sequence_id(task.namespace_id, task.sequence_key) for task in tasks if task.sequence_key is not None}
+    joined = with_ids(TaskSequence, ids).filter(last_position__gt=F("head_position"))
+    return set(joined.values_list("head_id", flat=True)).intersection(task.task_id for task in tasks)
 
 
 def halts(task: Task) -> bool:

@@ -35,6 +35,18 @@ class Criteria(NamedTuple):
     enqueued_from: int | None = None
     tag: str | None = None
 
+    def matches(self, task: TaskView) -> bool:
+        """Whether the task matches, apart from its state and its time."""
+        return (
+            (self.queue_ids is None or task.queue_id in self.queue_ids)
+            and self.handler in (None, task.handler)
+            and self.handler_label in (None, task.handler, f"{task.handler}@{task.handler_version}")
+            and (self.priorities is None or task.priority in self.priorities)
+            and self.resource_key in (None, task.resource_key)
+            and self.fairness_key in (None, task.fairness_key)
+            and self.tag in (None, *task.tags)
+        )
+
     def encode(self) -> str:
         """Returns the stored form, in which a tag forms a pair with the fairness key.
 
@@ -67,17 +79,8 @@ class Order(NamedTuple):
 
     def covers(self, task: TaskView, enqueued_at: int) -> bool:
         wanted = self.criteria
-        return (
-            (wanted.enqueued_from or 0) <= enqueued_at < self.enqueued_before
-            and (wanted.queue_ids is None or task.queue_id in wanted.queue_ids)
-            and (wanted.states is None or task.state in wanted.states)
-            and wanted.handler in (None, task.handler)
-            and wanted.handler_label in (None, task.handler, f"{task.handler}@{task.handler_version}")
-            and (wanted.priorities is None or task.priority in wanted.priorities)
-            and wanted.resource_key in (None, task.resource_key)
-            and wanted.fairness_key in (None, task.fairness_key)
-            and wanted.tag in (None, *task.tags)
-        )
+        is_in_period = (wanted.enqueued_from or 0) <= enqueued_at < self.enqueued_before
+        return is_in_period and (wanted.states is None or task.state in wanted.states) and wanted.matches(task)
 
 
 def store(namespace_ids: Sequence[str], order: Order) -> None:

@@ -68,10 +68,14 @@ class Principal:
         return self.queue_scope is None or queue_id in self.queue_scope
 
     def require_queue(self, queue_id: str) -> None:
-        """The error does not name the queue: the caller may have named only a task or a plan in it."""
         if not self.in_scope(queue_id):
-            detail = {"field": "queue_id", "reason": "outside the credential's scope"}
-            raise PermissionDenied("the queue is outside the credential's scope", details=[detail])
+            raise outside_scope()
+
+
+def outside_scope() -> PermissionDenied:
+    """Returns the error for a queue outside the scope. It names no queue: the caller may have named only a task."""
+    detail = {"field": "queue_id", "reason": "outside the credential's scope"}
+    return PermissionDenied("the queue is outside the credential's scope", details=[detail])
 
 
 def token_digest(token: str) -> bytes:

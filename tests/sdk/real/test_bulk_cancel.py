@@ -10,8 +10,11 @@ import pytest
 from orbit_sdk import BatchItem, OrbitClient, TaskState, errors
 from orbit_sdk.cli.commands import cancel_all
 from orbit_sdk.cli.root import run
+from orbit_sdk.client.transport import HttpTransport
 from orbit_sdk.testing import InMemoryOrbit
 from tests.sdk.fake_api import a_task
+from tests.support.sdk.in_process import client_of
+from tests.tasks_app import factories as f
 
 
 def submit(client: OrbitClient, queue: str, **fields: Any) -> str:
@@ -97,3 +100,18 @@ def test_a_dry_run_states_the_effects_that_its_count_leaves_out(node, orbit, que
     }.items():
         assert run(["task", "cancel-all", "--dry-run", *options.split()]) == 0
         assert {"descendants", "outbox", "running"}.intersection(capsys.readouterr().err.split()) == expected
+
+
+@pytest.mark.parametrize("command", ["cancel", "cancel-all"])
+def test_the_commands_stop_a_whole_tree(tenant, transactional_db, monkeypatch, command: str) -> None:
+    client, transport = client_of(tenant)
+    monkeypatch.setattr(HttpTransport, "send", transport.send)
+    monkeypatch.setenv("ORBIT_URL", client.credentials.url)
+    monkeypatch.setenv("ORBIT_TOKEN", tenant.token)
+    parent = f.running(tenant)
+    target = [f.id_of(parent)] if command == "cancel" else ["--all", "--yes"]
+
+    assert run(["task", "cancel", f.id_of(parent), "--tree", "--revision", "1"]) == 2
+    assert run(["task", command, *target, "--tree"]) == 0
+
+    assert f.state(f.submit_child(tenant, parent)) == "CANCELED"

@@ -8,11 +8,11 @@ from tasks_app.api import cancel_views
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks import bulk_cancellation, reads
-from tasks_app.domain.tasks.bulk_cancellation import CancelOptions, Outcome
-from tasks_app.domain.tasks.workflows import children
+from tasks_app.domain.tasks.workflows import children, trees
+from tasks_app.domain.tasks.workflows.trees import Cancel, Outcome, Scope, cancel_tasks
 from tasks_app.models import AuditEntry, Task
 from tasks_app.rules.endings import Report
-from tasks_app.states import Action
+from tasks_app.states import Action, TaskState
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories as f
 from tests.tasks_app.api.callers import ABSENT, Caller, task_body
@@ -137,11 +137,12 @@ def test_the_parts_of_a_flow_are_always_canceled(caller: Caller, tenant: Tenant,
 
 def test_repeating_an_interrupted_request_reaches_the_remaining_children(caller: Caller, tenant: Tenant, monkeypatch):
     parent, child_ids = waiting_parent(tenant, 3)
-    monkeypatch.setattr(children, "CANCEL_BATCH", 1)
-    transactions = [bulk_cancellation.run_idempotent_transaction]  # the second transaction raises IndexError
+    monkeypatch.setattr(trees, "BATCH_TASKS_MAX", 1)
+    transactions = [trees.run_idempotent_transaction] * 2  # the third transaction raises IndexError
     with monkeypatch.context() as patched, pytest.raises(IndexError):
-        patched.setattr(bulk_cancellation, "run_idempotent_transaction", lambda work: transactions.pop()(work))
-        bulk_cancellation.cancel_tasks(tenant.principal, [parent], CancelOptions(SYSTEM, children=True), is_over=bool)
+        patched.setattr(trees, "run_idempotent_transaction", lambda work: transactions.pop()(work))
+        wanted, options = reads.TaskFilter(states=[TaskState.SCHEDULED]), Cancel(SYSTEM, scope=Scope.CHILDREN)
+        bulk_cancellation.cancel_page(tenant.principal, wanted, options, bulk_cancellation.Position(), is_over=bool)
     assert len(canceled()) == 1
 
     assert cancel(caller, states=["SCHEDULED"], children=True)["children_canceled"] == 2
@@ -151,9 +152,9 @@ def test_repeating_an_interrupted_request_reaches_the_remaining_children(caller:
 def test_a_task_that_started_after_it_was_selected_is_spared_with_its_children(tenant: Tenant):
     alone, parent = started(tenant), started(tenant)
     f.submit_child(tenant, parent)
-    order = CancelOptions(SYSTEM, children=True, stops_running=False)
+    order = Cancel(SYSTEM, scope=Scope.CHILDREN, stops_running=False)
     with f.nothing_changes():
-        done = bulk_cancellation.cancel_tasks(tenant.principal, [f.id_of(alone), f.id_of(parent)], order, is_over=bool)
+        done = cancel_tasks(tenant.principal, {f.id_of(alone): order, f.id_of(parent): order})
     assert list(done.outcomes.values()) == [Outcome.SKIPPED] * 2
 
 

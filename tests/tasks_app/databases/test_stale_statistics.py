@@ -10,11 +10,11 @@ from orbit_project.serving.front import long_poll_changes
 from orbit_project.serving.front.long_polls import Wait
 from tasks_app.databases.statistics import StatisticsRefresh
 from tasks_app.databases.transactions import run_transaction
-from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks import event_feed, reads, wait_reasons
 from tasks_app.domain.tasks.attempts import attempts, history
 from tasks_app.domain.tasks.claims import claims
-from tasks_app.domain.tasks.workflows import children, descendants, steps
+from tasks_app.domain.tasks.workflows import descendants, steps
+from tasks_app.domain.tasks.workflows.trees import Scope
 from tasks_app.domain.upkeep import retention
 from tasks_app.domain.webhooks import deliveries
 from tasks_app.rules.attempt_items import Answer, RenewItem, StepEvent, StepItem
@@ -157,8 +157,7 @@ def run_family(tenant):
     descendants.count_unfinished(f.id_of(parent))
     page, _ = reads.page(tenant.principal, reads.TaskFilter(parent_task_id=f.id_of(parent)), limit=BATCH, before=None)
     assert len(page) == BATCH
-    revision = f.row(parent).revision
-    children.cancel_family(tenant.principal, f.id_of(parent), revision=revision, reason=None, actor=SYSTEM)
+    f.cancel(tenant, parent, scope=Scope.CHILDREN)
     assert f.state(task_ids[0]) is TaskState.CANCELED
 
 

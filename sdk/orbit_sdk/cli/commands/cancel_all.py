@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 from typer import BadParameter, Exit, Option, confirm
 
-from orbit_sdk.cli.options import FairnessKeyFilter, Queue, TagFilter, normalized_id, one_tag
+from orbit_sdk.cli.options import FairnessKeyFilter, Queue, TagFilter, Tree, normalized_id, one_tag
 from orbit_sdk.cli.session import ExitCode, session
 from orbit_sdk.cli.times import as_rfc3339
 from orbit_sdk.errors import ConfigError, InvalidArgument, InvalidRequest, OrbitError
@@ -39,6 +39,7 @@ def cancel_all(
     created_to: Annotated[str | None, Option(metavar="TIME", help="Only tasks accepted before TIME.")] = None,
     all_: Annotated[bool, Option("--all", help="Allow canceling without a filter.")] = False,
     children: Annotated[bool, Option("--children", help="Also cancel their descendants.")] = False,
+    tree: Tree = False,
     reason: Annotated[str | None, Option(help="Reason to record in the audit log.")] = None,
     dry_run: Annotated[bool, Option("--dry-run", help="Count the matching tasks and cancel nothing.")] = False,
     yes: Annotated[bool, Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
@@ -63,7 +64,7 @@ def cancel_all(
     if dry_run or not yes:
         with session.spinner("counting"):
             counted = session.client.cancel_tasks(**filters, all_tasks=all_, dry_run=True)
-        for effect in _other_effects(state, children=children, has_parent=parent is not None):
+        for effect in _other_effects(state, children=children or tree, has_parent=parent is not None):
             session.warn(effect)
         if dry_run:
             session.show(f"{_tasks(counted.matched)} would be canceled", data=_as_json(counted))
@@ -74,7 +75,7 @@ def cancel_all(
         filters["created_to"] = counted.created_to  # tasks accepted during the prompt were not confirmed
     try:
         with session.spinner("canceling"):
-            result = session.client.cancel_tasks(**filters, all_tasks=all_, children=children, reason=reason)
+            result = session.client.cancel_tasks(**filters, all_tasks=all_, children=children, tree=tree, reason=reason)
     except (OrbitError, KeyboardInterrupt) as error:
         if not isinstance(error, _REJECTED_AT_ONCE):
             session.warn("some tasks may already be canceled; run the command again to cancel the rest")

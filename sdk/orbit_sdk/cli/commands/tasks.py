@@ -4,7 +4,7 @@ import time
 from datetime import UTC, datetime
 from typing import Annotated, Any, Final, NoReturn
 
-from typer import Argument, Exit, Option, Typer
+from typer import Argument, BadParameter, Exit, Option, Typer
 
 from orbit_sdk.cli import task_history
 from orbit_sdk.cli.commands.cancel_all import cancel_all
@@ -19,6 +19,7 @@ from orbit_sdk.cli.options import (
     NewPriority,
     Queue,
     TagFilter,
+    Tree,
     checked_wait,
     normalized_id,
     one_tag,
@@ -189,10 +190,16 @@ def cancel(
     reason: str | None = None,
     revision: Revision = None,
     children: Annotated[bool, Option("--children", help="Also cancel its descendants.")] = False,
+    tree: Tree = False,
 ) -> None:
     """Cancel a task; a running one is asked to stop."""
-    seen = revision or session.client.get_task(task_id).revision
-    task = session.client.cancel_task(task_id, seen, reason=reason, children=children)
+    if tree and revision is not None:
+        raise BadParameter("--tree cancels the task at any revision, so leave out --revision")
+    if tree:
+        task = session.client.cancel_task_tree(task_id, reason=reason)
+    else:
+        seen = revision or session.client.get_task(task_id).revision
+        task = session.client.cancel_task(task_id, seen, reason=reason, children=children)
     session.show(f"{task.task_id} {task.state}" + (" (cancellation requested)" if not task.ended else ""))
 
 

@@ -148,13 +148,15 @@ class TaskMethods(BlockingBase):
         parent_task_id: str | None = None,
         all_tasks: bool = False,
         children: bool = False,
+        tree: bool = False,
         reason: str | None = None,
         dry_run: bool = False,
     ) -> CancelResult:
         """Cancel every unfinished task that matches the filters, except UNKNOWN ones. Running ones are asked to stop.
 
-        Pass at least one filter, or `all_tasks=True`. `children` also cancels their descendants, and `dry_run` only
-        counts. This can take many requests and is not atomic. After an error, call it again to cancel the rest.
+        Pass at least one filter, or `all_tasks=True`. `children` also cancels their descendants, `tree` does so as
+        `cancel_task_tree()` does, and `dry_run` only counts. This can take many requests and is not atomic. After an
+        error, call it again to cancel the rest.
         Matching tasks that are still in an outbox are not counted, and are canceled when they arrive.
         """
         times = query_of(created_from=created_from, created_to=created_to)
@@ -173,7 +175,7 @@ class TaskMethods(BlockingBase):
             raise InvalidRequest("states", "must not be empty")
         if not all_tasks and not without_none(filters):
             raise InvalidRequest("all_tasks", "must be True if no filter is given")
-        options = {"all": all_tasks, "children": children, "reason": reason, "dry_run": dry_run}
+        options = {"all": all_tasks, "children": children, "tree": tree or None, "reason": reason, "dry_run": dry_run}
         return self._drive(cancel_all_pages(filters | options))
 
     def run_task_now(self, task_id: str, revision: str, *, reason: str | None = None) -> Task:

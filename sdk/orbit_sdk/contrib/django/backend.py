@@ -60,7 +60,7 @@ from orbit_sdk.contrib.django.server.connection import create_client, has_develo
 from orbit_sdk.contrib.django.server.login_keys import configured_keys
 from orbit_sdk.contrib.django.server.options import node_options
 from orbit_sdk.encoding.names import checked_name, is_id
-from orbit_sdk.errors import ApiError, ConfigError, IdempotencyConflict
+from orbit_sdk.errors import ApiError, ConfigError, IdempotencyConflict, InvalidArgument
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.shared.generated_keys import new_direct_key
 from orbit_sdk.shared.messages import NO_SUCH_TASK
@@ -401,7 +401,10 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
 
             tag_cancels.cancel_all(self.reader, tag, reason, destination_of(self.alias))
         else:
-            self.client.cancel_tasks(tag=tag, reason=reason, children=True)
+            try:
+                self.client.cancel_tasks(tag=tag, reason=reason, tree=True)
+            except InvalidArgument:  # Servers before 1.10 do not know `tree`.
+                self.client.cancel_tasks(tag=tag, reason=reason, children=True)
 
     async def acancel_all(self, *, tag: str, reason: str | None = None) -> None:
         """The async form of `cancel_all`."""

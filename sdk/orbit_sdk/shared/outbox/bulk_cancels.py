@@ -1,79 +1,212 @@
-"""Delivers the stored cancels of many tasks together, by the rules in `commands`.
+"""Delivers a round of commands by the rules in `commands`, and sends the cancels among them together.
 
-It handles the usual cases. Whatever it leaves, for any reason, is delivered one by one, which finds the exact error.
+A cancel that Orbit leaves out of its answer, for any reason, is then delivered alone, which finds the exact error.
 """
 
-from abc import ABC, abstractmethod
-from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+import json
+from abc import abstractmethod
+from collections import Counter, defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime
+from functools import partial
 from itertools import takewhile
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 from . import statements
-from .commands import COMMANDS_PER_ROUND, IS_CANCELING, Command, record_refusal
+from .commands import COMMANDS_PER_ROUND, IS_CANCELING, Command, Delivery, TaskT, record_delivery, record_refusal
+from .due_commands import DEFERRED, END_OF_GROUP, Due, Page, due_pages
 from .erasures import Database
 from .table import COMMAND_TABLE, ENTRY_TABLE
-from .tree_cancels import is_tree
+from .tree_cancels import is_tree, reason_in
 
 PLACEHOLDERS_MAX = 32  # in one request
 TOO_LATE = "FAILED_PRECONDITION"
+UNFINISHED = "UNFINISHED"  # Orbit's answer for a tree that takes several requests
+IN_PROGRESS = "IN_PROGRESS"  # how a round counts the cancels that are DEFERRED or UNFINISHED
 
 
-class Result(NamedTuple):
-    sent: list[Command]
-    refused: dict[Command, str]  # with Orbit's message; the code is TOO_LATE
-    left: list[str]  # the references to deliver one by one in this round
+class CancelRequest(NamedTuple):
+    reason: str | None
+    is_tree: bool = False
+    defer: bool = False  # Its group has more cancels, so it must not yet end a task that others wait for.
 
 
-class BulkCancels(ABC):
-    """The cancels of one database and destination. `connection` is Django's connection to `database`."""
+class CancelAnswer(NamedTuple):
+    refusal: str | None = None  # why the task's state forbids the cancel
+    pending: str | None = None  # DEFERRED or UNFINISHED, if it has to be sent again
 
-    def __init__(self, database: Database, connection: Any, destination: str) -> None:
-        self._database = database
+
+class _Cancel(NamedTuple):
+    command: Command
+    task_id: str
+    due: Due
+    has_later_signals: bool
+
+
+@dataclass
+class _Plan:
+    """How the cancels of one page are delivered."""
+
+    cut_group: datetime | None  # the group that has further cancels
+    task_ids: dict[int, str]  # by command
+    cancels: list[_Cancel] = field(default_factory=list)  # to send together
+    left: list[str] = field(default_factory=list)  # the references whose commands are then delivered one by one
+
+    def add(self, due: Due, commands: Sequence[Command]) -> None:
+        """Add the cancels with which a task's commands begin."""
+        leading = list(takewhile(lambda command: command.action == "CANCEL", commands))
+        task_id, has_later_signals = self.task_ids[commands[0].id], len(leading) < len(commands)
+        self.cancels += [_Cancel(command, task_id, due, has_later_signals) for command in leading]
+
+
+class RoundDelivery(Delivery[TaskT]):
+    """The commands of one database and destination. `connection` returns Django's connection to `database`."""
+
+    orbit_error: ClassVar[type[Exception]]
+    permanent_errors: ClassVar[tuple[type[Exception], ...]]  # A retry would not fix these.
+
+    def __init__(self, database: Database, connection: Callable[[], Any], destination: str) -> None:
+        super().__init__(database, destination)
         self._connection = connection
-        self._destination = destination
+        self._outcomes: Counter[str] = Counter()
 
-    def send(self, references: Sequence[str]) -> Result:
-        """Deliver the plain cancels that precede any other command, because references can share a unique task."""
-        cancels = self._cancels(references) if len(references) > 1 else []
-        sent, refused = [], {}
-        for command, refusal in self._outcomes(cancels):
-            if refusal is None:
-                sent.append(command)
+    def deliver_round(self) -> Counter[str]:
+        """Deliver some of what is due. Count the commands that are now SENT, REFUSED, still PENDING, or IN_PROGRESS."""
+        self._outcomes = Counter()
+        for page in due_pages(self._database, self._destination):
+            self._deliver_page(page)
+            if self._is_cut_off():
+                break
+        return self._outcomes
+
+    def _deliver_page(self, page: Page) -> None:
+        plan = self._prepare_page(page)
+        requests: dict[datetime | None, list[_Cancel]] = defaultdict(list)
+        # A tree can take many rounds, and must not hold up the second pass of other groups.
+        with_trees = {cancel.due.group for cancel in plan.cancels if is_tree(cancel.command.payload)}
+        for cancel in plan.cancels:
+            requests[cancel.due.group if cancel.due.group in with_trees else None].append(cancel)
+        for cancels in requests.values():
+            if not self._is_cut_off():
+                self._send_together(cancels, plan)
+        for reference in list(dict.fromkeys(plan.left))[:COMMANDS_PER_ROUND]:
+            if not self._is_cut_off():
+                self._try_in_order(self.pending(reference), self._send_alone)
+
+    def _prepare_page(self, page: Page) -> _Plan:
+        """Make the requests that must precede the cancels: deliver signals, and find the tasks of unsent entries.
+
+        It stops when it has made too many, because references can share a unique task and must keep their order.
+        """
+        commands = self._pending_by_reference([due.reference for due in page.tasks])
+        first_cancels = [own[0] for own in commands.values() if own[0].action == "CANCEL"]
+        plan = _Plan(page.cut_group, self._task_ids(first_cancels))
+        requests = 0
+        for due in page.tasks:
+            own = commands.get(due.reference, [])
+            if own and own[0].id not in plan.task_ids:
+                if requests == COMMANDS_PER_ROUND or self._is_cut_off():
+                    plan.cut_group = due.group
+                    break
+                requests += 1
+                own = self._try_in_order(own, partial(self._prepare, plan=plan))
+            if own and own[0].id in plan.task_ids:
+                plan.add(due, own)
+        return plan
+
+    def _prepare(self, command: Command, plan: _Plan) -> bool:
+        """Deliver a signal, or add the task of a cancel to the plan. Return whether the command is done."""
+        if command.action != "CANCEL":
+            return self._send_alone(command)
+        if plan.left:  # This one would probably fail too.
+            plan.left.append(command.reference)
+            return False
+        try:
+            task_id = self._task_id(command)
+        except self.orbit_error:  # A full queue has room after the other cancels. A second failure is recorded.
+            plan.left.append(command.reference)
+            return False
+        if task_id is None:  # Orbit does not have the task, and will not get it.
+            record_delivery(self._database, command.id)
+            return True
+        plan.task_ids[command.id] = task_id
+        return False
+
+    def _send_alone(self, command: Command) -> bool:
+        self.send(command)
+        return True
+
+    def _try_in_order(self, commands: list[Command], deliver: Callable[[Command], bool]) -> list[Command]:
+        """Deliver one task's commands until `deliver` returns False, and return the rest. A failure postpones them."""
+        for index, command in enumerate(commands):
+            try:
+                if not deliver(command):
+                    return commands[index:]
+                self._outcomes["SENT"] += 1
+            except self.permanent_errors as error:
+                self._refuse(command, *self._describe(error))
+            except self.orbit_error as error:
+                self._back_off(command, error)
+                self._outcomes["PENDING"] += len(commands) - index
+                break
+        return []
+
+    def _send_together(self, cancels: Sequence[_Cancel], plan: _Plan) -> None:
+        """Send the cancels in one request, and record the answers."""
+        answers = self._cancel_together(_requests(cancels, plan.cut_group))
+        delivered, deferred = [], []
+        for command, task_id, _, has_later_signals in cancels:
+            answer = answers.get(task_id)
+            if answer is None:
+                plan.left.append(command.reference)
+            elif answer.pending is not None:
+                self._outcomes[IN_PROGRESS] += 1
+                if answer.pending == DEFERRED:
+                    deferred.append(command.id)
             else:
-                refused[command] = refusal
-                record_refusal(self._database, command.id, TOO_LATE, refusal)
-        if sent:
-            statements.delete(self._connection, [command.id for command in sent], COMMAND_TABLE)
-        handled = {command.reference for command in (*sent, *refused)}
-        return Result(sent, refused, [one for one in references if one not in handled][:COMMANDS_PER_ROUND])
+                if answer.refusal is None:
+                    delivered.append(command.id)
+                else:
+                    self._refuse(command, TOO_LATE, answer.refusal)
+                if has_later_signals:
+                    plan.left.append(command.reference)
+        if delivered:
+            self._outcomes["SENT"] += statements.delete(self._connection(), delivered, COMMAND_TABLE)
+        if deferred and plan.cut_group is not None:
+            table = statements.by_index(self._connection(), "PRIMARY", COMMAND_TABLE)
+            update = f"UPDATE {table} SET error_code = %s, next_attempt_at = %s"
+            due_at = plan.cut_group + END_OF_GROUP
+            self._database.execute(f"{update} WHERE id IN ({statements.id_list(deferred)})", DEFERRED, due_at)
 
-    def _cancels(self, references: Sequence[str]) -> list[Command]:
+    def _refuse(self, command: Command, code: str, message: str) -> None:
+        self._log_refusal(command, code, message)
+        record_refusal(self._database, command.id, code, message)
+        self._outcomes["REFUSED"] += 1
+
+    def _pending_by_reference(self, references: Sequence[str]) -> dict[str, list[Command]]:
+        if not references:
+            return {}
         # With the state as a condition, stale statistics would make this read every pending command.
         columns, listed = ", ".join(Command._fields), ", ".join(["%s"] * len(references))
         is_pending = "state = 'PENDING' AND destination = %s"
         statement = f"SELECT {is_pending}, {columns} FROM {COMMAND_TABLE} WHERE reference IN ({listed})"
         rows = self._database.execute(statement, self._destination, *references)
-        pending = sorted(Command._make(row[1:]) for row in rows if row[0])
-        one_by_one = {one.reference for one in pending if one.action != "CANCEL" or is_tree(one.payload)}
-        first = set(takewhile(lambda reference: reference not in one_by_one, references))
-        return [command for command in pending if command.reference in first]
+        commands = defaultdict(list)
+        for command in sorted(Command._make(row[1:]) for row in rows if row[0]):
+            commands[command.reference].append(command)
+        return commands
 
-    def _outcomes(self, cancels: Sequence[Command]) -> Iterator[tuple[Command, str | None]]:
-        sent_as = self._task_ids({command.entry_id for command in cancels if command.entry_id})
-        by_task: dict[str, list[Command]] = defaultdict(list)
-        for command in cancels:
-            if task_id := sent_as.get(command.entry_id or 0, command.reference):
-                by_task[task_id].append(command)
-        if by_task:
-            for task_id, refusal in self._cancel({task_id: own[0].payload for task_id, own in by_task.items()}).items():
-                yield from ((command, refusal) for command in by_task[task_id])
-
-    def _task_ids(self, entry_ids: set[int]) -> dict[int, str]:
-        """By entry, the ID of its task or placeholder, or an empty string."""
-        rows = self._entries(f"task_id, {IS_CANCELING}", sorted(entry_ids)) if entry_ids else []
+    def _task_ids(self, cancels: Sequence[Command]) -> dict[int, str]:
+        """Return the IDs of the cancels' tasks or placeholders, by command, as far as one request finds them."""
+        entry_ids = sorted({command.entry_id for command in cancels if command.entry_id})
+        rows = self._entries(f"task_id, {IS_CANCELING}", entry_ids) if entry_ids else []
         unsent = [entry_id for entry_id, _, is_canceling in rows if is_canceling]
-        return {entry_id: task_id for entry_id, task_id, _ in rows} | self._take_keys(unsent)
+        sent_as = {entry_id: task_id for entry_id, task_id, _ in rows}
+        if len(unsent) > 1:
+            sent_as |= self._take_keys(unsent)
+        found = {command.id: sent_as.get(command.entry_id or 0, command.reference) for command in cancels}
+        return {command_id: task_id for command_id, task_id in found.items() if task_id}
 
     def _take_keys(self, entry_ids: Sequence[int]) -> dict[int, str]:
         taken: dict[int, str] = {}
@@ -85,11 +218,11 @@ class BulkCancels(ABC):
             taken |= {entry_id: accepted[key] for entry_id, key, _ in rows if key in accepted}
         sent = {"state": "SENT", "error_code": "", "error_message": "", "updated_at": self._database.timestamp()}
         changes = {entry_id: {**sent, "task_id": task_id} for entry_id, task_id in taken.items()}
-        statements.update_where(self._connection, changes, IS_CANCELING)
+        statements.update_where(self._connection(), changes, IS_CANCELING)
         return taken
 
     def _entries(self, columns: str, ids: Sequence[int]) -> list[Any]:
-        table = statements.by_index(self._connection, "PRIMARY")
+        table = statements.by_index(self._connection(), "PRIMARY")
         return self._database.execute(f"SELECT id, {columns} FROM {table} WHERE id IN ({statements.id_list(ids)})")
 
     @abstractmethod
@@ -97,5 +230,32 @@ class BulkCancels(ABC):
         """Take the original requests by key. Return the task IDs of the accepted placeholders, also by key."""
 
     @abstractmethod
-    def _cancel(self, payloads: Mapping[str, str]) -> dict[str, str | None]:
-        """Take the commands' payloads by task ID. For each task that Orbit handled, return its refusal or None."""
+    def _cancel_together(self, requests: Mapping[str, CancelRequest]) -> dict[str, CancelAnswer]:
+        """Take the requests by task ID. Return an answer for each task that Orbit handled."""
+
+    @abstractmethod
+    def _describe(self, error: Any) -> tuple[str, str]:
+        """Return the code and the message of a permanent error."""
+
+    @abstractmethod
+    def _log_refusal(self, command: Command, code: str, message: str) -> None: ...
+
+    @abstractmethod
+    def _back_off(self, command: Command, error: Any) -> None:
+        """Postpone a command after a temporary error."""
+
+    def _is_cut_off(self) -> bool:
+        """Whether Orbit could not be reached in this round."""
+        return False
+
+
+def _requests(cancels: Sequence[_Cancel], cut_group: datetime | None) -> dict[str, CancelRequest]:
+    """Return one request for each task. It has the first cancel's reason, and the widest scope."""
+    requests: dict[str, CancelRequest] = {}
+    for command, task_id, due, _ in cancels:
+        covers_tree = is_tree(command.payload)
+        reason = reason_in(command.payload) if covers_tree else json.loads(command.payload)
+        defer = due.group == cut_group and not due.is_deferred
+        first = requests.setdefault(task_id, CancelRequest(reason, covers_tree, defer))
+        requests[task_id] = first._replace(is_tree=first.is_tree or covers_tree)
+    return requests

@@ -5,6 +5,7 @@ for the unique key, so a call waits for the cancels of all unique and debounced 
 """
 
 from collections.abc import Sequence
+from typing import Generic
 
 from .bursts import HOLD_SECONDS
 from .key_rotation import FIRST_WITH_QUEUE, KEY_BITS
@@ -14,17 +15,38 @@ _ENTRIES = "orbit_outbox_outboxentry"
 _UNIQUE = '"unique_key"'  # A payload can contain this too, which only makes a call wait without need.
 
 
-def not_behind_cancels(table: Table[EntryT], batch: Sequence[EntryT]) -> list[EntryT]:
-    """The entries that can be sent now. The others stay due, unless they wait for a postponed cancel.
+class CancelWaits(Generic[EntryT]):
+    """The entries of a relay's batches that wait for cancels.
 
-    The cancels are read after the batch, so that they include those that were committed together with an entry.
+    Such an entry stays due for one round, in which the cancels are usually delivered. After that it is held for a
+    moment, so that it does not fill the batches while a large cancel is in progress.
     """
-    keyed = [entry.id for entry in batch if entry.burst is not None or _UNIQUE in entry.request]
-    waiting = dict(table.behind_cancels(keyed)) if keyed else {}
-    if postponed := [entry_id for entry_id, is_postponed in waiting.items() if is_postponed]:
-        later = table.timestamp(seconds=HOLD_SECONDS)
-        table.update_pending({entry_id: {"next_attempt_at": later} for entry_id in postponed})
-    return [entry for entry in batch if entry.id not in waiting]
+
+    def __init__(self, table: Table[EntryT]) -> None:
+        self._table = table
+        self._waiting: set[int] = set()
+        self._waited: set[int] = set()  # in the previous batch
+
+    def begin_batch(self) -> None:
+        self._waited, self._waiting = self._waiting, set()
+
+    def must_hold(self, entry_id: int) -> bool:
+        """Note that an entry waits for a due cancel, and return whether it did so in the previous batch too."""
+        self._waiting.add(entry_id)
+        return entry_id in self._waited
+
+    def sendable(self, batch: Sequence[EntryT]) -> list[EntryT]:
+        """Return the entries that no cancel precedes.
+
+        The cancels are read after the batch, so that they include those that were committed together with an entry.
+        """
+        keyed = [entry.id for entry in batch if entry.burst is not None or _UNIQUE in entry.request]
+        waiting = dict(self._table.behind_cancels(keyed)) if keyed else {}
+        held = [entry_id for entry_id, is_postponed in waiting.items() if is_postponed or self.must_hold(entry_id)]
+        if held:
+            later = self._table.timestamp(seconds=HOLD_SECONDS)
+            self._table.update_pending({entry_id: {"next_attempt_at": later} for entry_id in held})
+        return [entry for entry in batch if entry.id not in waiting]
 
 
 def behind_cancels_statement(entries_by_id: str, ids: Sequence[int]) -> str:

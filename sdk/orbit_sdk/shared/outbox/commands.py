@@ -18,15 +18,6 @@ from .table import COMMAND_TABLE, ENTRY_TABLE, Timestamp
 
 COMMANDS_PER_ROUND = 32  # that are delivered one by one
 CANCELS_MAX = 200  # that are delivered together
-# The tasks of the first commands that can be delivered. The parameters are the destination and the current time.
-DUE_REFERENCES = (
-    f"SELECT reference FROM {COMMAND_TABLE} c WHERE state = 'PENDING' AND destination = %s AND next_attempt_at <= %s"
-    # Signals for an entry that Orbit refused wait until it is sent again.
-    # Not NOT EXISTS: MariaDB can answer that by reading all entries first.
-    f" AND (SELECT 1 FROM {ENTRY_TABLE} e WHERE e.id = c.entry_id AND e.state <> 'SENT'"
-    " AND (e.state = 'PENDING' OR e.error_code NOT IN ('CANCELING', 'CANCELED', 'CANCEL_REFUSED'))) IS NULL"
-    f" ORDER BY next_attempt_at LIMIT {CANCELS_MAX}"
-)
 IS_CANCELING = "state = 'REFUSED' AND error_code = 'CANCELING'"
 _PENDING = "reference = %s AND state = 'PENDING' AND destination = %s"
 

@@ -12,7 +12,7 @@ from itertools import takewhile
 from typing import Any, Generic, NamedTuple
 
 from .bursts import HOLD_SECONDS
-from .cancels import not_behind_cancels
+from .cancels import CancelWaits
 from .key_rotation import KEY_BITS
 from .statements import Changes, by_index, delete, id_list
 from .table import COMMAND_TABLE, ENTRY_TABLE, PLACE_TABLE, EntryT, Table, Timestamp
@@ -45,18 +45,20 @@ class Sequences(Generic[EntryT]):
     def __init__(self, table: Table[EntryT], connection: Callable[[], Any]) -> None:
         self._table = table
         self._connection = connection
+        self._cancel_waits = CancelWaits(table)
         self._digests: dict[int, str] = {}  # by entry ID
         self._stopped_at: dict[str, int] = {}  # by digest
 
     def choose(self, batch: Sequence[EntryT]) -> list[EntryT]:
         """Replace each sequence's entries with its oldest ones, and leave out all entries that wait for cancels."""
         self._digests, self._stopped_at = self._digests_of(batch), {}
+        self._cancel_waits.begin_batch()
         if not self._digests:
-            return not_behind_cancels(self._table, batch)
+            return self._cancel_waits.sendable(batch)
         ids = list(self._in_order(batch))
         entries = {entry.id: entry for entry in batch}
         entries |= {entry.id: entry for entry in self._table.still_pending([one for one in ids if one not in entries])}
-        sendable = not_behind_cancels(self._table, [entries[one] for one in ids if one in entries])
+        sendable = self._cancel_waits.sendable([entries[one] for one in ids if one in entries])
         for entry_id in set(ids) - {entry.id for entry in sendable}:
             self.stop_at(entry_id)
         return [entry for entry in sendable if not self.must_wait(entry.id)]
@@ -90,13 +92,15 @@ class Sequences(Generic[EntryT]):
             elif (place := next(runs[digest], None)) is not None:
                 self._digests[place.id] = digest
                 yield place.id
-            elif oldest[digest] and (until := self._blocked_until(oldest[digest][0])) is not None:
+            elif oldest[digest] and (until := self._blocked_until(entry.id, oldest[digest][0])) is not None:
                 holds[entry.id] = {"next_attempt_at": until}
         self._table.update_pending(holds)
 
-    def _blocked_until(self, first: _Place) -> Timestamp:
-        """When to look at a sequence again, or None if its first entry is about to leave the outbox."""
-        if first.is_due if first.state == "PENDING" else first.is_cancel_due:
+    def _blocked_until(self, entry_id: int, first: _Place) -> Timestamp:
+        """When to look at an entry again, or None if the first entry of its sequence is about to leave the outbox."""
+        if first.state == "PENDING" and first.is_due:
+            return None
+        if first.is_cancel_due and not self._cancel_waits.must_hold(entry_id):
             return None
         if first.state == "PENDING" and not first.awaits_callback:
             return first.next_attempt_at

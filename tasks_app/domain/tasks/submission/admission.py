@@ -15,6 +15,7 @@ from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.tasks import idempotency_locks, standing_cancels, stopping
+from tasks_app.domain.tasks.cancel_effects import keys_caused_by_cancel
 from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.domain.tasks.rows import TaskRow, lock
 from tasks_app.domain.tasks.standing_cancels import Order
@@ -211,7 +212,13 @@ def _covering_cancel(snapshot: Snapshot, submission: Submission, task: TaskView)
         return None
     if submission.request.delay_ms:  # A cancel of scheduled tasks covers it even if its delay has passed since.
         task = replace(task, state=TaskState.SCHEDULED)
-    return next((order for order in snapshot.cancels if order.covers(task, submission.enqueued_at)), None)
+    namespace_ids, keys = [snapshot.principal.namespace_id], {task.task_id: submission.key}
+    for order in snapshot.cancels:
+        if order.covers(task, submission.enqueued_at) and not keys_caused_by_cancel(
+            namespace_ids, order.criteria, keys
+        ):
+            return order
+    return None
 
 
 def _raise_if_error(error: OrbitError | None) -> None:

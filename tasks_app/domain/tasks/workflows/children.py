@@ -1,4 +1,4 @@
-"""Wakes parents whose children have all ended, and cancels a task together with its descendants.
+"""Wakes parents whose children have all ended.
 
 The children's states are read while the parent is locked, instead of being counted, so the parent is woken even if its
 last two children end concurrently. Ending a child adds no work to its own transaction: a hint after the commit wakes
@@ -12,20 +12,16 @@ from collections.abc import Collection, Sequence
 from functools import partial
 
 from tasks_app.databases import crash_points, dialect
+from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, reading, run_transaction
-from tasks_app.domain.audit import Actor
-from tasks_app.domain.tasks import reads
-from tasks_app.domain.tasks.cancellation import CANCELABLE, add_cancel, cancel
 from tasks_app.domain.tasks.rows import lock
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tasks.workflows import waits
-from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import Task
 from tasks_app.runtime.hints import Hint, HintKind, subscribe
 
 SWEEP_ROWS = 20_000  # parents checked per sweep; the next sweep continues after them
 HINT_BATCH_SECONDS = 0.05  # hints that arrive within this time are checked together
-CANCEL_BATCH = 200
 FLOW_HANDLER = "orbit.flow"  # the SDK's handler for a chain, a group or a chord
 _HINTS_MAX = 10_000  # further ones are left to the sweep
 
@@ -107,57 +103,7 @@ def is_flow(namespace_id: str, task_id: str) -> bool:
     return Task.objects.filter(task_id=task_id, namespace_id=namespace_id, handler__handler=FLOW_HANDLER).exists()
 
 
-def cancel_family(principal: Principal, task_id: str, *, revision: int, reason: str | None, actor: Actor) -> int:
-    """Cancels a task and its unfinished descendants, except UNKNOWN ones. Returns the number of descendants.
-
-    Raises as `cancel` does; PermissionDenied, before any change, if a descendant's queue is out of scope. The task
-    itself is canceled first, so that it gets no further children. A descendant that is submitted to a queue out of
-    scope after the check is left alone.
-    """
-    for _, queue_id in unfinished_descendants(principal, task_id):
-        principal.require_queue(queue_id)
-    cancel(principal, task_id, revision=revision, reason=reason, actor=actor)
-    return cancel_descendants(principal, task_id, reason=reason, actor=actor)
-
-
-def cancel_descendants(
-    principal: Principal, task_id: str, *, reason: str | None, actor: Actor, handled: Collection[str] = ()
-) -> int:
-    """Cancels the unfinished descendants that are in scope and not yet `handled`, and returns their number."""
-    canceled = set(handled)
-
-    def remaining() -> list[str]:
-        descendants = unfinished_descendants(principal, task_id)
-        return [child for child, queue_id in descendants if child not in canceled and principal.in_scope(queue_id)]
-
-    while left := remaining():
-        for first in range(0, len(left), CANCEL_BATCH):
-            batch = left[first : first + CANCEL_BATCH]
-            run_transaction(partial(_cancel_in, task_ids=batch, reason=reason, actor=actor))
-            canceled.update(batch)
-    return len(canceled) - len(handled)
-
-
-def _cancel_in(tx: Tx, *, task_ids: Sequence[str], reason: str | None, actor: Actor) -> None:
-    ledger = Ledger(tx)
-    for row in lock(tx, task_ids).values():
-        if row.state in CANCELABLE:
-            add_cancel(ledger, row, revision=row.revision, reason=reason, actor=actor)
-    ledger.flush()
-
-
-def unfinished_descendants(principal: Principal, task_id: str) -> list[tuple[str, str]]:
-    """(task_id, queue_id) of the descendants that can be canceled, each after its parent, even below an ended one."""
-    found: list[tuple[str, str]] = []
-    parents = [task_id]
-    with reading() as tx:
-        while parents:
-            batch, parents = parents[:CANCEL_BATCH], parents[CANCEL_BATCH:]
-            rows = tx.rows(
-                f"SELECT t.task_id, t.queue_id, t.state FROM {reads.children_sql(tx)}"
-                f" WHERE c.parent_id IN ({dialect.placeholders(batch)}) AND t.namespace_id = %s",
-                [*batch, principal.namespace_id],
-            )
-            parents += [child_id for child_id, *_ in rows]
-            found += [(child_id, queue_id) for child_id, queue_id, state in rows if state in CANCELABLE]
-    return found
+def flows_among(task_ids: Collection[str]) -> set[str]:
+    """Returns the IDs of those tasks that are flows."""
+    handlers = with_ids(Task, task_ids).values_list("task_id", "handler__handler")
+    return {task_id for task_id, handler in handlers if handler == FLOW_HANDLER}

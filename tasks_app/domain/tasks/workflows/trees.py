@@ -1,66 +1,123 @@
-"""Cancels everything that is unfinished in the tree of a task: itself, its descendants and their replays.
+"""Cancels tasks together with their descendants (docs/internals/decisions/cancels.md).
 
-A running task can still submit children. Its CANCEL_REQUESTED event is therefore marked, and its later children are
-canceled on arrival. Each generation is read after its parents were canceled, so one pass misses nothing.
+A large cancel takes many transactions, and must not start a task that it has yet to reach. It therefore makes two
+passes. The first leaves out the *blockers*: the tasks whose end would let another task start. The second cancels them.
+Each pass reads a generation of descendants after it has handled their parents, so it misses no child.
 """
 
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from enum import Enum, auto
 from functools import partial
+from itertools import takewhile
 from typing import Any, Final, NamedTuple
 
 from tasks_app.databases import dialect
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, reading, run_idempotent_transaction
 from tasks_app.domain.audit import SYSTEM, Actor
-from tasks_app.domain.tasks.cancellation import CANCELABLE, add_cancel
+from tasks_app.domain.tasks import sequences
+from tasks_app.domain.tasks.cancellation import CANCELABLE, add_cancel, require_cancelable
+from tasks_app.domain.tasks.inquiry_rows import is_being_canceled
 from tasks_app.domain.tasks.reads import children_sql
 from tasks_app.domain.tasks.replay_order import in_batches
-from tasks_app.domain.tasks.rows import TaskRow, lock, lock_own
+from tasks_app.domain.tasks.rows import TaskRow, lock, require_visible
 from tasks_app.domain.tasks.standing_cancels import Criteria, Order
 from tasks_app.domain.tasks.transitions import Ledger
-from tasks_app.domain.tasks.workflows.children import CANCEL_BATCH
-from tasks_app.domain.tenants.credentials import Principal
-from tasks_app.models import Event, Task
+from tasks_app.domain.tasks.workflows import waits
+from tasks_app.domain.tasks.workflows.children import flows_among
+from tasks_app.domain.tenants.credentials import Principal, outside_scope
+from tasks_app.errors import FailedPrecondition, OrbitError, PermissionDenied
+from tasks_app.models import Child, Event, Task
 from tasks_app.shared.child_counts import with_continued_originals
-from tasks_app.states import FINAL_STATES, EventType, TaskState
+from tasks_app.states import FINAL_STATES, LEASED, EventType, TaskState
 
-_MARK: Final = "tree"
-
-
-class _Member(NamedTuple):
-    task_id: str
-    queue_id: str
-    state: str
-    replayed_as: str | None
+BATCH_TASKS_MAX: Final = 200  # in one transaction
+_TREE_MARK: Final = "tree"  # in a CANCEL_REQUESTED event
 
 
-def cancel_tree(principal: Principal, task_id: str, *, reason: str | None, actor: Actor) -> None:
-    """Cancels a task unless it has ended, and its descendants except UNKNOWN ones. Idempotent.
+class Scope(Enum):
+    """What a cancel covers. UNKNOWN descendants are always left alone."""
 
-    Raises, before any change, NotFound, PermissionDenied, and FailedPrecondition if the task is UNKNOWN.
+    TASK = auto()  # the task alone, or a flow with its parts
+    CHILDREN = auto()  # also the descendants that exist now
+    TREE = auto()  # also their replays and later children, and the task may have ended
+    DESCENDANTS = auto()  # the tree without the task itself
+
+
+class Outcome(Enum):
+    """What a cancel did to the task that it names."""
+
+    CANCELED = auto()
+    REQUESTED = auto()  # Its worker was asked to stop, or a lost atomic attempt must be checked first.
+    SKIPPED = auto()  # It is not in a state that can be canceled, or was deleted.
+    REFUSED = auto()  # It or a descendant is in a queue outside the principal's scope, so nothing was changed.
+    DEFERRED = auto()  # Its tree has blockers. Repeat the cancel with `is_final`, after the first pass over all others.
+    UNFINISHED = auto()  # The time was over. Repeat the same cancel.
+
+
+@dataclass(frozen=True, slots=True)
+class Cancel:
+    """How to cancel one task."""
+
+    actor: Actor
+    reason: str | None = None
+    scope: Scope = Scope.TASK
+    revision: int | None = None  # that the task must have
+    is_final: bool = True  # False makes only the first pass, because the caller has further tasks to cancel.
+    stops_running: bool = True  # False skips the task if it has started in the meantime.
+    is_resumable: bool = False  # The task outlasts its descendants, so that a filter finds it again after a crash.
+
+    @property
+    def covers_tree(self) -> bool:
+        return self.scope in (Scope.TREE, Scope.DESCENDANTS)
+
+
+@dataclass(slots=True)
+class Cancellations:
+    outcomes: dict[str, Outcome] = field(default_factory=dict)  # by task ID, in the order of the request
+    errors: dict[str, OrbitError] = field(default_factory=dict)  # why a task was skipped or refused
+    descendants: int = 0  # that were canceled or asked to stop
+
+    def task_ids(self, outcome: Outcome) -> list[str]:
+        return [task_id for task_id, found in self.outcomes.items() if found is outcome]
+
+    def leading(self, task_ids: Sequence[str]) -> list[str]:
+        """Returns the tasks before the first one that this pass has yet to handle."""
+        return list(takewhile(lambda task_id: self.outcomes.get(task_id) not in (None, Outcome.UNFINISHED), task_ids))
+
+    def update(self, later: "Cancellations") -> None:
+        self.outcomes |= later.outcomes
+        self.errors |= later.errors
+        self.descendants += later.descendants
+
+
+def cancel_task(principal: Principal, task_id: str, cancel: Cancel) -> int:
+    """Cancels a task, and returns the number of descendants that were canceled with it. Idempotent.
+
+    Raises, before any change, NotFound, PermissionDenied, FailedPrecondition and RevisionConflict.
     """
+    done = cancel_tasks(principal, {task_id: cancel})
+    if task_id in done.errors:
+        raise done.errors[task_id]
+    return done.descendants
 
-    def cancel_root(tx: Tx) -> None:
-        row, ledger = lock_own(tx, principal, task_id), Ledger(tx)
-        if row.state not in FINAL_STATES:
-            _add_cancel(ledger, row, reason, actor)
-        ledger.flush()
 
-    def cancel_descendants(task_ids: Sequence[str], tx: Tx) -> None:
-        ledger = Ledger(tx)
-        for row in lock(tx, task_ids).values():
-            if row.state in CANCELABLE and principal.in_scope(row.queue_id):
-                _add_cancel(ledger, row, reason, actor)
-        ledger.flush()
-
-    if principal.queue_scope is not None:
-        for queue_id in {one.queue_id for generation in _generations(principal, task_id) for one in generation}:
-            principal.require_queue(queue_id)
-    run_idempotent_transaction(cancel_root)
-    for generation in _generations(principal, task_id):
-        for batch in in_batches(sorted(one.task_id for one in generation), CANCEL_BATCH):
-            run_idempotent_transaction(partial(cancel_descendants, batch))
+def cancel_tasks(
+    principal: Principal, cancels: Mapping[str, Cancel], *, is_over: Callable[[], bool] = lambda: False
+) -> Cancellations:
+    """Cancels the named tasks. Once `is_over()`, it leaves the remaining descendants to a later call. Idempotent."""
+    flows = flows_among([task_id for task_id, cancel in cancels.items() if cancel.scope is Scope.TASK])
+    cancels = {**cancels, **{task_id: replace(cancels[task_id], scope=Scope.CHILDREN) for task_id in flows}}
+    done = _Pass(principal, cancels, is_first=True).run(is_over)
+    deferred = done.task_ids(Outcome.DEFERRED)
+    if done.task_ids(Outcome.UNFINISHED):
+        done.outcomes |= dict.fromkeys(deferred, Outcome.UNFINISHED)
+        return done
+    final = {task_id: cancels[task_id] for task_id in deferred if cancels[task_id].is_final}
+    done.update(_Pass(principal, final, is_first=False).run(is_over=lambda: False))
+    return done
 
 
 def cancel_of_late_child(parent: TaskRow | None) -> Order | None:
@@ -68,39 +125,182 @@ def cancel_of_late_child(parent: TaskRow | None) -> Order | None:
     if parent is None or parent.cancel_requested_at is None:
         return None
     request = _latest_request(parent)
-    return Order(parent.cancel_requested_at, Criteria(), SYSTEM, request.get("reason")) if _MARK in request else None
+    if _TREE_MARK not in request:
+        return None
+    return Order(parent.cancel_requested_at, Criteria(), SYSTEM, request.get("reason"))
 
 
-def _add_cancel(ledger: Ledger, row: TaskRow, reason: str | None, actor: Actor) -> None:
-    if row.state is not TaskState.RUNNING or row.cancel_requested_at is None:
-        add_cancel(ledger, row, revision=row.revision, reason=reason, actor=actor, request_data={_MARK: True})
-    elif _MARK not in (earlier := _latest_request(row)):
-        ledger.note(row, event=EventType.CANCEL_REQUESTED, data=earlier | {_MARK: True})
+class _Member(NamedTuple):
+    """A task in the tree of a *root*, which is a task that a cancel names."""
+
+    task_id: str
+    root_id: str
+    queue_id: str
+    state: str
+
+
+class _Pass:
+    """One pass over the roots and then over their descendants, generation by generation."""
+
+    def __init__(self, principal: Principal, cancels: Mapping[str, Cancel], *, is_first: bool) -> None:
+        self._principal = principal
+        self._cancels = cancels
+        self._is_first = is_first
+
+    def run(self, is_over: Callable[[], bool]) -> Cancellations:
+        done = Cancellations(outcomes=dict.fromkeys(self._cancels, Outcome.REFUSED), errors=self._out_of_scope())
+        allowed = [task_id for task_id in self._cancels if task_id not in done.errors]
+        for batch in in_batches(allowed, BATCH_TASKS_MAX):
+            done.update(run_idempotent_transaction(partial(self._cancel_roots, batch)))
+        accepted = [task_id for task_id in allowed if task_id not in done.errors]
+        for generation in self._generations(accepted):
+            cancelable = sorted(member for member in generation if member.state in CANCELABLE)
+            for members in in_batches(cancelable, BATCH_TASKS_MAX):
+                if done.descendants and is_over():
+                    done.outcomes |= {member.root_id: Outcome.UNFINISHED for member in generation}
+                    return done
+                done.update(run_idempotent_transaction(partial(self._cancel_descendants, members)))
+        return done
+
+    def _out_of_scope(self) -> dict[str, OrbitError]:
+        """Returns an error for each root that has a descendant which the principal may not cancel."""
+        errors: dict[str, OrbitError] = {}
+        if self._is_first and self._principal.queue_scope is not None:
+            for generation in self._generations(list(self._cancels)):
+                for member in generation:
+                    if member.state in CANCELABLE and not self._principal.in_scope(member.queue_id):
+                        errors[member.root_id] = outside_scope()
+        return errors
+
+    def _cancel_roots(self, task_ids: Sequence[str], tx: Tx) -> Cancellations:
+        done, ledger, rows = Cancellations(), Ledger(tx), lock(tx, task_ids)
+        blockers = self._blockers(self._cancels, rows)
+        for task_id in task_ids:
+            cancel = self._cancels[task_id]
+            try:
+                row = require_visible(self._principal, rows.get(task_id))
+                if self._is_first:
+                    _check_root(row, cancel)
+            except OrbitError as error:
+                done.errors[task_id] = error
+                done.outcomes[task_id] = Outcome.REFUSED if isinstance(error, PermissionDenied) else Outcome.SKIPPED
+                continue
+            if cancel.scope is Scope.DESCENDANTS and row.cancel_requested_at is None:
+                done.outcomes[task_id] = Outcome.SKIPPED
+            else:
+                done.outcomes[task_id] = _cancel(ledger, row, cancel, is_blocker=task_id in blockers)
+        ledger.flush()
+        return done
+
+    def _cancel_descendants(self, members: Sequence[_Member], tx: Tx) -> Cancellations:
+        done, ledger = Cancellations(), Ledger(tx)
+        root_ids = {member.task_id: member.root_id for member in members}
+        cancels = {task_id: replace(self._cancels[root_ids[task_id]], is_resumable=False) for task_id in root_ids}
+        rows = lock(tx, root_ids)
+        blockers = self._blockers(cancels, rows)
+        for task_id, row in rows.items():
+            if row.state not in CANCELABLE or not self._principal.in_scope(row.queue_id):
+                continue
+            was_asked_before = row.state is TaskState.RUNNING and row.cancel_requested_at is not None
+            if _cancel(ledger, row, cancels[task_id], is_blocker=task_id in blockers) is Outcome.DEFERRED:
+                done.outcomes[root_ids[task_id]] = Outcome.DEFERRED
+            elif not was_asked_before:
+                done.descendants += 1
+        ledger.flush()
+        return done
+
+    def _blockers(self, cancels: Mapping[str, Cancel], rows: Mapping[str, TaskRow]) -> set[str]:
+        """Returns those of the locked tasks that have to wait for the second pass."""
+        if not self._is_first or self._is_one_task():
+            return set()
+        active = [row for row in rows.values() if row.state in CANCELABLE]
+        parents = _parents_among([row for row in active if cancels[row.task_id].scope is not Scope.TASK])
+        blockers = sequences.heads_with_followers(active)
+        for row in active:
+            is_parent = row.task_id in parents
+            holds_resource_key = row.state in LEASED and row.resource_ref is not None
+            # A running parent is stopped at once, or it would go on submitting children.
+            holds_slot = row.state is TaskState.RUNNING and not is_parent
+            if holds_resource_key or holds_slot or (is_parent and cancels[row.task_id].is_resumable):
+                blockers.add(row.task_id)
+        return blockers
+
+    def _is_one_task(self) -> bool:
+        return len(self._cancels) == 1 and all(
+            cancel.scope is Scope.TASK and cancel.is_final for cancel in self._cancels.values()
+        )
+
+    def _generations(self, root_ids: Sequence[str]) -> Iterator[list[_Member]]:
+        """Yields the descendants, level by level. A replay is one level below its original."""
+        roots = {task_id: task_id for task_id in root_ids if self._cancels[task_id].scope is not Scope.TASK}
+        roots |= self._continued_originals([task_id for task_id in roots if self._cancels[task_id].covers_tree])
+        replays: dict[str, str] = {}
+        while roots:
+            generation, next_replays = [], {}
+            for parent_id, task_id, queue_id, state, replayed_as in self._children_and_replays(roots, replays):
+                root_id = replays.get(task_id) or roots[parent_id]
+                generation.append(_Member(task_id, root_id, queue_id, state))
+                if replayed_as and self._cancels[root_id].covers_tree:
+                    next_replays[replayed_as] = root_id
+            yield generation
+            roots, replays = {member.task_id: member.root_id for member in generation}, next_replays
+
+    def _continued_originals(self, root_ids: Sequence[str]) -> dict[str, str]:
+        """Maps the tasks whose children a root has inherited through a replay to that root."""
+        originals: dict[str, str] = {}
+        for batch in in_batches(root_ids):
+            replays = with_ids(Task, batch).filter(replayed_from__isnull=False).values_list("task_id", flat=True)
+            for root_id in replays:
+                with reading() as tx:
+                    originals |= dict.fromkeys(with_continued_originals(tx.rows, root_id), root_id)
+        return originals
+
+    def _children_and_replays(self, parent_ids: Collection[str], replay_ids: Collection[str]) -> list[Any]:
+        rows: list[Any] = []
+        with reading() as tx:
+            for batch in in_batches(list(parent_ids)):
+                rows += tx.rows(
+                    f"SELECT c.parent_id, t.task_id, t.queue_id, t.state, t.replayed_as FROM {children_sql(tx)}"
+                    f" WHERE c.parent_id IN ({dialect.placeholders(batch)}) AND t.namespace_id = %s",
+                    [*batch, self._principal.namespace_id],
+                )
+        for batch in in_batches(list(replay_ids)):
+            rows += with_ids(Task, batch).values_list("parent_task_id", "task_id", "queue_id", "state", "replayed_as")
+        return rows
+
+
+def _check_root(row: TaskRow, cancel: Cancel) -> None:
+    """Raises FailedPrecondition or RevisionConflict if nothing in this task's tree may be canceled."""
+    if row.state is TaskState.RUNNING and not cancel.stops_running:
+        raise FailedPrecondition("the task has started since it was selected")
+    may_have_ended = cancel.covers_tree and cancel.revision is None
+    if cancel.scope is not Scope.DESCENDANTS and not (may_have_ended and row.state in FINAL_STATES):
+        require_cancelable(row, cancel.revision)
+
+
+def _cancel(ledger: Ledger, row: TaskRow, cancel: Cancel, *, is_blocker: bool) -> Outcome:
+    """Cancels or defers a locked task, unless it has ended or is UNKNOWN."""
+    if is_blocker:
+        waits.ignore_children(ledger, row)
+        return Outcome.DEFERRED
+    if row.state is TaskState.RUNNING and row.cancel_requested_at is not None:
+        if cancel.covers_tree and _TREE_MARK not in (earlier := _latest_request(row)):
+            ledger.note(row, event=EventType.CANCEL_REQUESTED, data=earlier | {_TREE_MARK: True})
+    elif row.state in CANCELABLE:
+        request_data = {_TREE_MARK: True} if cancel.covers_tree else None
+        add_cancel(ledger, row, reason=cancel.reason, actor=cancel.actor, request_data=request_data)
+    elif row.state is not TaskState.CANCELED and not is_being_canceled(row):
+        return Outcome.SKIPPED
+    return Outcome.CANCELED if row.state is TaskState.CANCELED else Outcome.REQUESTED
+
+
+def _parents_among(rows: Sequence[TaskRow]) -> set[str]:
+    """Returns the IDs of the tasks that have children of their own, or may have inherited some."""
+    started = [row.task_id for row in rows if row.attempts]
+    parents = set(Child.objects.filter(parent_id__in=started).values_list("parent_id", flat=True).distinct())
+    return parents | {row.task_id for row in rows if row.replayed_from and row.steps and not sequences.is_behind(row)}
 
 
 def _latest_request(row: TaskRow) -> dict[str, Any]:
     requests = Event.objects.filter(task_id=row.task_id, type=EventType.CANCEL_REQUESTED).order_by("-revision")
     return dict(json.loads(requests.values_list("data", flat=True).first() or "{}"))
-
-
-def _generations(principal: Principal, task_id: str) -> Iterator[list[_Member]]:
-    """Yields the cancelable descendants, level by level. A replay is one level below its original."""
-    columns = ", ".join(f"t.{name}" for name in _Member._fields)
-    with reading() as tx:
-        parents = with_continued_originals(tx.rows, task_id)
-    replays: list[str] = []
-    while parents:
-        rows: list[Any] = []
-        with reading() as tx:
-            for batch in in_batches(parents):
-                rows += tx.rows(
-                    f"SELECT {columns} FROM {children_sql(tx)} WHERE c.parent_id IN ({dialect.placeholders(batch)})"
-                    " AND t.namespace_id = %s AND t.replayed_from IS NULL",
-                    [*batch, principal.namespace_id],
-                )
-        for batch in in_batches(replays):
-            rows += with_ids(Task, batch).values_list(*_Member._fields)
-        members = [_Member._make(row) for row in rows]
-        yield [one for one in members if one.state in CANCELABLE]
-        parents = [one.task_id for one in members]
-        replays = [one.replayed_as for one in members if one.replayed_as]

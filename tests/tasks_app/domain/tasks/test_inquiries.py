@@ -12,7 +12,6 @@ from django.test.utils import CaptureQueriesContext
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks.attempts import attempts
-from tasks_app.domain.tasks.bulk_cancellation import CancelOptions, Outcome, cancel_tasks
 from tasks_app.domain.tasks.claims.claims import Offer
 from tasks_app.domain.tasks.inquiries import answering, asking, late_results
 from tasks_app.domain.tasks.inquiries.status import needs_person
@@ -20,7 +19,8 @@ from tasks_app.domain.tasks.inquiry_rows import open_inquiry
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.tasks.rows import lock_own
 from tasks_app.domain.tasks.transitions import Ledger
-from tasks_app.domain.tasks.workflows import children, steps
+from tasks_app.domain.tasks.workflows import steps
+from tasks_app.domain.tasks.workflows.trees import Cancel, Outcome, Scope, cancel_tasks
 from tasks_app.errors import FailedPrecondition, Unauthenticated
 from tasks_app.models import AuditEntry, Handler, Inquiry, Task
 from tasks_app.rules.attempt_items import UNDECLARED, Answer, Declaration, ErrorReport, StartItem, StepEvent, StepItem
@@ -238,9 +238,7 @@ def test_a_stopped_task_is_not_restarted(tenant: Tenant, worker: Worker, end: S,
 def test_a_child_of_a_canceled_family_is_not_restarted(tenant: Tenant, worker: Worker):
     parent = worker.run()
     child = worker.lose(**f.child_of(parent))
-    children.cancel_family(
-        tenant.principal, f.id_of(parent), revision=f.row(parent).revision, reason=None, actor=SYSTEM
-    )
+    cancel_family(tenant, parent)
     let_pass(120)
     worker.answer(Finding.NOT_DONE)
     assert is_left_to_operator(child)
@@ -373,12 +371,12 @@ def test_a_lost_atomic_attempt_is_checked_before_the_task_ends(atomic: Worker, c
 
 
 def cancel_in_bulk(tenant: Tenant, task: Offer) -> Outcome:
-    done = cancel_tasks(tenant.principal, [f.id_of(task)], CancelOptions(SYSTEM, children=True), is_over=lambda: False)
+    done = cancel_tasks(tenant.principal, {f.id_of(task): Cancel(SYSTEM, scope=Scope.CHILDREN)})
     return done.outcomes[f.id_of(task)]
 
 
 def cancel_family(tenant: Tenant, task: Offer) -> None:
-    children.cancel_family(tenant.principal, f.id_of(task), revision=f.row(task).revision, reason=None, actor=SYSTEM)
+    f.cancel(tenant, task, scope=Scope.CHILDREN)
 
 
 def test_a_bulk_cancellation_of_a_lost_atomic_attempt_can_be_repeated(tenant: Tenant, atomic: Worker):

@@ -8,10 +8,11 @@ from orbit_project.serving.idle_poll import idle_loops
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.deletion import delete_queue
 from tasks_app.domain.plans import firing
-from tasks_app.domain.tasks import bulk_cancellation, run_now
+from tasks_app.domain.tasks import run_now
 from tasks_app.domain.tasks.dispatch import run_cycle
 from tasks_app.domain.tasks.submission import batches, submission
 from tasks_app.domain.tasks.sweeps.sequence_rechecks import recheck_sequences
+from tasks_app.domain.tasks.workflows.trees import Cancel, cancel_tasks
 from tasks_app.domain.upkeep import checks
 from tasks_app.errors import FailedPrecondition, InvalidArgument, QueueFull
 from tasks_app.models import SequencePlace, Task, TaskSequence
@@ -79,7 +80,7 @@ def test_run_now_and_signals_do_not_pass_the_head(tenant):
 
 def test_canceling_several_tasks_at_once_wakes_the_first_that_is_left(tenant):
     tasks = f.submit_many(tenant, 5, **K)
-    bulk_cancellation.cancel_for_relay(tenant.principal, dict.fromkeys([*tasks[:2], tasks[3]]), SYSTEM)
+    cancel_tasks(tenant.principal, dict.fromkeys([*tasks[:2], tasks[3]], Cancel(SYSTEM)))
     assert drain(tenant) == [tasks[2], tasks[4]]
 
 

@@ -9,7 +9,7 @@ from django.utils import timezone
 
 from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxState
 from orbit_sdk.contrib.django.outbox import entries
-from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
+from orbit_sdk.contrib.django.outbox.wakeups import due_time_of_command, wake_relay_on_commit
 from orbit_sdk.encoding.jsoncodec import encode_text
 from orbit_sdk.shared.outbox import tree_cancels
 from orbit_sdk.shared.outbox.statements import by_index, id_list
@@ -57,7 +57,8 @@ def store(tasks: Mapping[str, Entry | None], reason: str | tree_cancels.Payload 
     # An entry that Orbit refused is canceled too, or an operator could send it again.
     unsent = [entry.pk for entry in tasks.values() if entry and entry.state != OutboxState.SENT]
     rows = [(one, entry and entry.pk, entry.destination if entry else destination) for one, entry in tasks.items()]
-    common = (encode_text(reason), now, now)
+    due_at = connection.ops.adapt_datetimefield_value(due_time_of_command(connection.alias, created_at))
+    common = (encode_text(reason), due_at, now)
     with connection.cursor() as cursor:
         if unsent:
             cursor.execute(

@@ -13,7 +13,7 @@ from orbit_sdk.contrib.django.destinations import MAIN
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import cancels, entries
 from orbit_sdk.contrib.django.outbox.relay.command_relay import PERMANENT, CommandRelay
-from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
+from orbit_sdk.contrib.django.outbox.wakeups import due_time_of_command, wake_relay_on_commit
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
 from orbit_sdk.errors import FailedPrecondition, OrbitError, PermissionDenied
 from orbit_sdk.models.tasks import Task
@@ -108,7 +108,7 @@ class OutboxControl:
             reference=self._reference,
             entry_id=None if entry is None else entry.pk,
             destination=self._destination if entry is None else entry.destination,
-            next_attempt_at=now,
+            next_attempt_at=due_time_of_command(self._alias, now),
             created_at=now,
             **fields,
         )

@@ -7,6 +7,7 @@ import hashlib
 import logging
 from collections import defaultdict
 from collections.abc import Mapping
+from datetime import datetime
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -26,6 +27,20 @@ REFUSED_SECONDS = 60.0  # between attempts if NOTIFY fails, because each is logg
 
 _throttles: defaultdict[tuple[str, str], notifications.Throttle] = defaultdict(notifications.Throttle)
 _to_notify: WeakKeyDictionary[BaseDatabaseWrapper, set[str]] = WeakKeyDictionary()  # destinations
+_due_times: WeakKeyDictionary[BaseDatabaseWrapper, datetime] = WeakKeyDictionary()  # of the open transaction's commands
+
+
+def due_time_of_command(using: str, now: datetime) -> datetime:
+    """Return the `next_attempt_at` of a new command. Those of one transaction share it, so relays see them as a group.
+
+    After a rollback, the next transaction's commands get the same time, which only makes them due earlier.
+    """
+    connection = connections[using]
+    if not runs_commit_hooks(connection):
+        return now
+    due_at = _due_times.setdefault(connection, now)
+    connection.on_commit(lambda: _due_times.pop(connection, None))
+    return due_at
 
 
 def wake_relay_on_commit(using: str, destination: str) -> None:

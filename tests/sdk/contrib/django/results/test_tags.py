@@ -153,6 +153,21 @@ def test_cancel_all_commits_with_the_transaction_and_spares_later_calls(orbit, p
     assert sorted(states("order:withdrawn")) == ["CANCELED", "CANCELED", "SUCCEEDED"]
 
 
+@pytest.mark.parametrize("uses_outbox", [True, False])
+def test_a_second_cancel_all_spares_the_on_failure_tasks_of_the_first(orbit, uses_outbox):
+    with override_settings(TASKS=settings_of(OUTBOX=uses_outbox)):
+        follower = task(follow, retry=1).using(run_after=timezone.now() + timedelta(hours=1))
+        packing = task(pack, takes_context=True, tags="order", on_failure=follower)
+        packing.using(run_after=timezone.now() + timedelta(hours=1)).enqueue(1)
+        orbit.run_pending()
+
+        for _ in range(2):
+            packing.get_backend().cancel_all(tag="order")
+            orbit.run_pending()
+
+        assert states("order") == ["SCHEDULED", "CANCELED"]
+
+
 def test_cancel_all_covers_a_child_that_is_submitted_before_its_delivery(orbit):
     task(follow)
     sent(orbit, task(parent, steps=True, takes_context=True, tags="import").enqueue())

@@ -8,11 +8,11 @@ from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.tasks import replays
 from tasks_app.domain.tasks.submission import submission
-from tasks_app.domain.tasks.workflows import children
+from tasks_app.domain.tasks.workflows import descendants
 from tasks_app.domain.tasks.workflows.children import ParentWaker
 from tasks_app.domain.upkeep import checks, retention, row_checks
 from tasks_app.errors import ApplicationFull, IdempotencyConflict, InvalidArgument, PermissionDenied, QueueFull
-from tasks_app.models import Burst
+from tasks_app.models import Burst, Wait
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.debounce import Debounce, OpenBurst, due_at
 from tasks_app.rules.endings import Report
@@ -189,7 +189,8 @@ def test_a_parent_waits_for_the_last_of_its_own_burst(tenant: Tenant):
     parent = f.running(tenant, retry=SAFE_AT_ONCE)
     _, last = debounced(tenant, **f.child_of(parent)), debounced(tenant, **f.child_of(parent))
     assert f.wait(parent, children=True).state is TaskState.SCHEDULED
-    assert children.unfinished_descendants(tenant.principal, f.id_of(parent)) == [(last, tenant.queue_id)]
+    assert Wait.objects.get(task_id=f.id_of(parent)).child_id == last
+    assert descendants.count_unfinished(f.id_of(parent)).cancelable == 1
 
 
 def test_a_credential_needs_only_the_right_to_submit_to_the_queue(tenant: Tenant):

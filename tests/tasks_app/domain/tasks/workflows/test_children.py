@@ -16,6 +16,7 @@ from tasks_app.domain.tasks.reads import TaskFilter
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.tasks.workflows import children
 from tasks_app.domain.tasks.workflows.children import ParentWaker
+from tasks_app.domain.tasks.workflows.trees import Cancel, Scope, cancel_task
 from tasks_app.errors import PermissionDenied
 from tasks_app.rules.attempt_items import Answer, Wait
 from tasks_app.rules.endings import Report
@@ -157,7 +158,7 @@ def test_a_family_is_canceled_but_for_what_nobody_knows(tenant: Tenant):
     grandchild = f.submit_child(tenant, running)
     f.finish(unknown, Report.UNKNOWN, error_code="X", error_message="x")
     revision = f.row(parent_id).revision
-    canceled = children.cancel_family(tenant.principal, parent_id, revision=revision, reason=None, actor=SYSTEM)
+    canceled = cancel_task(tenant.principal, parent_id, Cancel(SYSTEM, scope=Scope.CHILDREN, revision=revision))
     assert canceled == 2
     assert [f.state(task_id) for task_id in (parent_id, grandchild)] == [TaskState.CANCELED] * 2
     assert f.row(running).cancel_requested_at is not None
@@ -169,7 +170,7 @@ def test_a_family_with_a_task_out_of_scope_is_left_alone(tenant: Tenant):
     f.submit_child(tenant, running, queue_id=tenant.queue())
     narrow = f.make_credential(tenant, queue_ids=[tenant.queue_id])
     with f.refused(PermissionDenied):
-        children.cancel_family(narrow, parent_id, revision=f.row(parent_id).revision, reason=None, actor=SYSTEM)
+        cancel_task(narrow, parent_id, Cancel(SYSTEM, scope=Scope.CHILDREN, revision=f.row(parent_id).revision))
 
 
 @pytest.mark.server_only("on SQLite one writer is let in at a time")

@@ -18,7 +18,7 @@ from orbit_sdk.contrib.django.outbox.relay.outages import Outage
 from orbit_sdk.contrib.django.outbox.relay.outbox_table import OutboxTable
 from orbit_sdk.contrib.django.pooling import release_pooled_connections
 from orbit_sdk.encoding.jsoncodec import Numbers, decode
-from orbit_sdk.encoding.wire import Answer, post, without_none
+from orbit_sdk.encoding.wire import Answer, Call, post, without_none
 from orbit_sdk.errors import (
     ApiError,
     Conflict,
@@ -34,8 +34,8 @@ from orbit_sdk.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import SubmitTask, Task
 from orbit_sdk.shared.outbox import commands, schedules
-from orbit_sdk.shared.outbox.bulk_cancels import TOO_LATE, BulkCancels
-from orbit_sdk.shared.outbox.commands import Command, Delivery
+from orbit_sdk.shared.outbox.bulk_cancels import CancelAnswer, CancelRequest, RoundDelivery
+from orbit_sdk.shared.outbox.commands import Command
 from orbit_sdk.shared.outbox.tree_cancels import is_tree, reason_in
 from orbit_sdk.tasks.controls import DirectControl
 from orbit_sdk.tasks.named_schedules import ScheduleChange
@@ -56,34 +56,24 @@ def _needs_permission_or_upgrade(error: OrbitError) -> bool:
     return isinstance(error, PermissionDenied) or (isinstance(error, NotFound) and "no such path" in error.message)
 
 
-class CommandRelay(Delivery[Task]):
+class CommandRelay(RoundDelivery[Task]):
     """Delivers the commands of one database and destination. One that fails stays stored for a later round."""
 
     key_conflict, permission_denied = IdempotencyConflict, PermissionDenied
     unacceptable = (*_INVALID, Conflict)  # Orbit checks the key before any other conflict.
+    orbit_error, permanent_errors = OrbitError, PERMANENT
 
     def __init__(self, client: OrbitClient, *, using: str, destination: str) -> None:
         self._client = client
-        self._using = using
         self._table = OutboxTable(using, destination)
-        super().__init__(self._table, destination)
+        self._outage = Outage(client)
+        super().__init__(self._table, lambda: connections[using], destination)
 
     @without_retries()
     def deliver_due(self, outage: Outage) -> Counter[str]:
-        """Deliver some of what is due. Count the commands that are now SENT, REFUSED or still PENDING."""
-        outcomes: Counter[str] = Counter()
-        due = self._table.execute(commands.DUE_REFERENCES, self._destination, self._table.timestamp())
-        references = [reference for (reference,) in dict.fromkeys(due)]
-        cancels = _BulkCancels(self._client, self._using, self._destination)
-        together = cancels.send(references[:1] if outage.is_detected else references)
-        for command, message in together.refused.items():
-            _log.error("Orbit refused the cancel for the task %s: %s: %s", command.reference, TOO_LATE, message)
-        outcomes.update({OutboxState.SENT: len(together.sent), OutboxState.REFUSED: len(together.refused)})
-        for reference in together.left:
-            self._deliver_in_order(reference, outcomes, outage)
-            if outage.is_detected:
-                break
-        return outcomes
+        """Deliver a round of commands. `outage` is that of the relay's current round."""
+        self._outage = outage
+        return self.deliver_round()
 
     @without_retries()
     def change_schedules(self, outage: Outage) -> Counter[str]:
@@ -119,29 +109,22 @@ class CommandRelay(Delivery[Task]):
     def prune_refused(self, before: datetime) -> None:
         commands.prune_refused(self._table, self._destination, self._table.moment(before))
 
-    def _deliver_in_order(self, reference: str, outcomes: Counter[str], outage: Outage) -> None:
-        pending = self.pending(reference)
-        for index, command in enumerate(pending):
-            try:
-                self.send(command)
-            except PERMANENT as error:
-                what = f"signal {command.name!r}" if command.name else "cancel"
-                _log.error("Orbit refused the %s for the task %s: %s: %s", what, reference, *_refusal_of(error))
-                commands.record_refusal(self._table, command.id, *_refusal_of(error))
-                outcomes[OutboxState.REFUSED] += 1
-            except OrbitError as error:
-                self._back_off(command, error, outage)
-                outcomes[OutboxState.PENDING] += len(pending) - index
-                return
-            else:
-                outcomes[OutboxState.SENT] += 1
+    def _is_cut_off(self) -> bool:
+        return self._outage.is_detected
 
-    def _back_off(self, command: Command, error: OrbitError, outage: Outage) -> None:
+    def _describe(self, error: OrbitError) -> tuple[str, str]:
+        return _refusal_of(error)
+
+    def _log_refusal(self, command: Command, code: str, message: str) -> None:
+        what = f"signal {command.name!r}" if command.name else "cancel"
+        _log.error("Orbit refused the %s for the task %s: %s: %s", what, command.reference, code, message)
+
+    def _back_off(self, command: Command, error: OrbitError) -> None:
         attempts, code = command.attempts + 1, type(error).__name__
         delay = jittered(attempts, first=FIRST_DELAY_SECONDS, longest=LONGEST_DELAY_SECONDS)
         if isinstance(error, ApiError):
             code, delay = error.code, max(delay, error.retry_after or 0.0)
-        self.postpone(command, None if outage.explains(error, attempts) else delay, code, str(error))
+        self.postpone(command, None if self._outage.explains(error, attempts) else delay, code, str(error))
 
     def _submit_placeholder(self, key: str, request: str) -> str:
         return self._client.submit_task(key, _placeholder(request)).task_id
@@ -171,12 +154,6 @@ class CommandRelay(Delivery[Task]):
     def _denied(self, message: str) -> Exception:
         return PermissionDenied(code="PERMISSION_DENIED", status=403, message=message)
 
-
-class _BulkCancels(BulkCancels):
-    def __init__(self, client: OrbitClient, using: str, destination: str) -> None:
-        super().__init__(OutboxTable(using, destination), connections[using], destination)
-        self._client = client
-
     def _submit_placeholders(self, requests: Mapping[str, str]) -> dict[str, str]:
         try:
             result = self._client.submit_tasks([BatchItem(key, _placeholder(one)) for key, one in requests.items()])
@@ -185,10 +162,13 @@ class _BulkCancels(BulkCancels):
             return {}
         return {key: item.receipt.task_id for key, item in zip(requests, result.items, strict=True) if item.receipt}
 
-    def _cancel(self, payloads: Mapping[str, str]) -> dict[str, str | None]:
-        tasks = [without_none({"task_id": task_id, "reason": decode(text)}) for task_id, text in payloads.items()]
+    def _cancel_together(self, requests: Mapping[str, CancelRequest]) -> dict[str, CancelAnswer]:
         try:
-            return self._client.call(post("/v1/outbox:cancel", {"tasks": tasks}, _read_refusals))
+            try:
+                return self._client.call(_cancels_request(requests, with_scope=True))
+            except InvalidArgument:  # Servers before 1.10 take only plain cancels.
+                plain = {task_id: request for task_id, request in requests.items() if not request.is_tree}
+                return self._client.call(_cancels_request(plain, with_scope=False)) if plain else {}
         except OrbitError as error:  # Servers before 1.8 lack the route.
             _log.debug("Cancels are delivered one by one: %s", error)
             return {}
@@ -198,10 +178,19 @@ class _BulkCancels(BulkCancels):
 class _Handled:
     task_id: str
     refusal: str | None
+    pending: str | None = None
 
 
-def _read_refusals(answer: Answer) -> dict[str, str | None]:
-    return {item.task_id: item.refusal for item in answer.member("items", list[_Handled])}
+def _cancels_request(requests: Mapping[str, CancelRequest], *, with_scope: bool) -> Call[dict[str, CancelAnswer]]:
+    tasks = []
+    for task_id, request in requests.items():
+        scope = {"scope": "TREE" if request.is_tree else "TASK", "defer": request.defer} if with_scope else {}
+        tasks.append(without_none({"task_id": task_id, "reason": request.reason, **scope}))
+    return post("/v1/outbox:cancel", {"tasks": tasks}, _read_answers)
+
+
+def _read_answers(answer: Answer) -> dict[str, CancelAnswer]:
+    return {item.task_id: CancelAnswer(item.refusal, item.pending) for item in answer.member("items", list[_Handled])}
 
 
 def _placeholder(request: str) -> SubmitTask:

@@ -54,6 +54,7 @@ from orbit_sdk.errors import (
 )
 from orbit_sdk.limits import BATCH_BODY_BYTES_MAX, BATCH_ITEMS_MAX
 from orbit_sdk.models.batches import BatchItem, BatchItemResult
+from orbit_sdk.shared.outbox.bulk_cancels import IN_PROGRESS
 from orbit_sdk.shared.outbox.bursts import Bursts, NewerTask
 from orbit_sdk.shared.outbox.erasures import erase_due, erase_ended
 from orbit_sdk.shared.outbox.key_rotation import KeyRotation, counts_from_acceptance
@@ -93,9 +94,11 @@ class RoundResult:
     later: int = 0
     may_have_more: bool = field(default=False, compare=False, repr=False)  # that was already due in this round
     has_more_to_erase: bool = field(default=False, compare=False, repr=False)
+    has_open_cancels: bool = field(default=False, compare=False, repr=False)  # They advanced, and need another round.
 
     def _count(self, outcomes: Counter[str]) -> None:
         self.seen += outcomes.total()
+        self.has_open_cancels |= outcomes[IN_PROGRESS] > 0
         self.sent += outcomes[OutboxState.SENT]
         self.refused += outcomes[OutboxState.REFUSED]
         self.later += outcomes[OutboxState.PENDING]
@@ -198,7 +201,8 @@ class Relay:
                 if turns.is_standby:
                     continue
                 made_progress = done.seen > done.later
-                if has_more_to_prune or done.has_more_to_erase or (made_progress and done.seen >= self._batch):
+                is_backlog = made_progress and done.seen >= self._batch
+                if has_more_to_prune or done.has_more_to_erase or done.has_open_cancels or is_backlog:
                     continue
                 if made_progress:
                     pacer.wait_after_work(may_have_more=done.may_have_more)
@@ -238,7 +242,7 @@ class Relay:
         done = self.run_once()
         if self._outage.is_detected and done.later and not done.sent:
             raise OrbitError("the outbox cannot be sent, because Orbit is unavailable")
-        return self._prune_if_due(None) or done.sent + done.refused > 0
+        return self._prune_if_due(None) or done.sent + done.refused > 0 or done.has_open_cancels
 
     def erase_ended(self) -> None:
         """Erase the arguments of every sensitive task that has ended, without waiting. Raises OrbitError."""

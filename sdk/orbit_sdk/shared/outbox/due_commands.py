@@ -1,0 +1,64 @@
+"""Chooses the commands that a relay delivers in one round (docs/internals/decisions/cancels.md).
+
+The commands of one transaction form a *group*, and have the same `next_attempt_at`. A round takes the first page of
+commands, and one more from behind the large groups, so that those delay no single cancel or signal. A cancel that Orbit
+defers moves to the end of its group.
+"""
+
+from datetime import datetime, timedelta
+from typing import NamedTuple
+
+from .commands import CANCELS_MAX
+from .erasures import Database
+from .table import COMMAND_TABLE, ENTRY_TABLE
+
+DEFERRED = "DEFERRED"  # the error code of a cancel that waits for the rest of its group
+END_OF_GROUP = timedelta(microseconds=1)  # how much later such a cancel is due
+# The commands that can be delivered. The parameters are the destination and the current time.
+DUE_COMMANDS = (
+    f"FROM {COMMAND_TABLE} c WHERE state = 'PENDING' AND destination = %s AND next_attempt_at <= %s"
+    # Signals for an entry that Orbit refused wait until it is sent again.
+    # Not NOT EXISTS: MariaDB can answer that by reading all entries first.
+    f" AND (SELECT 1 FROM {ENTRY_TABLE} e WHERE e.id = c.entry_id AND e.state <> 'SENT'"
+    " AND (e.state = 'PENDING' OR e.error_code NOT IN ('CANCELING', 'CANCELED', 'CANCEL_REFUSED'))) IS NULL"
+)
+
+
+class Due(NamedTuple):
+    """A task that has commands to deliver."""
+
+    reference: str
+    group: datetime  # as the database driver returns it
+    is_deferred: bool
+
+
+class Page(NamedTuple):
+    tasks: list[Due]
+    cut_group: datetime | None  # the group that may have more commands than are on the page
+
+
+def due_pages(database: Database, destination: str) -> list[Page]:
+    """Return the pages of this round, in the order in which to deliver them."""
+    first = later = _page(database, destination, after=None)
+    while later.cut_group is not None:
+        later = _page(database, destination, after=later.cut_group)
+        if later.cut_group is None or later.tasks[0].group != later.cut_group:
+            return [later, first]
+    return [first]
+
+
+def _page(database: Database, destination: str, *, after: datetime | None) -> Page:
+    """Read the first due commands of the groups that follow `after`."""
+    source, values = DUE_COMMANDS, [destination, database.timestamp()]
+    if after is not None:
+        source += " AND next_attempt_at > %s"
+        values.append(after + END_OF_GROUP)
+    select = f"SELECT next_attempt_at, id, reference, error_code {source} ORDER BY next_attempt_at LIMIT {CANCELS_MAX}"
+    rows = sorted(database.execute(select, *values))
+    tasks: dict[str, Due] = {}
+    group = None
+    for due_at, _, reference, error_code in rows:
+        is_deferred = error_code == DEFERRED
+        group = due_at - END_OF_GROUP if is_deferred else due_at
+        tasks.setdefault(reference, Due(reference, group, is_deferred))
+    return Page(list(tasks.values()), group if len(rows) == CANCELS_MAX else None)

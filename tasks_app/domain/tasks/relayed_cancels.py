@@ -1,0 +1,37 @@
+"""Applies the cancels that a relay delivers from a project's outbox."""
+
+import time
+from collections.abc import Mapping
+from typing import Final
+
+from tasks_app.domain.audit import Actor
+from tasks_app.domain.tasks.workflows.trees import Cancel, Outcome, Scope, cancel_tasks
+from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.errors import FailedPrecondition
+from tasks_app.shared.outbox.bulk_cancels import UNFINISHED, CancelAnswer, CancelRequest
+from tasks_app.shared.outbox.due_commands import DEFERRED
+
+WORK_SECONDS: Final = 0.25  # A larger tree takes several requests, because the relay's other work waits meanwhile.
+_PENDING: Final = {Outcome.DEFERRED: DEFERRED, Outcome.UNFINISHED: UNFINISHED}
+
+
+def cancel_for_relay(
+    principal: Principal, requests: Mapping[str, CancelRequest], actor: Actor
+) -> dict[str, CancelAnswer]:
+    """Returns the answers by task ID. Tasks that are missing or outside the principal's scope have none."""
+    cancels = {
+        task_id: Cancel(
+            actor, request.reason, Scope.TREE if request.is_tree else Scope.TASK, is_final=not request.defer
+        )
+        for task_id, request in requests.items()
+    }
+    ends_at = time.monotonic() + WORK_SECONDS
+    done = cancel_tasks(principal, cancels, is_over=lambda: time.monotonic() >= ends_at)
+    answers = {}
+    for task_id, outcome in done.outcomes.items():
+        error = done.errors.get(task_id)
+        if error is None:
+            answers[task_id] = CancelAnswer(pending=_PENDING.get(outcome))
+        elif isinstance(error, FailedPrecondition):
+            answers[task_id] = CancelAnswer(refusal=error.message)
+    return answers

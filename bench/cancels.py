@@ -52,6 +52,10 @@ def work(wait_for=None, touch=None):
 def of_django(*args):
     work(*args)
 
+@task
+def mail(seconds):
+    time.sleep(seconds)
+
 SEND = {
     "django": of_django.enqueue,
     "celery": app.task(name="ignored", ignore_result=True)(work).delay,
@@ -59,13 +63,17 @@ SEND = {
 }
 """
 CALLER = """
+import time
+from datetime import timedelta
 import django
 from django.core.management import call_command
 from django.db import transaction
+from django.utils import timezone
 
 django.setup()
-from jobs.tasks import SEND, app
-results = []
+from jobs.tasks import SEND, app, mail
+from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
+results, targets = [], []
 
 def migrate():
     call_command("migrate", verbosity=0)
@@ -77,9 +85,36 @@ def send(kind, count, *args):
 def cancel(kind):
     if kind != "django":
         return app.control.purge()
+    cancel_each()
+
+@transaction.atomic
+def cancel_each(tag=None):
+    for result in results:
+        result.cancel()
+
+def cancel_all(tag):
+    mail.get_backend().cancel_all(tag=tag)
+
+@transaction.atomic
+def send_mailing(tag, count, seconds):
+    results[:] = [mail.using(tags=tag).enqueue(seconds) for _ in range(count)]
+
+def prepare_probes(count):
+    tomorrow = timezone.now() + timedelta(days=1)
+    targets[:] = [mail.using(tags="probe", run_after=tomorrow).enqueue(0) for _ in range(2 * count)]
+
+def probe(kind):
     with transaction.atomic():
-        for result in results:
+        result = mail.using(tags="probe").enqueue(0) if kind == "task" else targets.pop()
+        if kind == "cancel":
             result.cancel()
+        elif kind == "signal":
+            result.signal("go")
+    pending = OutboxCommand.objects.filter(reference=result.id)
+    if kind == "task":
+        pending = OutboxEntry.objects.filter(pk=OutboxEntry.objects.latest("pk").pk, state="PENDING")
+    while pending.exists():
+        time.sleep(0.005)
 """
 UNSENT = "orbit_outbox_outboxentry WHERE state = 'PENDING'"
 UNDELIVERED = "orbit_outbox_outboxcommand WHERE state = 'PENDING'"
@@ -105,11 +140,11 @@ class Project:
         """Print the figures of one backlog, and return its CPU seconds."""
         gate, started = self.folder / f"gate-{kind}-{cancels}", self.folder / f"started-{kind}-{cancels}"
         self.caller.call("send", kind, SLOTS, str(gate))
-        self._wait_for(UNSENT)
-        self._wait_for("orbit.orbit_task WHERE state = 'RUNNING'", rows=SLOTS)
+        self.wait_for(UNSENT)
+        self.wait_for("orbit.orbit_task WHERE state = 'RUNNING'", rows=SLOTS)
         with self._cpu(f"{kind}, sending"):
             self.caller.call("send", kind, tasks)
-            self._wait_for(UNSENT)
+            self.wait_for(UNSENT)
         with self._cpu(f"{kind}, {'canceling' if cancels else 'running'}") as seconds:
             if cancels:
                 self.caller.call("cancel", kind)
@@ -119,7 +154,7 @@ class Project:
             self.worker.wait_until(started.exists, "the new task", SECONDS_MAX)
             waited = time.monotonic() - sent_at
             for source in (UNDELIVERED, UNFINISHED, UNSETTLED):
-                self._wait_for(source)
+                self.wait_for(source)
         print(f"  a new task waited {waited:.1f} s", flush=True)
         return sum(seconds.values())
 
@@ -132,11 +167,11 @@ class Project:
         log.parent.mkdir(exist_ok=True)
         return stack.enter_context(running([sys.executable, "-m", *arguments], log, environ, piped=piped))
 
-    def _wait_for(self, source: str, rows: int = 0) -> None:
+    def wait_for(self, source: str, rows: int = 0, *, pause: float = 0.3) -> None:
         def has_rows() -> bool:
             if self.database.number(f"SELECT COUNT(*) FROM (SELECT 1 FROM {source} LIMIT {rows + 1}) found") == rows:
                 return True
-            time.sleep(0.3)  # The database's CPU time is measured.
+            time.sleep(pause)  # The database's CPU time is measured.
             return False
 
         self.worker.wait_until(has_rows, f"{rows} rows in {source}", SECONDS_MAX)

@@ -111,8 +111,9 @@ def _may_have_committed(row: TaskRow, *, is_being_lost: bool) -> bool:
 
 def is_being_canceled(row: TaskRow) -> bool:
     """Whether the task is UNKNOWN only until a worker confirms that it can be canceled."""
-    pending = Inquiry.objects.filter(pk=row.task_id, ending=TaskState.CANCELED, due_at__isnull=False)
-    return row.state is TaskState.UNKNOWN and pending.exists()
+    if row.state is not TaskState.UNKNOWN:
+        return False
+    return Inquiry.objects.filter(pk=row.task_id, ending=TaskState.CANCELED, due_at__isnull=False).exists()
 
 
 def restart_wait(tx: Tx, row: TaskRow | None, held: AttemptRef, *, is_running: bool = False) -> None:

@@ -120,3 +120,14 @@ def test_entries_are_found_without_a_scan_of_the_outbox():
 
         cursor.execute(scanned)
         assert cursor.fetchone() == before
+
+
+@pytest.mark.parametrize(("canceled_queue", "other_queue"), [("main", "work"), ("work", "main")])
+def test_a_unique_call_does_not_wait_for_a_cancel_in_another_queue(send, canceled_queue, other_queue):
+    outbox.add("canceled", SubmitTask(canceled_queue, "h", None, unique_key="k"))
+    cancel("canceled")
+    outbox.add("other", SubmitTask(other_queue, "h", None, unique_key="k"))
+
+    send()
+
+    assert outcomes()["other"] == ("SENT", "")

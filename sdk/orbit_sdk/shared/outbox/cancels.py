@@ -64,6 +64,6 @@ def behind_cancels_statement(entries_by_id: str, ids: Sequence[int]) -> str:
     )
     return (
         f"SELECT id, MAX(is_postponed) FROM {entries_by_id} JOIN ({cancels}) cancels"
-        f" ON requested_at <= created_at AND COALESCE(queue_hash - {queue}, 0) = 0"
+        f" ON requested_at <= created_at AND COALESCE(queue_hash = {queue}, TRUE)"
         f" WHERE id IN ({', '.join(f'{entry_id:d}' for entry_id in ids)}) GROUP BY id"
     )

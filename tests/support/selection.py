@@ -31,9 +31,9 @@ SLOW_IN_CI_ON_EACH_ENGINE = (
 # The slow tests that CI runs on their main engine.
 SLOW_IN_CI = (
     *(f"tests/faults/test_{name}.py" for name in ("crash_points", "crashing_task", "killed_worker", "step_crashes")),
-    *(f"tests/sdk/real/test_{name}.py" for name in ("atomic_tasks", "on_failure")),
+    *(f"tests/sdk/real/test_{name}.py" for name in ("atomic_tasks", "on_failure", "sequence_overlaps")),
     *(f"tests/sdk/contrib/django/worker/test_{name}.py" for name in ("long_workflows", "snoozes")),
-    "tests/orbit_project/test_large_cancels.py",
+    *("tests/orbit_project/test_large_cancels.py", "tests/sdk/contrib/django/test_restored_followers.py"),
     *("tests/releases/", "tests/guides/", "tests/deploy/test_restarts.py"),
     *(f"tests/lifecycle_app/test_{name}.py" for name in ("crashes", "lifecycle_over_sockets")),
     *(f"tests/sdk/contrib/celery/test_{name}.py" for name in ("crashes", "oracle")),

@@ -6,6 +6,7 @@ from tasks_app.admin.task_actions import bulk_selection
 from tasks_app.domain.operators import bulk
 from tasks_app.models import Task
 from tests.admin.world import TASKS, World
+from tests.browser.conftest import overflow
 from tests.support.admin.bulk import run_operations
 from tests.tasks_app import factories as f
 
@@ -34,3 +35,20 @@ def test_all_matching_tasks_are_canceled_with_their_children(world: World, log_i
     picture(page, "bulk-operation")
 
     assert [task.task_id for task in Task.objects.exclude(state="CANCELED")] == [other.task_id]
+
+
+@pytest.mark.parametrize("language", ["en", "zh-hans"])
+@pytest.mark.parametrize("width", ["desktop", "phone"])
+def test_a_repeated_cancel_says_what_it_left_out(world: World, log_in, picture, width: str, language: str):
+    for _ in range(2):
+        f.cancel(world.tenant, canceled := f.submit(world.tenant, tags=("order",)))
+        f.submit(world.tenant, key=f"failed:{canceled}", tags=("order",))
+    left_out = "2 tasks were left out" if language == "en" else "有 2 个任务"
+
+    page = log_in("operator", f"{TASKS}bulk/cancel/?tag=order", width=width, language=language)
+    page.fill("textarea[name=reason]", "withdrawn")
+    page.click("form:has(textarea[name=reason]) button[type=submit]")
+
+    page.wait_for_selector(f"text={left_out}")
+    picture(page, f"bulk-repeated-{width}-{language}")
+    assert Task.objects.filter(state="READY").count() == 2 and overflow(page) == 0

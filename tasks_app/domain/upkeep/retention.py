@@ -64,7 +64,7 @@ from tasks_app.models import (
 )
 from tasks_app.observability import telemetry
 from tasks_app.shared.generated_keys import is_direct_key
-from tasks_app.states import UNFINISHED, TaskState
+from tasks_app.states import UNFINISHED, Steps, TaskState
 
 ROWS_MAX: Final = 500  # of one statement
 ROWS_MIN: Final = 20  # of one batch
@@ -186,7 +186,22 @@ def _find_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
     # Children stay until their parent has ended: it may read their results again after any of its waits.
     parents = dict(Child.objects.filter(child_id__in=expired).values_list("child_id", "parent_id"))
     as_of = cutoff + settings.ORBIT.retain_tasks_days * US_PER_DAY
-    return _of_ended_tasks([(task_id, parents.get(task_id)) for task_id in expired], as_of=as_of), last
+    of_ended_parents = _of_ended_tasks([(task_id, parents.get(task_id)) for task_id in expired], as_of=as_of)
+    return _without_children_of_kept_workflows(of_ended_parents, parents), last
+
+
+def _without_children_of_kept_workflows(expired: Sequence[str], parents: dict[str, str]) -> list[str]:
+    """Keeps the children of an unsuccessful workflow for as long as that stays, because its replay reads them."""
+    if not parents:
+        return list(expired)
+    workflows = with_ids(Task, set(parents.values())).exclude(steps=Steps.NONE).exclude(state=TaskState.SUCCEEDED)
+    kept = set(workflows.values_list("pk", flat=True))
+    deletable = []
+    for task_id in sorted(expired):  # A parent's ID is before those of its children.
+        if parents.get(task_id) not in kept:
+            deletable.append(task_id)
+            kept.discard(task_id)
+    return deletable
 
 
 def _find_overdue_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Expired:

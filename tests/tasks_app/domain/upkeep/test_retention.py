@@ -501,3 +501,32 @@ def test_a_replayed_task_stays_as_long_as_its_replay(tenant: Tenant, in_days: Ca
     cancel(tenant, replay_id)
     in_days(62)
     assert [prune("tasks"), prune("tasks")] == [{"tasks": 1}] * 2
+
+
+def failed_workflow_with_a_child(tenant: Tenant, **fields: Any) -> tuple[str, str]:
+    parent = factories.running(tenant, **fields)
+    child_id = factories.submit_child(tenant, parent)
+    factories.step(parent, "gather 1")
+    finish(run_one(tenant), Report.FAILED)
+    dismiss(tenant.principal, child_id, revision=row(child_id).revision, reason="seen", actor=SYSTEM)
+    finish(parent, Report.FAILED)
+    return parent.task.task_id, child_id
+
+
+def test_children_stay_for_as_long_as_their_workflow_can_be_replayed(tenant: Tenant, in_days) -> None:
+    family = failed_workflow_with_a_child(tenant)
+    in_days(89.9, prune)
+    assert {task.task_id for task in rows_of("orbit_task")} == set(family)
+    in_days(90.1, prune)
+    assert count("orbit_task") == 0
+
+
+@pytest.mark.parametrize("is_replayed", [False, True])
+def test_children_stay_while_their_workflow_halts_a_sequence_or_is_replayed(
+    tenant: Tenant, in_days, is_replayed
+) -> None:
+    parent_id, child_id = failed_workflow_with_a_child(tenant, sequence_key="customer")
+    if is_replayed:
+        replays.replay(tenant.principal, parent_id, key="again", actor=SYSTEM)
+    in_days(100, prune)
+    assert row(child_id).state == "FAILED"

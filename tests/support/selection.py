@@ -27,6 +27,7 @@ ABOVE_THE_DOMAIN = tuple(
 SLOW_IN_CI_ON_EACH_ENGINE = (
     "tests/faults/test_killed_worker.py::test_the_reserve_of_a_killed_worker_returns_to_the_queue",
     "tests/releases/test_upgrades.py",
+    "tests/combinations/",
 )
 # The slow tests that CI runs on their main engine.
 SLOW_IN_CI = (

@@ -1,0 +1,260 @@
+"""Records what has happened to each call and task, under names that are the same in every run of a plan.
+
+`c7` is the call of step 7, and its task. `c7.1` is a child, `c7'` a replay, and `failed(c7)` an `on_failure` task.
+"""
+
+import json
+import math
+from collections import Counter, namedtuple
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Any
+
+from django.db import connections, router
+
+from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.contrib.django.outbox.entries import reference_of
+from tasks_app.models import Task
+
+ENDED = {"SUCCEEDED", "FAILED", "CANCELED", "EXPIRED"}
+NOT_STARTED = {"SCHEDULED", "READY", "RESERVED"}
+_TaskRow = namedtuple(
+    "_TaskRow", "task_id state attempts cancel_requested_at dismissed_at replayed_as superseded_by erased_at"
+)
+
+
+@dataclass(eq=False)
+class Call:
+    """One `enqueue()`, with the state of its outbox entry."""
+
+    name: str
+    result: Any
+    number: int
+    follows: str | None = None  # for `on_failure` and `on_settled`, the id of the result that caused it
+    state: str = "PENDING"
+    error_code: str = ""
+    task_id: str = ""
+    is_superseded: bool = False
+    refusals: int = 0
+
+    @property
+    def handler(self):
+        return self.result.task.module_path
+
+    @property
+    def queue(self):
+        return self.result.task.queue_name
+
+    @property
+    def tags(self):
+        return self.result.tags
+
+    @property
+    def can_be_resent(self):
+        return self.state == "REFUSED" and not self.error_code.startswith("CANCEL")
+
+
+@dataclass(eq=False)
+class SeenTask:
+    """A task in Orbit, as it was last read. It stays in the history after it is pruned."""
+
+    name: str
+    task_id: str
+    call: Call  # that of the first task in its family
+    parent: "SeenTask | None"
+    original: "SeenTask | None"  # of a replay
+    handler: str
+    queue: str
+    tags: list[str]
+    sequence_key: str | None
+    unique_key: str | None
+    resource_key: str | None
+    deadline_at: datetime | None
+    halts: bool
+    place: str  # in its sequence: its own id, or the place of the halting task that it replays
+    state: str = ""
+    attempts: int = 0
+    is_asked_to_stop: bool = False
+    is_dismissed: bool = False
+    is_replayed: bool = False
+    is_superseded: bool = False
+    is_erased: bool = False
+    is_pruned: bool = False
+    is_undone: bool = False
+    waits_for_children: bool = False
+    has_waited: bool = False  # It has been SCHEDULED.
+
+    @property
+    def has_failed_in_place(self):
+        return self.state == "FAILED" and self.sequence_key is not None and self.halts and not self.is_dismissed
+
+    @property
+    def is_halting(self):
+        return self.has_failed_in_place and not self.is_replayed
+
+    @property
+    def is_dead_letter(self):
+        return self.state == "FAILED" and not (self.is_dismissed or self.is_replayed or self.is_pruned)
+
+
+@dataclass(eq=False)
+class Cancel:
+    """A request to cancel, with the names of the tasks that the manual says it covers."""
+
+    name: str
+    targets: set[str]  # It must stop these.
+    may_cover: Callable[[SeenTask], bool]  # It may stop these too, for example if they arrive while it runs.
+    covers_later_children: bool = False
+    root: SeenTask | None = None  # If this task is UNKNOWN when the cancel arrives, the cancel is refused.
+    selects_states: bool = False  # A target can leave the selection before the cancel reaches it.
+    unsent: set[str] = field(default_factory=set)  # targets that no relay had begun to send
+    blockers: dict[str, list[tuple[SeenTask, int]]] = field(default_factory=dict)  # by target, with their attempts
+    tag: str | None = None  # of `cancel_all()`
+    calls_before_end: float = math.inf
+    is_delivered: Callable[[], bool] = lambda: False
+    is_complete: bool = False
+
+
+class History:
+    def __init__(self, changed):
+        self._changed = changed
+        self.calls = {}  # by the id of the result
+        self.tasks = {}  # by task id, in the order of acceptance
+        self.cancels = []
+        self._names = Counter()
+
+    def add_call(self, name, result, follows=None):
+        if result.id not in self.calls:
+            self.calls[result.id] = Call(self._unused(name), result, len(self.calls), follows)
+
+    def _unused(self, name):
+        self._names[name] += 1
+        return name if self._names[name] == 1 else f"{name}#{self._names[name]}"
+
+    def tasks_in(self, *states):
+        return [task for task in self.tasks.values() if task.state in states and not task.is_pruned]
+
+    def task_named(self, name):
+        return next((task for task in self.tasks.values() if task.name == name), None)
+
+    def unfinished(self):
+        return self.tasks_in(*NOT_STARTED, "RUNNING", "UNKNOWN")
+
+    def unsent(self):
+        return [call for call in self.calls.values() if call.state == "PENDING"]
+
+    def has_waiting_parent(self):
+        return any(task.waits_for_children for task in self.tasks_in("SCHEDULED"))
+
+    def children_of(self, parent):
+        return [task for task in self.tasks.values() if task.parent is parent and not task.is_pruned]
+
+    def descendants(self, ancestor):
+        return [task for child in self.children_of(ancestor) for task in (child, *self.descendants(child))]
+
+    def tree_below(self, ancestor):
+        """The descendants and their replays."""
+        members = self.children_of(ancestor)
+        for member in members:  # The list grows.
+            members += [
+                task for task in self.tasks.values() if member in (task.parent, task.original) and not task.is_pruned
+            ]
+        return members
+
+    def ahead_of(self, task):
+        """The earlier tasks of its sequence that have not given up their places."""
+        in_sequence = [other for other in self.tasks.values() if other.sequence_key == task.sequence_key]
+        earlier = [other for other in in_sequence if task.sequence_key is not None and other.place < task.place]
+        return [other for other in earlier if other.state not in ENDED or other.is_halting]
+
+    def refresh(self):
+        """Reads the outbox and the tasks. Returns a description of each change."""
+        changes = self._read_outbox() if "outbox" in self._changed else []
+        if "tasks" in self._changed:
+            changes += self._read_tasks()
+        self._changed.clear()
+        for cancel in self.cancels:
+            self._exempt_unknown_tasks(cancel)
+        return changes
+
+    def _read_outbox(self):
+        changes = []
+        rows = _select(("key", "state", "error_code", "task_id", "superseded_by"), OutboxEntry)
+        for key, state, error_code, task_id, superseded_by in rows:
+            call = self.calls[reference_of(key)]
+            was_refused = call.can_be_resent
+            call.state, call.error_code, call.task_id = state, error_code, task_id
+            call.is_superseded = superseded_by is not None
+            if call.can_be_resent and not was_refused:
+                call.refusals += 1
+                changes.append(f"{call.name} REFUSED ({error_code})")
+        return changes
+
+    def _read_tasks(self):
+        changes = []
+        rows = list(map(_TaskRow._make, _select(_TaskRow._fields, Task)))
+        for row in rows:
+            task = self.tasks.get(row.task_id) or self._add_task(row.task_id)
+            if task.state != row.state:
+                changes.append(f"{task.name} {row.state}")
+            task.state, task.attempts = row.state, row.attempts
+            task.has_waited |= row.state == "SCHEDULED"
+            task.is_asked_to_stop = row.cancel_requested_at is not None
+            task.is_dismissed = row.dismissed_at is not None
+            task.is_replayed = row.replayed_as is not None
+            task.is_superseded = row.superseded_by is not None
+            task.is_erased = row.erased_at is not None
+        for task_id in sorted(self.tasks.keys() - {row.task_id for row in rows}):
+            if not self.tasks[task_id].is_pruned:
+                self.tasks[task_id].is_pruned = True
+                changes.append(f"{self.tasks[task_id].name} pruned")
+        return changes
+
+    def _add_task(self, task_id):
+        row = Task.objects.select_related("handler", "queue", "resource").get(pk=task_id)
+        original = self.tasks.get(row.replayed_from)
+        parent = None if original else self.tasks.get(row.parent_task_id)
+        if original:
+            call, name = original.call, self._unused(f"{original.name}'")
+        elif parent:
+            call, name = parent.call, f"{parent.name}.{sum(task.parent is parent for task in self.tasks.values()) + 1}"
+        else:
+            call = self.calls[row.reference]
+            name = call.name
+        task = self.tasks[task_id] = SeenTask(
+            name=name,
+            task_id=task_id,
+            call=call,
+            parent=parent,
+            original=original,
+            handler=row.handler.handler,
+            queue=row.queue.name,
+            tags=json.loads(row.tags or "[]"),
+            sequence_key=row.sequence_key,
+            unique_key=row.unique_key,
+            resource_key=row.resource and row.resource.resource_key,
+            deadline_at=row.deadline_at,
+            halts=not row.sequence_continues,
+            place=original.place if original and original.has_failed_in_place else task_id,
+        )
+        for cancel in self.cancels:
+            if parent and cancel.covers_later_children and parent.name in cancel.targets:
+                cancel.targets.add(name)
+        return task
+
+    def _exempt_unknown_tasks(self, cancel):
+        """An UNKNOWN task cannot be canceled, and whoever reconciles it can run it again."""
+        unknown = self.tasks_in("UNKNOWN")
+        if cancel.root in unknown and not cancel.is_complete:
+            cancel.targets.clear()
+        cancel.targets -= {task.name for task in unknown}
+
+
+def _select(columns, model):
+    """Reads a whole table. A run does this so often that the ORM would take a quarter of its time."""
+    connection = connections[router.db_for_read(model)]
+    names = ", ".join(map(connection.ops.quote_name, columns))
+    with connection.cursor() as cursor:
+        cursor.execute(f"SELECT {names} FROM {model._meta.db_table} ORDER BY {model._meta.pk.column}")
+        return cursor.fetchall()

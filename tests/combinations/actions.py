@@ -34,6 +34,11 @@ def enqueue(world, dice):
             world.installation.advance(0.001)
 
 
+def enqueue_and_relay(world, dice):
+    enqueue(world, dice)
+    relay_all(world, dice)
+
+
 def enqueue_again(world, dice):
     """Repeats a call that has an idempotency key."""
     repeatable = [call for call in world.history.calls.values() if call.result.task.key and call.follows is None]
@@ -89,8 +94,7 @@ def start_if_woken(world, dice):
 
 def release(world, dice):
     if attempt := dice.pick(attempt for attempt in world.attempts() if not attempt.context and not attempt.is_busy):
-        world.log(f"{attempt.worker.name} releases {attempt.name}")
-        attempt.worker.release(attempt)
+        world.release(attempt)
 
 
 def call_function(world, dice):

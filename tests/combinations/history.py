@@ -37,6 +37,7 @@ class Call:
     task_id: str = ""
     is_superseded: bool = False
     refusals: int = 0
+    was_canceled_unsent: bool = False  # Its task is only a record of that, and has no place in a sequence.
 
     @property
     def handler(self):
@@ -166,6 +167,7 @@ class History:
         """The earlier tasks of its sequence that have not given up their places."""
         in_sequence = [other for other in self.tasks.values() if other.sequence_key == task.sequence_key]
         earlier = [other for other in in_sequence if task.sequence_key is not None and other.place < task.place]
+        earlier = [other for other in earlier if other.original or other.parent or not other.call.was_canceled_unsent]
         return [other for other in earlier if other.state not in ENDED or other.is_halting]
 
     def refresh(self):
@@ -185,6 +187,7 @@ class History:
             call = self.calls[reference_of(key)]
             was_refused = call.can_be_resent
             call.state, call.error_code, call.task_id = state, error_code, task_id
+            call.was_canceled_unsent |= error_code == "CANCELING"
             call.is_superseded = superseded_by is not None
             if call.can_be_resent and not was_refused:
                 call.refusals += 1

@@ -11,8 +11,8 @@ from tests.combinations.dice import Dice
 STEPS = 40
 # How many of the plans give a feature to most of their tasks. Features that make tasks wait for each other get more.
 FOCUS = dict.fromkeys(options.FEATURES, 0.15) | {
-    "sequence_key": 0.5,
-    "tags": 0.6,
+    "sequence_key": 0.6,
+    "tags": 0.7,
     "on_failure": 0.5,
     "children": 0.4,
     "run_after": 0.4,
@@ -24,9 +24,10 @@ FOCUS = dict.fromkeys(options.FEATURES, 0.15) | {
 }
 # Every plan has these actions, with these weights.
 BASIC = {
-    actions.enqueue: 12,
+    actions.enqueue: 5,
+    actions.enqueue_and_relay: 12,
     actions.relay: 5,
-    actions.relay_all: 7,
+    actions.relay_all: 3,
     actions.start: 6,
     actions.work: 10,
     actions.finish: 5,

@@ -162,8 +162,8 @@ class Worker:
 
     def renew_due(self):
         """Like the SDK's worker, it also renews the attempts that have lost their leases, for as long as they run."""
-        for attempt in self.attempts:
-            if attempt.context and attempt.renew_at <= timezone.now():
+        for attempt in list(self.attempts):
+            if attempt in self.attempts and attempt.context and attempt.renew_at <= timezone.now():
                 self._note_lease(attempt, self._send("renew", attempt.item()))
 
     def call_function(self, attempt):

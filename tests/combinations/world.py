@@ -233,6 +233,11 @@ class World:
             self._on_start(attempt)
         return has_started
 
+    def release(self, attempt):
+        self.log(f"{attempt.worker.name} releases {attempt.name}")
+        with _busy(attempt):
+            attempt.worker.release(attempt)
+
     def _on_start(self, attempt):
         self.log(f"{attempt.worker.name} starts {attempt.name}")
         attempt.task.waits_for_children = False

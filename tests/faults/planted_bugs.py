@@ -62,8 +62,8 @@ RUNS: list[tuple[str, list[Bug]]] = [
                 "what has ended can be canceled",
                 "a cancellation was answered with 500",
                 f"{TASKS}/cancellation.py",
-                "in (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.EXPIRED):",
-                "is TaskState.UNKNOWN:",
+                "UNFINISHED - {TaskState.UNKNOWN}",
+                "frozenset(TaskState) - {TaskState.UNKNOWN}",
             ),
             Bug(
                 "a delay is forgotten",

@@ -87,7 +87,8 @@ def foreign_names(nodes, own):
 
 def imports_in(nodes):
     for node in nodes:
-        if isinstance(node, ast.Import | ast.ImportFrom):
+        is_relative = isinstance(node, ast.ImportFrom) and node.level > 0  # It names one of the SDK's own modules.
+        if isinstance(node, ast.Import | ast.ImportFrom) and not is_relative:
             prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
             yield from ((alias.asname or alias.name, prefix + alias.name) for alias in node.names)
 

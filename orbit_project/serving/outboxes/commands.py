@@ -34,8 +34,9 @@ from tasks_app.shared.messages import NO_SUCH_TASK
 from tasks_app.shared.outbox import commands, schedules
 from tasks_app.shared.outbox.bulk_cancels import CancelAnswer, CancelRequest, RoundDelivery
 from tasks_app.shared.outbox.commands import Command
-from tasks_app.shared.outbox.due_commands import DUE_COMMANDS
+from tasks_app.shared.outbox.due_commands import IS_DUE
 from tasks_app.shared.outbox.erasures import DUE_ERASURES, Database, erase_due
+from tasks_app.shared.outbox.table import COMMAND_TABLE
 from tasks_app.shared.outbox.tree_cancels import is_tree, reason_in
 from tasks_app.states import FINAL_STATES
 from tasks_app.wire.strict_json import parse_document
@@ -66,9 +67,8 @@ class Commands:
         """Deliver some of what is due, and return whether there was anything."""
         # NULL stands for erasures and changes of schedules. It saves a statement.
         erasures = f"SELECT NULL FROM (SELECT 1 {DUE_ERASURES} LIMIT 1) erasures"
-        statement = (
-            f"SELECT * FROM (SELECT 1 {DUE_COMMANDS} ORDER BY next_attempt_at LIMIT 1) commands UNION ALL {erasures}"
-        )
+        first_command = f"SELECT 1 FROM {COMMAND_TABLE} WHERE {IS_DUE} ORDER BY next_attempt_at LIMIT 1"
+        statement = f"SELECT * FROM ({first_command}) commands UNION ALL {erasures}"
         now = self._project.timestamp()
         due = self._project.execute(statement, "", now, "", now)
         if (1,) in due:

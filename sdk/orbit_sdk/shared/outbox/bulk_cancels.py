@@ -74,7 +74,7 @@ class RoundDelivery(Delivery[TaskT]):
     def deliver_round(self) -> Counter[str]:
         """Deliver some of what is due. Count the commands that are now SENT, REFUSED, still PENDING, or IN_PROGRESS."""
         self._outcomes = Counter()
-        for page in due_pages(self._database, self._destination):
+        for page in due_pages(self._database, self._connection(), self._destination):
             self._deliver_page(page)
             if self._is_cut_off():
                 break

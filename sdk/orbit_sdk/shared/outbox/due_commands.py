@@ -6,20 +6,22 @@ defers moves to the end of its group.
 """
 
 from datetime import datetime, timedelta
-from typing import NamedTuple
+from functools import partial
+from typing import Any, NamedTuple
 
 from .commands import CANCELS_MAX
 from .erasures import Database
+from .statements import by_index
 from .table import COMMAND_TABLE, ENTRY_TABLE
 
 DEFERRED = "DEFERRED"  # the error code of a cancel that waits for the rest of its group
 END_OF_GROUP = timedelta(microseconds=1)  # how much later such a cancel is due
-# The commands that can be delivered. The parameters are the destination and the current time.
-DUE_COMMANDS = (
-    f"FROM {COMMAND_TABLE} c WHERE state = 'PENDING' AND destination = %s AND next_attempt_at <= %s"
+# The condition for commands that can be delivered. The parameters are the destination and the current time.
+IS_DUE = (
+    "state = 'PENDING' AND destination = %s AND next_attempt_at <= %s"
     # Signals for an entry that Orbit refused wait until it is sent again.
     # Not NOT EXISTS: MariaDB can answer that by reading all entries first.
-    f" AND (SELECT 1 FROM {ENTRY_TABLE} e WHERE e.id = c.entry_id AND e.state <> 'SENT'"
+    f" AND (SELECT 1 FROM {ENTRY_TABLE} e WHERE e.id = {COMMAND_TABLE}.entry_id AND e.state <> 'SENT'"
     " AND (e.state = 'PENDING' OR e.error_code NOT IN ('CANCELING', 'CANCELED', 'CANCEL_REFUSED'))) IS NULL"
 )
 
@@ -37,19 +39,21 @@ class Page(NamedTuple):
     cut_group: datetime | None  # the group that may have more commands than are on the page
 
 
-def due_pages(database: Database, destination: str) -> list[Page]:
-    """Return the pages of this round, in the order in which to deliver them."""
-    first = later = _page(database, destination, after=None)
+def due_pages(database: Database, connection: Any, destination: str) -> list[Page]:
+    """Return the pages of this round, in the order in which to deliver them. `connection` is Django's."""
+    # With the index, a page has a group's oldest commands. MariaDB could instead sort them all, into any order.
+    read = partial(_page, database, by_index(connection, "orbit_command_due", COMMAND_TABLE), destination)
+    first = later = read(after=None)
     while later.cut_group is not None:
-        later = _page(database, destination, after=later.cut_group)
+        later = read(after=later.cut_group)
         if later.cut_group is None or later.tasks[0].group != later.cut_group:
             return [later, first]
     return [first]
 
 
-def _page(database: Database, destination: str, *, after: datetime | None) -> Page:
+def _page(database: Database, table: str, destination: str, *, after: datetime | None) -> Page:
     """Read the first due commands of the groups that follow `after`."""
-    source, values = DUE_COMMANDS, [destination, database.timestamp()]
+    source, values = f"FROM {table} WHERE {IS_DUE}", [destination, database.timestamp()]
     if after is not None:
         source += " AND next_attempt_at > %s"
         values.append(after + END_OF_GROUP)

@@ -169,7 +169,9 @@ def _follows_cancel(history, call, tag):
     if call.result.kwargs.get("state") != "CANCELED":
         return False
     cause = history.tasks.get(call.follows) or history.tasks.get(history.calls[call.follows].task_id)
-    return cause is not None and {cancel.tag for cancel in history.cancels if cancel.may_cover(cause)} == {tag}
+    if cause is None or cause.is_pruned:  # The manual promises nothing once retention has deleted the cause.
+        return False
+    return {cancel.tag for cancel in history.cancels if cancel.may_cover(cause)} == {tag}
 
 
 def _is_joined(history, task, calls):

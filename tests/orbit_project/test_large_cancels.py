@@ -13,7 +13,9 @@ from orbit_sdk.contrib.django.outbox import entries, tag_cancels
 from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.outbox.relay.relay import Relay
 from orbit_sdk.tasks.reading import TaskReader
+from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.workflows import trees
 from tasks_app.domain.tasks.workflows.children import ParentWaker
 from tasks_app.models import Event, Namespace, Task
 from tasks_app.rules.endings import Report
@@ -155,6 +157,35 @@ def test_canceling_a_head_does_not_wake_a_task_that_the_same_cancel_covers(proje
     project.cancel(way)
 
     assert ready == unfinished() == {other}
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_a_head_that_finishes_during_the_cancel_wakes_no_task_behind_a_canceled_one(project, after_each_change, way):
+    head = f.running(project.tenant, sequence_key="s")
+    f.submit(project.tenant, sequence_key="s", delay_ms=HOUR_MS, **TAGGED)
+    project.fill(way)
+    last = f.submit(project.tenant, sequence_key="s", **TAGGED)
+    states = set()
+
+    def finish_head():
+        if f.state(head) == "RUNNING":
+            f.finish(head)
+        states.add(f.state(last))
+
+    after_each_change(finish_head)
+    project.cancel(way)
+
+    assert states == {"SCHEDULED", "CANCELED"} and not unfinished()
+
+
+def test_an_abandoned_cancel_delays_the_tasks_of_a_sequence_for_an_hour(project):
+    head = f.running(project.tenant, sequence_key="s")
+    second, _ = f.submit_many(project.tenant, 2, sequence_key="s")
+    trees.cancel_tasks(project.tenant.principal, {second: trees.Cancel(SYSTEM, is_final=False)})
+
+    f.finish(head)
+
+    assert f.state(second) == "SCHEDULED" and 0 < f.row(second).available_at - f.now() <= HOUR_MS * 1000
 
 
 @pytest.mark.parametrize("way", WAYS)

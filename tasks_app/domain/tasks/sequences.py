@@ -10,7 +10,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, fields
 from typing import Final, NamedTuple
 
-from django.db.models import F, Q
+from django.db.models import Q
 
 from tasks_app.databases.dialect import Query, placeholders
 from tasks_app.databases.index_hints import with_ids
@@ -18,7 +18,7 @@ from tasks_app.databases.transactions import Tx
 from tasks_app.domain.tasks import late_attempts, rows, stopping
 from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.instants import NEVER_AT, from_datetime, to_datetime
-from tasks_app.models import Task, TaskSequence
+from tasks_app.models import SequencePlace, Task
 from tasks_app.rules.restores import may_have_run
 from tasks_app.states import FINAL_STATES, TaskState
 
@@ -156,11 +156,25 @@ def is_behind(task: Task | TaskRow) -> bool:
     return available_at == NEVER_AT and not task.attempts and task.state not in FINAL_STATES
 
 
-def heads_with_followers(tasks: Collection[TaskRow]) -> set[str]:
-    """Returns the IDs of those tasks that head a sequence which later tasks have joined."""
-    ids = {sequence_id(task.namespace_id, task.sequence_key) for task in tasks if task.sequence_key is not None}
-    joined = with_ids(TaskSequence, ids).filter(last_position__gt=F("head_position"))
-    return set(joined.values_list("head_id", flat=True)).intersection(task.task_id for task in tasks)
+def with_followers(tx: Tx, tasks: Collection[TaskRow]) -> set[str]:
+    """Returns the IDs of those tasks whose sequence a later task has joined."""
+    task_ids = sorted(task.task_id for task in tasks if task.sequence_key is not None)
+    if not task_ids:
+        return set()
+    last_position = "SELECT s.last_position FROM orbit_sequence s WHERE s.sequence_id = p.sequence_id"
+    found = tx.rows(
+        f"SELECT p.task_id FROM orbit_sequence_place p{tx.dialect.force_primary_key()}"
+        f" WHERE p.task_id IN ({placeholders(task_ids)}) AND p.position < ({last_position})",
+        task_ids,
+    )
+    return {task_id for (task_id,) in found}
+
+
+def delay_turns(tasks: Collection[TaskRow], until: int) -> None:
+    """Keeps the locked tasks that wait in a sequence from starting before a time, even if their turn comes."""
+    places = with_ids(SequencePlace, [task.task_id for task in tasks if is_behind(task)])
+    due_at = to_datetime(until)
+    places.filter(Q(due_at=None) | Q(due_at__lt=due_at)).update(due_at=due_at)
 
 
 def halts(task: Task) -> bool:

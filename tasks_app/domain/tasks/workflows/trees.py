@@ -17,7 +17,7 @@ from tasks_app.databases import dialect
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, reading, run_idempotent_transaction
 from tasks_app.domain.audit import SYSTEM, Actor
-from tasks_app.domain.tasks import sequences
+from tasks_app.domain.tasks.cancel_blockers import defer_blockers
 from tasks_app.domain.tasks.cancellation import CANCELABLE, add_cancel, require_cancelable
 from tasks_app.domain.tasks.inquiry_rows import is_being_canceled
 from tasks_app.domain.tasks.reads import children_sql
@@ -25,13 +25,12 @@ from tasks_app.domain.tasks.replay_order import in_batches
 from tasks_app.domain.tasks.rows import TaskRow, lock, require_visible
 from tasks_app.domain.tasks.standing_cancels import Criteria, Order
 from tasks_app.domain.tasks.transitions import Ledger
-from tasks_app.domain.tasks.workflows import waits
 from tasks_app.domain.tasks.workflows.children import flows_among
 from tasks_app.domain.tenants.credentials import Principal, outside_scope
-from tasks_app.errors import FailedPrecondition, OrbitError, PermissionDenied
-from tasks_app.models import Child, Event, Task
+from tasks_app.errors import FailedPrecondition, OrbitError
+from tasks_app.models import Event, Task
 from tasks_app.shared.child_counts import with_continued_originals
-from tasks_app.states import FINAL_STATES, LEASED, EventType, TaskState
+from tasks_app.states import FINAL_STATES, EventType, TaskState
 
 BATCH_TASKS_MAX: Final = 200  # in one transaction
 _TREE_MARK: Final = "tree"  # in a CANCEL_REQUESTED event
@@ -51,8 +50,8 @@ class Outcome(Enum):
 
     CANCELED = auto()
     REQUESTED = auto()  # Its worker was asked to stop, or a lost atomic attempt must be checked first.
-    SKIPPED = auto()  # It is not in a state that can be canceled, or was deleted.
-    REFUSED = auto()  # It or a descendant is in a queue outside the principal's scope, so nothing was changed.
+    SKIPPED = auto()  # It is not in a state that can be canceled, or the principal cannot see it.
+    REFUSED = auto()  # A descendant is in a queue outside the principal's scope, so nothing was changed.
     DEFERRED = auto()  # Its tree has blockers. Repeat the cancel with `is_final`, after the first pass over all others.
     UNFINISHED = auto()  # The time was over. Repeat the same cancel.
 
@@ -173,57 +172,51 @@ class _Pass:
         return errors
 
     def _cancel_roots(self, task_ids: Sequence[str], tx: Tx) -> Cancellations:
-        done, ledger, rows = Cancellations(), Ledger(tx), lock(tx, task_ids)
-        blockers = self._blockers(self._cancels, rows)
+        done, ledger, locked = Cancellations(), Ledger(tx), lock(tx, task_ids)
+        rows = []
         for task_id in task_ids:
             cancel = self._cancels[task_id]
+            done.outcomes[task_id] = Outcome.SKIPPED
             try:
-                row = require_visible(self._principal, rows.get(task_id))
+                row = require_visible(self._principal, locked.get(task_id))
                 if self._is_first:
                     _check_root(row, cancel)
             except OrbitError as error:
                 done.errors[task_id] = error
-                done.outcomes[task_id] = Outcome.REFUSED if isinstance(error, PermissionDenied) else Outcome.SKIPPED
                 continue
-            if cancel.scope is Scope.DESCENDANTS and row.cancel_requested_at is None:
-                done.outcomes[task_id] = Outcome.SKIPPED
-            else:
-                done.outcomes[task_id] = _cancel(ledger, row, cancel, is_blocker=task_id in blockers)
+            if cancel.scope is not Scope.DESCENDANTS or row.cancel_requested_at is not None:
+                rows.append(row)
+        done.outcomes |= self._cancel_locked(ledger, rows, self._cancels)
         ledger.flush()
         return done
 
     def _cancel_descendants(self, members: Sequence[_Member], tx: Tx) -> Cancellations:
-        done, ledger = Cancellations(), Ledger(tx)
-        root_ids = {member.task_id: member.root_id for member in members}
-        cancels = {task_id: replace(self._cancels[root_ids[task_id]], is_resumable=False) for task_id in root_ids}
-        rows = lock(tx, root_ids)
-        blockers = self._blockers(cancels, rows)
-        for task_id, row in rows.items():
-            if row.state not in CANCELABLE or not self._principal.in_scope(row.queue_id):
-                continue
-            was_asked_before = row.state is TaskState.RUNNING and row.cancel_requested_at is not None
-            if _cancel(ledger, row, cancels[task_id], is_blocker=task_id in blockers) is Outcome.DEFERRED:
-                done.outcomes[root_ids[task_id]] = Outcome.DEFERRED
-            elif not was_asked_before:
-                done.descendants += 1
+        ledger, root_ids = Ledger(tx), {member.task_id: member.root_id for member in members}
+        locked = lock(tx, root_ids).values()
+        rows = [row for row in locked if row.state in CANCELABLE and self._principal.in_scope(row.queue_id)]
+        not_yet_asked = {row.task_id for row in rows if row.cancel_requested_at is None}
+        cancels = {task_id: self._cancels[root_id] for task_id, root_id in root_ids.items()}
+        outcomes = self._cancel_locked(ledger, rows, cancels)
         ledger.flush()
-        return done
+        deferred = {task_id for task_id, outcome in outcomes.items() if outcome is Outcome.DEFERRED}
+        deferred_roots = {root_ids[task_id]: Outcome.DEFERRED for task_id in deferred}
+        return Cancellations(deferred_roots, descendants=len(not_yet_asked - deferred))
 
-    def _blockers(self, cancels: Mapping[str, Cancel], rows: Mapping[str, TaskRow]) -> set[str]:
-        """Returns those of the locked tasks that have to wait for the second pass."""
-        if not self._is_first or self._is_one_task():
-            return set()
-        active = [row for row in rows.values() if row.state in CANCELABLE]
-        parents = _parents_among([row for row in active if cancels[row.task_id].scope is not Scope.TASK])
-        blockers = sequences.heads_with_followers(active)
-        for row in active:
-            is_parent = row.task_id in parents
-            holds_resource_key = row.state in LEASED and row.resource_ref is not None
-            # A running parent is stopped at once, or it would go on submitting children.
-            holds_slot = row.state is TaskState.RUNNING and not is_parent
-            if holds_resource_key or holds_slot or (is_parent and cancels[row.task_id].is_resumable):
-                blockers.add(row.task_id)
-        return blockers
+    def _cancel_locked(
+        self, ledger: Ledger, rows: Sequence[TaskRow], cancels: Mapping[str, Cancel]
+    ) -> dict[str, Outcome]:
+        """Cancels the tasks, except that the first pass defers blockers. `cancels` has the cancel of each task."""
+        blockers: set[str] = set()
+        if self._is_first and not self._is_one_task():
+            with_descendants = {row.task_id for row in rows if cancels[row.task_id].scope is not Scope.TASK}
+            parents_last = {task_id for task_id, cancel in self._cancels.items() if cancel.is_resumable}
+            cancelable = [row for row in rows if row.state in CANCELABLE]
+            blockers = defer_blockers(ledger, cancelable, with_descendants=with_descendants, parents_last=parents_last)
+        outcomes = dict.fromkeys(blockers, Outcome.DEFERRED)
+        for row in rows:
+            if row.task_id not in blockers:
+                outcomes[row.task_id] = _cancel(ledger, row, cancels[row.task_id])
+        return outcomes
 
     def _is_one_task(self) -> bool:
         return len(self._cancels) == 1 and all(
@@ -278,11 +271,8 @@ def _check_root(row: TaskRow, cancel: Cancel) -> None:
         require_cancelable(row, cancel.revision)
 
 
-def _cancel(ledger: Ledger, row: TaskRow, cancel: Cancel, *, is_blocker: bool) -> Outcome:
-    """Cancels or defers a locked task, unless it has ended or is UNKNOWN."""
-    if is_blocker:
-        waits.ignore_children(ledger, row)
-        return Outcome.DEFERRED
+def _cancel(ledger: Ledger, row: TaskRow, cancel: Cancel) -> Outcome:
+    """Cancels a locked task, unless it has ended or is UNKNOWN."""
     if row.state is TaskState.RUNNING and row.cancel_requested_at is not None:
         if cancel.covers_tree and _TREE_MARK not in (earlier := _latest_request(row)):
             ledger.note(row, event=EventType.CANCEL_REQUESTED, data=earlier | {_TREE_MARK: True})
@@ -292,13 +282,6 @@ def _cancel(ledger: Ledger, row: TaskRow, cancel: Cancel, *, is_blocker: bool) -
     elif row.state is not TaskState.CANCELED and not is_being_canceled(row):
         return Outcome.SKIPPED
     return Outcome.CANCELED if row.state is TaskState.CANCELED else Outcome.REQUESTED
-
-
-def _parents_among(rows: Sequence[TaskRow]) -> set[str]:
-    """Returns the IDs of the tasks that have children of their own, or may have inherited some."""
-    started = [row.task_id for row in rows if row.attempts]
-    parents = set(Child.objects.filter(parent_id__in=started).values_list("parent_id", flat=True).distinct())
-    return parents | {row.task_id for row in rows if row.replayed_from and row.steps and not sequences.is_behind(row)}
 
 
 def _latest_request(row: TaskRow) -> dict[str, Any]:

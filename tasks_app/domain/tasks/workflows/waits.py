@@ -24,7 +24,6 @@ from tasks_app.states import AttemptState, EventType, Lane, Steps, TaskState
 IDLE_RESTARTS_FREE: Final = 5
 _FIRST_INTERVAL_US: Final = 100 * US_PER_MS
 _LONGEST_INTERVAL_US: Final = 1000 * US_PER_MS
-_ABANDONED_AFTER_US: Final = 3_600_000 * US_PER_MS
 _COLUMNS = ("task_id", "attempt", "until", "signals", "child_id")
 
 
@@ -133,15 +132,12 @@ def wake(ledger: Ledger, row: TaskRow) -> None:
     ledger.move(row, TaskState.READY, changes={"available_at": ledger.tx.now_us})
 
 
-def ignore_children(ledger: Ledger, row: TaskRow) -> None:
-    """Keeps the end of its children from waking a locked task that is about to be canceled.
-
-    If the cancel is abandoned, the task resumes after a while and checks its children itself.
-    """
+def ignore_children(ledger: Ledger, row: TaskRow, until: int) -> None:
+    """Keeps the end of its children from waking a locked task. It resumes at `until` and checks them itself."""
     wait = current(row) if row.attempts else None
     if wait is not None and wait.child_id is not None:
         ledger.also("UPDATE orbit_wait SET child_id = NULL WHERE task_id = %s", [row.task_id])
-        ledger.note(row, changes={"available_at": min(row.available_at, ledger.tx.now_us + _ABANDONED_AFTER_US)})
+        ledger.note(row, changes={"available_at": min(row.available_at, until)})
 
 
 def current(row: TaskRow) -> models.Wait | None:

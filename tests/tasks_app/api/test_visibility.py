@@ -15,7 +15,7 @@ from django.urls import resolve
 from lifecycle_app.states import Decision
 from tasks_app.domain.tasks import reads
 from tasks_app.domain.tasks.attempts import logs
-from tasks_app.domain.tasks.workflows import children
+from tasks_app.domain.tasks.workflows import trees
 from tasks_app.rules.attempt_items import StepEvent
 from tasks_app.rules.endings import Report
 from tasks_app.states import Action, TaskState
@@ -334,13 +334,14 @@ def test_cursors_do_not_contain_ids_from_outside_the_scope(
 def test_a_descendant_submitted_outside_the_scope_during_a_cancel_is_left_alone(
     tenant: Tenant, outside: str, scoped: Caller, monkeypatch: pytest.MonkeyPatch
 ):
-    parent, late, cancel = f.running(tenant), [], children.cancel
+    parent, late, run = f.running(tenant), [], trees.run_idempotent_transaction
 
-    def cancel_after_a_submit(*args: Any, **kwargs: Any) -> None:
-        late.append(f.submit_child(tenant, parent, queue_id=outside))
-        cancel(*args, **kwargs)
+    def cancel_after_a_submit(work: Any) -> Any:
+        if not late:
+            late.append(f.submit_child(tenant, parent, queue_id=outside))
+        return run(work)
 
-    monkeypatch.setattr(children, "cancel", cancel_after_a_submit)
+    monkeypatch.setattr(trees, "run_idempotent_transaction", cancel_after_a_submit)
     body = {"revision": str(f.row(parent).revision), "children": True}
     assert scoped.post(f"/v1/tasks/{f.id_of(parent)}:cancel", body).expect(200).data["children_canceled"] == 0
     assert f.state(late[0]) is TaskState.READY

@@ -464,7 +464,7 @@ class Relay:
 def _is_caused_by_entry(error: OrbitError) -> bool:
     """Whether an entry is malformed, or needs a new queue although the namespace has reached its limit."""
     if isinstance(error, FailedPrecondition):
-        return error.detail("field") == "queues"
+        return bool(error.detail("field") == "queues")
     return isinstance(error, InvalidRequest | InvalidArgument | PayloadTooLarge)
 
 

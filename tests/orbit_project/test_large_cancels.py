@@ -334,6 +334,17 @@ def test_a_repeated_cancel_spares_the_calls_that_the_first_one_caused(project, w
     assert not Event.objects.filter(task_id=f.id_of(follower), type="CANCEL_REQUESTED").exists()
 
 
+def test_cancel_all_spares_a_follower_whose_receipt_was_lost(project):
+    f.cancel(project.tenant, canceled := f.submit(project.tenant, **TAGGED))
+    project.enqueue(f"failed:{canceled}", **TAGGED)
+    project.send()
+    OutboxEntry.objects.update(state="PENDING", task_id="")
+
+    project.cancel("cancel_all")
+
+    assert unfinished() == {OutboxEntry.objects.get().task_id}
+
+
 def test_a_filter_that_misses_the_canceled_task_cancels_its_follower(project):
     f.cancel(project.tenant, canceled := f.submit(project.tenant, handler="charge"))
     f.submit(project.tenant, key=f"failed:{canceled}")

@@ -9,6 +9,7 @@ from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxEntry, Ou
 from orbit_sdk.contrib.django.outbox import cancels, entries
 from orbit_sdk.contrib.django.outbox.tags import entries_with_tag, tags_in
 from orbit_sdk.errors import NotFound, PermissionDenied
+from orbit_sdk.models.tasks import Task
 from orbit_sdk.shared import follow_up_keys
 from orbit_sdk.shared.outbox import tree_cancels
 from orbit_sdk.shared.outbox.commands import CANCELS_MAX
@@ -41,22 +42,36 @@ def _unsent(tagged: QuerySet[OutboxEntry], destination: str) -> dict[str, cancel
 def _caused_by_cancels(
     reader: TaskReader, tag: str, tagged: QuerySet[OutboxEntry], *, among: Collection[str | None]
 ) -> set[str]:
-    """Return those of the task IDs and references that are `on_failure` or `on_settled` calls of canceled tasks."""
+    """Return the references and task IDs of the `on_failure` and `on_settled` calls of canceled tasks with the tag.
+
+    It examines only the calls whose reference or task ID is `among` these.
+    """
     is_follow_up = Q(*(("key__startswith", prefix) for prefix in follow_up_keys.PREFIXES), _connector=Q.OR)
     caused: set[str] = set()
     for key, task_id in tagged.filter(is_follow_up).values_list("key", "task_id"):
-        names = {name for name in (entries.reference_of(key), task_id) if name in among}
-        cause_id = follow_up_keys.cause_in(key)
-        if names and cause_id is not None and _was_canceled(reader, cause_id, tag):
-            caused |= names
+        reference, cause_id = entries.reference_of(key), follow_up_keys.cause_in(key)
+        if cause_id is None or (reference not in among and task_id not in among):
+            continue
+        if _was_canceled(reader, cause_id, tag):
+            caused.add(reference)
+            if task_id:
+                caused.add(task_id)
+            elif (accepted := _find(reader, reference)) is not None:  # The relay has yet to record the receipt.
+                caused.add(accepted.task_id)
     return caused
 
 
 def _was_canceled(reader: TaskReader, task_id: str, tag: str) -> bool:
     """Whether the task has the tag, and was canceled or asked to stop. `task_id` can be a reference."""
+    task = _find(reader, task_id)
+    if task is not None:
+        return tag in task.tags and (task.state is TaskState.CANCELED or task.cancel_requested)
+    entry = entries.find(task_id)
+    return entry is not None and entry.error_code == CANCELED and tag in tags_in(entry.request)
+
+
+def _find(reader: TaskReader, task_id: str) -> Task | None:
     try:
-        task = reader.task(task_id)
+        return reader.task(task_id)
     except (NotFound, PermissionDenied):
-        entry = entries.find(task_id)
-        return entry is not None and entry.error_code == CANCELED and tag in tags_in(entry.request)
-    return tag in task.tags and (task.state is TaskState.CANCELED or task.cancel_requested)
+        return None

@@ -38,7 +38,7 @@ def limit_rendering(plan: Sequence[tuple[migrations.Migration, bool]]) -> None:
 def _with_limited_rendering(operations: Sequence[Operation]) -> Iterator[Operation]:
     for operation in operations:
         adds_primary_key = isinstance(operation, migrations.AddField) and operation.field.primary_key
-        if type(operation) in _MODEL_ATTRIBUTES and not adds_primary_key:
+        if _model_attribute(operation) and not adds_primary_key:
             limited: Any = copy.copy(operation)  # It keeps its class, which `--fake-initial` inspects.
             limited.state_forwards = partial(_change_one_model, operation)
             yield limited
@@ -47,8 +47,13 @@ def _with_limited_rendering(operations: Sequence[Operation]) -> Iterator[Operati
             yield operation
 
 
+def _model_attribute(operation: Operation) -> str:
+    """Returns the attribute that names the operation's only model, or "". Orbit's own operations can declare it."""
+    return _MODEL_ATTRIBUTES.get(type(operation)) or getattr(operation, "model_attribute", "")
+
+
 def _change_one_model(operation: Operation, app_label: str, state: ProjectState) -> None:
-    model_name = getattr(operation, _MODEL_ATTRIBUTES[type(operation)])
+    model_name = getattr(operation, _model_attribute(operation))
     apps = state.apps
     del state.apps  # Django renders nothing for a state that has no classes yet.
     operation.state_forwards(app_label, state)

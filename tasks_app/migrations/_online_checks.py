@@ -18,6 +18,8 @@ class AddCheckOnline(migrations.AddConstraint):
     writes to it wait meanwhile.
     """
 
+    model_attribute = "model_name_lower"  # It changes one table, so `migrate` need not render the other models.
+
     def database_forwards(
         self, app_label: str, schema_editor: Any, from_state: ProjectState, to_state: ProjectState
     ) -> None:

@@ -153,10 +153,11 @@ def cancel_all_twice(world, dice):
 def _cancel_tag(world, tag, dice):
     history = world.history
     earlier_calls = {call for call in history.calls.values() if not _follows_cancel(history, call, tag)}
+    replays = {task for task in history.tasks.values() if task.original}  # An operator has caused these.
     cancel = Cancel(
         f"cancel_all({tag})",
         _selected_names(history, "tag", tag, children=True),
-        lambda task: tag in task.tags and (task.call in earlier_calls or _is_joined(history, task, earlier_calls)),
+        lambda task: tag in task.tags and (_is_earlier(task, earlier_calls) or task in replays),
         covers_later_children=True,
         tag=tag,
     )
@@ -174,8 +175,8 @@ def _follows_cancel(history, call, tag):
     return {cancel.tag for cancel in history.cancels if cancel.may_cover(cause)} == {tag}
 
 
-def _is_joined(history, task, calls):
-    return any(call.task_id == task.task_id for call in calls)
+def _is_earlier(task, calls):
+    return task.call in calls or any(call.task_id == task.task_id for call in calls)
 
 
 def cancel_by_filter(world, dice):

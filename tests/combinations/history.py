@@ -12,6 +12,7 @@ from datetime import datetime
 from typing import Any
 
 from django.db import connections, router
+from django.utils import timezone
 
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox.entries import reference_of
@@ -112,6 +113,7 @@ class Cancel:
     unsent: set[str] = field(default_factory=set)  # targets that no relay had begun to send
     blockers: dict[str, list[tuple[SeenTask, int]]] = field(default_factory=dict)  # by target, with their attempts
     tag: str | None = None  # of `cancel_all()`
+    requested_at: datetime = field(default_factory=timezone.now)
     calls_before_end: float = math.inf
     is_delivered: Callable[[], bool] = lambda: False
     is_complete: bool = False

@@ -4,6 +4,7 @@ They use only the history: what was asked for, what the workers did, and the sta
 """
 
 from collections import Counter
+from datetime import timedelta
 
 from django.utils import timezone
 
@@ -18,7 +19,8 @@ def a_cancel_starts_nothing(world, attempt):
     """A task that a cancel covers does not start because that cancel has removed what it was waiting for."""
     history, task = world.history, attempt.task
     for cancel in history.cancels:
-        if task.name not in cancel.targets:
+        is_abandoned = timezone.now() - cancel.requested_at >= timedelta(hours=1)  # The manual's limit.
+        if task.name not in cancel.targets or is_abandoned:
             continue
         for blocker, attempts in cancel.blockers.get(task.name, ()):
             is_removed = blocker.state == "CANCELED" and blocker.attempts == attempts

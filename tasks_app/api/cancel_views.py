@@ -60,11 +60,11 @@ class TasksCancel(Endpoint):
         task_filter = replace(task_filter, created_to=created_to)
         if is_dry_run:
             done = Cancellations()
-            matched, position = bulk_cancellation.count_page(self.principal, task_filter, Position.decode(start))
+            matched, position = bulk_cancellation.count_page(self.principal, task_filter, Position(*start))
         else:
             ends_at = time.monotonic() + WORK_SECONDS
             done, position = bulk_cancellation.cancel_page(
-                self.principal, task_filter, cancel, Position.decode(start), is_over=lambda: time.monotonic() >= ends_at
+                self.principal, task_filter, cancel, Position(*start), is_over=lambda: time.monotonic() >= ends_at
             )
             matched = len(done.outcomes)
         return self.respond(

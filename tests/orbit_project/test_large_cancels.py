@@ -237,6 +237,27 @@ def test_a_running_task_keeps_its_resource_key_until_those_that_wait_are_cancele
     assert states_at_stop == {"CANCELED"}
 
 
+@pytest.mark.parametrize("option", ["children", "tree"])
+@pytest.mark.parametrize("report", [Report.SUCCEEDED, Report.UNKNOWN])
+def test_a_parent_that_ends_between_the_passes_leaves_no_descendant(project, after_each_change, option, report):
+    parent, other = f.running(project.tenant, **TAGGED), f.running(project.tenant)
+    f.submit_child(project.tenant, parent)
+    running_child = f.run_one(project.tenant)
+    kept = f.submit_child(project.tenant, other)
+
+    def end_parents():
+        if f.state(parent) == "RUNNING":
+            f.submit_child(project.tenant, parent)
+            f.finish(parent, report)
+            f.finish(other)
+
+    after_each_change(end_parents)
+    project.client.cancel_tasks(tag=TAG, created_to=Task.objects.get(pk=f.id_of(other)).created_at, **{option: True})
+
+    assert f.row(running_child).cancel_requested_at is not None
+    assert unfinished() - {f.id_of(parent)} == {f.id_of(running_child), kept}
+
+
 def test_each_task_is_counted_once_although_some_take_two_passes(project):
     running = f.running(project.tenant, **TAGGED)
     f.submit(project.tenant, sequence_key="s", **TAGGED)

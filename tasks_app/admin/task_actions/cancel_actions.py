@@ -125,6 +125,6 @@ class CancelChildrenForm(ReasonForm):
 )
 def _cancel_children(operator: Operator, task: Task, data: FormData) -> Outcome:
     principal = allowed(operator, Right.CANCEL, task)
-    count = cancel_task(principal, task.pk, Cancel(operator.actor, data["reason"], Scope.DESCENDANTS))
+    count = cancel_task(principal, task.pk, Cancel(operator.actor, data["reason"], Scope.TREE, spares_root=True))
     left = _unknown_note(count_unfinished(task.pk))
     return Outcome(sentences(_children_canceled(count), left), is_warning=left is not None)

@@ -1,45 +1,44 @@
 """Cancels the tasks that match a filter, page by page. Every function here is safe to repeat."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import replace
-from enum import IntEnum
-from typing import Any, Final, NamedTuple, Self
+from typing import Any, Final, NamedTuple
 
+from django.db.models import Exists, OuterRef
+
+from tasks_app import ids
+from tasks_app.databases.index_hints import PRIMARY, using_index
+from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.tasks import reads, standing_cancels
 from tasks_app.domain.tasks.cancel_effects import caused_by_cancel
 from tasks_app.domain.tasks.cancellation import CANCELABLE
 from tasks_app.domain.tasks.reads import TaskFilter
 from tasks_app.domain.tasks.replay_order import in_batches
 from tasks_app.domain.tasks.workflows import trees
-from tasks_app.domain.tasks.workflows.trees import Cancel, Cancellations, Outcome
+from tasks_app.domain.tasks.workflows.trees import Cancel, Cancellations, Outcome, Scope
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal
-from tasks_app.states import TaskState
+from tasks_app.instants import NEVER_AT
+from tasks_app.models import Child, Event
+from tasks_app.states import EventType, TaskState
 
 PAGE_TASKS_MAX: Final = 500
 COUNTED_TASKS_MAX: Final = 5000  # per page of a dry run
 TRANSACTION_TASKS_MAX: Final = 50
-
-
-class Stage(IntEnum):
-    """Which of the two passes over the matching tasks is being made. Cursors contain these numbers."""
-
-    FIRST = 0
-    FIRST_OF_TWO = 1  # A task was deferred.
-    SECOND = 2
+_MATCHES_AGAIN: Final = (Outcome.DEFERRED, Outcome.UNFINISHED, Outcome.REFUSED)
+_OWN_ENDINGS: Final = (EventType.SUCCEEDED, EventType.FAILED, EventType.EXPIRED, EventType.UNKNOWN)
 
 
 class Position(NamedTuple):
+    """Where to continue. A cursor has these values."""
+
     after: str | None = None
-    stage: Stage = Stage.FIRST
+    deferred_since: int | None = None  # since when a second pass is needed
+    is_second_pass: bool = False
 
     def encode(self) -> list[Any]:
         """Returns the values for a cursor. Until a task is deferred, servers before 1.10.0 can continue from it."""
-        return [self.after] if self.stage is Stage.FIRST else [self.after, self.stage.value]
-
-    @classmethod
-    def decode(cls, values: Sequence[Any]) -> Self:
-        return cls(*values[:1], *map(Stage, values[1:]))
+        return [self.after] if self.deferred_since is None else list(self)
 
 
 def count_page(principal: Principal, wanted: TaskFilter, start: Position) -> tuple[int, Position | None]:
@@ -56,20 +55,27 @@ def cancel_page(
     The oldest go first, because they are closest to starting. A task that the first pass leaves alone still matches in
     the second, and has its result then. Raises NotFound or PermissionDenied for the queue of the filter.
     """
-    is_second_pass = start.stage is Stage.SECOND
-    done, rest = _cancel_next(principal, _cancelable(wanted), replace(cancel, is_final=is_second_pass), start, is_over)
-    if is_second_pass:
+    began_at = database_now_us()
+    cancel = replace(cancel, is_final=start.is_second_pass)
+    done, rest = _cancel_next(principal, _cancelable(wanted), cancel, start, is_over)
+    if start.is_second_pass:
+        for task_id in done.task_ids(Outcome.UNFINISHED):
+            del done.outcomes[task_id]
+        if rest is None and start.deferred_since is not None:
+            done.descendants += _cancel_orphans(principal, wanted, cancel, ended_since=start.deferred_since)
         return done, rest
 
-    postponed = done.task_ids(Outcome.DEFERRED) + done.task_ids(Outcome.REFUSED)
+    postponed = [task_id for task_id, outcome in done.outcomes.items() if outcome in _MATCHES_AGAIN]
     for task_id in postponed:
         del done.outcomes[task_id]
-    stage = Stage.FIRST_OF_TWO if postponed else start.stage
+    # A tree also covers the children of a task that starts and ends before the first pass reaches it.
+    needs_second_pass = bool(postponed) or cancel.covers_tree
+    deferred_since = start.deferred_since or (began_at if needs_second_pass else None)
     if rest is not None:
-        return done, Position(rest.after, stage)
-    if stage is Stage.FIRST:
+        return done, Position(rest.after, deferred_since)
+    if deferred_since is None:
         return done, None
-    second_pass = Position(None, Stage.SECOND)
+    second_pass = Position(None, deferred_since, is_second_pass=True)
     if start != Position() or is_over():
         return done, second_pass
     second, rest = cancel_page(principal, wanted, cancel, second_pass, is_over=is_over)  # One page takes one request.
@@ -97,11 +103,35 @@ def _cancel_next(
             break
     handled = done.leading(task_ids)
     if len(handled) == len(task_ids):
-        return done, None if after is None else Position(after, start.stage)
+        return done, None if after is None else start._replace(after=after)
     for task_id in task_ids[len(handled) :]:
-        if done.outcomes.get(task_id) is not Outcome.CANCELED:  # It will match again, and is counted then.
-            done.outcomes.pop(task_id, None)
-    return done, Position(handled[-1] if handled else start.after, start.stage)
+        if done.outcomes.get(task_id) not in (None, Outcome.CANCELED):  # It will match again, and is counted then.
+            done.outcomes[task_id] = Outcome.UNFINISHED
+    return done, start._replace(after=handled[-1] if handled else start.after)
+
+
+def _cancel_orphans(principal: Principal, wanted: TaskFilter, cancel: Cancel, *, ended_since: int) -> int:
+    """Cancels the descendants of matching tasks that ended or became UNKNOWN before the second pass reached them."""
+    if cancel.scope is Scope.TASK or (wanted.states and TaskState.RUNNING not in wanted.states):
+        return 0
+    endings = using_index(Event.objects.filter(pk__gte=ids.id_floor(ended_since)), PRIMARY).filter(
+        Exists(Child.objects.filter(parent_id=OuterRef("task_id"))), type__in=_OWN_ENDINGS
+    )
+    ended = endings.values_list("task_id", "namespace_id")
+    parent_ids = sorted({task_id for task_id, namespace_id in ended if namespace_id == principal.namespace_id})
+    criteria, count = _criteria(principal, wanted), 0
+    for batch in in_batches(parent_ids):
+        selected = [
+            task.task_id
+            for task in reads.summaries(batch)
+            if criteria.matches(task)
+            and (wanted.created_from or 0) <= task.created_at < (wanted.created_to or NEVER_AT)
+            and wanted.parent_task_id in (None, task.parent_task_id)
+        ]
+        spared = caused_by_cancel([principal.namespace_id], criteria, selected)
+        cancels = {task_id: replace(cancel, spares_root=True) for task_id in selected if task_id not in spared}
+        count += trees.cancel_tasks(principal, cancels).descendants
+    return count
 
 
 def cancel_on_arrival(principal: Principal, wanted: TaskFilter, cancel: Cancel, *, before: int) -> None:

@@ -42,7 +42,6 @@ class Scope(Enum):
     TASK = auto()  # the task alone, or a flow with its parts
     CHILDREN = auto()  # also the descendants that exist now
     TREE = auto()  # also their replays and later children, and the task may have ended
-    DESCENDANTS = auto()  # the tree without the task itself
 
 
 class Outcome(Enum):
@@ -67,10 +66,11 @@ class Cancel:
     is_final: bool = True  # False makes only the first pass, because the caller has further tasks to cancel.
     stops_running: bool = True  # False skips the task if it has started in the meantime.
     is_resumable: bool = False  # The task outlasts its descendants, so that a filter finds it again after a crash.
+    spares_root: bool = False  # Only the descendants are canceled, whatever the task's state.
 
     @property
     def covers_tree(self) -> bool:
-        return self.scope in (Scope.TREE, Scope.DESCENDANTS)
+        return self.scope is Scope.TREE
 
 
 @dataclass(slots=True)
@@ -184,7 +184,7 @@ class _Pass:
             except OrbitError as error:
                 done.errors[task_id] = error
                 continue
-            if cancel.scope is not Scope.DESCENDANTS or row.cancel_requested_at is not None:
+            if not cancel.spares_root or row.cancel_requested_at is not None:
                 rows.append(row)
         done.outcomes |= self._cancel_locked(ledger, rows, self._cancels)
         ledger.flush()
@@ -267,7 +267,7 @@ def _check_root(row: TaskRow, cancel: Cancel) -> None:
     if row.state is TaskState.RUNNING and not cancel.stops_running:
         raise FailedPrecondition("the task has started since it was selected")
     may_have_ended = cancel.covers_tree and cancel.revision is None
-    if cancel.scope is not Scope.DESCENDANTS and not (may_have_ended and row.state in FINAL_STATES):
+    if not cancel.spares_root and not (may_have_ended and row.state in FINAL_STATES):
         require_cancelable(row, cancel.revision)
 
 

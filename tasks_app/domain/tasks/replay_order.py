@@ -42,7 +42,7 @@ def in_batches(items: Sequence[T], size: int = IDS_PER_QUERY) -> Iterator[Sequen
 
 def _unsuccessful_children(tx: Tx, task_ids: Sequence[str]) -> dict[str, list[str]]:
     """A replay keeps the children of the tasks that it replays."""
-    originals = _chains(task_ids, "replayed_from")
+    originals = chains(task_ids, "replayed_from")
     submitted: dict[str, list[str]] = defaultdict(list)
     for batch in in_batches(sorted({one for chain in originals.values() for one in chain})):
         for parent_id, child_id in tx.rows(
@@ -51,17 +51,17 @@ def _unsuccessful_children(tx: Tx, task_ids: Sequence[str]) -> dict[str, list[st
             list(batch),
         ):
             submitted[parent_id].append(child_id)
-    replays = _chains([child for children in submitted.values() for child in children], "replayed_as")
+    replays = chains([child for children in submitted.values() for child in children], "replayed_as")
     return {
         task_id: sorted({replays[child][-1] for original in chain for child in submitted[original]})
         for task_id, chain in originals.items()
     }
 
 
-def _chains(task_ids: Collection[str], column: str) -> dict[str, list[str]]:
+def chains(task_ids: Collection[str], column: str) -> dict[str, list[str]]:
     """For each task, itself and the tasks that are reached by following `column`."""
-    chains = {task_id: [task_id] for task_id in task_ids}
-    growing = list(chains.values())
+    found = {task_id: [task_id] for task_id in task_ids}
+    growing = list(found.values())
     while growing:
         links: dict[str, str] = {}
         for batch in in_batches([chain[-1] for chain in growing]):
@@ -69,7 +69,7 @@ def _chains(task_ids: Collection[str], column: str) -> dict[str, list[str]]:
         growing = [chain for chain in growing if links.get(chain[-1])]
         for chain in growing:
             chain.append(links[chain[-1]])
-    return chains
+    return found
 
 
 def _depth_first(task_ids: Sequence[str], children: Mapping[str, Sequence[str]]) -> list[str]:

@@ -46,6 +46,7 @@ from tasks_app.databases.transactions import Tx, database_now_us, reading, run_t
 from tasks_app.domain import audit
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.reports import throughput
+from tasks_app.domain.tasks.replay_order import chains
 from tasks_app.domain.tasks.stopping import with_key_of_stopping_task
 from tasks_app.domain.upkeep import deleted_plans, sequences, short_history
 from tasks_app.domain.upkeep.checks import Row
@@ -187,7 +188,14 @@ def _find_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
     parents = dict(Child.objects.filter(child_id__in=expired).values_list("child_id", "parent_id"))
     as_of = cutoff + settings.ORBIT.retain_tasks_days * US_PER_DAY
     of_ended_parents = _of_ended_tasks([(task_id, parents.get(task_id)) for task_id in expired], as_of=as_of)
-    return _without_children_of_kept_workflows(of_ended_parents, parents), last
+    return _without_children_of_kept_workflows(of_ended_parents, _parents_of_replays(expired) | parents), last
+
+
+def _parents_of_replays(task_ids: Sequence[str]) -> dict[str, str]:
+    """Maps the replays of children to the parents. A replay has no link of its own if the parent had ended."""
+    first_originals = {task_id: chain[-1] for task_id, chain in chains(task_ids, "replayed_from").items() if chain[1:]}
+    parents = dict(Child.objects.filter(child_id__in=first_originals.values()).values_list("child_id", "parent_id"))
+    return {task_id: parents[original] for task_id, original in first_originals.items() if original in parents}
 
 
 def _without_children_of_kept_workflows(expired: Sequence[str], parents: dict[str, str]) -> list[str]:

@@ -530,3 +530,17 @@ def test_children_stay_while_their_workflow_halts_a_sequence_or_is_replayed(
         replays.replay(tenant.principal, parent_id, key="again", actor=SYSTEM)
     in_days(100, prune)
     assert row(child_id).state == "FAILED"
+
+
+@pytest.mark.parametrize("days", [8, 89.9])
+def test_the_replays_of_children_stay_as_long_as_their_workflow(tenant: Tenant, in_days, days) -> None:
+    parent_id, child_id = failed_workflow_with_a_child(tenant)
+    first = replays.replay(tenant.principal, child_id, key="first", actor=SYSTEM).task_id
+    cancel(tenant, first)
+    second = replays.replay(tenant.principal, first, key="second", actor=SYSTEM).task_id
+    finish(run_one(tenant))
+    in_days(days, prune)
+    assert {task.task_id for task in rows_of("orbit_task")} == {parent_id, child_id, first, second}
+    for _ in range(3):
+        in_days(90.1, prune)
+    assert count("orbit_task") == 0

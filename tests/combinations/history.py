@@ -180,6 +180,7 @@ class History:
         self._changed.clear()
         for cancel in self.cancels:
             self._exempt_unknown_tasks(cancel)
+            self._exempt_children_of_pruned_tasks(cancel)
         return changes
 
     def _read_outbox(self):
@@ -254,6 +255,12 @@ class History:
         if cancel.root in unknown and not cancel.is_complete:
             cancel.targets.clear()
         cancel.targets -= {task.name for task in unknown}
+
+    def _exempt_children_of_pruned_tasks(self, cancel):
+        """A cancel that is not delivered within the retention period cannot reach the children of a deleted task."""
+        for task in self.tasks.values():
+            if not cancel.is_complete and task.parent and task.parent.is_pruned and task.parent.name in cancel.targets:
+                cancel.targets -= {member.name for member in (task, *self.tree_below(task))}
 
 
 def _select(columns, model):

@@ -11,7 +11,7 @@ from tasks_app.domain.tasks.relayed_cancels import cancel_for_relay
 from tasks_app.domain.tasks.workflows.children import flows_among
 from tasks_app.domain.upkeep import short_history
 from tasks_app.errors import InvalidArgument
-from tasks_app.shared.outbox.bulk_cancels import UNFINISHED, CancelAnswer, CancelRequest
+from tasks_app.shared.outbox.bulk_cancels import SCOPES, UNFINISHED, CancelAnswer, CancelRequest
 from tasks_app.shared.outbox.commands import CANCELS_MAX
 from tasks_app.shared.outbox.due_commands import DEFERRED
 from tasks_app.shared.outbox.pruning import KEYS_MAX
@@ -56,9 +56,9 @@ class OutboxCancel(Endpoint):
 
 def _request(task: Fields) -> CancelRequest:
     scope, defer = task.string("scope"), bool(task.boolean("defer"))
-    if scope not in ("TASK", "TREE") and (scope is not None or defer):
-        raise InvalidArgument.field("scope", "must be TASK or TREE")
-    return CancelRequest(reason_of(task), is_tree=scope == "TREE", defer=defer)
+    if scope not in SCOPES and (scope is not None or defer):
+        raise InvalidArgument.field("scope", f"must be one of {', '.join(SCOPES)}")
+    return CancelRequest(reason_of(task), scope or "TASK", defer)
 
 
 def _item(task_id: str, answer: CancelAnswer) -> dict[str, str | None]:

@@ -76,7 +76,8 @@ class Project:
         if way == "filter":
             return self.client.cancel_tasks(tag=TAG, children=True)
         if way == "site":
-            return self._cancel_in_site()
+            self.store_cancel_in_site(f"tag={TAG}")
+            return run_operations()
         if way == "loop":
             with transaction.atomic():
                 for task in sorted(self.client.list_tasks(tag=TAG, page_size=200), key=lambda task: task.task_id):
@@ -87,11 +88,10 @@ class Project:
             self.use_relay_in_server()
         return self.deliver()
 
-    def _cancel_in_site(self):
-        site, address = Client(), f"{url('bulk', 'cancel')}?tag={TAG}"
+    def store_cancel_in_site(self, query):
+        site, address = Client(), f"{url('bulk', 'cancel')}?{query}"
         site.force_login(User.objects.get_or_create(username="boss", is_staff=True, is_superuser=True)[0])
         assert site.post(address, {**drawn(site, address), "children": "on"}).status_code == 302
-        run_operations()
 
     def fill(self, way):
         """Submits enough tagged tasks to put the next one into another batch."""
@@ -256,6 +256,37 @@ def test_a_parent_that_ends_between_the_passes_leaves_no_descendant(project, aft
 
     assert f.row(running_child).cancel_requested_at is not None
     assert unfinished() - {f.id_of(parent)} == {f.id_of(running_child), kept}
+
+
+def test_a_parent_that_another_cancel_stops_between_the_passes_leaves_no_descendant(project, after_each_change):
+    f.cancel(project.tenant, parent := f.running(project.tenant, **TAGGED))
+    last = project.fill("site")[-1]
+
+    def end_parent():
+        if (f.state(parent), f.state(last)) == ("RUNNING", "CANCELED"):
+            f.submit_child(project.tenant, parent)
+            f.finish(parent, Report.CANCELED)
+
+    after_each_change(end_parent)
+    project.client.cancel_tasks(tag=TAG, tree=True)
+
+    assert Task.objects.filter(parent_task_id=f.id_of(parent)).exists() and not unfinished()
+
+
+@pytest.mark.parametrize("way", ["cancel_all", "site"])
+def test_the_children_of_a_task_that_becomes_unknown_before_its_turn_are_canceled(project, way):
+    parent = f.running(project.tenant, **TAGGED)
+    f.submit_child(project.tenant, parent, handler="part")
+    if way == "site":
+        project.store_cancel_in_site("handler_name=h")
+    else:
+        project.store_cancel_all()
+    f.lose(parent)
+
+    run_operations()
+    project.deliver()
+
+    assert unfinished() == {f.id_of(parent)} and not OutboxCommand.objects.exists()
 
 
 def test_each_task_is_counted_once_although_some_take_two_passes(project):

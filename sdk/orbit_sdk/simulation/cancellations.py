@@ -59,9 +59,9 @@ def cancel_for_relay(store: Store, requests: Sequence[Mapping[str, Any]]) -> dic
         task = store.tasks.get(request["task_id"])
         if task is None or (_is_flow(task) and "scope" not in request):
             continue
-        is_tree = request.get("scope") == "TREE"
+        is_tree = request.get("scope") in ("TREE", "TAGGED")
         is_cancelable = task.state in (*_CANCELABLE, TaskState.CANCELED) or task.cancel_requested
-        is_allowed = is_cancelable or (is_tree and task.state in ENDS)
+        is_allowed = is_cancelable or (is_tree and task.state in ENDS) or request.get("scope") == "TAGGED"
         if is_cancelable:
             store.stop(task)
         if is_allowed and (is_tree or _is_flow(task)):

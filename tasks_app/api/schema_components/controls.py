@@ -8,6 +8,7 @@ from tasks_app.api.schema_components.common import ANY, COUNT, PRIORITY, REASON
 from tasks_app.domain.tasks import bulk_reconciliation
 from tasks_app.domain.tasks.cancellation import CANCELABLE
 from tasks_app.domain.tasks.incidents import Cause
+from tasks_app.shared.outbox.bulk_cancels import SCOPES
 from tasks_app.shared.outbox.commands import CANCELS_MAX
 from tasks_app.wire.json_schema import (
     BOOLEAN,
@@ -101,7 +102,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
                     ["task_id"],
                     task_id=ref("Id"),
                     reason=REASON,
-                    scope=described(one_of(["TASK", "TREE"]), "Whether to cancel as `:cancel` or `:cancel-tree` does."),
+                    scope=described(one_of(SCOPES), "As `:cancel`, as `:cancel-tree`, or also below an UNKNOWN task."),
                     defer=described(
                         BOOLEAN, "Whether later requests have more tasks of the same cancel. Needs `scope`."
                     ),

@@ -391,7 +391,8 @@ def _cancel_batch(
 ) -> Cancellations:
     if is_over():
         return Cancellations()
-    cancel = Cancel(actor, part.reason, Scope.TREE if part.children else Scope.TASK, is_final=is_final)
+    scope = Scope.TREE if part.children else Scope.TASK
+    cancel = Cancel(actor, part.reason, scope, is_final=is_final, skips_unknown=part.children)
     try:
         return cancel_tasks(principal, {item.task_id: cancel for item in items}, is_over=is_over)
     except (Unavailable, *UNAVAILABLE_ERRORS):

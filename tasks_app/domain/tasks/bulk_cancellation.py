@@ -4,7 +4,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
-from django.db.models import Exists, OuterRef
+from django.db.models import Exists, OuterRef, Q
 
 from tasks_app import ids
 from tasks_app.databases.index_hints import PRIMARY, using_index
@@ -19,7 +19,7 @@ from tasks_app.domain.tasks.workflows.trees import Cancel, Cancellations, Outcom
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import NEVER_AT
-from tasks_app.models import Child, Event
+from tasks_app.models import Child, Event, Task
 from tasks_app.states import EventType, TaskState
 
 PAGE_TASKS_MAX: Final = 500
@@ -114,9 +114,10 @@ def _cancel_orphans(principal: Principal, wanted: TaskFilter, cancel: Cancel, *,
     """Cancels the descendants of matching tasks that ended or became UNKNOWN before the second pass reached them."""
     if cancel.scope is Scope.TASK or (wanted.states and TaskState.RUNNING not in wanted.states):
         return 0
-    endings = using_index(Event.objects.filter(pk__gte=ids.id_floor(ended_since)), PRIMARY).filter(
-        Exists(Child.objects.filter(parent_id=OuterRef("task_id"))), type__in=_OWN_ENDINGS
-    )
+    is_parent = Exists(Child.objects.filter(parent_id=OuterRef("task_id")))
+    was_asked_to_stop = Exists(Task.objects.filter(pk=OuterRef("task_id"), cancel_requested_at__isnull=False))
+    is_ending = Q(type__in=_OWN_ENDINGS) | Q(was_asked_to_stop, type=EventType.CANCELED)
+    endings = using_index(Event.objects.filter(is_ending, is_parent, pk__gte=ids.id_floor(ended_since)), PRIMARY)
     ended = endings.values_list("task_id", "namespace_id")
     parent_ids = sorted({task_id for task_id, namespace_id in ended if namespace_id == principal.namespace_id})
     criteria, count = _criteria(principal, wanted), 0

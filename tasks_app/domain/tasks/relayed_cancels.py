@@ -19,12 +19,7 @@ def cancel_for_relay(
     principal: Principal, requests: Mapping[str, CancelRequest], actor: Actor
 ) -> dict[str, CancelAnswer]:
     """Returns the answers by task ID. Tasks that are missing or outside the principal's scope have none."""
-    cancels = {
-        task_id: Cancel(
-            actor, request.reason, Scope.TREE if request.is_tree else Scope.TASK, is_final=not request.defer
-        )
-        for task_id, request in requests.items()
-    }
+    cancels = {task_id: _cancel_of(request, actor) for task_id, request in requests.items()}
     ends_at = time.monotonic() + WORK_SECONDS
     done = cancel_tasks(principal, cancels, is_over=lambda: time.monotonic() >= ends_at)
     answers = {}
@@ -35,3 +30,8 @@ def cancel_for_relay(
         elif isinstance(error, FailedPrecondition):
             answers[task_id] = CancelAnswer(refusal=error.message)
     return answers
+
+
+def _cancel_of(request: CancelRequest, actor: Actor) -> Cancel:
+    scope = Scope.TASK if request.scope == "TASK" else Scope.TREE
+    return Cancel(actor, request.reason, scope, is_final=not request.defer, skips_unknown=request.scope == "TAGGED")

@@ -21,6 +21,7 @@ from .table import COMMAND_TABLE, ENTRY_TABLE
 from .tree_cancels import is_tree, reason_in
 
 PLACEHOLDERS_MAX = 32  # in one request
+SCOPES = ("TASK", "TREE", "TAGGED")  # Each covers more. TAGGED is a tree whose root may have become UNKNOWN.
 TOO_LATE = "FAILED_PRECONDITION"
 UNFINISHED = "UNFINISHED"  # Orbit's answer for a tree that takes several requests
 IN_PROGRESS = "IN_PROGRESS"  # how a round counts the cancels that are DEFERRED or UNFINISHED
@@ -28,7 +29,7 @@ IN_PROGRESS = "IN_PROGRESS"  # how a round counts the cancels that are DEFERRED 
 
 class CancelRequest(NamedTuple):
     reason: str | None
-    is_tree: bool = False
+    scope: str = "TASK"  # one of SCOPES
     defer: bool = False  # Its group has more cancels, so it must not yet end a task that others wait for.
 
 
@@ -253,9 +254,12 @@ def _requests(cancels: Sequence[_Cancel], cut_group: datetime | None) -> dict[st
     """Return one request for each task. It has the first cancel's reason, and the widest scope."""
     requests: dict[str, CancelRequest] = {}
     for command, task_id, due, _ in cancels:
-        covers_tree = is_tree(command.payload)
-        reason = reason_in(command.payload) if covers_tree else json.loads(command.payload)
-        defer = due.group == cut_group and not due.is_deferred
-        first = requests.setdefault(task_id, CancelRequest(reason, covers_tree, defer))
-        requests[task_id] = first._replace(is_tree=first.is_tree or covers_tree)
+        reason = reason_in(command.payload) if is_tree(command.payload) else json.loads(command.payload)
+        scope, defer = _scope_of(command.payload), due.group == cut_group and not due.is_deferred
+        first = requests.setdefault(task_id, CancelRequest(reason, scope, defer))
+        requests[task_id] = first._replace(scope=max(first.scope, scope, key=SCOPES.index))
     return requests
+
+
+def _scope_of(payload: str) -> str:
+    return str(json.loads(payload)["tree"].get("scope", "TREE")) if is_tree(payload) else "TASK"

@@ -66,6 +66,7 @@ class Cancel:
     is_final: bool = True  # False makes only the first pass, because the caller has further tasks to cancel.
     stops_running: bool = True  # False skips the task if it has started in the meantime.
     is_resumable: bool = False  # The task outlasts its descendants, so that a filter finds it again after a crash.
+    skips_unknown: bool = False  # An UNKNOWN task is no error, and its descendants are canceled.
     spares_root: bool = False  # Only the descendants are canceled, whatever the task's state.
 
     @property
@@ -266,8 +267,9 @@ def _check_root(row: TaskRow, cancel: Cancel) -> None:
     """Raises FailedPrecondition or RevisionConflict if nothing in this task's tree may be canceled."""
     if row.state is TaskState.RUNNING and not cancel.stops_running:
         raise FailedPrecondition("the task has started since it was selected")
-    may_have_ended = cancel.covers_tree and cancel.revision is None
-    if not cancel.spares_root and not (may_have_ended and row.state in FINAL_STATES):
+    is_tree_of_ended_task = cancel.covers_tree and cancel.revision is None and row.state in FINAL_STATES
+    is_skipped = cancel.skips_unknown and row.state is TaskState.UNKNOWN
+    if not (cancel.spares_root or is_tree_of_ended_task or is_skipped):
         require_cancelable(row, cancel.revision)
 
 

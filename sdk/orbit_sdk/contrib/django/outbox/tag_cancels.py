@@ -29,8 +29,10 @@ def cancel_all(reader: TaskReader, tag: str, reason: str | None, destination: st
         handled_parents = {*parents, *spared}
         topmost = {task_id: None for task_id in sorted(parents) if parents[task_id] not in handled_parents}
         tasks = [(target, entry) for target, entry in {**topmost, **unsent}.items() if target not in spared]
+        payload = tree_cancels.payload_of(reason)
+        payload["tree"]["scope"] = "TAGGED"  # If a task becomes UNKNOWN meanwhile, its descendants are still canceled.
         for first in range(0, len(tasks), CANCELS_MAX):
-            cancels.store(dict(tasks[first : first + CANCELS_MAX]), tree_cancels.payload_of(reason), destination)
+            cancels.store(dict(tasks[first : first + CANCELS_MAX]), payload, destination)
 
 
 def _unsent(tagged: QuerySet[OutboxEntry], destination: str) -> dict[str, cancels.Entry]:

@@ -167,7 +167,7 @@ class CommandRelay(RoundDelivery[Task]):
             try:
                 return self._client.call(_cancels_request(requests, with_scope=True))
             except InvalidArgument:  # Servers before 1.10 take only plain cancels.
-                plain = {task_id: request for task_id, request in requests.items() if not request.is_tree}
+                plain = {task_id: request for task_id, request in requests.items() if request.scope == "TASK"}
                 return self._client.call(_cancels_request(plain, with_scope=False)) if plain else {}
         except OrbitError as error:  # Servers before 1.8 lack the route.
             _log.debug("Cancels are delivered one by one: %s", error)
@@ -184,7 +184,7 @@ class _Handled:
 def _cancels_request(requests: Mapping[str, CancelRequest], *, with_scope: bool) -> Call[dict[str, CancelAnswer]]:
     tasks = []
     for task_id, request in requests.items():
-        scope = {"scope": "TREE" if request.is_tree else "TASK", "defer": request.defer} if with_scope else {}
+        scope = {"scope": request.scope, "defer": request.defer} if with_scope else {}
         tasks.append(without_none({"task_id": task_id, "reason": request.reason, **scope}))
     return post("/v1/outbox:cancel", {"tasks": tasks}, _read_answers)
 

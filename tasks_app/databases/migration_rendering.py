@@ -49,7 +49,8 @@ def _with_limited_rendering(operations: Sequence[Operation]) -> Iterator[Operati
 
 def _model_attribute(operation: Operation) -> str:
     """Returns the attribute that names the operation's only model, or "". Orbit's own operations can declare it."""
-    return _MODEL_ATTRIBUTES.get(type(operation)) or getattr(operation, "model_attribute", "")
+    declared: str = getattr(operation, "model_attribute", "")
+    return _MODEL_ATTRIBUTES.get(type(operation), declared)
 
 
 def _change_one_model(operation: Operation, app_label: str, state: ProjectState) -> None:

@@ -75,6 +75,10 @@ class WorkerConsumer(AsyncWebsocketConsumer):
         """Sends a text frame. Waits while the worker is not reading."""
         await self.base_send({"type": "websocket.send", "text": text})
 
+    async def wait_for_reader(self) -> None:
+        """Waits until the worker has read most of what was sent. Orbit's own server puts this into the scope."""
+        await self.scope["wait_for_reader"]()
+
     async def close(self, code: int, reason: str) -> None:
         """Closes the socket or refuses the handshake, with a reason. Channels 4.0's own method cannot send one."""
         await self.base_send({"type": "websocket.close", "code": int(code), "reason": reason})

@@ -1,8 +1,10 @@
-"""A network between a client and a node that can fall silent: packets are lost, no connection is closed."""
+"""Networks between a client and a node: one that can fall silent without closing a connection, and a slow one."""
 
 import contextlib
+import queue
 import socket
 import threading
+import time
 from typing import Self
 
 
@@ -54,3 +56,26 @@ class SilentLink:
                 one.shutdown(socket.SHUT_RDWR)  # a close alone would wait for the thread that reads from it
             one.close()
         self._passes.set()
+
+
+class SlowLink(SilentLink):
+    """Passes `bytes_per_second` in each direction. Like a proxy with large buffers, it never makes a sender wait."""
+
+    def __init__(self, port: int, bytes_per_second: float) -> None:
+        self._bytes_per_second = bytes_per_second
+        super().__init__(port)
+
+    def _pass_on(self, source: socket.socket, target: socket.socket) -> None:
+        chunks: queue.SimpleQueue[bytes] = queue.SimpleQueue()
+        threading.Thread(target=self._deliver, args=(chunks, target), daemon=True).start()
+        with contextlib.suppress(OSError):
+            while data := source.recv(32768):
+                chunks.put(data)
+        chunks.put(b"")
+
+    def _deliver(self, chunks: queue.SimpleQueue[bytes], target: socket.socket) -> None:
+        with contextlib.suppress(OSError):
+            while data := chunks.get():
+                time.sleep(len(data) / self._bytes_per_second)
+                target.sendall(data)
+            target.shutdown(socket.SHUT_WR)

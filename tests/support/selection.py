@@ -33,6 +33,7 @@ SLOW_IN_CI_ON_EACH_ENGINE = (
 SLOW_IN_CI = (
     *(f"tests/faults/test_{name}.py" for name in ("crash_points", "crashing_task", "killed_worker", "step_crashes")),
     *(f"tests/sdk/real/test_{name}.py" for name in ("atomic_tasks", "on_failure", "sequence_overlaps")),
+    *(f"tests/sdk/real/test_slow_links.py::test_large_{name}" for name in ("results", "offers[started]")),
     *(f"tests/sdk/contrib/django/worker/test_{name}.py" for name in ("long_workflows", "snoozes")),
     *("tests/orbit_project/test_large_cancels.py", "tests/sdk/contrib/django/test_restored_followers.py"),
     *("tests/releases/", "tests/guides/", "tests/deploy/test_restarts.py"),

@@ -39,6 +39,9 @@ class Transport:
     async def send(self, text: str) -> None:
         self.frames.append(json.loads(text))
 
+    async def wait_for_reader(self) -> None:
+        pass
+
     async def close(self, code: int, reason: str) -> None:
         self.closed_with = int(code)
 

@@ -8,7 +8,7 @@ import json
 import threading
 from contextlib import ExitStack, closing
 from dataclasses import replace
-from unittest.mock import Mock
+from unittest.mock import AsyncMock
 from urllib.parse import urlsplit
 
 import pytest
@@ -70,7 +70,7 @@ class Server(ExitStack):
         async def send(text: str) -> None:
             self.frames.append(json.loads(text))
 
-        worker = hub.connect(principal=self.tenant.principal, address="", transport=Mock(send=send))
+        worker = hub.connect(principal=self.tenant.principal, address="", transport=AsyncMock(send=send))
         hello = {"type": "hello", "protocol": 1, "worker_name": "w", "capacity": 1, "start_on_offer": True}
         wanted = {"queues": [self.tenant.queue_id], "handlers": [{"handler": "h", "handler_version": "1"}]}
         worker.opened()

@@ -40,9 +40,11 @@ class State(Enum):
 
 
 class Transport(Protocol):
-    """The socket. Both methods wait while the peer is not reading, and are safe to call after the close."""
+    """The socket. Its methods wait while the peer is not reading, and are safe to call after the close."""
 
     async def send(self, text: str) -> None: ...
+
+    async def wait_for_reader(self) -> None: ...
 
     async def close(self, code: int, reason: str) -> None: ...
 
@@ -162,6 +164,10 @@ class WorkerConnection:
 
     async def send(self, text: str) -> None:
         await self._transport.send(text)
+
+    async def wait_for_reader(self) -> None:
+        """Waits for the turn of bulk data, so that other messages never travel behind much of it."""
+        await self._transport.wait_for_reader()
 
     def end(self, code: CloseCode, reason: str, *, in_reply_to: int | None = None) -> None:
         """Closes the connection, after waiting up to `CLOSE_WAIT_SECONDS` for pending answers.

@@ -25,6 +25,10 @@ class OfferQueue:
         return len(self._offers)
 
     @property
+    def is_sending(self) -> bool:
+        return self._is_sending
+
+    @property
     def is_backed_up(self) -> bool:
         """Whether offers are waiting for the worker to read earlier ones."""
         return self._current is not None and bool(self._offers)

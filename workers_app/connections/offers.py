@@ -11,8 +11,10 @@ Nothing here waits for a claim. All code runs on the event loop.
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
+from django.conf import settings
+
 from tasks_app.domain.tasks.claims.claims import Offer
-from tasks_app.instants import US_PER_SECOND
+from tasks_app.instants import US_PER_MS, US_PER_SECOND
 from tasks_app.rules.attempt_items import Starter
 from tasks_app.states import Policy
 from workers_app import telemetry
@@ -43,6 +45,7 @@ class Offers:
         attempts: AttemptMessages,
         dispatcher: Dispatcher,
         send: Callable[[str], Awaitable[None]],
+        wait_for_reader: Callable[[], Awaitable[None]],
         on_released: Callable[[], None],
     ) -> None:
         self.connection_id = attempts.connection_id
@@ -53,6 +56,7 @@ class Offers:
         self._held = attempts.held
         self._dispatcher = dispatcher
         self._send = send
+        self._wait_for_reader = wait_for_reader
         self._on_released = on_released
         self._capabilities = opened.capabilities
         self._is_strict = self.claimant.policy is Policy.STRICT
@@ -138,7 +142,12 @@ class Offers:
             self._dispatcher.set_silent(self.connection_id, is_silent=False)
 
     def tick(self, now_us: int) -> None:
-        """Gives a silent worker its usual turns again after a while, because heartbeats are optional."""
+        """Releases the offers that have waited too long to be sent, and ends a worker's silence after a while.
+
+        A silent worker gets its usual turns again because heartbeats are optional.
+        """
+        if self._unsent.is_sending and (stale := [attempt for attempt in self._held if _is_stale(attempt, now_us)]):
+            self._background.spawn(self._release_unsent(stale))
         if self._lease_lost_at is not None and now_us - self._lease_lost_at >= LEFTOVERS_ONLY_US:
             self._dispatcher.set_silent(self.connection_id, is_silent=False)
 
@@ -152,20 +161,25 @@ class Offers:
             self._held.add(attempt)
         if surplus := attempts[free_slots:]:
             telemetry.OFFERS_UNDELIVERED.inc(len(surplus))
-            self._background.spawn(self._release_surplus(surplus))
+            self._background.spawn(self._release_unsent(surplus))
         self._unsent.extend(offers[:free_slots])
         if self._unsent.start_sending():
             # This runs after sending has started, so a slow worker claims nothing until it has read these offers.
             asyncio.get_running_loop().call_soon(self.request_tasks)
 
-    async def _release_surplus(self, surplus: Sequence[HeldAttempt]) -> None:
-        await self._attempts.release_unstarted(surplus)
+    async def _release_unsent(self, attempts: Sequence[HeldAttempt]) -> None:
+        """An offer can be sent before its release commits. It is then revoked."""
+        await self.revoke([attempt for attempt in attempts if not attempt.is_delivered], RevokeReason.CAPACITY)
         self._on_released()
 
     async def _send_offer(self, offer: Offer) -> None:
+        await self._wait_for_reader()
         attempt = self._held.get(offer.task.attempt_id or "")
-        if attempt is None:
-            return  # It was revoked or expired while it was queued.
+        if attempt is None or self._is_stopped:
+            return  # It was revoked or expired while it was queued, or a drain or a disconnect releases it.
+        if attempt.cancels_sent:  # The worker has ignored a `cancel` for an attempt that it did not know.
+            self._background.spawn(self._release_unsent([attempt]))
+            return
         attempt.is_delivered = True
         telemetry.OFFERS.inc()
         if attempt.is_running:
@@ -202,3 +216,12 @@ class Offers:
     async def send_revoke(self, attempt_id: str, reason: RevokeReason) -> None:
         telemetry.REVOKES.labels(reason=reason.value).inc()
         await self._send(server_messages.revoke(attempt_id=attempt_id, reason=reason))
+
+
+def _is_stale(attempt: HeldAttempt, now_us: int) -> bool:
+    """Whether the offer is still unsent, and might reach the worker too late to be started or renewed."""
+    if attempt.is_delivered:
+        return False
+    lease_us, reservation_us = settings.ORBIT.lease_ms * US_PER_MS, settings.ORBIT.reservation_ms * US_PER_MS
+    needed_us = lease_us * 5 // 6 if attempt.is_running else reservation_us // 2
+    return attempt.lease_until - now_us < needed_us

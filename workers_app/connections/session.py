@@ -34,12 +34,16 @@ from workers_app.poll_pace import PollPace
 from workers_app.protocol import client_messages, server_messages
 from workers_app.protocol.server_messages import CancelReason, RevokeReason
 
+BULK_ANSWER_LENGTH = 16 * 1024  # A longer answer carries recorded steps or a payload.
+
 
 class Connection(Closable, Protocol):
     """The parts of the connection that a session uses."""
 
     connection_id: str
     principal: Principal
+
+    async def wait_for_reader(self) -> None: ...
 
 
 class Services(Protocol):
@@ -87,6 +91,7 @@ class Session:
             attempts=self._attempts,
             dispatcher=node.dispatcher,
             send=connection.send,
+            wait_for_reader=connection.wait_for_reader,
             on_released=self._held_changed,
         )
         self.drains = Drains(connection, self._attempts, self.offers)
@@ -110,6 +115,8 @@ class Session:
                 answer = server_messages.error(code="UNAVAILABLE", message=reason, re=message.seq)
             else:
                 answer = server_messages.error(code="INTERNAL", message="internal server error", re=message.seq)
+        if len(answer) > BULK_ANSWER_LENGTH and not isinstance(message, client_messages.Renew):
+            await self._connection.wait_for_reader()
         await self._connection.send(answer)
         if isinstance(message, client_messages.Drain):
             self.drains.worker_was_answered()

@@ -248,6 +248,7 @@ class OrbitServer(Server):
             "root_path": "",
             "scheme": "wss" if protocol.caller.scheme == "https" else "ws",
             "client": [protocol.caller.address, 0],
+            "wait_for_reader": protocol.receipts.wait_for_reader,
         }
         task = self._applications[protocol] = LOOP.create_task(self.application(scope, inbox.get, protocol.send))
         task.add_done_callback(partial(self._application_ended, protocol))

@@ -6,6 +6,7 @@
   is no compression.
 - Pings, silence and slow readers are timed by the monotonic clock.
 - `send` waits while the client does not read, and a connection with 4 MiB or 5 s of unsent data is aborted.
+- The scope's `wait_for_reader` lets an application hold back bulk data (see `read_receipts.py`).
 - Reading stops while the application has not taken the frames that arrived: 64 of them, or 2 MiB.
 """
 
@@ -20,6 +21,7 @@ from daphne.ws_protocol import WebSocketFactory, WebSocketProtocol
 from orbit_project.serving import server_limits, telemetry
 from orbit_project.serving.http import refusals
 from orbit_project.serving.http.refusals import Refusal
+from orbit_project.serving.sockets.read_receipts import ReadReceipts
 from tasks_app import limits
 from tasks_app.errors import InvalidArgument, Unavailable
 
@@ -75,6 +77,7 @@ class OrbitWebSocket(WebSocketProtocol):
         self._writable = asyncio.Event()
         self._writable.set()
         self.is_disconnected = False
+        self.receipts = ReadReceipts(self.sendPing)
 
     # -- Handshake
 
@@ -106,6 +109,7 @@ class OrbitWebSocket(WebSocketProtocol):
 
     def connectionLost(self, reason: Any = None) -> None:
         self.is_disconnected = True
+        self.receipts.stop()
         self._writable.set()
         super().connectionLost(reason)
         self.server.websockets.discard(self)
@@ -119,13 +123,14 @@ class OrbitWebSocket(WebSocketProtocol):
         """Ping, and disconnect a peer that is silent or does not read. Replaces Daphne's wall-clock checks."""
         if self.state != self.STATE_OPEN:
             return
-        if self._unsent_since is not None and now - self._unsent_since > limits.UNSENT_SECONDS_MAX:
+        is_blocked = self._unsent_since is not None and now - self._unsent_since > limits.UNSENT_SECONDS_MAX
+        if is_blocked or (self.receipts.is_stalled(now) and not self.is_reading_paused):
             self._abort("the peer has not read its data for too long")
         elif not self.is_reading_paused and now - self.last_activity_at > self.server.silence_seconds:
             self.serverClose(CLOSE_SILENT, "the peer is not responding")
         elif now - self.last_ping_at >= limits.PING_SECONDS:
             self.last_ping_at = now
-            self.sendPing()
+            self.receipts.ping()
 
     # -- Reading
 
@@ -133,6 +138,9 @@ class OrbitWebSocket(WebSocketProtocol):
         # Whole frames count, pongs included; a frame that trickles in does not.
         self.last_activity_at = time.monotonic()
         return super().onFrameEnd()
+
+    def onPong(self, payload: bytes) -> None:
+        self.receipts.on_pong(payload)
 
     def onMessage(self, payload: bytes, isBinary: bool) -> None:
         if self.application_queue is None or self.state != self.STATE_OPEN:
@@ -179,6 +187,7 @@ class OrbitWebSocket(WebSocketProtocol):
             if self._unsent_bytes > limits.UNSENT_BYTES_MAX:
                 self._abort("too much unsent data")
                 return
+        self.receipts.sent_bytes += len(data)
         self.transport.write(data)
 
     def sendCloseFrame(self, *args: Any, **kwargs: Any) -> None:

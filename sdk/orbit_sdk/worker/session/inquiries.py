@@ -52,7 +52,7 @@ class Inquiries:
 
     def frames(self, *, may_take: bool) -> list[str]:
         frames = []
-        while self._unsent and self._requests.has_room:
+        while self._unsent and self._requests.has_room_for("answer"):
             inquiry = self._unsent.popleft()
             ids = f',"task_id":"{inquiry.task["task_id"]}","inquiry_id":"{inquiry.inquiry_id}"'
             frames.append(self._requests.register(Request("answer", [inquiry]), ids + self._answers[inquiry].fields))

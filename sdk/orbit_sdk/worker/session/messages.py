@@ -4,7 +4,7 @@
 """
 
 import enum
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
@@ -20,6 +20,9 @@ from orbit_sdk.worker.session.attempts import Attempt, Phase, StepReport
 
 # Part of the server's limit on unacknowledged frames is reserved for renewals and heartbeats, which must never wait.
 _IN_FLIGHT_MAX = INBOUND_FRAMES_IN_FLIGHT_MAX - 16
+# A renewal travels behind everything that was sent before it, so bulk data waits in the worker instead. This limits the
+# size of a batch, and the unanswered bytes of each kind of request. With one limit for all, logs could starve results.
+WINDOW_BYTES = 256 * 1024
 _ENVELOPE_BYTES = 64  # {"type":"finish","seq":…,"items":[…]} around the items
 _OLD_HANDLERS_MAX, _OLD_QUEUES_MAX = 256, 64  # The limits of older nodes.
 _REPLY_TYPES = {
@@ -121,6 +124,7 @@ class Request:
     kind: str
     subjects: Sequence[Any]  # The Attempt or StepReport that each item of the reply refers to.
     sent_at: float = 0.0
+    size: int = 0  # In bytes.
 
 
 class Requests:
@@ -130,23 +134,32 @@ class Requests:
         self.frame_bytes_max = FRAME_BYTES_MAX
         self._seq = 0
         self._in_flight: dict[int, Request] = {}
+        self._bytes_in_flight: Counter[str] = Counter()  # By kind.
 
     @property
     def has_room(self) -> bool:
         """Whether another request may be sent. Renewals and heartbeats are sent regardless."""
         return len(self._in_flight) < _IN_FLIGHT_MAX
 
+    def has_room_for(self, kind: str) -> bool:
+        """Whether another request of a kind that carries bulk data may be sent."""
+        return self.has_room and self.has_bytes_left_for(kind)
+
+    def has_bytes_left_for(self, kind: str) -> bool:
+        return self._bytes_in_flight[kind] < WINDOW_BYTES
+
     @property
     def has_room_for_progress(self) -> bool:
         """Progress uses only part of the in-flight limit, because a server may delay replies to frequent renewals."""
         renewals = sum(request.kind == "renew" for request in self._in_flight.values())
-        return self.has_room and renewals < _IN_FLIGHT_MAX // 3
+        return self.has_room_for("renew") and renewals < _IN_FLIGHT_MAX // 3
 
     def acknowledge(self, kind: str, seq: int) -> Request:
         """Remove and return the request that a reply belongs to. Raises ProtocolViolation."""
         request = self._in_flight.pop(seq, None)
         if request is None:
             raise ProtocolViolation(f"a reply to the unknown request {seq!r}")
+        self._bytes_in_flight[request.kind] -= request.size
         if kind not in ("error", _REPLY_TYPES[request.kind]):
             raise ProtocolViolation(f"{kind} is not a valid reply to {request.kind}")
         return request
@@ -154,6 +167,7 @@ class Requests:
     def clear(self) -> None:
         """Discard all requests after a disconnect, because their replies will never arrive."""
         self._in_flight.clear()
+        self._bytes_in_flight.clear()
 
     def frame(
         self, kind: str, subjects: Sequence[Any] = (), items: Iterable[str] | None = None, *, sent_at: float = 0.0
@@ -168,10 +182,10 @@ class Requests:
         """Remove as many reports from `queue` as fit into one frame, and return that frame."""
         reported: list[_Reported] = []
         items: list[str] = []
-        bytes_left = self.frame_bytes_max - _ENVELOPE_BYTES
+        bytes_left = min(self.frame_bytes_max, WINDOW_BYTES) - _ENVELOPE_BYTES
         while queue and len(reported) < MESSAGE_ITEMS_MAX:
             item = item_of(queue[0])
-            size = (len(item) if item.isascii() else len(item.encode())) + 1
+            size = byte_length(item) + 1
             if size > bytes_left and reported:
                 break
             bytes_left -= size
@@ -187,7 +201,13 @@ class Requests:
         """Return the frame of a request. `fields` are its other members, each with a leading comma."""
         self._seq += 1
         self._in_flight[self._seq] = request
+        request.size = byte_length(fields)
+        self._bytes_in_flight[request.kind] += request.size
         return f'{{"type":"{request.kind}","seq":{self._seq}{fields}}}'
+
+
+def byte_length(text: str) -> int:
+    return len(text) if text.isascii() else len(text.encode())
 
 
 def finish_item(attempt: Attempt, *, with_retry_request: bool, with_wait_cause: bool) -> str:

@@ -42,7 +42,7 @@ class Offers:
     def fill_slots(self, now: float, *, node_starts_next: bool) -> None:
         """Give each free slot to an offer, and queue the messages that start them."""
         slots = self._slots
-        unsent_finishes = self._outgoing.finishes if node_starts_next else ()
+        unsent_finishes = self._outgoing.next_finishes() if node_starts_next else ()
         predecessors = (attempt for attempt in unsent_finishes if slots.can_hand_over(attempt))
         while (offer := slots.next_offer()) is not None:
             if offer.phase is Phase.STARTED_AHEAD:

@@ -1,12 +1,21 @@
 """Queues what a worker has to send, and packs it into frames."""
 
 from collections import deque
+from collections.abc import Iterator
 from functools import partial
+from itertools import islice, takewhile
 from typing import TypeVar
 
 from orbit_sdk.limits import MESSAGE_ITEMS_MAX
 from orbit_sdk.worker.session.attempts import Attempt, StepReport
-from orbit_sdk.worker.session.messages import Requests, finish_and_next_item, finish_item, log_item, release_item
+from orbit_sdk.worker.session.messages import (
+    WINDOW_BYTES,
+    Requests,
+    finish_and_next_item,
+    finish_item,
+    log_item,
+    release_item,
+)
 
 T = TypeVar("T")
 
@@ -27,6 +36,7 @@ class Outgoing:
         self.logs: dict[str, Attempt] = {}  # The attempts with unsent log lines, by id.
         self.is_drain_due = False
         self._next_logs_at = 0.0
+        self._due_logs: deque[str] = deque()  # The ids whose turn has come.
 
     def start_frames(self) -> list[str]:
         frames = []
@@ -36,7 +46,7 @@ class Outgoing:
 
     def step_frames(self, *, node_inquires: bool) -> list[str]:
         frames = []
-        while self.steps and self._requests.has_room:
+        while self.steps and self._requests.has_room_for("step"):
             frames.append(self._requests.batch("step", self.steps, lambda one: one.item(node_inquires=node_inquires)))
         return frames
 
@@ -46,9 +56,25 @@ class Outgoing:
         encode = finish_and_next_item if node_starts_next else finish_item
         item_of = partial(encode, with_retry_request=with_retry_request, with_wait_cause=with_wait_cause)
         frames = []
-        while self.finishes and self._requests.has_room:
-            frames.append(self._requests.batch("finish", self.finishes, item_of, sent_at=now))
+        ready = deque(takewhile(lambda attempt: attempt.attempt_id not in self.logs, self.finishes))
+        count = len(ready)
+        while ready and self._requests.has_room_for("finish"):
+            frames.append(self._requests.batch("finish", ready, item_of, sent_at=now))
+        for _ in range(count - len(ready)):
+            self.finishes.popleft()
         return frames
+
+    def next_finishes(self) -> Iterator[Attempt]:
+        """Yield the attempts whose `finish` does not have to wait for bulk data to cross the link."""
+        if not self._requests.has_room_for("finish"):
+            return
+        size = 0
+        for attempt in self.finishes:
+            yield attempt
+            if attempt.report is not None:
+                size += len(attempt.report.result or attempt.report.details or "")
+            if size > WINDOW_BYTES:
+                return
 
     def release_frames(self) -> list[str]:
         frames = []
@@ -64,18 +90,28 @@ class Outgoing:
 
     def log_frames(self, now: float, *, server_accepts_logs: bool) -> list[str]:
         """Send log lines once a second, and before their attempt's `finish`. They are never sent twice."""
-        if now >= self._next_logs_at:
+        if now >= self._next_logs_at and not self._due_logs:
             self._next_logs_at = now + LOG_SECONDS
-            due = list(self.logs.values())
-        elif self.logs:
-            due = [attempt for attempt in self.finishes if attempt.attempt_id in self.logs]
-        else:
-            return []
-        items = [log_item(self.logs.pop(attempt.attempt_id)) for attempt in due]
-        if not server_accepts_logs:
-            return []
-        offsets = range(0, len(items), LOGS_PER_FRAME)
-        return [self._requests.frame("log", (), items[offset : offset + LOGS_PER_FRAME]) for offset in offsets]
+            self._due_logs.extend(self.logs)
+        frames = []
+        due = self._take_due_logs()
+        while self._requests.has_bytes_left_for("log"):
+            items = [log_item(attempt) for attempt in islice(due, LOGS_PER_FRAME)]
+            if not items:
+                break
+            if server_accepts_logs:
+                frames.append(self._requests.frame("log", (), items))
+        return frames
+
+    def _take_due_logs(self) -> Iterator[Attempt]:
+        """Remove and yield the attempts whose lines are due, beginning with those that hold back a `finish`."""
+        for attempt in self.finishes:
+            if attempt.attempt_id in self.logs:
+                yield self.logs.pop(attempt.attempt_id)
+        while self._due_logs:
+            attempt_id = self._due_logs.popleft()
+            if attempt_id in self.logs:
+                yield self.logs.pop(attempt_id)
 
 
 def take_batch(queue: deque[T]) -> list[T]:

@@ -186,7 +186,7 @@ class WorkerProtocol:
             return []
         # With many short attempts, a scan on every call would add its cost to every message.
         self._next_renewal_scan_at = now + self.leases.lease_seconds / 15
-        due = deque(attempt for attempt in (*self.slots.unreported, *self._late.running) if attempt.renew_at <= now)
+        due = deque(attempt for attempt in (*self.slots.leased, *self._late.running) if attempt.renew_at <= now)
         frames = []
         while due:
             frames.append(self._renew_frame(take_batch(due), now))
@@ -477,6 +477,8 @@ class WorkerProtocol:
                 self._host.log_event("progress_refused", attempt_id=attempt.attempt_id, message=item["message"])
             if item["cancel_requested"] and attempt.phase is Phase.RUNNING:
                 self._host.cancel(attempt, "REQUESTED")
+            return
+        if attempt.phase is Phase.STARTING:  # The start may not have been committed yet. Its own reply decides.
             return
         attempt.must_stop |= not item.get("may_continue", False)
         if attempt.phase is Phase.RUNNING and attempt.attempt_id in self.slots:

@@ -58,6 +58,11 @@ class Slots:
         """The started attempts whose result the server has not acknowledged."""
         return [attempt for attempt in self if attempt.phase in (Phase.RUNNING, Phase.REPORTING)]
 
+    @property
+    def leased(self) -> list[Attempt]:
+        """The attempts to renew. A lease begins before the reply to `start`, which can wait behind bulk data."""
+        return [attempt for attempt in self if attempt.phase in (Phase.STARTING, Phase.RUNNING, Phase.REPORTING)]
+
     # -- The table of attempts
 
     def __iter__(self) -> Iterator[Attempt]:

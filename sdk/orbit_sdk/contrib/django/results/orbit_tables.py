@@ -31,6 +31,12 @@ class OrbitTables:
             names = [column[0] for column in cursor.description]
             return [dict(zip(names, row, strict=True)) for row in cursor.fetchall()]
 
+    def columns(self, table: str) -> list[str]:
+        """Unlike `information_schema`, this fails if the table is missing or may not be read."""
+        with self.connection.cursor() as cursor:
+            cursor.execute(f"SELECT * FROM {self.prefix}{table} LIMIT 0")
+            return [column[0] for column in cursor.description]
+
 
 def orbit_tables() -> AbstractContextManager[OrbitTables]:
     """Raises ConfigError and Django's database errors."""

@@ -1,6 +1,6 @@
 """Builds the tasks and attempts of the HTTP API from the rows of Orbit's tables.
 
-The documents must equal those of the server's `api/documents.py`.
+The documents must equal those of the server's `api/documents.py`. The schema may be that of an earlier release.
 """
 
 from collections import defaultdict
@@ -27,14 +27,17 @@ _IN_NAMESPACE = """(
     JOIN {orbit}orbit_application a ON a.application_id = own.application_id
     WHERE own.namespace_id = t.namespace_id AND a.name = %s AND own.name = %s
 ) = 1"""
+_TASK_COLUMNS = (
+    *("task_id", "queue_id", "handler", "handler_version", "payload_version", "payload", "priority", "state"),
+    *("revision", "attempts", "max_attempts", "losses", "available_at", "deadline_at", "attempt_timeout_ms"),
+    *("resource_key", "fairness_key", "unique_key", "created_at", "updated_at", "finished_at", "result", "error"),
+    *("cancel_requested_at", "replayed_from", "replayed_as", "superseded_by", "plan_id", "parent_task_id", "yields"),
+    *("retry_mode", "initial_backoff_ms", "max_backoff_ms", "multiplier", "policy", "is_sensitive", "erased_at"),
+    *("retry_on_request", "tags", "sequence_key", "sequence_continues"),
+)
+# It names no column of the task, so that it also works before the newer ones have been added.
 _TASK = """
-    SELECT t.task_id, t.queue_id, h.handler, h.handler_version, t.payload_version, t.payload, t.priority, t.state,
-        t.revision, t.attempts, t.max_attempts, t.losses, t.available_at, t.deadline_at, t.attempt_timeout_ms,
-        k.resource_key, t.fairness_key, t.unique_key, t.created_at, t.updated_at, t.finished_at, t.result, t.error,
-        t.cancel_requested_at, t.replayed_from, t.replayed_as, t.superseded_by, t.plan_id, t.parent_task_id, t.yields,
-        t.retry_mode, t.initial_backoff_ms, t.max_backoff_ms, t.multiplier, n.policy, t.is_sensitive, t.erased_at,
-        t.retry_on_request, t.tags, t.sequence_key,
-        CASE WHEN t.sequence_continues THEN 'continue' END AS sequence_on_failure
+    SELECT t.*, h.handler, h.handler_version, k.resource_key, n.policy
     FROM {orbit}orbit_task t
     LEFT JOIN {orbit}orbit_namespace n ON n.namespace_id = t.namespace_id
     LEFT JOIN {orbit}orbit_handler h ON h.handler_ref = t.handler_ref
@@ -103,6 +106,8 @@ class StoredTasks:
         return {row["task_id"]: row["parent_task_id"] for row in rows} or None
 
     def _matching(self, search: TagSearch, ending: str) -> list[Row]:
+        if "tags" not in self._tables.columns("orbit_task"):  # The schema is older, so no task has a tag.
+            return []
         sql, values = _WITH_TAG, [search.tag, *self._names]
         for column, wanted in ((_HANDLER, search.handlers), ("t.state", search.states)):
             if wanted:
@@ -165,7 +170,7 @@ def _attempts(rows: list[Row]) -> list[Attempt]:
 
 
 def _task_document(row: Row) -> dict[str, Any]:
-    columns = dict(row)
+    columns = {name: row.get(name) for name in _TASK_COLUMNS}
     backoff = {name: columns.pop(name) for name in ("initial_backoff_ms", "max_backoff_ms", "multiplier")}
     retry = {"mode": columns.pop("retry_mode")}
     if columns.pop("retry_on_request"):
@@ -179,6 +184,7 @@ def _task_document(row: Row) -> dict[str, Any]:
         "losses": row["losses"] or None,
         "yields": row["yields"] or None,
         "cancel_requested": True if columns.pop("cancel_requested_at") else None,
+        "sequence_on_failure": "continue" if columns.pop("sequence_continues") else None,
         "retry": retry,
     }
     if columns.pop("is_sensitive"):

@@ -384,7 +384,7 @@ def test_a_node_answers_if_the_schema_is_not_the_expected_one(site, tasks, start
     start(result.id).finish(result=1)
 
     def expect_another_column(execute, sql, *arguments):
-        return execute(sql.replace("t.yields", "t.added_later"), *arguments)
+        return execute(sql.replace("h.handler_version", "h.added_later"), *arguments)
 
     def on_connect(connection, **details):
         connection.execute_wrappers.append(expect_another_column)

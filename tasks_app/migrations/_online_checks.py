@@ -3,19 +3,25 @@
 The underscore keeps Django from loading this module as a migration.
 """
 
-from typing import Any
+import logging
+from typing import Any, Final
 
 from django.db import migrations, transaction
 from django.db.migrations.state import ProjectState
 
 from tasks_app.shared.online_indexes import LOCK_TIMEOUT_MS
 
+logger = logging.getLogger(__name__)
+
+COPIED_ROWS_MAX: Final = 10_000  # Writes wait for about a tenth of a second.
+_IS_VALIDATED: Final = "SELECT 1 FROM pg_constraint WHERE conrelid = %s::regclass AND conname = %s AND convalidated"
+
 
 class AddCheckOnline(migrations.AddConstraint):
     """Like AddConstraint, for a migration with `atomic = False`. It can be repeated after an interruption.
 
     PostgreSQL checks the existing rows without blocking writes. The other engines can only copy the table, and
-    writes to it wait meanwhile.
+    writes to it wait meanwhile. There, a large table stays without the constraint, so no code may rely on it.
     """
 
     model_attribute = "model_name_lower"  # It changes one table, so `migrate` need not render the other models.
@@ -25,21 +31,30 @@ class AddCheckOnline(migrations.AddConstraint):
     ) -> None:
         model, connection = to_state.apps.get_model(app_label, self.model_name), schema_editor.connection
         table, name = model._meta.db_table, self.constraint.name
-        with connection.cursor() as cursor:
-            exists = name in connection.introspection.get_constraints(cursor, table)
-        if not exists:
-            self._add(model, schema_editor)
         if connection.vendor == "postgresql":
-            schema_editor.execute(f"ALTER TABLE {table} VALIDATE CONSTRAINT {name}")
-
-    def _add(self, model: Any, schema_editor: Any) -> None:
-        connection = schema_editor.connection
-        if connection.vendor == "postgresql":
-            with transaction.atomic(connection.alias):  # Queries wait behind the request for the lock, so it gives way.
-                schema_editor.execute(f"SET LOCAL lock_timeout = {LOCK_TIMEOUT_MS}")
-                schema_editor.execute(f"{self.constraint.create_sql(model, schema_editor)} NOT VALID", None)
+            self._add_and_validate(model, schema_editor)
+        elif self._exists(model, connection):
+            return
+        elif model._base_manager.using(connection.alias).order_by()[COPIED_ROWS_MAX:].exists():
+            logger.warning("%s stays without the constraint %s, because adding it would block writes", table, name)
         elif connection.vendor == "sqlite":
             with transaction.atomic(connection.alias):
                 schema_editor.add_constraint(model, self.constraint)
         else:
             schema_editor.add_constraint(model, self.constraint)
+
+    def _add_and_validate(self, model: Any, schema_editor: Any) -> None:
+        connection, table, name = schema_editor.connection, model._meta.db_table, self.constraint.name
+        if not self._exists(model, connection):
+            with transaction.atomic(connection.alias):  # Queries wait behind the request for the lock, so it gives way.
+                schema_editor.execute(f"SET LOCAL lock_timeout = {LOCK_TIMEOUT_MS}")
+                schema_editor.execute(f"{self.constraint.create_sql(model, schema_editor)} NOT VALID", None)
+        with connection.cursor() as cursor:
+            cursor.execute(_IS_VALIDATED, [table, name])
+            is_validated = cursor.fetchone() is not None
+        if not is_validated:  # Otherwise a retry would wait for any VACUUM of the table.
+            schema_editor.execute(f"ALTER TABLE {table} VALIDATE CONSTRAINT {name}")
+
+    def _exists(self, model: Any, connection: Any) -> bool:
+        with connection.cursor() as cursor:
+            return self.constraint.name in connection.introspection.get_constraints(cursor, model._meta.db_table)

@@ -5,7 +5,9 @@ from django.db import IntegrityError, connection
 from django.db.migrations.loader import MigrationLoader
 from django.test.utils import CaptureQueriesContext
 
+from tasks_app.migrations import _online_checks
 from tasks_app.models import SequencePlace, TaskTag
+from tests.support import engine
 from tests.support.domain.valid_rows import insert
 from tests.tasks_app import factories as f
 
@@ -48,3 +50,20 @@ def test_rows_are_checked_apart_from_the_statement_that_blocks_writes():
     with connection.cursor() as cursor:
         cursor.execute("SELECT conname FROM pg_constraint WHERE NOT convalidated")
         assert cursor.fetchall() == []
+
+
+@pytest.mark.skipif(engine.chosen_engine() == engine.POSTGRESQL, reason="PostgreSQL copies no table")
+def test_a_large_table_is_not_copied(monkeypatch, caplog):
+    migrate(backwards=True)
+    f.submit(f.make_tenant(), tags=("mailing", "orders"))
+
+    with monkeypatch.context() as patches, CaptureQueriesContext(connection) as queries:
+        patches.setattr(_online_checks, "COPIED_ROWS_MAX", 1)
+        migrate()
+
+    changes = [query["sql"] for query in queries if query["sql"].startswith(("ALTER", "CREATE", "DROP"))]
+    assert any("orbit_sequence_place" in sql for sql in changes)
+    assert not any("orbit_task_tag" in sql for sql in changes)
+    assert "orbit_task_tag stays without the constraint task_tag_not_empty" in caplog.text
+    migrate(backwards=True)
+    migrate()

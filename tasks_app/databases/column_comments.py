@@ -4,18 +4,28 @@ Use it instead of the `AlterField` that `makemigrations` writes for a new `db_co
 operation restates the whole column, which can copy the table. On SQLite, it can rebuild the table.
 """
 
-from collections.abc import Mapping
+import logging
+from collections.abc import Mapping, Sequence
+from typing import Any
 
+from django.db import OperationalError, transaction
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
+from django.db.models import Field
+
+from tasks_app.databases.error_codes import ROLLED_BACK_CODES
+from tasks_app.databases.transactions import error_code
+
+logger = logging.getLogger(__name__)
 
 
 class AlterColumnComments(Operation):
     """Sets the `db_comment` of fields. `comments` maps lowercase model names to field names and their comments.
 
     Only PostgreSQL can change a comment by itself, so only its tables get the new text. MySQL and MariaDB keep the
-    comment that a column was created with, and SQLite stores none.
+    comment that a column was created with, and SQLite stores none. Nothing depends on a comment, so a table that
+    VACUUM or an index build has locked keeps its comments too, instead of holding up the upgrade.
     """
 
     def __init__(self, comments: Mapping[str, Mapping[str, str]]) -> None:
@@ -35,13 +45,16 @@ class AlterColumnComments(Operation):
         features = schema_editor.connection.features
         if not features.supports_comments or features.supports_comments_inline:
             return
-        quote = schema_editor.quote_name
         for model_name, comments in self.comments.items():
             options = to_state.apps.get_model(app_label, model_name)._meta
-            for field in options.local_fields:
-                if field.name in comments:
-                    column = f"{quote(options.db_table)}.{quote(field.column)}"
-                    schema_editor.execute(f"COMMENT ON COLUMN {column} IS %s", [field.db_comment])
+            fields = [field for field in options.local_fields if field.name in comments]
+            try:
+                with transaction.atomic(schema_editor.connection.alias):
+                    _set_comments(schema_editor, options.db_table, fields)
+            except OperationalError as error:
+                if error_code(error) not in ROLLED_BACK_CODES:
+                    raise
+                logger.warning("%s is busy, so its columns keep their earlier comments", options.db_table)
 
     def database_backwards(
         self, app_label: str, schema_editor: BaseDatabaseSchemaEditor, from_state: ProjectState, to_state: ProjectState
@@ -51,3 +64,9 @@ class AlterColumnComments(Operation):
 
     def describe(self) -> str:
         return "Alter column comments"
+
+
+def _set_comments(schema_editor: BaseDatabaseSchemaEditor, table: str, fields: "Sequence[Field[Any, Any]]") -> None:
+    for field in fields:
+        column = f"{schema_editor.quote_name(table)}.{schema_editor.quote_name(str(field.column))}"
+        schema_editor.execute(f"COMMENT ON COLUMN {column} IS %s", [field.db_comment])

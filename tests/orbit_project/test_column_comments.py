@@ -32,7 +32,8 @@ def test_rewording_comments_copies_no_table_and_blocks_no_writes(key: tuple[str,
         statements = [query["sql"] for query in queries]
 
         if connection.vendor == "postgresql":
-            assert {sql.partition(' "')[0] for sql in statements} == {"COMMENT ON COLUMN"}
+            kinds = {sql.partition(' "')[0] for sql in statements}
+            assert kinds == {"SAVEPOINT", "COMMENT ON COLUMN", "RELEASE SAVEPOINT"}
             with connection.cursor() as cursor:
                 cursor.execute(STRONGER_LOCKS)
                 assert cursor.fetchall() == []

@@ -1,16 +1,16 @@
 """Django's `migrate`, made safe to run from many nodes at once and with timeouts that allow for large tables."""
 
-import time
+import signal
 from collections.abc import Sequence
 from contextlib import nullcontext
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError
 from django.core.management.commands.migrate import Command as DjangoMigrate
-from django.db import OperationalError, connections
+from django.db import DEFAULT_DB_ALIAS, OperationalError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import Migration
 from django.db.models.signals import pre_migrate
@@ -18,17 +18,27 @@ from django.db.models.signals import pre_migrate
 from tasks_app.databases.assertions import require_supported_database
 from tasks_app.databases.backend import backend_of
 from tasks_app.databases.error_codes import ROLLED_BACK_CODES
-from tasks_app.databases.migration_lock import MigrationLockTimeout, lock_tries
+from tasks_app.databases.migration_lock import MigrationLockTimeout
 from tasks_app.databases.migration_records import record_atomically
 from tasks_app.databases.migration_rendering import limit_rendering
 from tasks_app.databases.mysql.storage_engines import convert_to_innodb, tables_without_innodb
 from tasks_app.databases.transactions import error_code
+from tasks_app.runtime.first_start import count_missing_migrations
 from tasks_app.shared.migration_waits import WaitReporter
 
-RETRY_PAUSE_SECONDS: Final = 3.0  # lets the queries run that waited behind a schema change
+
+class _NothingToMigrate(Exception):
+    """Another process has the migration lock, and this release does not need it."""
 
 
 class Command(DjangoMigrate):
+    def run_from_argv(self, argv: list[str]) -> None:
+        """Lets Ctrl-C end the process at once on MariaDB and MySQL, whose driver would first finish its statement."""
+        is_interruptible = signal.getsignal(signal.SIGINT) is signal.default_int_handler
+        if is_interruptible and not connections[DEFAULT_DB_ALIAS].features.can_rollback_ddl:
+            signal.signal(signal.SIGINT, signal.SIG_DFL)
+        super().run_from_argv(argv)
+
     def execute(self, *args: Any, **options: Any) -> str | None:
         """Checks the database first, because Django's system checks use it and new tables inherit its character set."""
         try:
@@ -40,37 +50,56 @@ class Command(DjangoMigrate):
     def handle(self, *args: Any, **options: Any) -> None:
         connection = connections[options["database"]]
         connection.close()  # the system checks opened it with a node's timeouts
-        print_waiting = partial(
-            self.stderr.write, "another process is migrating this database; waiting for it to finish"
-        )
-        # Taking the lock creates its table or file. Django applies `--prune` even with `--plan` or `--check`.
-        is_read_only = (options["plan"] or options["check_unapplied"]) and not options["prune"]
-        lock = nullcontext() if is_read_only else backend_of(connection).upkeep.migration_lock(print_waiting)
         pre_migrate.connect(prepare_plan, sender=apps.get_app_config("tasks_app"))  # Every app sends the same plan.
-        reporting_waits = connection.execute_wrapper(WaitReporter(self.stderr.write))
+        waits = WaitReporter(self.stderr.write)
         try:
-            with backend_of(connection).long_statements(), lock, reporting_waits:
-                self._convert_tables(connection, options)
-                self._migrate(connection, options)
+            with backend_of(connection).long_statements(), connection.execute_wrapper(waits):
+                self._migrate_when_tables_are_free(connection, waits, options)
         except MigrationLockTimeout:
             raise CommandError("timed out waiting for another process to finish migrating this database") from None
+        except _NothingToMigrate:
+            if options["verbosity"] >= 1:
+                self.stdout.write("No migrations to apply.")
         for warning in backend_of(connection).upkeep.warnings():
             self.stderr.write(f"warning: {warning}")
 
-    def _migrate(self, connection: BaseDatabaseWrapper, options: dict[str, Any]) -> None:
-        """Retries a migration that was rolled back because it could not lock a table."""
-        print_waiting = partial(self.stderr.write, "a table is in use by a long transaction; retrying until it is free")
-        try:
-            for _ in lock_tries(print_waiting):
-                try:
-                    super().handle(**options)
-                    return
-                except OperationalError as error:
-                    if not (connection.features.can_rollback_ddl and error_code(error) in ROLLED_BACK_CODES):
-                        raise
-                time.sleep(RETRY_PAUSE_SECONDS)
-        except MigrationLockTimeout:
-            raise CommandError("timed out waiting for a table; end the transaction that uses it") from None
+    def _migrate_when_tables_are_free(
+        self, connection: BaseDatabaseWrapper, waits: WaitReporter, options: dict[str, Any]
+    ) -> None:
+        """Retries a migration that could not lock a table.
+
+        The migration lock is free between tries, because 1.9.0 and earlier releases need it to start.
+        """
+        while not self._try_to_migrate(connection, waits, options):
+            waits.say("a table is in use by a long transaction; retrying until it is free")
+            self.before_pause()
+            waits.pause(connection)
+
+    def before_pause(self) -> None:
+        """A hook for subclasses: a migration has given way, and will be tried again."""
+
+    def _try_to_migrate(self, connection: BaseDatabaseWrapper, waits: WaitReporter, options: dict[str, Any]) -> bool:
+        """Returns False if a migration met another transaction. It was then rolled back, or can be repeated."""
+        # Taking the lock creates its table or file. Django applies `--prune` even with `--plan` or `--check`.
+        is_read_only = (options["plan"] or options["check_unapplied"]) and not options["prune"]
+        on_busy = partial(self._wait_only_if_needed, connection, waits, options)
+        with nullcontext() if is_read_only else backend_of(connection).upkeep.migration_lock(on_busy):
+            try:
+                self._convert_tables(connection, options)
+                super().handle(**options)
+            except OperationalError as error:
+                if error_code(error) not in ROLLED_BACK_CODES:
+                    raise
+                return False
+        return True
+
+    def _wait_only_if_needed(
+        self, connection: BaseDatabaseWrapper, waits: WaitReporter, options: dict[str, Any]
+    ) -> None:
+        """The holder of the lock may be a later release, whose migration takes hours."""
+        if not (options["app_label"] or count_missing_migrations() or tables_without_innodb(connection)):
+            raise _NothingToMigrate
+        waits.say("another process is migrating this database; waiting for it to finish")
 
     def _convert_tables(self, connection: BaseDatabaseWrapper, options: dict[str, Any]) -> None:
         tables = tables_without_innodb(connection)

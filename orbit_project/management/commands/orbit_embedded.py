@@ -309,6 +309,9 @@ class UninterruptedMigrate(Migrate):
             if self._applied == self._total:
                 self._parent.report_progress(f"migrated {self._total}")
 
+    def before_pause(self) -> None:
+        self._allow_exit()
+
     def _allow_exit(self) -> None:
         if self._is_applying:
             self._is_applying = False

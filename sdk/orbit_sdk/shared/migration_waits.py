@@ -1,4 +1,4 @@
-"""Says which transactions a schema change is waiting for."""
+"""Says what a schema change is waiting for, and paces its retries."""
 
 import re
 import threading
@@ -7,44 +7,69 @@ from collections.abc import Callable
 from contextlib import closing
 from typing import Any
 
+from .mysql_schema_changes import change_table, changed_table, describe_blockers
+
 POLL_SECONDS = 1.0  # shorter than the lock timeout of a migration
 REPEAT_SECONDS = 30.0
-_SCHEMA_CHANGE = re.compile(r"(ALTER|CREATE|DROP)\s")
+RETRY_PAUSE_SECONDS = 3  # lets the queries run that waited behind a schema change
+_SCHEMA_CHANGE = re.compile(r"(ALTER|COMMENT|CREATE|DROP)\s")
 
 # Behind a pooler, the process of the migration is unknown, so it is recognized by the kind of lock that it wants.
 # The text of the other query is left out, because it can contain the project's data.
 _POSTGRESQL = """
-    SELECT DISTINCT other.pid, other.usename, other.application_name, date_trunc('second', other.xact_start)::text
+    SELECT DISTINCT other.pid, other.usename, other.application_name, date_trunc('second', other.xact_start)::text,
+        CASE WHEN other.pid IN (SELECT pid FROM pg_stat_progress_vacuum) THEN wanted.relation::regclass::text END
     FROM pg_locks wanted
     JOIN pg_stat_activity own ON own.pid = wanted.pid AND own.datname = current_database()
     JOIN pg_stat_activity other ON other.pid = ANY (pg_blocking_pids(wanted.pid))
     WHERE NOT wanted.granted AND wanted.locktype IN ('relation', 'virtualxid')
     AND wanted.mode NOT IN ('AccessShareLock', 'RowShareLock', 'RowExclusiveLock')
 """
-_MYSQL = """
-    SELECT id FROM information_schema.processlist
-    WHERE db = DATABASE() AND state = 'Waiting for table metadata lock' AND info REGEXP '^(ALTER|CREATE|DROP) '
-"""
 
 
 class WaitReporter:
-    """A Django execute wrapper that watches the schema changes whose SQL contains `containing`."""
+    """A Django execute wrapper for schema changes. On MariaDB and MySQL, it also keeps their lock waits short.
 
-    def __init__(self, report: Callable[[str], object], *, containing: str = "") -> None:
+    PostgreSQL shows a blocker only during the wait, so a thread watches. For the others, `pause` reports it.
+    """
+
+    def __init__(self, report: Callable[[str], object]) -> None:
         self._report = report
-        self._containing = containing
         self._quiet_until: dict[str, float] = {}
+        self._unchanged_table: str | None = None  # of the last statement, if that has failed
 
     def __call__(self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
         connection = context["connection"]
-        is_watched = isinstance(sql, str) and _SCHEMA_CHANGE.match(sql) and self._containing in sql
-        if not is_watched or connection.vendor not in ("postgresql", "mysql"):
+
+        def run() -> Any:
             return execute(sql, params, many, context)
+
+        if not isinstance(sql, str):
+            return run()
+        if connection.vendor == "postgresql" and _SCHEMA_CHANGE.match(sql):
+            return self._run_watched(connection, run)
+        if connection.vendor == "mysql" and (table := changed_table(sql)):
+            self._unchanged_table = table
+            with connection.wrap_database_errors:
+                result = change_table(context["cursor"].cursor, sql, run)
+            self._unchanged_table = None
+            return result
+        return run()
+
+    def pause(self, connection: Any) -> None:
+        """Waits before the next try of a change that did not get its lock."""
+        time.sleep(RETRY_PAUSE_SECONDS)
+        if self._unchanged_table is not None:
+            cause = describe_blockers(connection, self._unchanged_table, open_seconds=RETRY_PAUSE_SECONDS)
+            self.say(f"Orbit's migration is waiting for {cause}")
+            self._unchanged_table = None
+
+    def _run_watched(self, connection: Any, run: Callable[[], Any]) -> Any:
         ended = threading.Event()
         watcher = threading.Thread(target=self._watch, args=(connection, ended), name="orbit-migration", daemon=True)
         watcher.start()
         try:
-            return execute(sql, params, many, context)
+            return run()
         finally:
             ended.set()
             watcher.join(POLL_SECONDS)  # In a full pool, it may be waiting for the migration's own connection.
@@ -55,28 +80,22 @@ class WaitReporter:
         try:
             with closing(connection.copy()) as observer, observer.cursor() as cursor:
                 while not ended.is_set():
-                    for cause in _causes(cursor, connection.vendor):
-                        self._say(f"Orbit's migration is waiting for {cause}")
+                    cursor.execute(_POSTGRESQL)
+                    for row in cursor.fetchall():
+                        self.say(f"Orbit's migration is waiting for {_blocker(*row)}")
                     ended.wait(POLL_SECONDS)
         except Exception as error:  # The migration does not depend on this, and Django's errors cannot be imported.
-            self._say(f"Orbit's migration is still running, and cannot check whether it is blocked: {error}")
+            self.say(f"Orbit's migration is still running, and cannot check whether it is blocked: {error}")
 
-    def _say(self, line: str) -> None:
+    def say(self, line: str) -> None:
+        """Reports the line, unless it was reported recently."""
         if time.monotonic() >= self._quiet_until.get(line, 0.0):
             self._quiet_until[line] = time.monotonic() + REPEAT_SECONDS
             self._report(line)
 
 
-def _causes(cursor: Any, vendor: str) -> list[str]:
-    if vendor == "mysql":  # It shows the holders of locks only to privileged users.
-        cursor.execute(_MYSQL)
-        cause = "a transaction that has used its table; information_schema.innodb_trx lists the open transactions"
-        return [cause] if cursor.fetchall() else []
-    cursor.execute(_POSTGRESQL)
-    return [_transaction(*row) for row in cursor.fetchall()]
-
-
-def _transaction(pid: int, user: str | None, application: str | None, started_at: str | None) -> str:
+def _blocker(pid: int, user: str | None, application: str | None, started_at: str | None, vacuumed: str | None) -> str:
     facts = {"user": user, "application": application, "open since": started_at}
     known = "".join(f", {name} {value}" for name, value in facts.items() if value)
-    return f"the transaction of PostgreSQL process {pid}{known}"
+    work = f"the VACUUM of {vacuumed} in" if vacuumed else "the transaction of"
+    return f"{work} PostgreSQL process {pid}{known}"

@@ -6,8 +6,10 @@ from unittest.mock import Mock
 
 import pytest
 from django.apps import apps
-from django.db import IntegrityError, connection
+from django.db import IntegrityError, connection, connections
+from django.db.models.signals import pre_migrate
 
+from orbit_sdk.contrib.django.migrations import _waits
 from tasks_app.domain.reports import statistics
 from tasks_app.domain.tasks import reads
 from tasks_app.models import ActorKind, AuditEntry
@@ -147,8 +149,11 @@ def test_dropping_the_constraint_gives_way_to_a_transaction_and_tries_again(used
         other.set_autocommit(False)
         other.cursor().execute(f"SELECT FROM {OF_OUTBOX.ENTRIES}")
         clock = Mock(monotonic=lambda: 0, sleep=Mock(side_effect=lambda _: other.rollback()))
-        monkeypatch.setattr(OF_OUTBOX, "time", clock)
-        monkeypatch.setattr(OF_OUTBOX, "LOCK_TIMEOUT_MS", 10)
+        monkeypatch.setattr("orbit_sdk.shared.migration_waits.time", clock)
+        monkeypatch.setattr(_waits, "LOCK_TIMEOUT_MS", 10)
+        monkeypatch.setattr(connections["default"], "execute_wrappers", [])
+        app = apps.get_app_config("orbit_outbox")
+        pre_migrate.send(app, app_config=app, using="default", plan=[], verbosity=0)
 
         OF_OUTBOX.alter_entries(connection, f"DROP CONSTRAINT IF EXISTS {OF_OUTBOX.DIGEST_CONSTRAINT}")
 

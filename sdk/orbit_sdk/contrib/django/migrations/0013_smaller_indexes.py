@@ -3,10 +3,8 @@
 The models do not show this, because MySQL has no partial indexes. See docs/internals/decisions/index-size.md.
 """
 
-import time
-
 from django.apps.registry import Apps
-from django.db import OperationalError, migrations, router, transaction
+from django.db import migrations, router
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 
@@ -32,11 +30,6 @@ FOR_LIKE = [
     ("orbit_outbox_completionrecord", "key", "acd12353"),
 ]
 DIGEST_CONSTRAINT = f"{ENTRIES}_key_digest_key"
-
-LOCK_TIMEOUT_MS = 1_500  # Autovacuum gives way after a second.
-LOCK_NOT_AVAILABLE = "55P03"
-RETRY_PAUSE_SECONDS = 3.0
-WAIT_SECONDS_MAX = 1_800.0
 
 
 def shrink(apps: Apps, schema_editor: BaseDatabaseSchemaEditor) -> None:
@@ -79,19 +72,9 @@ def postgresql_tables(apps: Apps, connection: BaseDatabaseWrapper) -> dict[str, 
 
 
 def alter_entries(connection: BaseDatabaseWrapper, change: str) -> None:
-    """Make a change that reads no rows. Queries wait behind its request for the lock, so it keeps giving way."""
-    deadline = time.monotonic() + WAIT_SECONDS_MAX
-    while True:
-        try:
-            with transaction.atomic(connection.alias), connection.cursor() as cursor:
-                cursor.execute(f"SET LOCAL lock_timeout = {LOCK_TIMEOUT_MS}")
-                cursor.execute(f"ALTER TABLE {ENTRIES} {change}")
-            return
-        except OperationalError as error:
-            state = getattr(error.__cause__, "sqlstate", None) or getattr(error.__cause__, "pgcode", None)
-            if state != LOCK_NOT_AVAILABLE or time.monotonic() > deadline:
-                raise
-        time.sleep(RETRY_PAUSE_SECONDS)
+    """Make a change that reads no rows. `_waits` makes it give way to queries."""
+    with connection.cursor() as cursor:
+        cursor.execute(f"ALTER TABLE {ENTRIES} {change}")
 
 
 class Migration(migrations.Migration):

@@ -9,8 +9,9 @@ from uuid import UUID
 import pytest
 from kombu.utils import json as kombu_json
 
+from tasks_app.admin import paging, search
 from tasks_app.admin.argument_search import TERM_CHARACTERS_MAX
-from tasks_app.models import AuditEntry
+from tasks_app.models import AuditEntry, Task
 from tests.admin.world import TASKS, World, text
 from tests.support.admin.bulk import confirmation
 from tests.support.admin.lists import csv_rows, found
@@ -33,7 +34,7 @@ def test_only_whole_arguments_match(world: World, operator):
         "string": call(order_id="22"),
         "user": call(user_id=22),
         "object": '{\n "order_id" : 22\n}',
-        "22-similar": call(122, 220, -22, 22.5, "a,22,b", order_id=122),
+        "similar": call(122, 220, -22, 22.5, "a,22,b", order_id=122),
         "nested": call([1, 22, 3], {"order_id": 22}, a={"order_id": 22, "args": [22]}),
         "typed": call(UUID(int=10), "张伟 (a+b)", paid=True, on={"$orbit.typed": "2026-01-02"}),
         "decimal": '{"args":[19.90E-0],"kwargs":{}}',
@@ -86,3 +87,39 @@ def test_an_empty_search_by_name_offers_the_value_alone(world: World, operator, 
 
     (address,) = re.findall(f'href="([^"]+)">Search for “{html.escape(str(value))}”', page)
     assert "made=1h" in address and found(operator, html.unescape(address)) == [positional]
+
+
+@pytest.mark.parametrize("term", ["429", "status=429"])
+@pytest.mark.parametrize("inline_max", [search.INLINE_MAX, 0], ids=["few keys", "many keys"])
+def test_a_term_that_looks_like_an_argument_also_finds_errors_and_keys(
+    world: World, operator, monkeypatch, term, inline_max
+):
+    monkeypatch.setattr(search, "INLINE_MAX", inline_max)
+    with_argument = submit(world.tenant, key="a", payload=call(status=429))
+    with_key = submit(world.tenant, key=f"{term}-report")
+    with_error, _other = submit(world.tenant, key="b"), submit(world.tenant, key="c", payload=call(status=4290))
+    Task.objects.filter(pk=with_error).update(error='{"message":"HTTP status=429"}', error_code="HTTP")
+    query = f"?{urlencode({'q': term})}"
+
+    expected = {with_argument, with_key, with_error}
+    assert set(found(operator, query)) == {row["task_id"] for row in csv_rows(operator, query)} == expected
+    assert found(operator, f"{query}&_by=argument") == [with_argument]
+    assert found(operator, f"{query}&_by=prefix") == [with_key]
+
+
+def test_a_number_finds_a_key_without_the_permission_to_read_arguments(world: World, viewer):
+    with_key = submit(world.tenant, key="20270104-report")
+
+    assert found(viewer, "?q=20270104") == [with_key]
+
+
+def test_a_number_finds_keys_beyond_the_scanned_rows_at_once(world: World, operator, monkeypatch):
+    monkeypatch.setattr(paging, "SCANNED_ROWS_MAX", 2)
+    with_key = submit(world.tenant, key="20270104-report")
+    for number in range(3):
+        submit(world.tenant, key=f"later-{number}")
+
+    page = operator.get(TASKS, {"q": "20270104"}).content.decode()
+
+    (address,) = re.findall('href="([^"]+)">Show only the tasks whose key starts with “20270104”', page)
+    assert found(operator, html.unescape(address)) == [with_key]

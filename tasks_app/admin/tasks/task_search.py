@@ -32,6 +32,7 @@ from tasks_app.models.records import Operation
 ERROR_MODE: Final = "error"
 JSON_MODE: Final = "json"
 _ARGUMENT_MODE: Final = "argument"
+_PREFIX_MODE: Final = "prefix"
 _TEXT_MODE: Final = "text"
 CONTENT_MODES: Final = (ERROR_MODE, JSON_MODE, _ARGUMENT_MODE, _TEXT_MODE)  # their terms quote payloads or errors
 _TIME_FILTERS: Final = (filters.CreatedFilter, CreatedFromFilter, CreatedBeforeFilter)
@@ -47,9 +48,9 @@ def search_modes(request: HttpRequest) -> list[SearchMode]:
         SearchMode("exact", _("ID, key or tag"), _by_id_or_key),
         SearchMode("handler", _("Handler"), _by_handler),
         *([SearchMode(_ARGUMENT_MODE, _("Argument"), _by_argument)] if may_read else []),
-        SearchMode("prefix", _("Key prefix"), _by_key_prefix),
+        SearchMode(_PREFIX_MODE, _("Key prefix"), _by_key_prefix),
         *([SearchMode(JSON_MODE, "JSON", _by_json)] if may_read else []),
-        *([SearchMode(_TEXT_MODE, _("Argument or error"), _by_argument_or_error)] if may_read else []),
+        *([SearchMode(_TEXT_MODE, _("Argument, key or error"), _by_argument_key_or_error)] if may_read else []),
         SearchMode(ERROR_MODE, _("Error") if may_read else _("Error code"), _by_error),
     ]
 
@@ -68,10 +69,18 @@ def empty_search_notes(request: HttpRequest, listing: KeysetChangeList) -> list[
         limit = gettext("It looked for a whole argument in the first %(count)s characters of each payload.")
         notes.append(limit % {"count": f"{argument_search.PAYLOAD_CHARACTERS_MAX:,}"})
         if value := argument_search.value_of_named(listing.query.strip()):
-            address = listing.get_query_string({"q": value, SEARCH_MODE: _ARGUMENT_MODE, AFTER: None, BEFORE: None})
             offer = gettext("Search for “%(value)s” to include positional arguments.") % {"value": value}
-            notes.insert(0, format_html('<a class="orbit-link" href="{}">{}</a><br>', address, offer))
+            notes.insert(0, _search_link(listing, offer, value, _ARGUMENT_MODE))
+    term = listing.query.strip()
+    if scan.search_mode == _TEXT_MODE and listing.scanned_rows and _records_with_prefix(request, term).exists():
+        offer = gettext("Show only the tasks whose key starts with “%(value)s”.") % {"value": term}
+        notes.insert(0, _search_link(listing, offer, term, _PREFIX_MODE))
     return [*notes, gettext("To find all tasks of one order or user, give them a tag such as “order:22”.")]
+
+
+def _search_link(listing: KeysetChangeList, text: str, term: str, mode: str) -> str:
+    address = listing.get_query_string({"q": term, SEARCH_MODE: mode, AFTER: None, BEFORE: None})
+    return format_html('<a class="orbit-link" href="{}">{}</a><br>', address, text)
 
 
 def _by_id_or_key(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
@@ -97,7 +106,7 @@ def _by_handler(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match 
 
 
 def _by_argument(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
-    if request.GET.get(SEARCH_MODE) != _ARGUMENT_MODE and not argument_search.looks_like_argument(term):
+    if request.GET.get(SEARCH_MODE) != _ARGUMENT_MODE:
         return None
     if len(term) > argument_search.TERM_CHARACTERS_MAX:
         message = gettext("To search by argument, enter at most %(count)s characters.")
@@ -105,19 +114,35 @@ def _by_argument(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match
     return Match(argument_search.has_argument(term))
 
 
-def _by_argument_or_error(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
-    """Matches an argument or an error in one scan, because no index can tell which of them a text is."""
+def _by_argument_key_or_error(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
+    """Matches an argument, a key's prefix or an error in one scan, because a term such as `429` can be any of them."""
     if len(term) > argument_search.TERM_CHARACTERS_MAX:
         return None
-    return Match(argument_search.has_argument(term) | _by_error(request, rows, term).condition)
+    in_content = argument_search.has_argument(term) | _by_error(request, rows, term).condition
+    by_key = _match_key_prefix(request, rows, term)
+    if by_key is None:
+        return Match(in_content)
+    keys_in_range = by_key.in_range
+    if keys_in_range is None:
+        return Match(in_content | by_key.condition)
+
+    def in_range(lowest: str | None, highest: str | None) -> Q:
+        return in_content | keys_in_range(lowest, highest)
+
+    return Match(in_range(None, None), in_range=in_range)
 
 
 def _by_key_prefix(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
-    if not term.isascii():
+    """Matches a key's prefix, unless that would hide the arguments and errors that a later mode finds too."""
+    is_chosen = request.GET.get(SEARCH_MODE) == _PREFIX_MODE
+    may_be_argument = argument_search.looks_like_argument(term) and len(term) <= argument_search.TERM_CHARACTERS_MAX
+    if may_be_argument and _may_read_errors(request) and not is_chosen:
         return None
-    records = _records(request).filter(
-        operation=Operation.TASK_SUBMIT, idempotency_key__gte=term, idempotency_key__lt=term + _AFTER_EVERY_KEY
-    )
+    return _match_key_prefix(request, rows, term)
+
+
+def _match_key_prefix(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
+    records = _records_with_prefix(request, term)
     task_ids = few_values(records, "task_id")
     if task_ids is not None:
         return Match(Q(pk__in=task_ids), is_indexed=True) if task_ids else None
@@ -165,3 +190,11 @@ def _may_read_errors(request: HttpRequest) -> bool:
 
 def _records(request: HttpRequest) -> QuerySet[IdempotencyRecord]:
     return IdempotencyRecord.objects.filter(namespace_id__in=namespace_ids(request))
+
+
+def _records_with_prefix(request: HttpRequest, term: str) -> QuerySet[IdempotencyRecord]:
+    if not term.isascii():
+        return IdempotencyRecord.objects.none()
+    return _records(request).filter(
+        operation=Operation.TASK_SUBMIT, idempotency_key__gte=term, idempotency_key__lt=term + _AFTER_EVERY_KEY
+    )

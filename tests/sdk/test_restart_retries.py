@@ -1,12 +1,15 @@
 """Which requests a client repeats when a restart interrupts them."""
 
 import asyncio
+import time
+from contextlib import suppress
 
 import pytest
 
-from orbit_sdk import App, AsyncOrbitClient, OrbitClient, Unavailable
+from orbit_sdk import App, AsyncOrbitClient, NotFound, OrbitClient, Unavailable
 from orbit_sdk.app.handles import FoundHandle
 from orbit_sdk.cli.root import run
+from orbit_sdk.client import restarts, slot_waits
 from tests.sdk.fake_api import TASK, failure, success, task_object
 
 INTERRUPTIONS = {
@@ -66,3 +69,60 @@ def test_a_request_whose_repeat_would_have_another_result_is_sent_once(api, clie
             request()
 
     assert len(api.seen) == 2
+
+
+def requests_of_a_failed_read(api):
+    """Read with a new client, as a view may, and return the number of requests that it sent."""
+    api.seen.clear()
+    with OrbitClient(api.url, "token", timeout=1) as client, pytest.raises(Unavailable):
+        client.get_task(TASK)
+    return len(api.seen)
+
+
+@pytest.mark.parametrize("answer", [success({"task": task_object()}), failure(404, "NOT_FOUND")], ids=["200", "404"])
+def test_after_failed_retries_requests_fail_at_once_until_the_server_answers(api, client, answer):
+    api.always = lambda seen: failure(503, "UNAVAILABLE")
+    assert requests_of_a_failed_read(api) > 1
+
+    assert requests_of_a_failed_read(api) == 1
+
+    api.always = lambda seen: answer
+    with suppress(NotFound):
+        client.get_task(TASK)
+    api.always = lambda seen: failure(503, "UNAVAILABLE")
+    assert requests_of_a_failed_read(api) > 1
+
+
+def test_the_async_client_shares_an_outage_with_the_blocking_one(api):
+    async def read():
+        async with AsyncOrbitClient(api.url, "token", timeout=1) as client:
+            return await client.get_task(TASK)
+
+    api.always = lambda seen: failure(503, "UNAVAILABLE")
+    requests_of_a_failed_read(api)
+    api.seen.clear()
+    with pytest.raises(Unavailable):
+        asyncio.run(read())
+    assert len(api.seen) == 1
+
+    api.always = lambda seen: success({"task": task_object()})
+    asyncio.run(read())
+    api.always = lambda seen: failure(503, "UNAVAILABLE")
+    assert requests_of_a_failed_read(api) > 1
+
+
+def test_a_task_retries_during_a_known_outage(api, monkeypatch):
+    api.always = lambda seen: failure(503, "UNAVAILABLE")
+    requests_of_a_failed_read(api)
+    monkeypatch.setattr(slot_waits, "is_in_task", lambda: True)
+
+    assert requests_of_a_failed_read(api) > 1
+
+
+def test_an_outage_that_no_request_has_seen_for_long_is_forgotten(api, monkeypatch):
+    api.always = lambda seen: failure(503, "UNAVAILABLE")
+    requests_of_a_failed_read(api)
+    monotonic = time.monotonic
+    monkeypatch.setattr(time, "monotonic", lambda: monotonic() + restarts.FORGET_SECONDS)
+
+    assert requests_of_a_failed_read(api) > 1

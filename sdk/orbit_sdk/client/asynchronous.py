@@ -71,14 +71,17 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
 
     async def call(self, call: Call[T]) -> T:
         """Send one prepared call and verify the response. A safe call is retried if a restart interrupts it."""
-        retries = RestartRetries(call, self.timeout, self._close_detector())
+        retries = RestartRetries(call, self.credentials.url, self.timeout, self._close_detector())
         while True:
             try:
-                return await self._send_with_current_token(call)
+                value = await self._send_with_current_token(call)
             except OrbitError as error:
                 await asyncio.sleep(retries.delay_after(error))
                 if retries.was_closed():
                     raise
+            else:
+                retries.record_answer()
+                return value
 
     async def _send_with_current_token(self, call: Call[T]) -> T:
         """Send the call. If the token was rotated, send it again with the new one."""

@@ -40,14 +40,17 @@ class BlockingBase(BaseClient[Transport]):
 
     def call(self, call: Call[T]) -> T:
         """Send one prepared call and verify the response. A safe call is retried if a restart interrupts it."""
-        retries = RestartRetries(call, self.timeout, self._close_detector())
+        retries = RestartRetries(call, self.credentials.url, self.timeout, self._close_detector())
         while True:
             try:
-                return self._send_with_current_token(call)
+                value = self._send_with_current_token(call)
             except OrbitError as error:
                 time.sleep(retries.delay_after(error))
                 if retries.was_closed():
                     raise
+            else:
+                retries.record_answer()
+                return value
 
     def _send_with_current_token(self, call: Call[T]) -> T:
         """Send the call. If the token was rotated, send it again with the new one."""

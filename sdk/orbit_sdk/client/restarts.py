@@ -5,44 +5,87 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, NamedTuple
 
 import httpx2
 
 from orbit_sdk.client import slot_waits
 from orbit_sdk.client.repeating import RetryBackoff
 from orbit_sdk.encoding.wire import Call, Request
-from orbit_sdk.errors import OrbitError, Unavailable, UnverifiableResponse
+from orbit_sdk.errors import ApiError, OrbitError, Unavailable, UnverifiableResponse
 
 RETRY_SECONDS = 5.0  # enough for a load balancer to notice that a server is stopping
 TASK_RETRY_SECONDS = 30.0  # enough for the only server to start again
+FORGET_SECONDS = 120.0  # If no request has failed for this long, the next failure belongs to a new outage.
 
 _SAFE_ACTIONS = (":cancel", ":cancel-tree", ":signal", ":dismiss", ":pause", ":resume", ":sync", ":set", ":delete")
 _BULK_ACTIONS = "/v1/tasks:"  # A repeat would not count the tasks that the first request changed.
 _is_enabled: ContextVar[bool] = ContextVar("orbit_restart_retries", default=True)
 
 
-class RestartRetries:
-    """The retries of one call. A call with `seconds_max` has none, because its caller keeps a deadline."""
+class _Outage(NamedTuple):
+    """The monotonic times of the first and the latest failure since a server last answered."""
 
-    def __init__(self, call: Call[Any], timeout: float, was_closed: Callable[[], bool]) -> None:
+    began_at: float
+    seen_at: float
+
+
+# By the server's URL. A process's clients share this, because each thread or view can have a client of its own.
+_outages: dict[str, _Outage] = {}
+
+
+class RestartRetries:
+    """The retries of one call. A call with `seconds_max` has none, because its caller keeps a deadline.
+
+    Outside a task, the time for retries counts from the beginning of the outage. A long outage therefore holds up
+    only the first requests, and not every worker of a web server.
+    """
+
+    def __init__(self, call: Call[Any], url: str, timeout: float, was_closed: Callable[[], bool]) -> None:
         self._call = call
+        self._url = url
         self._timeout = timeout
         self.was_closed = was_closed
         self._began_at = time.monotonic()
         self._backoff: RetryBackoff | None = None
 
+    def record_answer(self) -> None:
+        """End the server's outage, so that the next interruption is retried again."""
+        _outages.pop(self._url, None)
+
     def delay_after(self, error: OrbitError) -> float:
         """Return the seconds to wait before a retry, or raise `error`."""
-        request = self._call.request
-        is_wanted = _is_enabled.get() and self._call.seconds_max == math.inf and not self.was_closed()
-        if not (is_wanted and _is_safe(request) and _suggests_restart(error)):
+        if not _suggests_restart(error):
+            if isinstance(error, ApiError):
+                self.record_answer()
             raise error
+        is_wanted = _is_enabled.get() and self._call.seconds_max == math.inf and not self.was_closed()
+        if not (is_wanted and _is_safe(self._call.request)):
+            raise error
+        outage = self._record_failure()
         if self._backoff is None:
-            seconds = min(self._timeout, TASK_RETRY_SECONDS if slot_waits.is_in_task() else RETRY_SECONDS)
-            spent = max(0.0, time.monotonic() - self._began_at - request.wait_seconds)
-            self._backoff = RetryBackoff(seconds - spent)
+            self._backoff = RetryBackoff(self._seconds_for_retries(outage))
         return self._backoff.delay_after(error)
+
+    def _record_failure(self) -> _Outage:
+        now = time.monotonic()
+        known = _outages.get(self._url)
+        if known is None or now - known.seen_at >= FORGET_SECONDS:
+            outage = _Outage(began_at=now - self._seconds_spent(), seen_at=now)
+        else:
+            outage = known._replace(seen_at=now)
+        _outages[self._url] = outage
+        return outage
+
+    def _seconds_for_retries(self, outage: _Outage) -> float:
+        if slot_waits.is_in_task():
+            return min(self._timeout, TASK_RETRY_SECONDS) - self._seconds_spent()
+        spent = max(self._seconds_spent(), outage.seen_at - outage.began_at)
+        return min(self._timeout, RETRY_SECONDS) - spent
+
+    def _seconds_spent(self) -> float:
+        """The call's duration so far, without the time for which a long poll has asked the server to wait."""
+        return max(0.0, time.monotonic() - self._began_at - self._call.request.wait_seconds)
 
 
 @contextmanager

@@ -111,10 +111,14 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
         if self._session_settings is not None:
             self._session_settings = None
             self._send("RESET ALL")
-            if role := self.settings_dict["OPTIONS"].get("assume_role"):  # Only a table's owner may index it.
-                self._send(f"SET ROLE {self.ops.quote_name(role)}")
+            self.assume_role_for_session()  # Only a table's owner may index it.
         yield
         self._configure_session()
+
+    def assume_role_for_session(self) -> None:
+        """Applies `assume_role` to statements that are sent without a preamble. The connection must be direct."""
+        if role := self.settings_dict["OPTIONS"].get("assume_role"):
+            self._send(f"SET ROLE {self.ops.quote_name(role)}")
 
     def _configure_timezone(self, connection: drivers.Connection) -> bool:
         """Left to `preamble`."""

@@ -35,6 +35,7 @@ class PostgreSQLChannel(Channel):
                 with connection.round_trip():
                     subscription = notifications.subscribe(connection.connection, CHANNEL)
                 if subscription is not None:
+                    connection.assume_role_for_session()  # `_count` sends no preamble.
                     name = SESSION_NAME + incarnation
                     self._count(f"LISTEN \"{name}\"; SELECT set_config('application_name', %s, false)", name)
                 yield subscription

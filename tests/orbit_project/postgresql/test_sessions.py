@@ -258,3 +258,19 @@ def test_an_assumed_role_lasts_for_one_transaction(use, owner):
     with connection.connection.cursor() as session:
         session.execute("SELECT current_user = session_user")
         assert session.fetchone() == (True,)
+
+
+def test_a_listener_has_the_assumed_role(url, use, owner):
+    """The login role has no rights of its own, which is the purpose of `assume_role`."""
+    owner.execute("CREATE TABLE IF NOT EXISTS orbit_node (state text, heartbeat_at bigint, incarnation text)")
+    login = f"login_{owner.info.dbname}"
+    admin_url = engine.postgres_admin_url(owner.info.dbname)
+    with connect(admin_url) as admin:
+        admin.execute(f'''CREATE ROLE "{login}" LOGIN NOINHERIT PASSWORD 'secret' IN ROLE "{owner.info.user}"''')
+        admin.execute(f'GRANT CONNECT ON DATABASE "{owner.info.dbname}" TO "{login}"')
+    use(url, assume_role=owner.info.user)
+    connection.settings_dict.update(USER=login, PASSWORD="secret")
+
+    with connection.channel.listening("here") as subscription:
+        assert connection.channel.echo_if_all_listen("echo", silence_seconds=1) == 1
+        assert subscription.receive() == ["echo"]

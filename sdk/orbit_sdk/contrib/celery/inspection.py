@@ -11,6 +11,7 @@ from typing import Any
 
 from celery.app.defaults import DEFAULTS
 from celery.app.utils import HIDDEN_SETTINGS
+from django.db import router
 from django.db.models import Q, QuerySet
 from kombu.exceptions import ContentDisallowed, DecodeError
 
@@ -18,6 +19,7 @@ from orbit_sdk.contrib.celery import deliveries
 from orbit_sdk.contrib.celery.messages import Message
 from orbit_sdk.contrib.celery.models import Delivery, State, Worker
 from orbit_sdk.contrib.celery.project import all_tasks, celery_app, find_task, orbit_backend
+from orbit_sdk.contrib.django.heartbeat_files import HeartbeatFile
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.encoding.references import reference_of
@@ -51,6 +53,8 @@ class Call:
 def nodes() -> list[Node]:
     found: dict[str, Node] = {}
     for worker in Worker.objects.filter(seen_at__gt=time.time() - SILENCE_SECONDS_MAX).order_by("name"):
+        if heartbeat_file_of(worker.name).has_stopped(SILENCE_SECONDS_MAX):
+            continue
         name, description = worker.name.rpartition(":")[0], json.loads(worker.description)
         node = found.setdefault(name, Node(name))
         node.workers.append(worker.name)
@@ -61,6 +65,10 @@ def nodes() -> list[Node]:
         node.uptime = max(node.uptime, round(time.time() - description.get("started_at", worker.seen_at)))
         node.in_hooks.update(description.get("in_hooks", {}))
     return list(found.values())
+
+
+def heartbeat_file_of(worker_name: str) -> HeartbeatFile:
+    return HeartbeatFile(router.db_for_write(Worker), f"worker {worker_name}")
 
 
 def calls(found: Iterable[Delivery]) -> Iterator[Call]:

@@ -20,6 +20,7 @@ from django.db import Error as DatabaseError
 from django.db import IntegrityError, ProgrammingError, connections, router
 from django.db.models.functions import Now
 
+from orbit_sdk.contrib.django.heartbeat_files import HeartbeatFile
 from orbit_sdk.contrib.django.models import JobLease, OutboxEntry
 from orbit_sdk.contrib.django.pooling import release_pooled_connections
 from orbit_sdk.credentials import Credentials
@@ -164,7 +165,9 @@ class Lease:
         holder, renewed_at, wanted_at, now = rows[0]
         if isinstance(now, str):
             now = datetime.fromisoformat(now)
-        return _Row(holder or "", _age(renewed_at, now), _age(wanted_at, now))
+        age = min(_age(renewed_at, now), self._heartbeat_file("renewed").age())
+        wanted_age = min(_age(wanted_at, now), self._heartbeat_file("wanted").age())
+        return _Row(holder or "", age, wanted_age)
 
     def _write(self) -> bool:
         """Return False if another process has changed the lease first."""
@@ -175,12 +178,25 @@ class Lease:
         elif self.is_held:
             is_due = row.age >= RENEW_TERMS * self._term
             if is_due and self.is_shared:  # A process that is alone writes nothing.
-                return self._pass_to(self._name)
+                return self._renew()
         elif not self.is_standby:
             return self._pass_to(self._name)
         if self.is_standby and row.wanted_age >= ANNOUNCE_TERMS * self._term:
-            self._rows.filter(job=self._job).update(wanted_at=Now())
+            self._announce_standby()
         return True
+
+    def _renew(self) -> bool:
+        if not self._heartbeat_file("renewed").touch():
+            return self._pass_to(self._name)
+        self._row = self._row._replace(age=0.0)
+        return True
+
+    def _announce_standby(self) -> None:
+        if not self._heartbeat_file("wanted").touch():
+            self._rows.filter(job=self._job).update(wanted_at=Now())
+
+    def _heartbeat_file(self, event: str) -> HeartbeatFile:
+        return HeartbeatFile(self._rows.db, f"lease {self._job} {event}")
 
     def _pass_to(self, holder: str) -> bool:
         row = self._row

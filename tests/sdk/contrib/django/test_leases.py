@@ -65,6 +65,7 @@ def test_a_silent_holder_is_replaced_and_cannot_release_its_successor(shift):
     assert held(first, second) == [False, True]
 
 
+@pytest.mark.server_only("on SQLite, a renewal touches a file")
 @pytest.mark.parametrize("processes", [1, 2])
 def test_only_a_holder_with_a_standby_renews(processes):
     holder, *_ = [joined() for _ in range(processes)]

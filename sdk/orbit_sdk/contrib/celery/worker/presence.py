@@ -12,9 +12,10 @@ from django.db import Error as DatabaseError
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.celery.identity import this_worker
-from orbit_sdk.contrib.celery.inspection import SILENCE_SECONDS_MAX
+from orbit_sdk.contrib.celery.inspection import SILENCE_SECONDS_MAX, heartbeat_file_of
 from orbit_sdk.contrib.celery.models import Worker
 from orbit_sdk.contrib.celery.worker import slow_hooks
+from orbit_sdk.contrib.django.heartbeat_files import ROW_LIFETIME
 from orbit_sdk.contrib.django.pooling import job_connection, release_connections
 from orbit_sdk.contrib.django.worker.polling import poll
 from orbit_sdk.worker.databases.guard import own_statements
@@ -74,11 +75,20 @@ class Presence:
             "started_at": self._started_at,
             "in_hooks": self._in_hooks,
         }
-        fields = {"description": json.dumps(description), "seen_at": time.time()}
-        if not Worker.objects.filter(name=self._name).update(**fields):
-            Worker.objects.filter(seen_at__lt=time.time() - FORGET_SECONDS).delete()
-            Worker.objects.bulk_create([Worker(name=self._name, **fields)])
+        text, now = json.dumps(description), time.time()
+        if not heartbeat_file_of(self._name).touch():
+            self._store(text, seen_at=now)
+        elif not Worker.objects.filter(name=self._name, description=text, seen_at__gt=now).exists():
+            self._store(text, seen_at=now + ROW_LIFETIME.total_seconds())
         self._recorded_at = time.monotonic()
+
+    def _store(self, description: str, *, seen_at: float) -> None:
+        if Worker.objects.filter(name=self._name).update(description=description, seen_at=seen_at):
+            return
+        for killed in Worker.objects.filter(seen_at__lt=time.time() - FORGET_SECONDS):
+            heartbeat_file_of(killed.name).remove()
+            killed.delete()
+        Worker.objects.bulk_create([Worker(name=self._name, description=description, seen_at=seen_at)])
 
     def _queue_name(self, queue_id: str) -> str:
         name = self._worker.credentials.queue_name(queue_id)
@@ -88,6 +98,7 @@ class Presence:
         try:
             with own_statements():
                 Worker.objects.filter(name=self._name).delete()
+            heartbeat_file_of(self._name).remove()
         except DatabaseError as error:
             _log.warning("control.ping() will list this worker for a few more seconds: %s", error)
         finally:

@@ -24,10 +24,12 @@ import httpx2
 from django.apps import apps
 from django.db import Error as DatabaseError
 from django.db import connections, router
+from django.db.models import Expression
 from django.db.models.functions import Now
 
 from orbit_sdk.client.driven import adrive, drive
 from orbit_sdk.client.transport import AsyncHttpTransport, AsyncTransport, HttpTransport, Transport
+from orbit_sdk.contrib.django.heartbeat_files import ROW_LIFETIME, HeartbeatFile
 from orbit_sdk.contrib.django.pooling import job_connection, release_connections
 from orbit_sdk.contrib.django.server.copies import ProjectGuard
 from orbit_sdk.contrib.django.server.options import NodeOptions, advice_to_start, is_loopback, node_options
@@ -48,7 +50,8 @@ def node_urls(node: NodeOptions) -> list[str]:
     if url := known_url(node):
         return [url]
     machine = socket.gethostname()
-    live = list(_addresses().filter(namespace=node.name, seen_at__gt=Now() - EXPIRY).order_by("-seen_at"))
+    listed = _addresses().filter(namespace=node.name, seen_at__gt=Now() - EXPIRY).order_by("-seen_at")
+    live = [row for row in listed if not _has_stopped(row)]
     if live:
         _require_own(frozenset((row.pk, row.url) for row in live))
     local = [row.url for row in live if row.machine == machine]
@@ -305,15 +308,33 @@ def published(node: NodeOptions, url: str, is_ready: Callable[[], bool]) -> Iter
 
 def _write(identity: dict[str, str], *, is_listed: bool) -> None:
     own = _addresses().filter(**identity)
+    heartbeat_file = _heartbeat_file(**identity)
     try:
         if not is_listed:
-            own.delete()
-        elif not own.update(seen_at=Now()):
-            _addresses().create(**identity, seen_at=Now())
-            _addresses().filter(seen_at__lt=Now() - EXPIRY).delete()  # left by instances that were killed
+            if own.exists():  # On SQLite, even a DELETE of no rows takes the write lock.
+                own.delete()
+            heartbeat_file.remove()
+        elif not heartbeat_file.touch():
+            _store(identity, seen_at=Now())
+        elif not own.filter(seen_at__gt=Now() + EXPIRY).exists():
+            _store(identity, seen_at=Now() + ROW_LIFETIME)
     except DatabaseError as error:
         _log.error("the node's address cannot be written to the project's database: %s", error)
         connections.close_all()  # The next heartbeat reconnects.
+
+
+def _store(identity: dict[str, str], *, seen_at: Expression) -> None:
+    if not _addresses().filter(**identity).update(seen_at=seen_at):
+        _addresses().create(**identity, seen_at=seen_at)
+        _addresses().filter(seen_at__lt=Now() - EXPIRY).delete()  # left by instances that were killed
+
+
+def _has_stopped(row: Any) -> bool:
+    return _heartbeat_file(row.namespace, row.machine, row.url).has_stopped(EXPIRY.total_seconds())
+
+
+def _heartbeat_file(namespace: str, machine: str, url: str) -> HeartbeatFile:
+    return HeartbeatFile(_addresses().db, f"address {namespace} {machine} {url}")
 
 
 def _addresses() -> Any:

@@ -33,7 +33,6 @@ pytestmark = [pytest.mark.database, pytest.mark.each_engine]
     "request_text",
     [
         '{"queue":"work","handler":"h","payload":null,"priority":99}',
-        '{"queue":"work","handler":"h","payload":null,"unknown":1}',
         '{"handler":"h","payload":null}',
         '{"queue":[],"handler":"h","payload":null}',
         '{"queue":"work","handler":"h","payload":[1,}',

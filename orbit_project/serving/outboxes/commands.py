@@ -31,7 +31,7 @@ from tasks_app.errors import (
 )
 from tasks_app.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
 from tasks_app.shared.messages import NO_SUCH_TASK
-from tasks_app.shared.outbox import commands, schedules
+from tasks_app.shared.outbox import commands, schedules, too_old
 from tasks_app.shared.outbox.bulk_cancels import CancelAnswer, CancelRequest, RoundDelivery
 from tasks_app.shared.outbox.commands import Command
 from tasks_app.shared.outbox.due_commands import IS_DUE
@@ -82,11 +82,13 @@ class Commands:
         for change in schedules.claim_due(self._project, ""):
             try:
                 apply_change(principal, change)
-            except _PERMANENT as error:
-                _log.error("The change of the schedule %s was refused: %s: %s", change.name, error.code, error.message)
-                commands.record_refusal(self._project, change.id, error.code, error.message)
             except OrbitError as error:
-                _log.warning("The schedule %s will be changed later: %s: %s", change.name, error.code, error.message)
+                refusal = error.code, error.message
+                if isinstance(error, _PERMANENT) and not too_old.is_too_old(*refusal):
+                    _log.error("The change of the schedule %s was refused: %s: %s", change.name, *refusal)
+                    commands.record_refusal(self._project, change.id, *refusal)
+                else:
+                    _log.warning("The schedule %s will be changed later: %s: %s", change.name, *refusal)
             else:
                 commands.record_delivery(self._project, change.id)
 
@@ -125,7 +127,11 @@ class _Delivery(RoundDelivery[None]):
 
     def _back_off(self, command: Command, error: OrbitError) -> None:
         delay = max(min(2**command.attempts, LONGEST_DELAY_SECONDS), (error.retry_after_ms or 0) / 1000)
-        self.postpone(command, delay, error.code, error.message)
+        code, message = error.code, error.message
+        if self.needs_upgrade(error):
+            code, message = too_old.CODE, too_old.explanation(message)
+            _log.warning("The %s for the task %s is %s", command.action, command.reference, message)
+        self.postpone(command, delay, code, message)
 
     def _submit_placeholder(self, key: str, request: str) -> str:
         return _accepted_id(self._project.submit_one(self._principal, key, _placeholder(request), any_form=False))
@@ -151,6 +157,9 @@ class _Delivery(RoundDelivery[None]):
     def _cancel(self, task_id: str, payload: str) -> None:
         reason, scope = (reason_in(payload), Scope.TREE) if is_tree(payload) else (json.loads(payload), Scope.TASK)
         cancel_task(self._principal, task_id, Cancel(SYSTEM, reason, scope))
+
+    def _unknown_field(self, name: str) -> Exception:
+        return InvalidArgument.field(name, too_old.UNKNOWN_FIELD)
 
     def _not_found(self, message: str) -> Exception:
         return NotFound(message)

@@ -48,6 +48,7 @@ from tasks_app.models import Namespace
 from tasks_app.observability import telemetry
 from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.runtime.periodic import Loop
+from tasks_app.shared.outbox import too_old
 from tasks_app.shared.outbox.bursts import Bursts, NewerTask
 from tasks_app.shared.outbox.commands import prune_refused
 from tasks_app.shared.outbox.exports import ExportedEntry
@@ -60,7 +61,6 @@ from tasks_app.shared.outbox.statements import (
     by_index,
     delete,
     delete_tags_and_places,
-    update_pending,
 )
 from tasks_app.shared.outbox.table import COMMAND_TABLE
 from tasks_app.shared.outbox.table import ENTRY_TABLE as TABLE
@@ -138,6 +138,7 @@ class Outbox:
         self._rotation = KeyRotation(self._table)
         self._bursts = Bursts(self._table, self._read_newer_task)
         self._sequences = Sequences(self._table, lambda: self.connection)
+        self._reopener = too_old.Reopener(lambda: self.connection, "")
         self._pruner = Pruner(self, lambda keys: short_history.release(self._principal(), keys), self._expire)
 
     def send(self, *, was_woken: bool = False) -> bool:
@@ -159,7 +160,8 @@ class Outbox:
             hash_column = "fairness_hash" if self._has_index(KEY_INDEX) else "0"
             statement = (
                 f"SELECT id, {self.quoted('key')}, request, task_id, created_at, {hash_column}"
-                f" FROM {self.by_index('PRIMARY')} WHERE id > %s AND state <> 'REFUSED'"
+                f" FROM {self.by_index('PRIMARY')} WHERE id > %s"
+                f" AND (state <> 'REFUSED' OR {too_old.ENTRY_AWAITS_UPGRADE})"
             )
             destination_filter, last_id = "AND destination = ''" if self._has_destinations() else "", 0
             while rows := self.execute(f"{statement} {destination_filter} ORDER BY id LIMIT {EXPORT_ENTRIES}", last_id):
@@ -172,6 +174,8 @@ class Outbox:
 
     def _send(self, *, was_woken: bool) -> bool:
         self._detect_migrations()
+        if self._schema >= Schema.COMMANDS and self._reopener.is_due:
+            self._reopener.reopen()
         order = next(self._orders) if self._schema >= Schema.DESTINATIONS else BY_AGE
         entries = self._due(self._destination_filter, order)
         sendable = self._sequences.choose(entries) if self._schema is Schema.KEYS else entries
@@ -306,7 +310,7 @@ class Outbox:
                 is_conflict = isinstance(outcome, IdempotencyConflict)
                 same_call = self._same_call(principal, known, submission.key, request) if is_conflict else None
                 changes[entry_id] = self._changes(entry_id, attempts, outcome if same_call is None else same_call)
-        update_pending(self.connection, changes)
+        too_old.record_outcomes(self.connection, changes)
         self._sequences.remove_sent(changes)
         return [entry.id for entry in entries if entry.id not in changes]
 
@@ -350,19 +354,22 @@ class Outbox:
             telemetry.outbox_entry("sent")
             changes: Changes = {"state": "SENT", "task_id": outcome.receipt.task_id}
             changes |= {"error_code": "", "error_message": ""}
-        elif isinstance(outcome, _PERMANENT):
+        elif isinstance(outcome, _PERMANENT) and not too_old.is_too_old(outcome.code, outcome.message):
             telemetry.outbox_entry("refused", entry=f"{self._config.namespace} {entry_id}", code=outcome.code)
             changes = {"state": "REFUSED", "error_code": outcome.code, "error_message": outcome.message}
         else:
             telemetry.outbox_entry("later")
             self._sequences.stop_at(entry_id)
+            code, message = outcome.code, outcome.message
+            if too_old.is_too_old(code, message):
+                code, message = too_old.CODE, too_old.explanation(message)
             if attempts + 1 >= ATTEMPTS_BEFORE_WARNING and time.monotonic() >= self._warn_at:
                 self._warn_at = time.monotonic() + WARNING_SECONDS
-                telemetry.outbox_entries_postponed(self._config.namespace, outcome.code, outcome.message)
+                telemetry.outbox_entries_postponed(self._config.namespace, code, message)
             backoff = min(2**attempts, LONGEST_DELAY_SECONDS)
             later = self.timestamp(seconds=max(backoff, (outcome.retry_after_ms or 0) / 1000))
             changes = {"attempts": attempts + 1, "next_attempt_at": later}
-            changes |= {"error_code": outcome.code, "error_message": outcome.message}
+            changes |= {"error_code": code, "error_message": message}
         return changes | {"updated_at": self.timestamp()}
 
     @property

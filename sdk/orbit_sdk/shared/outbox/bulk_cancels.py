@@ -18,10 +18,10 @@ from .commands import COMMANDS_PER_ROUND, IS_CANCELING, Command, Delivery, TaskT
 from .due_commands import DEFERRED, END_OF_GROUP, Due, Page, due_pages
 from .erasures import Database
 from .table import COMMAND_TABLE, ENTRY_TABLE
+from .tree_cancels import SCOPES as SCOPES
 from .tree_cancels import is_tree, reason_in
 
 PLACEHOLDERS_MAX = 32  # in one request
-SCOPES = ("TASK", "TREE", "TAGGED")  # Each covers more. TAGGED is a tree whose root may have become UNKNOWN.
 TOO_LATE = "FAILED_PRECONDITION"
 UNFINISHED = "UNFINISHED"  # Orbit's answer for a tree that takes several requests
 IN_PROGRESS = "IN_PROGRESS"  # how a round counts the cancels that are DEFERRED or UNFINISHED
@@ -56,7 +56,7 @@ class _Plan:
 
     def add(self, due: Due, commands: Sequence[Command]) -> None:
         """Add the cancels with which a task's commands begin."""
-        leading = list(takewhile(lambda command: command.action == "CANCEL", commands))
+        leading = list(takewhile(lambda command: command.is_known_cancel, commands))
         task_id, has_later_signals = self.task_ids[commands[0].id], len(leading) < len(commands)
         self.cancels += [_Cancel(command, task_id, due, has_later_signals) for command in leading]
 
@@ -101,7 +101,7 @@ class RoundDelivery(Delivery[TaskT]):
         It stops when it has made too many, because references can share a unique task and must keep their order.
         """
         commands = self._pending_by_reference([due.reference for due in page.tasks])
-        first_cancels = [own[0] for own in commands.values() if own[0].action == "CANCEL"]
+        first_cancels = [own[0] for own in commands.values() if own[0].is_known_cancel]
         plan = _Plan(page.cut_group, self._task_ids(first_cancels))
         requests = 0
         for due in page.tasks:
@@ -118,7 +118,7 @@ class RoundDelivery(Delivery[TaskT]):
 
     def _prepare(self, command: Command, plan: _Plan) -> bool:
         """Deliver a signal, or add the task of a cancel to the plan. Return whether the command is done."""
-        if command.action != "CANCEL":
+        if not command.is_known_cancel:
             return self._send_alone(command)
         if plan.left:  # This one would probably fail too.
             plan.left.append(command.reference)
@@ -145,9 +145,10 @@ class RoundDelivery(Delivery[TaskT]):
                 if not deliver(command):
                     return commands[index:]
                 self._outcomes["SENT"] += 1
-            except self.permanent_errors as error:
-                self._refuse(command, *self._describe(error))
             except self.orbit_error as error:
+                if isinstance(error, self.permanent_errors) and not self.needs_upgrade(error):
+                    self._refuse(command, *self._describe(error))
+                    continue
                 self._back_off(command, error)
                 self._outcomes["PENDING"] += len(commands) - index
                 break
@@ -233,10 +234,6 @@ class RoundDelivery(Delivery[TaskT]):
     @abstractmethod
     def _cancel_together(self, requests: Mapping[str, CancelRequest]) -> dict[str, CancelAnswer]:
         """Take the requests by task ID. Return an answer for each task that Orbit handled."""
-
-    @abstractmethod
-    def _describe(self, error: Any) -> tuple[str, str]:
-        """Return the code and the message of a permanent error."""
 
     @abstractmethod
     def _log_refusal(self, command: Command, code: str, message: str) -> None: ...

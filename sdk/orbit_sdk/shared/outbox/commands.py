@@ -12,9 +12,11 @@ never be accepted. If it conflicts, Orbit has the original. Either way there is 
 from abc import ABC, abstractmethod
 from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 
+from . import too_old
 from .characters import with_storable_text
 from .erasures import Database
 from .table import COMMAND_TABLE, ENTRY_TABLE, Timestamp
+from .tree_cancels import unknown_part
 
 COMMANDS_PER_ROUND = 32  # that are delivered one by one
 CANCELS_MAX = 200  # that are delivered together
@@ -32,6 +34,17 @@ class Command(NamedTuple):
     name: str
     payload: str
     attempts: int
+
+    @property
+    def unknown_part(self) -> str | None:
+        """The name of what a later release has written and this one does not know, if there is any."""
+        if self.action == "CANCEL":
+            return unknown_part(self.payload)
+        return None if self.action == "SIGNAL" else self.action
+
+    @property
+    def is_known_cancel(self) -> bool:
+        return self.action == "CANCEL" and self.unknown_part is None
 
 
 class Delivery(ABC, Generic[TaskT]):
@@ -51,6 +64,8 @@ class Delivery(ABC, Generic[TaskT]):
 
     def send(self, command: Command) -> TaskT | None:
         """Deliver one command and delete it. For a cancel, return what `_cancel` does. Raises Orbit's errors."""
+        if command.unknown_part is not None:
+            raise self._unknown_field(command.unknown_part)
         task_id, task = self._task_id(command), None
         if command.action == "SIGNAL":
             if task_id is None:
@@ -60,6 +75,10 @@ class Delivery(ABC, Generic[TaskT]):
             task = self._cancel(task_id, command.payload)
         record_delivery(self._database, command.id)
         return task
+
+    def needs_upgrade(self, error: Exception) -> bool:
+        """Return whether the cause of an error is that this relay or the server is too old."""
+        return too_old.is_too_old(*self._describe(error), too_old.COMMAND_REFUSALS)
 
     def postpone(self, command: Command, seconds: float | None, code: str, message: str) -> None:
         """Record a failure in the command and those behind it. Without `seconds`, they stay due."""
@@ -97,7 +116,9 @@ class Delivery(ABC, Generic[TaskT]):
             return self._submit_placeholder(key, request)
         except self.key_conflict:
             return self._holder(key, request)
-        except self.unacceptable:
+        except self.unacceptable as error:
+            if self.needs_upgrade(error):  # A newer relay or server may have accepted the entry.
+                raise
             return None
 
     def _end_canceling(self, command: Command, **changes: str) -> None:
@@ -121,6 +142,13 @@ class Delivery(ABC, Generic[TaskT]):
 
     @abstractmethod
     def _cancel(self, task_id: str, payload: str) -> TaskT: ...
+
+    @abstractmethod
+    def _describe(self, error: Any) -> tuple[str, str]:
+        """Return the code and the message of a permanent error."""
+
+    @abstractmethod
+    def _unknown_field(self, name: str) -> Exception: ...
 
     @abstractmethod
     def _not_found(self, message: str) -> Exception: ...

@@ -7,6 +7,7 @@ until it is delivered or refused. A failed attempt keeps its claim, because its 
 """
 
 import json
+import logging
 import secrets
 from collections.abc import Iterator
 from typing import Any, NamedTuple
@@ -14,9 +15,11 @@ from typing import Any, NamedTuple
 from .erasures import DUE_ERASURES, ERASURES_PER_ROUND, STATE, Database
 from .table import COMMAND_TABLE
 
+_log = logging.getLogger("orbit_sdk.outbox")
 ACTION = "SCHEDULE"
 CLAIM_SECONDS = 60.0
 WAIT_SECONDS = 1.0  # between two checks of a change that is behind another one
+_MEMBERS = {"latest", "deleted", "times", "request"}  # of a payload
 
 
 class Change(NamedTuple):
@@ -46,6 +49,9 @@ def claim_due(database: Database, destination: str) -> Iterator[Change]:
         claimed = f"SELECT name, payload FROM {COMMAND_TABLE} WHERE id = %s AND error_code = %s"
         for name, payload in database.execute(claimed, change_id, claim):
             members = json.loads(payload)
+            if unknown := members.keys() - _MEMBERS:
+                _log.warning("The schedule %s waits for a newer relay: %s is not a known field", name, min(unknown))
+                continue
             yield Change(change_id, name, members["deleted"], members["times"], members["request"])
 
 

@@ -5,7 +5,6 @@ and none after one that it refuses for now. Requests can therefore be repeated, 
 no lock. A row of `PLACE_TABLE` lists each entry under its sequence until it is sent.
 """
 
-import json
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import takewhile
@@ -14,8 +13,9 @@ from typing import Any, Generic, NamedTuple
 from .bursts import HOLD_SECONDS
 from .cancels import CancelWaits
 from .key_rotation import KEY_BITS
-from .statements import Changes, by_index, delete, id_list
+from .statements import Changes, by_index, delete, id_list, member_of
 from .table import COMMAND_TABLE, ENTRY_TABLE, PLACE_TABLE, EntryT, Table, Timestamp
+from .too_old import ENTRY_AWAITS_UPGRADE, reopen_entries
 
 _INDEX = "orbit_outbox_by_sequence"
 
@@ -28,6 +28,7 @@ class _Place(NamedTuple):
     is_due: bool
     awaits_callback: bool  # An atomic task holds it until the turn of its `on_commit` callback.
     is_cancel_due: bool | None  # None unless it is being canceled
+    awaits_upgrade: bool  # An older relay has refused it.
 
     @property
     def is_occupied(self) -> bool:
@@ -135,7 +136,7 @@ class Sequences(Generic[EntryT]):
         return listed
 
     def _read(self, ids: Sequence[int]) -> dict[int, _Place]:
-        """Read the unsent entries among these, and delete the places of the others."""
+        """Read the unsent entries among these, and delete the others' places. Reopen what an old relay refused."""
         if not ids:
             return {}
         cancels = (
@@ -144,12 +145,15 @@ class Sequences(Generic[EntryT]):
         )
         statement = (
             f"SELECT id, state, fairness_hash >> {KEY_BITS}, next_attempt_at, next_attempt_at <= %s, created_at > %s,"
-            f" CASE WHEN error_code = 'CANCELING' THEN ({cancels}) END"
+            f" CASE WHEN error_code = 'CANCELING' THEN ({cancels}) END, {ENTRY_AWAITS_UPGRADE}"
             f" FROM {by_index(self._connection(), 'PRIMARY')} WHERE id IN ({id_list(ids)})"
         )
         places = map(_Place._make, self._rows(statement, [self._table.timestamp()] * 3))
         unsent = {place.id: place for place in places if place.state != "SENT"}
         self._remove([entry_id for entry_id in ids if entry_id not in unsent])
+        if refused := [place.id for place in unsent.values() if place.awaits_upgrade]:
+            reopen_entries(self._connection(), refused)
+            unsent |= {entry_id: unsent[entry_id]._replace(state="PENDING") for entry_id in refused}
         return unsent
 
     def _remove(self, ids: Sequence[int]) -> None:
@@ -164,13 +168,7 @@ class Sequences(Generic[EntryT]):
 
 def sequence_key_in(request: str) -> str | None:
     """Return the sequence key of an entry's request, if it has one."""
-    if '"sequence_key"' not in request:
-        return None
-    try:
-        members = json.loads(request, parse_int=float)  # Python limits the digits of an integer.
-    except ValueError:  # The relay refuses a damaged entry when it sends it.
-        return None
-    key = members.get("sequence_key") if isinstance(members, dict) else None
+    key = member_of(request, "sequence_key")
     return key if isinstance(key, str) else None
 
 

@@ -1,5 +1,6 @@
 """The statements on outbox entries that both relays use. A `database` is one of Django's connections."""
 
+import json
 from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any
@@ -59,15 +60,30 @@ def delete(database: Any, ids: Iterable[int], name: str = ENTRY_TABLE) -> int:
 
 
 def delete_tags_and_places(database: Any, entry_ids: Iterable[int]) -> None:
-    """Delete the rows that index these entries, of which there is at least one. A project may lack those tables."""
-    listed = id_list(entry_ids)
+    """Delete the rows that index these entries, of which there is at least one.
+
+    A table is read only for entries that use its feature, because a relay may have no grant on it otherwise.
+    """
+    requests = f"SELECT id, request FROM {by_index(database, 'PRIMARY')} WHERE id IN ({id_list(entry_ids)})"
     with database.cursor() as cursor:
-        existing = database.introspection.table_names(cursor)
-        for table, column in ((TAG_TABLE, "entry_id"), (PLACE_TABLE, "id")):
-            if table in existing:
-                cursor.execute(f"SELECT id FROM {table} WHERE {column} IN ({listed})")
+        for member, table, column in (("tags", TAG_TABLE, "entry_id"), ("sequence_key", PLACE_TABLE, "id")):
+            cursor.execute(f"{requests} AND request LIKE %s", [f'%"{member}"%'])
+            indexed = [entry_id for entry_id, request in cursor.fetchall() if member_of(request, member)]
+            if indexed and table in database.introspection.table_names(cursor):
+                cursor.execute(f"SELECT id FROM {table} WHERE {column} IN ({id_list(indexed)})")
                 if ids := [row_id for (row_id,) in cursor.fetchall()]:
                     delete(database, ids, table)
+
+
+def member_of(request: str, name: str) -> object:
+    """Return a member of an entry's request, or None. A payload can contain the same name."""
+    if f'"{name}"' not in request:
+        return None
+    try:
+        members = json.loads(request, parse_int=float)  # Python limits the digits of an integer.
+    except ValueError:  # The relay refuses a damaged entry when it sends it.
+        return None
+    return members.get(name) if isinstance(members, dict) else None
 
 
 def burst_entries(database: Any, destination: str, burst: str, limit: int) -> list[BurstEntry]:

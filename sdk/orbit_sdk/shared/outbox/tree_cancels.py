@@ -6,6 +6,8 @@ reason, so it never cancels the task without its descendants.
 
 import json
 
+SCOPES = ("TASK", "TREE", "TAGGED")  # Each covers more. TAGGED is a tree whose root may have become UNKNOWN.
+
 Payload = dict[str, dict[str, str | None]]
 
 
@@ -20,3 +22,15 @@ def is_tree(payload: str) -> bool:
 def reason_in(payload: str) -> str | None:
     stored: Payload = json.loads(payload)
     return stored["tree"]["reason"]
+
+
+def unknown_part(payload: str) -> str | None:
+    """Return the first member or scope of a cancel's payload that this release does not know, if there is one."""
+    if not payload.startswith("{"):
+        return None
+    members: Payload = json.loads(payload)
+    tree = members.pop("tree", {})
+    unknown = [*members, *(name for name in tree if name not in ("reason", "scope"))]
+    if tree.get("scope", "TREE") not in SCOPES:
+        unknown.append(f"scope {tree['scope']}")
+    return unknown[0] if unknown else None

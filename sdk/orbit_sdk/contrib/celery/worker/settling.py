@@ -25,6 +25,7 @@ from orbit_sdk.contrib.celery.worker.concealing import concealing
 from orbit_sdk.contrib.celery.worker.tracing import Trace
 from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import entries
+from orbit_sdk.contrib.django.outbox.old_refusals import is_pending
 from orbit_sdk.contrib.django.worker.restored_entries import RestoredEntries
 from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.errors import Conflict, NotFound, PermissionDenied
@@ -107,7 +108,7 @@ class Settlement:
 
     def _settle_unsent(self, entry: OutboxEntry) -> NextCheck:
         delivery = self._delivery
-        if entry.state == OutboxState.PENDING or entry.error_code == CANCELING:
+        if is_pending(entry) or entry.error_code == CANCELING:
             return NextCheck.SOON if delivery.is_urgent else NextCheck.ROUTINE
         if delivery.state in UNFINISHED:
             request = self.request_in(decode(entry.request))

@@ -12,7 +12,8 @@ from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.destinations import MAIN
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import cancels, entries
-from orbit_sdk.contrib.django.outbox.relay.command_relay import PERMANENT, CommandRelay
+from orbit_sdk.contrib.django.outbox.old_refusals import COMMAND_AWAITS_UPGRADE, is_refused
+from orbit_sdk.contrib.django.outbox.relay.command_relay import PERMANENT, CommandRelay, needs_upgrade
 from orbit_sdk.contrib.django.outbox.wakeups import due_time_of_command, wake_relay_on_commit
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
 from orbit_sdk.errors import FailedPrecondition, OrbitError, PermissionDenied
@@ -70,7 +71,7 @@ class OutboxControl:
         return self._reference if entry is None else entry.task_id or None
 
     def refusals(self) -> list[Refusal]:
-        refused = self._commands.filter(state=OutboxState.REFUSED).order_by("id")
+        refused = self._commands.filter(state=OutboxState.REFUSED).exclude(COMMAND_AWAITS_UPGRADE).order_by("id")
         return [Refusal(*row) for row in refused.values_list("action", "name", "error_code", "error_message")]
 
     @property
@@ -91,7 +92,7 @@ class OutboxControl:
 
     def _refusal_of_signal(self, entry: OutboxEntry | None, name: str, text: str) -> OrbitError | None:
         """The error that is certain without asking Orbit, if there is one."""
-        if entry is not None and entry.state == OutboxState.REFUSED:
+        if entry is not None and is_refused(entry):
             message = f"the task cannot receive a signal: {entry.error_message}"
             return FailedPrecondition(code="FAILED_PRECONDITION", status=409, message=message)
         # Names are compared here, because the database's collation may ignore case.
@@ -127,7 +128,8 @@ class OutboxControl:
             return CommandRelay(self._client(), using=self._alias, destination=command.destination).deliver(command)
         except OrbitError as error:
             # A relay has its own credential, which may allow what this one does not.
-            if isinstance(error, PERMANENT) and not isinstance(error, PermissionDenied):
+            is_permanent = isinstance(error, PERMANENT) and not isinstance(error, PermissionDenied)
+            if is_permanent and not needs_upgrade(error):
                 self._commands.filter(pk=command.pk).delete()
                 raise
             _log.info("A relay will deliver %s, because this process cannot: %s", command, error)

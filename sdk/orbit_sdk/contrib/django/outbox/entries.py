@@ -16,6 +16,7 @@ from orbit_sdk.contrib.django.destinations import MAIN, alias_in, destination_of
 from orbit_sdk.contrib.django.models import CANCEL_REFUSED, CANCELED, CANCELING, OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox.comparison import different_members
 from orbit_sdk.contrib.django.outbox.keys import NO_KEYS, EntryKeys, keys_of
+from orbit_sdk.contrib.django.outbox.old_refusals import is_refused
 from orbit_sdk.contrib.django.outbox.places import add_places
 from orbit_sdk.contrib.django.outbox.tags import index_tags
 from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
@@ -30,6 +31,8 @@ from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.shared.generated_keys import new_outbox_key
 from orbit_sdk.shared.outbox import erasures
 from orbit_sdk.shared.outbox.characters import escaped, is_character_error
+from orbit_sdk.shared.outbox.too_old import CODE as TOO_OLD
+from orbit_sdk.shared.outbox.too_old import is_too_old
 from orbit_sdk.shared.sensitive import CHECK_SECONDS_MIN
 from orbit_sdk.tasks.repeated_calls import Definition
 from orbit_sdk.tasks.submission_rules import check_request
@@ -37,7 +40,11 @@ from orbit_sdk.tasks.submission_rules import check_request
 POLL_SECONDS = 0.1  # while waiting for an entry to be sent
 # An entry stores only the code of a refusal. The other codes have the status 409.
 _STATUSES = {"INVALID_ARGUMENT": 400, "PERMISSION_DENIED": 403, "NOT_FOUND": 404, "PAYLOAD_TOO_LARGE": 413}
-_WAITS_FOR_BY_CODE = {"QUEUE_FULL": "room in its queue", "APPLICATION_FULL": "room in its application's quota"}
+_WAITS_FOR_BY_CODE = {
+    "QUEUE_FULL": "room in its queue",
+    "APPLICATION_FULL": "room in its application's quota",
+    TOO_OLD: "a newer relay or server",
+}
 
 
 class OutboxConflict(OrbitError):
@@ -185,7 +192,7 @@ def _differences(stored: OutboxEntry, task: SubmitTask, definition: Definition |
     yield different_members(stored.request, encode_request(task), stored.destination)
     if definition is None:
         return
-    if stored.state == OutboxState.REFUSED and stored.error_code not in (CANCELING, CANCELED):
+    if is_refused(stored) and stored.error_code not in (CANCELING, CANCELED):
         return  # The deploy may have corrected the cause, and the caller must learn that nothing will run.
     try:
         first = decode_request(stored.request)
@@ -301,7 +308,7 @@ def wait_until_sent(reference: str, *, timeout: float | None) -> tuple[str, floa
         entry = find(reference)
         if entry is not None and entry.state == OutboxState.SENT:
             return entry.task_id, None if deadline is None else max(0.0, deadline - time.monotonic())
-        if entry is not None and entry.state == OutboxState.REFUSED and entry.error_code != CANCELING:
+        if entry is not None and is_refused(entry) and entry.error_code != CANCELING:
             raise api_error(
                 code=entry.error_code, status=_STATUSES.get(entry.error_code, 409), message=entry.error_message
             )
@@ -323,6 +330,8 @@ def _still_in_outbox(reference: str, entry: OutboxEntry | None, seconds: float) 
     if code == CANCELING:  # The relay sends the cancel command instead of the entry, so the command has the error.
         pending = OutboxCommand.objects.using(database()).filter(reference=reference, state=OutboxState.PENDING)
         code = pending.order_by("id").values_list("error_code", flat=True).first()
+    if is_too_old(entry.error_code, entry.error_message):
+        code = TOO_OLD
     if code in _WAITS_FOR_BY_CODE:
         return WaitTimeout(reference, "in the outbox", seconds, held_back_by=code, waits_for=_WAITS_FOR_BY_CODE[code])
     return WaitTimeout(reference, "in the outbox", seconds, held_back_by="manage.py orbit")

@@ -9,6 +9,7 @@ from orbit_sdk.contrib.django.models import OutboxCommand
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.contrib.django.outbox.wakeups import wake_relay_on_commit
 from orbit_sdk.shared.outbox import erasures, schedules
+from orbit_sdk.shared.outbox.too_old import LATEST_CHANGE
 from orbit_sdk.tasks.named_schedules import ScheduleChange
 
 
@@ -16,14 +17,28 @@ def store(name: str, change: ScheduleChange, *, backend: str | None = None) -> N
     """`name` lacks the task's name, so changes stay in order when the task is renamed. Raises InvalidRequest."""
     alias, destination, now = entries.database(), destination_of(backend), timezone.now()
     request = None if change.task is None else entries.encode_request(change.task)
+    reference = entries.digest_of(f"schedule\0{name}")[:32]
+    payload = json.dumps({"deleted": change.deleted, "times": change.times, "request": request})
+    if change.task is not None and (change.task.tags or change.task.sequence_key):
+        payload = LATEST_CHANGE + payload.removeprefix("{")
+    _supersede_earlier(alias, destination, reference, change.name)
     OutboxCommand.objects.using(alias).create(
-        reference=entries.digest_of(f"schedule\0{name}")[:32],
+        reference=reference,
         destination=destination,
         action=schedules.ACTION,
         state=erasures.STATE,
         name=change.name,
-        payload=json.dumps({"deleted": change.deleted, "times": change.times, "request": request}),
+        payload=payload,
         next_attempt_at=now,
         created_at=now,
     )
     wake_relay_on_commit(alias, destination)
+
+
+def _supersede_earlier(alias: str, destination: str, reference: str, plan_name: str) -> None:
+    """Keep a schedule's stored changes from being resent after an old relay's refusal, which would undo the new one."""
+    entries.begin_writing(alias)
+    commands = OutboxCommand.objects.using(alias)
+    for earlier in commands.filter(reference=reference, name=plan_name, payload__startswith=LATEST_CHANGE):
+        if earlier.destination == destination:
+            commands.filter(pk=earlier.pk).update(payload="{" + earlier.payload.removeprefix(LATEST_CHANGE))

@@ -247,6 +247,7 @@ def read_refusal(result: OrbitTaskResult, entry: "OutboxEntry") -> None:
     if not entry.error_code:
         return
     from orbit_sdk.contrib.django.models import CANCELED, CANCELING  # needs the app registry
+    from orbit_sdk.contrib.django.outbox.old_refusals import is_refused
 
     if entry.error_code == CANCELING:  # READY until a relay has made sure that the task did not start
         result.metadata.update(orbit_state="PENDING", cancel_requested=True)
@@ -260,7 +261,7 @@ def read_refusal(result: OrbitTaskResult, entry: "OutboxEntry") -> None:
         return
     reason = f"{entry.error_code}: {entry.error_message}"
     result.metadata.update(refusal=reason)
-    if entry.state == "REFUSED":
+    if is_refused(entry):
         text = f"Orbit refused the task: {reason}"
         if entry.error_code == "IDEMPOTENCY_CONFLICT":  # The ID is derived from the key, so both calls have it.
             text += f"\nThis does not affect the earlier task with that key. To see it: orbit task show {result.id}"

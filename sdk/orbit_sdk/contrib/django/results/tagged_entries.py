@@ -8,6 +8,7 @@ from django.db.models import Q, QuerySet
 
 from orbit_sdk.contrib.django.models import CANCELING, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import cancels, entries
+from orbit_sdk.contrib.django.outbox.old_refusals import ENTRY_AWAITS_UPGRADE, is_pending
 from orbit_sdk.contrib.django.outbox.tags import entries_with_tag
 from orbit_sdk.contrib.django.results.building import project_time, reference_in
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
@@ -17,7 +18,7 @@ from orbit_sdk.tasks.tag_search import FoundTask, TagSearch
 
 def is_waiting(entry: OutboxEntry) -> bool:
     """Whether the entry is still on its way to Orbit."""
-    return entry.state == OutboxState.PENDING or entry.error_code == CANCELING
+    return is_pending(entry) or entry.error_code == CANCELING
 
 
 class TaggedEntries:
@@ -32,11 +33,11 @@ class TaggedEntries:
         """Yield those that are on their way to Orbit, newest first."""
         if self._search.before is None and self._wants(TaskState.READY):
             waiting = Q(state=OutboxState.PENDING) | Q(state=OutboxState.REFUSED, error_code=CANCELING)
-            yield from self._newest_first(self._tagged.filter(waiting, self._earlier_entries()))
+            yield from self._newest_first(self._tagged.filter(waiting | ENTRY_AWAITS_UPGRADE, self._earlier_entries()))
 
     def failed(self) -> Iterator[OutboxEntry]:
         """Yield those that have ended without a task in Orbit, newest first."""
-        failed = self._tagged.filter(state=OutboxState.REFUSED).exclude(error_code=CANCELING)
+        failed = self._tagged.filter(state=OutboxState.REFUSED).exclude(Q(error_code=CANCELING) | ENTRY_AWAITS_UPGRADE)
         if isinstance(before := self._search.before, datetime):
             failed = failed.filter(self._earlier_entries())
         elif before is not None:

@@ -13,6 +13,7 @@ from django.db import router
 
 from orbit_sdk.contrib.django.models import CANCELING, FeedPosition, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox.entries import database, decode_request
+from orbit_sdk.contrib.django.outbox.old_refusals import ENTRY_AWAITS_UPGRADE
 from orbit_sdk.contrib.django.results.building import project_time
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.shared.failures import WATCH_PERIOD
@@ -53,6 +54,7 @@ class FailedEntries:
             superseded_by=None,
             updated_at__gte=project_time(min(self._since.values())),
         )
+        failed = failed.exclude(ENTRY_AWAITS_UPGRADE)
         current = set(failed.exclude(error_code=CANCELING).values_list("pk", "updated_at"))
         self._due_at = started_at + min((time.monotonic() - started_at) * PAUSE_RATIO, PAUSE_SECONDS_MAX)
         self._seen &= current

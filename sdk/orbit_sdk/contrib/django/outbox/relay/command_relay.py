@@ -33,7 +33,7 @@ from orbit_sdk.errors import (
 from orbit_sdk.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import SubmitTask, Task
-from orbit_sdk.shared.outbox import commands, schedules
+from orbit_sdk.shared.outbox import commands, schedules, too_old
 from orbit_sdk.shared.outbox.bulk_cancels import CancelAnswer, CancelRequest, RoundDelivery
 from orbit_sdk.shared.outbox.commands import Command
 from orbit_sdk.shared.outbox.tree_cancels import is_tree, reason_in
@@ -51,9 +51,8 @@ def _refusal_of(error: OrbitError) -> tuple[str, str]:
     return (error.code, error.message) if isinstance(error, ApiError) else ("INVALID_ARGUMENT", str(error))
 
 
-def _needs_permission_or_upgrade(error: OrbitError) -> bool:
-    """Only the message tells a missing route from a missing queue."""
-    return isinstance(error, PermissionDenied) or (isinstance(error, NotFound) and "no such path" in error.message)
+def needs_upgrade(error: OrbitError) -> bool:
+    return too_old.is_too_old(*_refusal_of(error), too_old.COMMAND_REFUSALS)
 
 
 class CommandRelay(RoundDelivery[Task]):
@@ -85,8 +84,9 @@ class CommandRelay(RoundDelivery[Task]):
                 task = None if change.request is None else decode_request(change.request)
                 ScheduleChange(change.name, change.deleted, change.times, task).send(self._client)
             except PERMANENT as error:
-                if _needs_permission_or_upgrade(error):  # Not an outage, which would hold up the relay's other work.
-                    _log.warning("The schedule %s waits for a permission or a newer server: %s", change.name, error)
+                # Not an outage, which would hold up the relay's other work.
+                if isinstance(error, PermissionDenied) or self.needs_upgrade(error):
+                    _log.warning("The schedule %s waits for a permission or an upgrade: %s", change.name, error)
                     outcomes[OutboxState.PENDING] += 1
                     continue
                 _log.error("Orbit refused the change of the schedule %s: %s: %s", change.name, *_refusal_of(error))
@@ -124,7 +124,11 @@ class CommandRelay(RoundDelivery[Task]):
         delay = jittered(attempts, first=FIRST_DELAY_SECONDS, longest=LONGEST_DELAY_SECONDS)
         if isinstance(error, ApiError):
             code, delay = error.code, max(delay, error.retry_after or 0.0)
-        self.postpone(command, None if self._outage.explains(error, attempts) else delay, code, str(error))
+        message = str(error)
+        if self.needs_upgrade(error):
+            code, message = too_old.CODE, too_old.explanation(_refusal_of(error)[1])
+            _log.warning("The %s for the task %s is %s", command.action, command.reference, message)
+        self.postpone(command, None if self._outage.explains(error, attempts) else delay, code, message)
 
     def _submit_placeholder(self, key: str, request: str) -> str:
         return self._client.submit_task(key, _placeholder(request)).task_id
@@ -147,6 +151,9 @@ class CommandRelay(RoundDelivery[Task]):
         if is_tree(payload):
             return self._client.cancel_task_tree(task_id, reason=reason_in(payload))
         return DirectControl(self._client, task_id).cancel(decode(payload))
+
+    def _unknown_field(self, name: str) -> Exception:
+        return InvalidRequest(name, too_old.UNKNOWN_FIELD)
 
     def _not_found(self, message: str) -> Exception:
         return NotFound(code="NOT_FOUND", status=404, message=message)

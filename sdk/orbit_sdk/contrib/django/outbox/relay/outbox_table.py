@@ -25,6 +25,7 @@ from orbit_sdk.shared.outbox.key_rotation import BEFORE_ALL_KEYS
 from orbit_sdk.shared.outbox.pruning import SentEntry, sent_query
 from orbit_sdk.shared.outbox.statements import Changes, id_list
 from orbit_sdk.shared.outbox.table import BurstEntry, Table, Timestamp
+from orbit_sdk.shared.outbox.too_old import Reopener
 
 _log = logging.getLogger("orbit_sdk.outbox")
 BOOKMARK_SECONDS = 1.0  # between two refreshes
@@ -84,6 +85,7 @@ class OutboxTable(Table[DueEntry]):
         self._using = using
         self._destination = destination
         self.bookmarks = Bookmarks(self.execute)
+        self.reopener = Reopener(lambda: connections[using], destination)
         self._refresh_at = 0.0
 
     def refresh_bookmark(self) -> None:
@@ -127,21 +129,32 @@ class OutboxTable(Table[DueEntry]):
         )
 
     def _work(self, source: str, *, keys_differ: str = "FALSE", key_values: Sequence[object] = ()) -> Work:
-        """Read the entries from `source`, and one more row, without an ID, that has the other fields of `Work`."""
+        """Read the entries from `source`, and one more row, without an ID, that has the other fields of `Work`.
+
+        From time to time, that row also says whether an older relay has refused something, which is then reopened.
+        """
         connection, now = connections[self._using], self.timestamp()
+        started_at, is_search = time.monotonic(), self.reopener.is_due
+        any_refused, refused_values = self.reopener.condition() if is_search else ("FALSE", [])
         columns = ", ".join(map(connection.ops.quote_name, DueEntry._fields))
-        flags = "FALSE AS has_commands, FALSE AS has_keys, FALSE AS has_erasures"
+        flags = "FALSE AS has_commands, FALSE AS has_keys, FALSE AS has_erasures, FALSE AS has_old_refusals"
         entries = f"(SELECT {columns}, {flags} FROM {source})"
         if connection.vendor == "sqlite":  # MariaDB would need a temporary table on disk for this form.
             entries = f"SELECT * FROM {entries}"
         commands = f"EXISTS(SELECT 1 {_COMMANDS} AND {_ENTRY_IS_DECIDED_OR_DUE} LIMIT 1)"
         erasures = f"(SELECT 1 {DUE_ERASURES} ORDER BY next_attempt_at LIMIT 1) IS NOT NULL"
+        flag_values = f"{commands}, {keys_differ}, {erasures}, {any_refused}"
         rows = self._rows(
-            f"{entries} UNION ALL SELECT {'NULL, ' * len(DueEntry._fields)}{commands}, {keys_differ}, {erasures}",
-            [self._destination, now, self._destination, now, now, *key_values, self._destination, now],
+            f"{entries} UNION ALL SELECT {'NULL, ' * len(DueEntry._fields)}{flag_values}",
+            [self._destination, now, self._destination, now, now, *key_values, self._destination, now, *refused_values],
         )
-        has_commands, has_keys, has_erasures = next(row[-3:] for row in rows if row[0] is None)
-        due = [DueEntry._make(row[:-3]) for row in rows if row[0] is not None]
+        has_commands, has_keys, has_erasures, has_old_refusals = next(row[-4:] for row in rows if row[0] is None)
+        if has_old_refusals:
+            self.reopener.reopen()
+            return self._work(source, keys_differ=keys_differ, key_values=key_values)
+        if is_search:
+            self.reopener.pause(time.monotonic() - started_at)
+        due = [DueEntry._make(row[:-4]) for row in rows if row[0] is not None]
         if connection.vendor == "mysql":  # In a union with NULL, MariaDB makes an unsigned integer a decimal.
             due = [entry._replace(attempts=int(entry.attempts)) for entry in due]
         return Work(due, bool(has_commands), bool(has_keys), bool(has_erasures))

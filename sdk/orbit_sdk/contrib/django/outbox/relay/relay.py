@@ -54,6 +54,7 @@ from orbit_sdk.errors import (
 )
 from orbit_sdk.limits import BATCH_BODY_BYTES_MAX, BATCH_ITEMS_MAX
 from orbit_sdk.models.batches import BatchItem, BatchItemResult
+from orbit_sdk.shared.outbox import too_old
 from orbit_sdk.shared.outbox.bulk_cancels import IN_PROGRESS
 from orbit_sdk.shared.outbox.bursts import Bursts, NewerTask
 from orbit_sdk.shared.outbox.erasures import erase_due, erase_ended
@@ -211,7 +212,7 @@ class Relay:
 
     def _is_quiet(self) -> bool:
         """Nothing announces the end of a postponement, a hold or an erasure's delay, so this looks ahead."""
-        if time.monotonic() < self._look_ahead_at:
+        if time.monotonic() < self._look_ahead_at or self._table.reopener.is_due:
             return False
         if has_work := self._table.may_have_work_within(QUIET_SECONDS):
             self._look_ahead_at = time.monotonic() + QUIET_SECONDS
@@ -360,9 +361,8 @@ class Relay:
                     changes[entry.id] = change
         finally:
             updated_at = self._table.timestamp()
-            self._table.update_pending(
-                {entry_id: {**new, "updated_at": updated_at} for entry_id, new in changes.items()}
-            )
+            outcomes = {entry_id: {**new, "updated_at": updated_at} for entry_id, new in changes.items()}
+            too_old.record_outcomes(connections[self._entries.db], outcomes)
         self._sequences.remove_sent(changes)
         states = [change.get("state") for change in changes.values()]
         done.sent += states.count(_SENT)
@@ -404,7 +404,7 @@ class Relay:
     def _refuse_cause(self, entries: Sequence[DueEntry], error: OrbitError) -> Iterator[tuple[DueEntry, Changes]]:
         """Find the entry that has failed the whole batch, and let the others through."""
         if len(entries) == 1:
-            yield entries[0], _refused(entries[0], getattr(error, "code", "INVALID_ARGUMENT"), _message(error))
+            yield entries[0], self._refused_or_postponed(entries[0], error)
             return
         for entry in entries:
             yield from self._submit([entry])
@@ -417,8 +417,13 @@ class Relay:
         if item.error is not None and any("deleted" in detail for detail in item.error.details):
             return self._resolve_deleted_queue(entry, item.error)
         if item.error is not None and item.error.code in _FINAL_CODES:
-            return _refused(entry, item.error.code, item.error.message)
+            return self._refused_or_postponed(entry, item.error)
         return self._postponed(entry, item.error)
+
+    def _refused_or_postponed(self, entry: DueEntry, error: OrbitError) -> Changes:
+        if _needs_upgrade(error):
+            return self._postponed(entry, error)
+        return _refused(entry, _refusal_code(error), _message(error))
 
     def _resolve_conflict(self, entry: DueEntry, conflict: BatchItemError) -> Changes:
         """Refuse the entry, unless the task that holds its key is the same call in another form."""
@@ -444,6 +449,8 @@ class Relay:
             code, delay = error.code, max(delay, error.retry_after or 0.0)
         due_at = self._table.timestamp(seconds=delay)
         message = _message(error)
+        if _needs_upgrade(error):
+            code, message = too_old.CODE, too_old.explanation(message)
         if attempts >= ATTEMPTS_BEFORE_WARNING and time.monotonic() >= self._warn_at:
             self._warn_at = time.monotonic() + WARNING_SECONDS
             _log.warning("Outbox entries cannot be sent yet, and will be retried: %s: %s", code, message)
@@ -466,6 +473,14 @@ def _is_caused_by_entry(error: OrbitError) -> bool:
     if isinstance(error, FailedPrecondition):
         return bool(error.detail("field") == "queues")
     return isinstance(error, InvalidRequest | InvalidArgument | PayloadTooLarge)
+
+
+def _needs_upgrade(error: OrbitError | None) -> bool:
+    return too_old.is_too_old(_refusal_code(error), _message(error))
+
+
+def _refusal_code(error: OrbitError | None) -> str:
+    return getattr(error, "code", "INVALID_ARGUMENT")
 
 
 def _read_release(answer: Answer) -> Release:

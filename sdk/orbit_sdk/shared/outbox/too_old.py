@@ -1,0 +1,119 @@
+"""Treats the refusal of a relay or server that is too old as temporary (docs/internals/decisions/two-relays.md).
+
+Relays before 1.10.0 store such a refusal like any other. Its code and message identify it, so readers count the entry
+or command as pending, and a newer relay makes it pending again.
+"""
+
+import logging
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from .statements import Changes, by_index, update_where
+from .table import COMMAND_TABLE
+
+_log = logging.getLogger("orbit_sdk.outbox")
+CODE = "TOO_OLD"  # the error code of an entry or command that waits for an upgrade
+UNKNOWN_FIELD = "is not a known field"
+# The code of a refusal, and a part of its message. Released versions fix both.
+UNKNOWN_FIELD_REFUSAL = ("INVALID_ARGUMENT", UNKNOWN_FIELD)
+COMMAND_REFUSALS = (
+    UNKNOWN_FIELD_REFUSAL,
+    ("NOT_FOUND", "no such path"),
+    ("INVALID_ARGUMENT", "reason: must be a string"),  # 1.8.0 takes the payload of a tree's cancel for a reason.
+)
+# Begins the payload of a schedule's change that 1.8.0 refuses, until a later change is written.
+LATEST_CHANGE = '{"latest": true, '
+PAUSE_SECONDS_MIN = 5.0
+PAUSE_SECONDS_MAX = 60.0
+PAUSE_RATIO = 100  # of the pause after a search to its duration, because it also reads all superseded entries
+ROWS_MAX = 500  # of one update
+
+
+def _refused_with(*refusals: tuple[str, str]) -> str:
+    tests = " OR ".join(f"(error_code = '{code}' AND error_message LIKE '%%{text}%%')" for code, text in refusals)
+    return f"(state = 'REFUSED' AND ({tests}))"
+
+
+ENTRY_AWAITS_UPGRADE = _refused_with(UNKNOWN_FIELD_REFUSAL)
+_COMMAND_AWAITS_UPGRADE = (
+    f"{_refused_with(*COMMAND_REFUSALS)} AND (action <> 'SCHEDULE' OR payload LIKE '{LATEST_CHANGE}%%')"
+)
+
+
+def is_too_old(code: str, message: str, refusals: Sequence[tuple[str, str]] = (UNKNOWN_FIELD_REFUSAL,)) -> bool:
+    """Return whether an upgrade would end a refusal. By default, it is the refusal of an entry."""
+    return any(code == known_code and text in message for known_code, text in refusals)
+
+
+def explanation(message: str) -> str:
+    return f"waiting for a newer relay or server: {message}"
+
+
+def record_outcomes(database: Any, changes: Mapping[int, Changes]) -> None:
+    """Like `update_pending`, but it also replaces a refusal that an older relay has stored meanwhile."""
+    with_states = {entry_id: {"state": "PENDING", **change} for entry_id, change in changes.items()}
+    update_where(database, with_states, f"(state = 'PENDING' OR {ENTRY_AWAITS_UPGRADE})")
+
+
+def reopen_entries(database: Any, ids: Sequence[int]) -> None:
+    """Make the entries pending again. They count as untried, so that none replaces a newer call of its burst."""
+    reopened = {"state": "PENDING", "attempts": 0, "error_code": CODE}
+    update_where(database, dict.fromkeys(ids, reopened), ENTRY_AWAITS_UPGRADE)
+
+
+class Reopener:
+    """Searches for what older relays have refused. `connection` returns Django's connection to the outbox."""
+
+    def __init__(self, connection: Callable[[], Any], destination: str) -> None:
+        self._connection = connection
+        self._destination = destination
+        self._due_at = 0.0
+
+    @property
+    def is_due(self) -> bool:
+        return time.monotonic() >= self._due_at
+
+    def condition(self) -> tuple[str, list[str]]:
+        """Return SQL that tests whether there is anything to reopen, and its parameters. A poll can include it."""
+        tests = " OR ".join(f"({search} LIMIT 1) IS NOT NULL" for search in self._searches())
+        return f"({tests})", [self._destination] * 2
+
+    def pause(self, search_seconds: float) -> None:
+        """Schedule the next search."""
+        seconds = max(PAUSE_SECONDS_MIN, min(search_seconds * PAUSE_RATIO, PAUSE_SECONDS_MAX))
+        self._due_at = time.monotonic() + seconds
+
+    def reopen(self) -> None:
+        """Make those entries and commands pending again."""
+        started_at = time.monotonic()
+        entry_ids, command_ids = map(self._find, self._searches())
+        self.pause(time.monotonic() - started_at)
+        for first in range(0, len(entry_ids), ROWS_MAX):
+            reopen_entries(self._connection(), entry_ids[first : first + ROWS_MAX])
+        for command_id in command_ids:
+            self._reopen_command(command_id)
+        if entry_ids or command_ids:
+            message = "Resending %d outbox entries and %d commands that an older relay refused."
+            _log.info(message, len(entry_ids), len(command_ids))
+
+    def _searches(self) -> tuple[str, str]:
+        """Return the queries for entries and for commands. The parameter of each is the destination."""
+        entries = by_index(self._connection(), "orbit_outbox_due")
+        rest = "AND destination = %s ORDER BY next_attempt_at"
+        return (
+            f"SELECT id FROM {entries} WHERE {ENTRY_AWAITS_UPGRADE} {rest}",
+            f"SELECT id FROM {COMMAND_TABLE} WHERE {_COMMAND_AWAITS_UPGRADE} {rest}",
+        )
+
+    def _find(self, search: str) -> list[int]:
+        with self._connection().cursor() as cursor:
+            cursor.execute(search, [self._destination])
+            return [row_id for (row_id,) in cursor.fetchall()]
+
+    def _reopen_command(self, command_id: int) -> None:
+        state = "CASE action WHEN 'SCHEDULE' THEN 'DEFERRED' ELSE 'PENDING' END"
+        table = by_index(self._connection(), "PRIMARY", COMMAND_TABLE)
+        statement = f"UPDATE {table} SET state = {state}, error_code = %s WHERE id = %s AND {_COMMAND_AWAITS_UPGRADE}"
+        with self._connection().cursor() as cursor:
+            cursor.execute(statement, [CODE, command_id])

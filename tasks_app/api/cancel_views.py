@@ -56,17 +56,19 @@ class TasksCancel(Endpoint):
             # This comes first, so that the selection includes the tasks that arrive until it is stored.
             before = _end_of_selection(task_filter)
             bulk_cancellation.cancel_on_arrival(self.principal, task_filter, cancel, before=before)
-        created_to, *start = [_end_of_selection(task_filter)] if cursor is None else unsign_cursor(cursor, binding)
+        created_to, after = (_end_of_selection(task_filter), None) if cursor is None else unsign_cursor(cursor, binding)
+        start = Position.decode(after)
         task_filter = replace(task_filter, created_to=created_to)
         if is_dry_run:
             done = Cancellations()
-            matched, position = bulk_cancellation.count_page(self.principal, task_filter, Position(*start))
+            matched, position = bulk_cancellation.count_page(self.principal, task_filter, start)
         else:
             ends_at = time.monotonic() + WORK_SECONDS
             done, position = bulk_cancellation.cancel_page(
-                self.principal, task_filter, cancel, Position(*start), is_over=lambda: time.monotonic() >= ends_at
+                self.principal, task_filter, cancel, start, is_over=lambda: time.monotonic() >= ends_at
             )
             matched = len(done.outcomes)
+        next_cursor = None if position is None else sign_cursor(binding, [created_to, position.encode(task_filter)])
         return self.respond(
             {
                 "matched": matched,
@@ -76,7 +78,7 @@ class TasksCancel(Endpoint):
                 "refused": done.task_ids(Outcome.REFUSED),
                 "children_canceled": done.descendants,
                 "created_to": format_rfc3339(created_to),
-                "next_cursor": None if position is None else sign_cursor(binding, [created_to, *position.encode()]),
+                "next_cursor": next_cursor,
             }
         )
 

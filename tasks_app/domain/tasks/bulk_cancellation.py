@@ -1,8 +1,9 @@
 """Cancels the tasks that match a filter, page by page. Every function here is safe to repeat."""
 
+import json
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple, Self
 
 from django.db.models import Exists, OuterRef, Q
 
@@ -25,6 +26,7 @@ from tasks_app.states import EventType, TaskState
 PAGE_TASKS_MAX: Final = 500
 COUNTED_TASKS_MAX: Final = 5000  # per page of a dry run
 TRANSACTION_TASKS_MAX: Final = 50
+_SEPARATOR: Final = "~"
 _MATCHES_AGAIN: Final = (Outcome.DEFERRED, Outcome.UNFINISHED, Outcome.REFUSED)
 _OWN_ENDINGS: Final = (EventType.SUCCEEDED, EventType.FAILED, EventType.EXPIRED, EventType.UNKNOWN)
 
@@ -35,10 +37,24 @@ class Position(NamedTuple):
     after: str | None = None
     deferred_since: int | None = None  # since when a second pass is needed
     is_second_pass: bool = False
+    deferred_after: str | None = None  # where the second pass begins
 
-    def encode(self) -> list[Any]:
-        """Returns the values for a cursor. Until a task is deferred, servers before 1.10.0 can continue from it."""
-        return [self.after] if self.deferred_since is None else list(self)
+    def encode(self, wanted: TaskFilter) -> str | None:
+        """Returns the position for a cursor.
+
+        Servers before 1.10.0 make one pass, and compare this text with task IDs. It therefore begins with an ID that
+        precedes every task that is left.
+        """
+        if self.deferred_since is None:
+            return self.after
+        before_all = ("0" if wanted.parent_task_id is None else "f") * 32  # Children come newest first.
+        done_until = self.after if self.is_second_pass else self.deferred_after
+        return f"{done_until or before_all}{_SEPARATOR}{json.dumps(self)}"
+
+    @classmethod
+    def decode(cls, text: str | None) -> Self:
+        _, separator, values = (text or "").partition(_SEPARATOR)
+        return cls(*json.loads(values)) if separator else cls(text)
 
 
 def count_page(principal: Principal, wanted: TaskFilter, start: Position) -> tuple[int, Position | None]:
@@ -71,11 +87,12 @@ def cancel_page(
     # A tree also covers the children of a task that starts and ends before the first pass reaches it.
     needs_second_pass = bool(postponed) or cancel.covers_tree
     deferred_since = start.deferred_since or (began_at if needs_second_pass else None)
+    deferred_after = start.after if start.deferred_since is None else start.deferred_after
     if rest is not None:
-        return done, Position(rest.after, deferred_since)
+        return done, Position(rest.after, deferred_since, deferred_after=deferred_after)
     if deferred_since is None:
         return done, None
-    second_pass = Position(None, deferred_since, is_second_pass=True)
+    second_pass = Position(deferred_after, deferred_since, is_second_pass=True)
     if start != Position() or is_over():
         return done, second_pass
     second, rest = cancel_page(principal, wanted, cancel, second_pass, is_over=is_over)  # One page takes one request.

@@ -29,6 +29,7 @@ from tasks_app.domain.upkeep.erasure import erase_due
 from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
 from tasks_app.domain.upkeep.key_ranks import RankWriter
 from tasks_app.domain.upkeep.retention import Retention
+from tasks_app.domain.upkeep.sequences import catch_up_with_older_servers
 from tasks_app.domain.webhooks.deliveries import Deliveries, deliver, due
 from tasks_app.observability import telemetry
 from tasks_app.runtime.overload import UNLOADED, Load
@@ -50,6 +51,7 @@ def loops(load: Load = UNLOADED) -> list[Loop]:
         Loop("webhooks", 1.0, Deliveries().step, load=load),
         Loop("erasure", 1.0, erase_due, load=load),
         Loop("bulk operations", 2.0, bulk_runner.step, load=load),
+        Loop("older servers", 5.0, catch_up_with_older_servers, load=load),
         Loop("observation", 5.0, _observe, load=load),
         Loop("alerts", 5.0, Alerts().step, load=load),
         Loop("statistics", 30.0, StatisticsRefresh().step, load=load),

@@ -28,6 +28,7 @@ from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks import idempotency_locks, restored, sequences
 from tasks_app.domain.tasks.cancellation import add_cancel
+from tasks_app.domain.tasks.failure_watches import UNDONE_REPLAY
 from tasks_app.domain.tasks.origins import origin_of
 from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.domain.tasks.replay_order import children_first, in_batches
@@ -275,7 +276,7 @@ def undo(principal: Principal, source_id: str, *, actor: Actor) -> None:
             sequences.lock(tx, [sequences.sequence_id(source.namespace_id, source.sequence_key)])
             sequences.hand_over(tx, new.task_id, source_id)
         ledger = Ledger(tx)
-        add_cancel(ledger, new, reason="the replay was undone", actor=actor)
+        add_cancel(ledger, new, reason=UNDONE_REPLAY, actor=actor)
         ledger.flush()
         Failure.objects.filter(pk=new.task_id).delete()  # The original's failure stands, and has been reported.
         ledger.note(source, event=EventType.REPLAYED, data={"replayed_as": None}, changes={"replayed_as": None})

@@ -12,6 +12,7 @@ from typing import Final
 
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, database_now_us, run_transaction
+from tasks_app.domain.tasks.failure_watches import CONFIRMED
 from tasks_app.domain.tasks.reads import children_sql
 from tasks_app.domain.tasks.replays import was_undone
 from tasks_app.domain.tasks.workflows.step_records import conceal
@@ -72,7 +73,7 @@ def _needs_payload(tx: Tx, task: Task) -> bool:
     """A parent that resumes a gather may compare its children's payloads, and follow-up tasks get the task's."""
     if _may_run(task) or _may_run(_find(task.parent_task_id)):
         return True
-    if task.state != TaskState.SUCCEEDED and Failure.objects.filter(pk=task.pk).exists():
+    if task.state != TaskState.SUCCEEDED and Failure.objects.filter(pk=task.pk).exclude(watch_id=CONFIRMED).exists():
         return True
     reconciled = Event.objects.filter(task_id=task.pk, type=EventType.RECONCILED, state__in=sorted(FINAL_STATES))
     return reconciled.filter(created_at__gt=to_datetime(tx.now_us) - RECONCILED_HOLD).exists()

@@ -1,11 +1,13 @@
-"""Finds the sequences that disagree with their tasks, for `orbit_check` and for retention."""
+"""Finds the sequences that disagree with their tasks, for `orbit_check`, for retention and during an upgrade."""
 
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Final
 
-from tasks_app.databases.transactions import Tx
+from tasks_app.databases.transactions import Tx, reading, run_idempotent_transaction
+from tasks_app.domain.tasks import older_servers
 from tasks_app.domain.tasks.placeholders import IS_PLACEHOLDER_SQL
-from tasks_app.domain.tasks.sequences import IS_BEHIND_SQL, KEEPS_PLACE_SQL
+from tasks_app.domain.tasks.sequences import IS_BEHIND_SQL, KEEPS_PLACE_SQL, recheck_expected
 from tasks_app.domain.upkeep.checks import Finding, walk
 
 # A server before 1.9.0 ends a task without telling its sequence.
@@ -14,6 +16,7 @@ _IS_OUTDATED: Final = (
     " OR (t.state = 'FAILED') <> (s.halted_at IS NOT NULL)))"
 )
 _WITH_HEAD: Final = "LEFT JOIN orbit_task t ON t.task_id = s.head_id"
+_PAGE_SEQUENCES: Final = 500
 
 
 def check() -> Iterator[Finding]:
@@ -45,6 +48,19 @@ def check() -> Iterator[Finding]:
             yield Finding("sequences", f"sequence {key}", f"has the head {head_id}, but its first task is {first_id}")
         elif is_outdated:
             yield Finding("sequences", f"sequence {key}", f"is stuck at {head_id}, which is {state or 'deleted'}")
+
+
+def catch_up_with_older_servers() -> None:
+    """Requests rechecks for the heads that an older server has ended, if one is running or has only just stopped."""
+    after: str | None = ""
+    while after is not None:
+        with reading() as tx:
+            if not tx.rows(older_servers.any_active_sql(tx)):
+                return
+            outdated, after = find_outdated(tx, after, 0, _PAGE_SEQUENCES)
+        if outdated:
+            run_idempotent_transaction(partial(request_rechecks, sequence_ids=outdated, cutoff=0))
+            recheck_expected.set()
 
 
 def find_outdated(tx: Tx, after: str, cutoff: int, size: int) -> tuple[list[str], str | None]:

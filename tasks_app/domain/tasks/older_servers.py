@@ -1,0 +1,44 @@
+"""Finds the servers before 1.9.0, which end tasks without recording failures or advancing sequences."""
+
+from datetime import datetime, timedelta
+from typing import Final
+
+from django.db.models import QuerySet
+
+from tasks_app.databases.transactions import Tx
+from tasks_app.instants import US_PER_SECOND
+from tasks_app.models import Node, NodeState
+
+VERSIONS: Final = [f"1.{minor}.0" for minor in range(9)]
+SILENCE_SECONDS: Final = 60  # for how long after its last heartbeat a server may still commit
+_NODE_ID_LENGTH_MAX: Final = 64
+
+
+def active_since(moment: datetime) -> QuerySet[Node]:
+    """Returns those that may have ended a task after a moment."""
+    return Node.objects.filter(version__in=VERSIONS, heartbeat_at__gte=moment - timedelta(seconds=SILENCE_SECONDS))
+
+
+def any_active_sql(tx: Tx) -> str:
+    """Returns a query that has the row 0 if one of them is running, or has only just stopped."""
+    versions = ", ".join(f"'{version}'" for version in VERSIONS)
+    is_recent = f"heartbeat_at >= {tx.now_sql} - {SILENCE_SECONDS * US_PER_SECOND}"
+    return f"SELECT 0 FROM orbit_node WHERE version IN ({versions}) AND {is_recent} LIMIT 1"
+
+
+def remember(tx: Tx, node: Node) -> None:
+    """Keeps the row of such a server under another name, before a new process takes its name."""
+    if node.version not in VERSIONS:
+        return
+    suffix = f"~{node.version}"
+    Node.objects.update_or_create(
+        node_id=node.node_id[: _NODE_ID_LENGTH_MAX - len(suffix)] + suffix,
+        defaults={
+            "incarnation": node.incarnation,
+            "state": NodeState.STOPPED,
+            "roles": node.roles,
+            "version": node.version,
+            "started_at": node.started_at,
+            "heartbeat_at": tx.now_us,
+        },
+    )

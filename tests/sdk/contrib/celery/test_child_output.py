@@ -18,6 +18,9 @@ def chatter(context, text):
     for log in (logging.getLogger("jobs"), get_task_logger("jobs.tasks"), context.log):
         log.debug("hidden %s", text)
         log.info("said %s", text)
+    print(f"printed {text}")
+    print(f"printed {text}", file=sys.stderr)
+    subprocess.run(["echo", "from a program"], stdout=sys.stdout, check=True)
 """
 
 
@@ -42,6 +45,18 @@ def test_a_django_task_in_a_process_logs_where_its_worker_does(site, command, fi
 
     log = (site.folder / file).read_text() if file else worker.output()
     assert [log.count(text) for text in ("said first", "said second", "hidden first")] == [3, 3, 0], log
+    assert [log.count(text) for text in ("printed first", "printed second")] == [2, 2], log
+    assert worker.output().count("from a program") == 2
+
+
+def test_printed_text_stays_on_the_console_if_the_project_turns_the_redirection_off(site):
+    with site.working(
+        *CELERY, "-f", "off.log", "-c1", MORE_SETTINGS="CELERY_WORKER_REDIRECT_STDOUTS = False"
+    ) as worker:
+        site.web("value_of(chatter.enqueue('it'))")
+        worker.stop()
+
+    assert ((site.folder / "off.log").read_text().count("printed it"), worker.output().count("printed it")) == (0, 2)
 
 
 def test_a_django_task_in_a_process_keeps_the_root_handlers_of_its_project(site):

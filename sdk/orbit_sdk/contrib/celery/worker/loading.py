@@ -13,7 +13,7 @@ from celery.app.utils import find_app
 
 from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.identity import Identity, this_process, this_worker
-from orbit_sdk.contrib.celery.logfile import LogFile, enable_loggers
+from orbit_sdk.contrib.celery.logfile import LogFile, enable_loggers, log_printed_text
 from orbit_sdk.contrib.celery.options import options_of
 from orbit_sdk.contrib.celery.project import all_tasks, celery_app
 from orbit_sdk.contrib.celery.worker.context_variables import keeping_variables
@@ -56,14 +56,16 @@ def set_up_spawned(worker: Identity, app_path: str | Celery | None, modules: Ite
 
 
 def log_like_worker(app_path: str | None, level: int | str, file: str | None, hostname: str) -> None:
-    """Set up Celery's logging in the child of a Django task. It keeps `sys.stdout` and the project's root handlers."""
+    """Set up Celery's logging in the child of a Django task. It keeps the project's root handlers."""
     root = logging.getLogger()
     own_handlers, own_level = list(root.handlers), root.level
     if own_handlers and file is None:
         return
     app = find_app(app_path) if app_path else celery_app()
-    app.log.setup(level, file, hostname=hostname)
+    is_set_up_by_project = app.log.setup(level, file, hostname=hostname)
     LogFile(file, hostname).connect()
+    if file is not None and app.conf.worker_redirect_stdouts and not is_set_up_by_project:
+        log_printed_text(app.conf.worker_redirect_stdouts_level)
     if own_handlers and app.conf.worker_hijack_root_logger:
         for handler in own_handlers:
             root.addHandler(handler)

@@ -13,6 +13,7 @@ from tasks_app.states import AttemptState, EventType, RetryMode, TaskState
 WORKER_LOST = "WORKER_LOST"
 ATTEMPT_TIMEOUT = "ATTEMPT_TIMEOUT"
 STEP_UNKNOWN = "STEP_UNKNOWN"
+DRAIN_EXPIRED = "DRAIN_EXPIRED"  # the code of a LOST report for an attempt that its worker's orderly stop has ended
 
 
 class StopReason(Enum):
@@ -50,6 +51,7 @@ class Running:
     waits: int = 0  # how many of the earlier attempts ended in a wait; those do not lengthen the backoff
     is_atomic: bool = False
     has_reconcile: bool = False  # Only an inquiry or an operator may repeat the task, even if its mode is SAFE.
+    ends_with_drain: bool = False  # Its worker has stopped it in order to shut down.
 
 
 @dataclass(frozen=True)
@@ -138,7 +140,7 @@ def _with_open_step(running: Running, report: Report, reason: StopReason) -> End
     state = _ATTEMPT_WITH_OPEN_STEP.get(report)
     if state is None or (report is Report.CANCELED and reason is StopReason.NOTHING):
         return _invalid(running)
-    losses = running.losses + (report is Report.LEASE_ENDED)
+    losses = running.losses + (report is Report.LEASE_ENDED and not _is_orderly_stop(running, reason))
     return _end(TaskState.UNKNOWN, state, losses, error_code=STEP_UNKNOWN)
 
 
@@ -158,7 +160,8 @@ def _canceled(running: Running, reason: StopReason, now_us: int, random_unit: fl
 
 def _lease_ended(running: Running, reason: StopReason, now_us: int, max_losses: int, random_unit: float) -> Ending:
     """The outcome is unknown. Only a task that is safe to repeat is ended or retried automatically."""
-    losses = running.losses + 1
+    is_orderly = _is_orderly_stop(running, reason)
+    losses = running.losses if is_orderly else running.losses + 1
     if running.has_reconcile or (running.retry.mode != RetryMode.SAFE and not running.is_atomic):
         cause = ATTEMPT_TIMEOUT if reason is StopReason.ATTEMPT_TIMEOUT else None
         return _end(TaskState.UNKNOWN, AttemptState.LOST, losses, error_code=cause)
@@ -167,10 +170,19 @@ def _lease_ended(running: Running, reason: StopReason, now_us: int, max_losses: 
     if reason is StopReason.DEADLINE:
         return _end(TaskState.EXPIRED, AttemptState.LOST, losses)
     code = ATTEMPT_TIMEOUT if reason is StopReason.ATTEMPT_TIMEOUT else WORKER_LOST
-    at = _next_attempt_at(running, now_us, random_unit, None) if losses < max_losses else None
+    at = None
+    if is_orderly:  # Nothing has failed, so the retry needs no backoff.
+        at = _next_attempt_at(running, now_us, random_unit, retry_after_ms=0)
+    elif losses < max_losses:
+        at = _next_attempt_at(running, now_us, random_unit, None)
     if at is not None:
         return _retry(running, at, now_us, AttemptState.LOST, losses, error_code=code)
     return _end(TaskState.FAILED, AttemptState.LOST, losses, error_code=code)
+
+
+def _is_orderly_stop(running: Running, reason: StopReason) -> bool:
+    """Whether the attempt ends only because its worker shuts down. One that has ignored its timeout is still a loss."""
+    return running.ends_with_drain and reason is not StopReason.ATTEMPT_TIMEOUT
 
 
 def _next_attempt_at(

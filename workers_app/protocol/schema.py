@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from tasks_app import limits
 from tasks_app.rules.attempt_items import START_REFUSALS, Hold, StepEvent
-from tasks_app.rules.endings import Report
+from tasks_app.rules.endings import DRAIN_EXPIRED, Report
 from tasks_app.states import LEASED, Finding, InquiryKind, Policy, TaskState
 from tasks_app.wire import asyncapi
 from tasks_app.wire.json_schema import BOOLEAN, STRING, Schema, described, exact_object, integer, open_object, ref
@@ -241,6 +241,7 @@ def _finish_items() -> list[Schema]:
     }
     snooze = exact_object({"after_ms": integer(0, limits.HORIZON_MS_MAX)}, {"hold": _enum(Hold)})
     snooze = described(snooze, "The attempt had no effect. With `hold`, other tasks wait too, for at most a day.")
+    lost = described({"const": Report.LEASE_ENDED.value}, f"The error code `{DRAIN_EXPIRED}` marks an orderly stop.")
     following = {"next": described(ref("held_item"), "A reservation to start in the slot that this attempt frees.")}
     return [
         _attempt({"outcome": {"const": Report.SUCCEEDED.value}}, {"result": result, **following}),
@@ -248,7 +249,7 @@ def _finish_items() -> list[Schema]:
         _attempt({"outcome": {"const": Report.CANCELED.value}}, error | following),
         _attempt({"outcome": {"const": Report.UNKNOWN.value}, **error}, following),
         _attempt({"outcome": {"const": Report.WAITING.value}, "wait": wait}, causes | following),
-        _attempt({"outcome": {"const": Report.LEASE_ENDED.value}, **error}, following),
+        _attempt({"outcome": lost, **error}, following),
         _attempt({"outcome": {"const": Report.WAITING.value}, "snooze": snooze}, following),
     ]
 

@@ -35,7 +35,8 @@ def continue_command(task: Task, step: str) -> str:
 def lost_worker(task: Task) -> str | None:
     """Describes the loss of the lease, if that is how the task's last attempt ended."""
     runs_in_sequence = task.state == "RUNNING" and task.sequence_key is not None
-    if not task.losses and not runs_in_sequence:
+    may_be_drained = task.state == "UNKNOWN" or (task.error is not None and task.error.code == "WORKER_LOST")
+    if not (task.losses or runs_in_sequence or may_be_drained):
         return None
     attempts = _read("a lost worker", lambda: session.client.task_attempts(task.task_id, page_size=200))
     if not attempts or not (attempts[-1].state == "LOST" or attempts[-1].still_running):
@@ -44,6 +45,8 @@ def lost_worker(task: Task) -> str | None:
     if last.still_running:
         return f"still running: the lease of attempt {last.attempt} expired, but {last.worker_name} still reports it"
     why = "timed out" if task.error and task.error.code == "ATTEMPT_TIMEOUT" else "worker lost"
+    if last.error is not None and last.error.code == "DRAIN_EXPIRED":
+        why = "worker stopped"
     if last.error is not None:
         return f"{why}: attempt {last.attempt} on {last.worker_name}: {last.error.code}: {last.error.message}"
     loss = f"{why}: the lease of attempt {last.attempt} expired before {last.worker_name} reported an outcome"

@@ -36,6 +36,7 @@ from orbit_sdk.worker.session.messages import Profile
 from orbit_sdk.worker.session.protocol import WorkerProtocol
 from orbit_sdk.worker.stopping.blockages import BlockageMonitor
 from orbit_sdk.worker.stopping.draining import Shutdown
+from orbit_sdk.worker.stopping.exit_reports import process_exit
 from orbit_sdk.worker.stopping.reasons import Stopping
 from orbit_sdk.worker.stopping.recycling import Recycling
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
@@ -143,6 +144,8 @@ class Runtime:
                 await self._prepare()
                 await self._link.run()
                 await self.shutdown.wait_for_observers()
+            if self.protocol.draining:
+                process_exit.report_afterwards(self.protocol, self._connector.credentials)
         finally:
             ticker.cancel()
             unfinished = self.shutdown.unfinished()

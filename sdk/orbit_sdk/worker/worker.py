@@ -57,9 +57,9 @@ class Worker:
     running or reserved. By default that is `concurrency`, plus a small reserve while tasks are short (AGED namespaces
     only). `normal_reserved_slots` (STRICT namespaces) are reserved for tasks with priority 0 or lower.
 
-    `drain_timeout` is how many seconds a shutdown waits for running attempts. Orbit handles any that remain when their
-    leases expire. `tracebacks` adds a truncated traceback to the details of unexpected errors. With `late_results`, a
-    handler that succeeds after its lease has expired resolves its UNKNOWN task.
+    `drain_timeout` is how many seconds a shutdown waits for running attempts. Any that remain are reported to Orbit
+    when the process exits. `tracebacks` adds a truncated traceback to the details of unexpected errors. With
+    `late_results`, a handler that succeeds after its lease has expired resolves its UNKNOWN task.
 
         worker = Worker.from_env(queues=["reports"], concurrency=16)
 

@@ -102,8 +102,9 @@ def kind_before_ending(row: TaskRow, *, is_being_lost: bool) -> InquiryKind | No
 
 def _may_have_committed(row: TaskRow, *, is_being_lost: bool) -> bool:
     """Whether an atomic attempt ended without a certain outcome. With `is_being_lost`, the running attempt counts."""
-    # A wait resets `losses`, but a task that was lost and then waited has had two attempts.
-    if not (is_being_lost or row.losses or row.attempts > 1):
+    # `losses` does not tell, because a wait resets it and a worker's orderly stop does not add to it.
+    ended_attempts = row.attempts - (row.state is TaskState.RUNNING)
+    if not (is_being_lost or ended_attempts):
         return False
     doubtful = [AttemptState.LOST, AttemptState.UNKNOWN, *([AttemptState.RUNNING] if is_being_lost else [])]
     return Attempt.objects.filter(task_id=row.task_id, is_atomic=True, state__in=doubtful).exists()

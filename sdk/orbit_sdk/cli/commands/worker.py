@@ -20,6 +20,7 @@ from orbit_sdk.tasks.settled import read_to_end
 from orbit_sdk.worker.reporting.events import EventLog
 from orbit_sdk.worker.reporting.json_output import use_json_output
 from orbit_sdk.worker.running.background import in_background
+from orbit_sdk.worker.stopping.exit_reports import process_exit
 from orbit_sdk.worker.supervision.burst import Burst, share_name, take_shared_name
 from orbit_sdk.worker.supervision.health import Health, serving_health
 from orbit_sdk.worker.supervision.process import SupervisedProcess, restarting_when_stuck, run_unsupervised
@@ -30,6 +31,7 @@ from orbit_sdk.worker.worker import BACKGROUND_JOIN_SECONDS, Worker
 RELOADED = "_ORBIT_WORKER_RELOADED"  # set for the child of --reload
 
 
+@process_exit.as_command()
 def worker(
     target: Annotated[str, Argument(metavar="MODULE:APP", help="Import path of your App or Worker.")],
     queue: Annotated[list[str] | None, Option(help="Consume only these queues (App only).")] = None,
@@ -105,7 +107,8 @@ def worker(
                 if ending is not None:
                     found.background.append(partial(ending.run, drain=found.drain))
                 unfinished = run_unsupervised(found, json=session.json, is_done=lambda: bool(ending and ending.is_done))
-    raise Exit(ExitCode.REFUSED if unfinished else ExitCode.OK)
+    if unfinished:
+        raise Exit(ExitCode.REFUSED)
 
 
 @contextmanager

@@ -76,6 +76,7 @@ class WorkerProtocol:
         self._dialect = Dialect.CURRENT
         self._next_renewal_scan_at = 0.0
         self._next_progress_at = 0.0
+        self._accepted_loss_reports = False  # The latest node did, even if the connection has ended.
         self._greatest_offered_id = ""  # Attempt IDs grow, and offers arrive in their order.
 
         self.connection = Connection()
@@ -339,6 +340,7 @@ class WorkerProtocol:
         self.connection.inquires = message.get("inquiries", False)
         self.connection.accepts_retry_requests = message.get("retry_requests", False)
         self.connection.accepts_loss_reports = message.get("loss_reports", False)
+        self._accepted_loss_reports = self.connection.accepts_loss_reports
         self.connection.accepts_wait_causes = message.get("wait_causes", False)
         self.connection.accepts_snoozes = message.get("snoozes", False)
         self._late.are_results_accepted = self.profile.late_results and self.connection.inquires
@@ -662,6 +664,23 @@ class WorkerProtocol:
             self.state = State.DRAINING
         self._outgoing.is_drain_due = True
         self.offers.drop_all()
+
+    def messages_after_exit(self) -> list[str]:
+        """Return the messages that report the running handlers as stopped, on a new connection. Each needs its reply.
+
+        `drain` comes before `finish`, so that the retries are not offered to that connection.
+        """
+        with_lease = [attempt for attempt in self.slots if attempt.phase is Phase.RUNNING]
+        running = deque([*with_lease, *self._late.running])
+        if not running or not self._accepted_loss_reports:
+            return []
+        report = lost("DRAIN_EXPIRED", "the task was still running when its worker shut down")
+        requests = Requests()
+        messages = [self.profile.hello(1, self.session_id, self._dialect, may_start=False), requests.frame("drain")]
+        while running:
+            batch = requests.batch("finish", running, lambda held: report.item(held.attempt_id, held.fencing_token))
+            messages.append(batch)
+        return messages
 
     def pause(self, paused: bool) -> None:
         """Pause by announcing a capacity of 0, or resume."""

@@ -20,7 +20,8 @@ from orbit_sdk.worker.running.system.forks import detach_on_fork
 from orbit_sdk.worker.running.system.memory import resident_kib
 from orbit_sdk.worker.runtime import Runtime, WorkerRefused
 from orbit_sdk.worker.session.lease_clock import elapsed
-from orbit_sdk.worker.stopping.leftovers import abandon_leftovers, flush_stdout, limit_exit_time
+from orbit_sdk.worker.stopping.exit_reports import process_exit
+from orbit_sdk.worker.stopping.leftovers import abandon_leftovers, limit_exit_time
 from orbit_sdk.worker.stopping.recycling import Recycling
 from orbit_sdk.worker.supervision.child import BEAT_FORMAT, PULSE_VARIABLE, SOCKET_VARIABLE, Notice
 from orbit_sdk.worker.supervision.supervisor import ProcessOptions
@@ -145,5 +146,4 @@ def restarting_when_stuck(command: Sequence[str]) -> Iterator[None]:
     except WorkerStuck:
         if sys.platform == "win32":  # There, the new program would have another process id.
             raise
-        flush_stdout()
-        os.execv(command[0], list(command))  # noqa: S606
+        process_exit.restart(command)

@@ -98,7 +98,7 @@ class Supervisor:
         if self._failure is not None:
             raise self._failure
         if unclean:
-            raise OrbitError(f"{unclean} worker processes did not finish draining; their leases will expire")
+            raise OrbitError(f"{unclean} worker processes did not finish draining")
 
     def drain(self) -> None:
         """Make `run` drain every process and return. Safe to call from any thread or a signal handler."""

@@ -23,7 +23,7 @@ from tasks_app.limits import HOLD_MS_MAX, HORIZON_MS_MAX, STRICT_PRIORITY_MIN
 from tasks_app.models import Task
 from tasks_app.observability import telemetry
 from tasks_app.rules.attempt_items import Answer, FinishItem, Hold, Result, Snooze, Wait, error_json
-from tasks_app.rules.endings import ATTEMPT_TIMEOUT, STEP_UNKNOWN, WORKER_LOST, Ending, Report, ending_of
+from tasks_app.rules.endings import ATTEMPT_TIMEOUT, DRAIN_EXPIRED, STEP_UNKNOWN, WORKER_LOST, Ending, Report, ending_of
 from tasks_app.shared.backoff import jitter_of
 from tasks_app.states import AttemptState, EventType, InquiryKind, RetryPriority, TaskState
 
@@ -33,6 +33,8 @@ _ERROR_MESSAGES = {
     STEP_UNKNOWN: "a step was started, but its outcome is unknown",
 }
 _RETRIED_LOSS_MESSAGE = "the worker was lost, so the task was queued again"
+_DRAINED_MESSAGE = "the worker shut down before the task had finished, and the task has no retries left"
+_RETRIED_DRAIN_MESSAGE = "the worker shut down before the task had finished, so the task was queued again"
 _MAY_RETRY = (Report.FAILED, Report.CANCELED, Report.UNKNOWN, Report.LEASE_ENDED)
 
 # The fencing token and the digest of the accepted report, by the IDs of the attempt and its task.
@@ -71,6 +73,7 @@ def _finish_running(
         row,
         item.outcome,
         declarations,
+        ends_with_drain=_ends_with_drain(item),
         retryable=item.retryable,
         retry_requested=item.retry_requested,
         retry_after_ms=item.retry_after_ms,
@@ -78,7 +81,8 @@ def _finish_running(
     if message := _validation_error(tx, item, ending):
         return Result(attempt_id, Answer.INVALID, message=message)
     if item.outcome is Report.LEASE_ENDED:
-        tx.after_commit(telemetry.LEASES_LOST.inc)
+        if ending.losses > row.losses:
+            tx.after_commit(telemetry.LEASES_LOST.inc)
     else:
         run_seconds = max(0, tx.now_us - (row.started_at or tx.now_us)) / US_PER_SECOND
         tx.after_commit(lambda: telemetry.RUN_SECONDS.observe(run_seconds))
@@ -96,6 +100,10 @@ def _finish_running(
         if item.wait is not None and item.error is not None:  # A retry in another queue cancels this task.
             ledger.count_retry(row)
     return Result(attempt_id, Answer.COMMITTED, state=row.state, revision=row.revision)
+
+
+def _ends_with_drain(item: FinishItem) -> bool:
+    return item.outcome is Report.LEASE_ENDED and item.error is not None and item.error.code == DRAIN_EXPIRED
 
 
 def _add_hold(ledger: Ledger, row: TaskRow, snooze: Snooze) -> None:
@@ -160,11 +168,15 @@ def expire_lease(ledger: Ledger, row: TaskRow, declarations: Declarations | None
     tx.after_commit(telemetry.LEASES_LOST.inc)
 
 
-def _decide_ending(tx: Tx, row: TaskRow, report: Report, declarations: Declarations, **retry: Any) -> Ending:
+def _decide_ending(
+    tx: Tx, row: TaskRow, report: Report, declarations: Declarations, *, ends_with_drain: bool = False, **retry: Any
+) -> Ending:
     """Returns how the attempt ends. For an unknown outcome, also opens the inquiry that its worker asked for."""
     assert row.attempt_id is not None
     jitter, max_losses = jitter_of(row.attempt_id), settings.ORBIT.max_losses
     running = row.as_running()
+    if ends_with_drain:
+        running = replace(running, ends_with_drain=True)
     may_have_waited = row.attempts > row.losses + 1  # Not all earlier attempts were lost.
     if may_have_waited and report in _MAY_RETRY:
         running = replace(running, waits=waits.count(tx, row.task_id))
@@ -194,7 +206,8 @@ def _apply_ending(ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem
     data: dict[str, Any] = {"attempt": row.attempts}
     if error_code is not None:
         data["error_code"] = error_code
-    ledger.move(row, ending.state, event=ending.event, data=data, changes=changes, is_lost=ending.losses > row.losses)
+    is_lost = ending.losses > row.losses or ending.attempt_state is AttemptState.LOST
+    ledger.move(row, ending.state, event=ending.event, data=data, changes=changes, is_lost=is_lost)
 
 
 def _error_to_store(row: TaskRow, ending: Ending, item: FinishItem | None) -> tuple[str | None, str | None]:
@@ -208,9 +221,16 @@ def _error_to_store(row: TaskRow, ending: Ending, item: FinishItem | None) -> tu
     if not own_code or not prefer_own:
         return reported, reported_code
     details = steps.open_step_as_details(row.task_id) if own_code == STEP_UNKNOWN else None
-    is_retried_loss = own_code == WORKER_LOST and ending.retry_at is not None
-    message = _RETRIED_LOSS_MESSAGE if is_retried_loss else _ERROR_MESSAGES[own_code]
+    message = _own_message(own_code, reported_code, is_retried=ending.retry_at is not None)
     return error_json(own_code, message, details, cause=reported), own_code
+
+
+def _own_message(code: str, reported_code: str | None, *, is_retried: bool) -> str:
+    if code == WORKER_LOST and reported_code == DRAIN_EXPIRED:
+        return _RETRIED_DRAIN_MESSAGE if is_retried else _DRAINED_MESSAGE
+    if code == WORKER_LOST and is_retried:
+        return _RETRIED_LOSS_MESSAGE
+    return _ERROR_MESSAGES[code]
 
 
 def _one_priority_lower(row: TaskRow) -> dict[str, int]:

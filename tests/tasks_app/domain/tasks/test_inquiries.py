@@ -412,6 +412,20 @@ def test_an_uncertain_commit_is_retried_and_remembered(tenant: Tenant, atomic: W
     assert f.cancel(tenant, task).state is S.UNKNOWN
 
 
+def test_an_atomic_attempt_that_a_drain_has_stopped_may_have_committed(tenant: Tenant, atomic: Worker):
+    last, retried = atomic.run(retry=RetryPolicy.safe(max_attempts=1)), atomic.run(retry=SLOW_RETRY)
+    assert f.finish(last, Report.LEASE_ENDED, error_code="DRAIN_EXPIRED").state is S.UNKNOWN
+    assert f.finish(retried, Report.LEASE_ENDED, error_code="DRAIN_EXPIRED").state is S.READY
+    assert f.cancel(tenant, retried).state is S.UNKNOWN
+
+
+def test_a_drain_that_stops_an_open_step_leaves_the_task_unknown(worker: Worker):
+    task = worker.run(retry=SLOW_RETRY)
+    f.step(task, "charge", StepEvent.BEGUN)
+    f.finish(task, Report.LEASE_ENDED, error_code="DRAIN_EXPIRED")
+    assert (f.state(task), f.row(task).error_code, f.row(task).losses) == (S.UNKNOWN, "STEP_UNKNOWN", 0)
+
+
 def test_certain_failures_need_no_inquiry(atomic: Worker):
     f.finish(atomic.run(retry=f.SAFE_AT_ONCE), Report.FAILED)
     assert f.finish(atomic.start(), Report.FAILED, retryable=False).state is S.FAILED

@@ -41,6 +41,7 @@ from orbit_sdk.worker.running.stuck import WorkerStuck
 from orbit_sdk.worker.running.system.orphans import guard_against_orphans
 from orbit_sdk.worker.running.system.zombies import collecting_zombies
 from orbit_sdk.worker.session.lease_clock import elapsed
+from orbit_sdk.worker.stopping.exit_reports import process_exit
 from orbit_sdk.worker.stopping.leftovers import abandon_leftovers
 from orbit_sdk.worker.worker import ExtensibleWorker
 
@@ -87,7 +88,7 @@ class Worker(Controller):
             _Service(self).run()
         self.exitcode = self.shutdown.exitcode
         if self.shutdown.sig == "SIGHUP":
-            os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606
+            process_exit.restart([sys.executable, *sys.orig_argv[1:]])
 
     def on_init_blueprint(self) -> None:
         super().on_init_blueprint()
@@ -192,6 +193,9 @@ class _Service(orbit.Command):
             raise
         finally:
             abandon_leftovers(at=elapsed(), status=status)
+
+    def exit_status(self) -> int:
+        return self._controller.shutdown.exitcode
 
     @contextmanager
     def run_node(self, options: dict[str, Any]) -> Iterator[None]:

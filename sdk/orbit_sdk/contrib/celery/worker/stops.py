@@ -7,7 +7,10 @@ from celery.apps.worker import install_cry_handler, install_rdb_handler
 
 from orbit_sdk.contrib.celery.worker.controller import Controller, Shutdown
 from orbit_sdk.shared.stop_signals import STOP_SIGNALS, DuplicateFilter
+from orbit_sdk.worker.stopping.exit_reports import process_exit
 from orbit_sdk.worker.worker import ExtensibleWorker
+
+DISCONNECT_SECONDS = 3.0
 
 
 class Stops:
@@ -52,6 +55,14 @@ class Stops:
             soft_seconds = float(controller.app.conf.get("worker_soft_shutdown_timeout") or 0)
             self._worker.drain_within(0.0 if is_repeated else soft_seconds)
         elif is_repeated:
-            os._exit(1)  # Nothing else ends a task that runs in this process.
+            self._exit_with_tasks()
         else:
             self._worker.drain()
+
+    def _exit_with_tasks(self) -> None:
+        """Exit from the signal handler, because a task of the solo pool occupies the main thread."""
+        self._worker.drain_within(0.0)
+        try:
+            self._worker.join(DISCONNECT_SECONDS)
+        finally:
+            process_exit.exit_now(1)

@@ -25,6 +25,7 @@ from orbit_sdk.contrib.django.server.installed import predates_heartbeats
 from orbit_sdk.contrib.django.server.progress import MigrationProgress
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.worker.reporting.observers import errors_printed
+from orbit_sdk.worker.stopping.exit_reports import OwnNode, process_exit
 
 _log = logging.getLogger("orbit_sdk.node")
 POLL_SECONDS = 0.2
@@ -106,6 +107,8 @@ class NodeProcess:
         return self
 
     def __exit__(self, *error: object) -> None:
+        if process_exit.awaits_reports and self.is_ready:  # The node must take them, and is stopped afterwards.
+            return
         self._stopping.set()
         with self._channel_lock:
             if self._ready_channel is not None:  # The thread may sleep until the node's next report.
@@ -191,6 +194,7 @@ class NodeProcess:
                         channel.sendall(b"\n")
                     case ["ready"]:
                         self._has_been_ready, self._ready_channel = True, channel
+                        process_exit.node = OwnNode(child.pid, channel)
                         channel.settimeout(READY_POLL_SECONDS)
                         self._ready.set()
                     case ["login_refused", *_]:
@@ -224,6 +228,7 @@ class NodeProcess:
         # A child that is still starting may be in a long migration, which it finishes first.
         seconds_max = STOP_SECONDS_MAX if self.is_ready else None
         self._ready.clear()
+        process_exit.node = None
         with self._channel_lock:
             self._ready_channel = None
         _ask_to_stop(channel)

@@ -35,6 +35,11 @@ def guard_against_orphans() -> ExitStack:
     return guard
 
 
+def reaper_arguments() -> tuple[int, int, int] | None:
+    """Return the arguments of `reaper.kill_orphans` for this process, or None if it has no guard."""
+    return _reapers[0].arguments if _reapers else None
+
+
 def _start_reaper(guard: ExitStack) -> None:
     import resource  # not at the top: Windows lacks it
 
@@ -43,9 +48,8 @@ def _start_reaper(guard: ExitStack) -> None:
     mark, limits = _MARK_MIN + secrets.randbelow(_MARK_MIN), resource.getrlimit(resource.RLIMIT_RSS)
     resource.setrlimit(resource.RLIMIT_RSS, (mark, limits[1]))
     guard.callback(resource.setrlimit, resource.RLIMIT_RSS, limits)
-    command = [sys.executable, "-I", "-S", str(_REAPER), str(os.getpid()), str(os.getsid(0)), str(mark)]
     with stop_signals_blocked():  # A service manager sends them to every process. The new thread inherits the mask.
-        reaper = _Reaper(command)
+        reaper = _Reaper((os.getpid(), os.getsid(0), mark))
     _reapers.append(reaper)
     guard.callback(_reapers.clear)
     guard.callback(reaper.stop)
@@ -54,8 +58,9 @@ def _start_reaper(guard: ExitStack) -> None:
 class _Reaper:
     """Keeps a reaper process running until `stop` is called."""
 
-    def __init__(self, command: list[str]) -> None:
-        self._command = command
+    def __init__(self, arguments: tuple[int, int, int]) -> None:
+        self.arguments = arguments
+        self._command = [sys.executable, "-I", "-S", str(_REAPER), *map(str, arguments)]
         self._stopping = threading.Event()
         self._replacing = threading.Lock()
         self._process = self._spawn()

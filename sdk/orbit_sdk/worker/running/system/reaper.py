@@ -12,6 +12,10 @@ from contextlib import suppress
 
 def main(worker: int, session: int, mark: int) -> None:
     sys.stdin.buffer.read()  # The worker holds the other end of this pipe, and writes nothing.
+    kill_orphans(worker, session, mark)
+
+
+def kill_orphans(worker: int, session: int, mark: int) -> None:
     seen = {worker}  # A worker that restarts itself keeps its id and its mark.
     # A process may start another one before it is killed.
     while found := [pid for pid in _all_processes() if pid not in seen and _is_orphan(pid, session, mark)]:

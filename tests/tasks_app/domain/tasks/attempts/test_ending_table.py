@@ -138,6 +138,30 @@ def test_a_reported_loss_ends_like_an_expired_lease(tenant: Tenant, asked, repor
         assert (attempt.state, json.loads(attempt.error)) == ("LOST", cause)
 
 
+def stop_in_order(offer: Offer) -> None:
+    assert f.finish(offer, Report.LEASE_ENDED, error_code="DRAIN_EXPIRED").answer is Answer.COMMITTED
+
+
+def test_orderly_stops_use_attempts_but_are_no_losses_and_need_no_backoff(tenant: Tenant):
+    task = f.submit(tenant, retry=RetryPolicy.safe(max_attempts=5, initial_backoff_ms=600_000, max_backoff_ms=600_000))
+    for attempts in range(1, 6):
+        f.start(tenant, offer := f.claim_one(tenant))
+        stop_in_order(offer)
+        row = f.row(task)
+        assert (row.state, row.attempts, row.losses) == (S.READY if attempts < 5 else S.FAILED, attempts, 0)
+        assert json.loads(row.error)["message"].startswith("the worker shut down before the task had finished")
+
+
+@in_turn(("asked", "report", "safe", "never"), [cell for cell in CELLS if cell[1] is Report.LEASE_ENDED])
+def test_an_orderly_stop_is_a_loss_only_after_a_timeout(tenant: Tenant, asked, report, safe, never):
+    safe_state = S.READY if asked is StopReason.NOTHING else safe[0]
+    for retry, state in ((NEVER, never[0]), (RetryPolicy.safe(initial_backoff_ms=600_000), safe_state)):
+        stop_in_order(offer := asked_to_stop(tenant, retry, asked))
+        assert (f.state(offer), f.row(offer).losses) == (state, int(asked is StopReason.ATTEMPT_TIMEOUT))
+        if state is S.READY:
+            f.cancel(tenant, offer)
+
+
 def test_a_loss_that_is_reported_late_is_no_late_report(tenant: Tenant):
     f.lose(offer := f.running(tenant, retry=NEVER))
     with f.nothing_changes():

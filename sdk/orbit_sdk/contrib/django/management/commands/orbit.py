@@ -39,6 +39,7 @@ from orbit_sdk.worker.reporting.events import EventLog
 from orbit_sdk.worker.reporting.json_output import inherit_json_output, is_console, use_json_output
 from orbit_sdk.worker.running.background import in_background
 from orbit_sdk.worker.running.django_project import load_checked_modules
+from orbit_sdk.worker.stopping.exit_reports import process_exit
 from orbit_sdk.worker.supervision.burst import PATIENCE_SECONDS, share_name, take_shared_name
 from orbit_sdk.worker.supervision.health import Health, serving_health
 from orbit_sdk.worker.supervision.process import SupervisedProcess, restarting_when_stuck, run_unsupervised
@@ -90,7 +91,9 @@ class Command(ServiceCommand):
         if options.get("loglevel"):
             _log_to_console(options["loglevel"])
             repeat_in_children(_log_to_console, level=options["loglevel"])
-        with command_errors():
+        # After call_command(), the calling program decides what happens to its process.
+        is_program = is_from_command_line(self)
+        with process_exit.as_command(self.exit_status) if is_program else nullcontext(), command_errors():
             processes = ProcessOptions(options["processes"], options["max_tasks"], options["max_memory"])
             supervised = SupervisedProcess.attach(processes)
             needs_node = connection.needs_development_node(orbit_backend(options["backend"]).options)
@@ -102,8 +105,6 @@ class Command(ServiceCommand):
             elif self.reloads and self._reloads(options):
                 self._run_reloading(options["backend"], self._warn if options["json"] else self._report)
             else:
-                # After call_command(), the calling program decides what happens to its process.
-                is_program = is_from_command_line(self)
                 node: AbstractContextManager[None]
                 if is_development:
                     node = self._using_development_node(options["backend"])
@@ -142,6 +143,10 @@ class Command(ServiceCommand):
 
     def run_worker(self, worker: ExtensibleWorker, options: dict[str, Any]) -> None:
         _require_finished(run_unsupervised(worker, json=options["json"]))
+
+    def exit_status(self) -> int:
+        """Return the status with which the process exits if `handle` raises nothing."""
+        return 0
 
     def run_node(self, options: dict[str, Any]) -> AbstractContextManager[None]:
         report = self._warn if options["json"] else self._report
@@ -308,7 +313,7 @@ def _create_worker(service: ProjectService, options: dict[str, Any]) -> Extensib
 
 def _require_finished(unfinished: int) -> None:
     if unfinished:
-        raise CommandError(f"{unfinished} attempts were left unfinished; their leases will expire")
+        raise CommandError(f"{unfinished} attempts were left unfinished")
 
 
 @contextmanager

@@ -1,0 +1,67 @@
+"""A program that waits for its worker's process to end, then reports the attempts that ended with it.
+
+Its standard input has one line of JSON from `exit_reports`, and ends with the worker.
+"""
+
+import asyncio
+import json
+import select
+import sys
+from collections.abc import Sequence
+
+from websockets.exceptions import WebSocketException
+
+from orbit_sdk.credentials import Credentials
+from orbit_sdk.errors import OrbitError
+from orbit_sdk.worker.connecting.handshake import open_websocket
+from orbit_sdk.worker.running.system.reaper import kill_orphans
+
+REPORT_SECONDS = 5.0  # The command's exit waits for the reports, and its service manager soon kills it.
+RETRY_SECONDS = 0.5
+CLOSE_SECONDS = 0.5
+
+
+def main() -> None:
+    order = json.loads(sys.stdin.readline())
+    has_exited, _, _ = select.select([sys.stdin], [], [], order["lease_seconds"])
+    if not has_exited:  # The program has gone on without its worker, and the leases have expired.
+        return
+    if order["orphans"] is not None:  # The reaper does this too, but it must be done before a retry can begin.
+        kill_orphans(*order["orphans"])
+    failure = asyncio.run(_report(Credentials(**order["credentials"]), order["messages"]))
+    if failure is not None:
+        sys.exit(f"orbit: the unfinished tasks could not be reported, so their leases will expire: {failure}")
+
+
+async def _report(credentials: Credentials, messages: Sequence[str]) -> str | None:
+    """Send the messages, which are safe to repeat. Return the last error if the time runs out."""
+    failure = "the server did not respond"
+    try:
+        async with asyncio.timeout(REPORT_SECONDS):
+            while True:
+                try:
+                    await _exchange(credentials, messages)
+                    return None
+                except (OSError, EOFError, WebSocketException, OrbitError) as error:
+                    failure = str(error) or type(error).__name__
+                await asyncio.sleep(RETRY_SECONDS)
+    except TimeoutError:
+        return failure
+
+
+async def _exchange(credentials: Credentials, messages: Sequence[str]) -> None:
+    websocket = await open_websocket(credentials, open_seconds=REPORT_SECONDS, close_seconds=CLOSE_SECONDS)
+    try:
+        for message in messages:
+            await websocket.send(message)
+            reply = json.loads(await websocket.recv())
+            while "re" not in reply and reply["type"] not in ("welcome", "error"):
+                reply = json.loads(await websocket.recv())
+            if reply["type"] == "error":
+                raise OrbitError(reply["message"])
+    finally:
+        await websocket.close()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,149 @@
+"""Reports the attempts that outlast a drain, once this process has exited. Nothing else stops a thread's code.
+
+The worker starts the program `exit_reporter`, which waits for that exit. A container or a service manager would kill
+the reporter along with its command. So a command does not exit, but replaces itself with the program `exit_waiter`.
+That ends every thread too, and keeps the process id and the command's own node until the reports are sent.
+"""
+
+import json
+import multiprocessing
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple, NoReturn
+
+from orbit_sdk.credentials import Credentials
+from orbit_sdk.internals.python import before_joining_threads, run_atexit_handlers
+from orbit_sdk.shared.exit_timer import ExitTimer
+from orbit_sdk.shared.stop_signals import STOP_SIGNALS
+from orbit_sdk.worker.reporting.observers import errors_printed
+from orbit_sdk.worker.running.system.forks import stop_signals_blocked
+from orbit_sdk.worker.running.system.orphans import reaper_arguments
+from orbit_sdk.worker.session.protocol import WorkerProtocol
+from orbit_sdk.worker.stopping.leftovers import EXIT_SECONDS, flush_stdout
+
+# After an upgrade in place, these programs are of a later release. They must keep their paths and their input.
+_REPORTER = Path(__file__).with_name("exit_reporter.py")
+_WAITER = Path(__file__).with_name("exit_waiter.py")
+
+
+class OwnNode(NamedTuple):
+    """A node that is a child of this process. It stops when `channel` is shut down."""
+
+    pid: int
+    channel: socket.socket
+
+
+class ProcessExit:
+    """What must outlive the threads of this process."""
+
+    def __init__(self) -> None:
+        self.node: OwnNode | None = None
+        self._reporters: list[subprocess.Popen[bytes]] = []
+        self._is_command = False
+
+    @property
+    def awaits_reports(self) -> bool:
+        """Whether the process will become the waiter, which then stops the node."""
+        return self._is_command and bool(self._running_reporters()) and _WAITER.exists()
+
+    def report_afterwards(self, protocol: WorkerProtocol, credentials: Credentials) -> None:
+        """Start a reporter for the attempts whose handlers still run. If that fails, their leases expire."""
+        messages = protocol.messages_after_exit()
+        if not messages or os.name != "posix" or getattr(sys, "frozen", False):
+            return
+        order = {
+            "credentials": {"url": credentials.url, "token": credentials.token, "use_proxy": credentials.use_proxy},
+            "messages": messages,
+            "lease_seconds": protocol.leases.lease_seconds,
+            "orphans": reaper_arguments(),
+        }
+        with errors_printed("starting the process that reports unfinished tasks"):
+            self._reporters = [*self._running_reporters(), _start_reporter(json.dumps(order))]
+
+    @contextmanager
+    def as_command(self, status_of_return: Callable[[], int] = lambda: 0) -> Iterator[None]:
+        """Run a block after which the process exits, and make that exit wait for the reports."""
+        self._is_command, status = True, 1
+        try:
+            yield
+            status = status_of_return()
+        except Exception as error:
+            status = getattr(error, "returncode", 1)  # Django's CommandError has one.
+            raise
+        finally:
+            if self.awaits_reports:
+                self._wait_at_exit(status)
+            else:
+                self._is_command = False
+
+    def exit_now(self, status: int) -> NoReturn:
+        """Like `os._exit`, but waits for the reports."""
+        self._become_waiter(status=status)
+        os._exit(status)
+
+    def restart(self, command: Sequence[str]) -> NoReturn:
+        """Replace this process with `command`, after the reports."""
+        flush_stdout()
+        self._become_waiter(command=command)
+        os.execv(command[0], list(command))  # noqa: S606
+
+    def _running_reporters(self) -> list[subprocess.Popen[bytes]]:
+        return [reporter for reporter in self._reporters if reporter.poll() is None]
+
+    def _wait_at_exit(self, status: int) -> None:
+        timer = ExitTimer(status, before_exit=lambda: self.exit_now(status))
+
+        def leave() -> None:
+            timer.start(EXIT_SECONDS)
+            for child in multiprocessing.active_children():
+                child.kill()
+            run_atexit_handlers()  # They send buffered spans and error reports, and can block.
+            flush_stdout()
+            self.exit_now(status)
+
+        before_joining_threads(leave)
+
+    def _become_waiter(self, *, status: int = 1, command: Sequence[str] = ()) -> None:
+        """Return only if there is nothing to wait for, or the waiter cannot be started."""
+        if not self.awaits_reports:
+            return
+        with suppress(OSError):  # The reporter then works without the waiter, for as long as it can.
+            node = self.node
+            order = {
+                "reporters": [reporter.pid for reporter in self._reporters],
+                "node": None if node is None else [node.pid, node.channel.fileno()],
+                "status": status,
+                "command": list(command),
+            }
+            if node is not None:
+                node.channel.set_inheritable(True)
+            # A repeated signal must not end the waiter. Celery uses SIGQUIT too.
+            signal.pthread_sigmask(signal.SIG_BLOCK, [*STOP_SIGNALS, signal.SIGQUIT])
+            os.execv(sys.executable, [sys.executable, "-I", "-S", str(_WAITER), json.dumps(order)])  # noqa: S606
+
+
+def _start_reporter(order: str) -> subprocess.Popen[bytes]:
+    read_end, write_end = os.pipe()  # Only the end of this process closes `write_end`, which the reporter waits for.
+    try:
+        with stop_signals_blocked():  # A service manager sends them to every process.
+            reporter = subprocess.Popen(  # noqa: S603 (our own command)
+                [sys.executable, "-P", str(_REPORTER)],
+                env={**os.environ, "PYTHONPATH": os.pathsep.join(map(str, sys.path))},
+                stdin=read_end,
+                stdout=subprocess.DEVNULL,
+                start_new_session=True,  # The reaper spares other sessions.
+            )
+    finally:
+        os.close(read_end)
+    with open(write_end, "w", closefd=False) as pipe:
+        pipe.write(f"{order}\n")
+    return reporter
+
+
+process_exit = ProcessExit()

@@ -1,0 +1,55 @@
+"""A program that takes over a command's process, waits for its reporters, and stops its node. See `exit_reports`.
+
+It then exits with the command's status, or starts the command again. It imports only the standard library.
+"""
+
+import json
+import os
+import signal
+import socket
+import sys
+import time
+from contextlib import suppress
+from typing import Any
+
+REPORTER_SECONDS = 10.0
+NODE_SECONDS = 45.0
+POLL_SECONDS = 0.02
+
+
+def main(order: dict[str, Any]) -> None:
+    node_pid, channel = order["node"] or (None, None)
+    if not order["command"]:
+        _close_descriptors(keep=channel)
+    for pid in order["reporters"]:
+        _wait_or_kill(pid, REPORTER_SECONDS)
+    if node_pid is not None:
+        with suppress(OSError), socket.socket(fileno=channel) as to_node:  # The node may have died.
+            to_node.shutdown(socket.SHUT_WR)
+        _wait_or_kill(node_pid, NODE_SECONDS)
+    if order["command"]:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM, signal.SIGINT, signal.SIGQUIT])
+        os.execv(order["command"][0], order["command"])  # noqa: S606
+    sys.exit(order["status"])
+
+
+def _close_descriptors(*, keep: int | None) -> None:
+    """Close what the command has left open. A driver's database connection could still hold a task's locks."""
+    with suppress(FileNotFoundError):  # A sandbox may lack this folder.
+        for descriptor in map(int, os.listdir("/dev/fd")):
+            if descriptor not in (0, 1, 2, keep):
+                with suppress(OSError):  # The listing includes its own descriptor.
+                    os.close(descriptor)
+
+
+def _wait_or_kill(pid: int, seconds: float) -> None:
+    deadline = time.monotonic() + seconds
+    with suppress(ChildProcessError):  # The command has already collected its status.
+        while os.waitpid(pid, os.WNOHANG)[0] == 0:
+            if time.monotonic() >= deadline:
+                os.kill(pid, signal.SIGKILL)
+            time.sleep(POLL_SECONDS)
+
+
+if __name__ == "__main__":
+    main(json.loads(sys.argv[1]))

@@ -1,0 +1,143 @@
+"""Tasks that outlast a drain are reported at the worker's exit, after their code has stopped, and are no losses."""
+
+import os
+import secrets
+import shutil
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from orbit_sdk import OrbitClient, RetryPolicy, SubmitTask
+from tests.support import engine
+from tests.support.sdk.celery_project import celery_project
+from tests.support.sdk.node_project import SECONDS, command_of, nodes_of
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.database, pytest.mark.timeout(600)]
+HERE = Path(__file__).parent
+LONG_LEASE = {"ORBIT_LEASE_MS": 3_600_000}
+MANAGE = ("manage.py", "orbit", "--drain-timeout=0.2")
+CELERY = ("-m", "celery", "-A", "jobs", "worker", "-c2")
+
+
+@pytest.fixture
+def project(tmp_path):
+    with ExitStack() as stack:
+        tasks = (HERE / "endless_tasks.py").read_text()
+        project = celery_project(tmp_path, stack, tasks=tasks, settings='DEBUG = "DEBUG" in os.environ\n')
+        project.node["SETTINGS"] |= LONG_LEASE
+        shutil.copy(HERE / "beats.py", tmp_path / "jobs")
+        yield project
+
+
+def deploy(project, command, names, *, signals=(signal.SIGTERM,)):
+    """Start the command, and stop it once the tasks run. A second signal is repeated until it exits."""
+    beats = [project.folder / f"{name}.beat" for name in names]
+    for beat in beats:
+        beat.unlink(missing_ok=True)
+    log = project.folder / "worker.log"
+    with log.open("wb") as file:
+        process = project.popen(*command, stdout=file, stderr=file)
+    eventually(lambda: all(beat.exists() for beat in beats), SECONDS, describe=log.read_text)
+    (node,) = nodes_of(process.pid)
+
+    def has_exited():
+        for number in signals[1:]:
+            process.send_signal(number)
+        return process.poll() is not None
+
+    process.send_signal(signals[0])
+    eventually(has_exited, SECONDS, describe=log.read_text)
+    assert process.returncode == 1 and "Traceback" not in log.read_text(), log.read_text()
+    assert not command_of(node)
+
+
+def tasks_of(project):
+    rows = project.rows(
+        "SELECT handler, state, attempts, losses FROM orbit_task JOIN orbit_handler USING (handler_ref)"
+    )
+    return {handler.rpartition(".")[2]: tuple(rest) for handler, *rest in rows}
+
+
+def assert_stopped_before_reports(project):
+    for handler, error, finished_us in project.rows(
+        "SELECT handler, a.error, a.finished_at FROM orbit_attempt a JOIN orbit_task t ON t.task_id = a.task_id"
+        " JOIN orbit_handler h ON h.handler_ref = t.handler_ref"
+    ):
+        assert "DRAIN_EXPIRED" in error
+        assert (project.folder / f"{handler.rpartition('.')[2]}.beat").stat().st_mtime_ns <= finished_us * 1000
+
+
+def test_deploys_do_not_fail_a_task_that_outlasts_each_drain(project):
+    project.web()("export.enqueue('export').id")
+
+    for attempts in (1, 2, 3):
+        deploy(project, MANAGE, ["export"])
+
+        assert tasks_of(project) == {"export": ("READY", attempts, 0)}
+
+
+@pytest.mark.parametrize(
+    ("flags", "environ"),
+    [((), {}), (("--processes=2",), {}), ((), {"DEBUG": "1"})],
+    ids=["alone", "supervised", "reloading"],
+)
+def test_every_kind_of_task_is_reported_after_its_code_has_stopped(project, flags, environ):
+    retried = ["export", "in_coroutine", "in_process", "with_program", "in_sequence"]
+    if engine.chosen_engine() != engine.SQLITE:  # There, the transaction would block the relay.
+        retried.append("in_transaction")
+    web = project.web()
+    for name in (*retried, "once"):
+        web(f"{name}.enqueue({name!r}).id")
+    (project.folder / "slow-exit").touch()
+    project.environ |= environ
+
+    deploy(project, (*MANAGE, *flags), [*retried, "once"])
+
+    assert tasks_of(project) == {**dict.fromkeys(retried, ("READY", 1, 0)), "once": ("UNKNOWN", 1, 0)}
+    assert project.rows("SELECT SUM(running) FROM orbit_queue") == [(0,)]
+    assert_stopped_before_reports(project)
+
+
+@pytest.mark.parametrize(
+    ("pool", "name", "call"),
+    [("prefork", "export", "enqueue"), ("threads", "of_celery", "delay"), ("solo", "of_celery", "delay")],
+)
+def test_a_cold_stop_of_celery_worker_reports_the_tasks_of_its_own_process(project, pool, name, call):
+    project.web()(f"{name}.{call}({name!r}).id")
+    repeats = 1 if pool == "prefork" else 2
+
+    deploy(project, (*CELERY, "-P", pool), [name], signals=[signal.SIGQUIT] * repeats)
+
+    assert tasks_of(project) == {name: ("READY", 1, 0)}
+    assert_stopped_before_reports(project)
+
+
+@pytest.mark.parametrize(
+    ("command", "status"),
+    [(("-m", "orbit_sdk.cli", "worker", "endless_worker:worker"), 1), (("endless_worker.py",), 41)],
+    ids=["command", "program"],
+)
+def test_a_worker_of_a_separate_server_reports_at_its_exit(orbit_server, tmp_path, command, status):
+    shutil.copy(HERE / "endless_worker.py", tmp_path)
+    beat = tmp_path / "export.beat"
+    with OrbitClient.from_credentials_file(orbit_server.aged.path, url=orbit_server.url) as client:
+        queue = client.create_queue(f"stops-{secrets.token_hex(6)}").name
+        task = SubmitTask(queue=queue, handler="export", payload=None, retry=RetryPolicy.safe())
+        task_id = client.submit_task(queue, task).task_id
+        environ = {"ORBIT_URL": orbit_server.url, "ORBIT_CREDENTIALS_FILE": str(orbit_server.aged.path), "QUEUE": queue}
+        with subprocess.Popen([sys.executable, *command], cwd=tmp_path, env=os.environ | environ) as process:
+            try:
+                eventually(beat.exists, SECONDS)
+            finally:
+                process.terminate()
+
+        assert process.returncode == status
+        eventually(lambda: client.get_task(task_id).state == "READY")
+        (attempt,) = client.task_attempts(task_id)
+        assert (attempt.error.code, client.get_task(task_id).losses) == ("DRAIN_EXPIRED", 0)
+        assert beat.stat().st_mtime <= attempt.finished_at.timestamp()

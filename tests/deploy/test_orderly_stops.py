@@ -130,7 +130,9 @@ def test_a_worker_of_a_separate_server_reports_at_its_exit(orbit_server, tmp_pat
         task = SubmitTask(queue=queue, handler="export", payload=None, retry=RetryPolicy.safe())
         task_id = client.submit_task(queue, task).task_id
         environ = {"ORBIT_URL": orbit_server.url, "ORBIT_CREDENTIALS_FILE": str(orbit_server.aged.path), "QUEUE": queue}
-        with subprocess.Popen([sys.executable, *command], cwd=tmp_path, env=os.environ | environ) as process:
+        environ = {**os.environ, **environ}
+        environ.pop("DJANGO_SETTINGS_MODULE", None)
+        with subprocess.Popen([sys.executable, *command], cwd=tmp_path, env=environ) as process:
             try:
                 eventually(beat.exists, SECONDS)
             finally:

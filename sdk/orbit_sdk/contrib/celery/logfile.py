@@ -57,7 +57,7 @@ class LogFile:
             raise
 
 
-class _LoggedStream(LoggingProxy):  # type: ignore[misc]
+class _LoggedStream(LoggingProxy):
     """Unlike Celery's own proxy, it keeps the stream's `fileno` and `buffer`, which a Django task may use."""
 
     def __init__(self, stream: TextIO, level: int | str) -> None:

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -13,7 +14,7 @@ import pytest
 from packaging.version import Version
 
 from orbit_project.config.database_urls import parse_database_url
-from tests.releases.archive import HERE, RECORDED, RELEASES, ROOT, latest, schema_digest, unpack, version_of
+from tests.releases.archive import CODE, HERE, RECORDED, RELEASES, ROOT, latest, schema_digest, unpack, version_of
 from tests.support import engine
 from tests.support.databases import Copy, once_in_this_run, private_database
 from tests.support.ports import free_port
@@ -55,6 +56,31 @@ def checkout_of(release: str) -> Path:
     return once_in_this_run(f"release-source-{release}", lambda: unpack(release, engine.directory() / release))
 
 
+class Installation:
+    """A copy of a checkout's packages in `folder`, which `upgrade()` replaces with the current ones in `next`."""
+
+    def __init__(self, checkout: Path, parent: Path) -> None:
+        self.folder = _copy_code(checkout, parent / "installed")
+        (self.folder / "templates").symlink_to(ROOT / "templates")  # Recorded releases have none.
+        self.next = _copy_code(ROOT, parent / "next")
+
+    def upgrade(self) -> None:
+        """Replaces the packages in place under the running processes, as pip does."""
+        previous = self.folder.with_name("previous")
+        (previous / "sdk").mkdir(parents=True)
+        for name in CODE:
+            (self.folder / name).rename(previous / name)
+            (self.next / name).rename(self.folder / name)
+
+
+def _copy_code(checkout: Path, folder: Path) -> Path:
+    folder.mkdir()
+    for name in CODE:
+        copy = shutil.copytree if (checkout / name).is_dir() else shutil.copy
+        copy(checkout / name, folder / name)
+    return folder
+
+
 class Programs:
     """Runs Python in `folder`, with the SDK of `checkout` and the modules of `programs/` on its path."""
 
@@ -78,10 +104,11 @@ class Programs:
         return done.stdout
 
     @contextlib.contextmanager
-    def running(self, *arguments: str) -> Iterator[subprocess.Popen[bytes]]:
+    def running(self, *arguments: str, **environ: str) -> Iterator[subprocess.Popen[bytes]]:
         """A service that gets SIGTERM at the end. Its output goes to the test's."""
         command = [self.python, "-u", *arguments]
-        with subprocess.Popen(command, env=self._environ(), cwd=self.folder, start_new_session=True) as process:
+        environ = self._environ() | environ
+        with subprocess.Popen(command, env=environ, cwd=self.folder, start_new_session=True) as process:
             try:
                 yield process
             finally:
@@ -128,10 +155,7 @@ class Deployment:
         self.programs = Programs(self.node.checkout, folder, self.node.url, self.credentials)
 
     def install(self) -> None:
-        tenant = ("--application", "tests", "--namespace", "aged", "--environment", "test")
-        access = ("--queue", "work", "--worker-access", "--output", str(self.credentials))
-        _create_tables(self.release, self.node.checkout, self.database_url)
-        _manage_release(self.node.checkout, self.database_url, "orbit_bootstrap", *tenant, *access)
+        install_server(self.release, self.database_url, self.credentials)
         self.node.start()
 
     def upgrade(self) -> None:
@@ -140,6 +164,14 @@ class Deployment:
         manage(self.database_url, "migrate")
         self.node.checkout = self.programs.checkout = ROOT
         self.node.start()
+
+
+def install_server(release: str, database_url: str, credentials: Path) -> None:
+    """Creates the release's tables and a tenant, and writes the tenant's credentials."""
+    tenant = ("--application", "tests", "--namespace", "aged", "--environment", "test")
+    access = ("--queue", "work", "--worker-access", "--output", str(credentials))
+    _create_tables(release, checkout_of(release), database_url)
+    _manage_release(checkout_of(release), database_url, "orbit_bootstrap", *tenant, *access)
 
 
 def _manage_release(checkout: Path, database_url: str, *arguments: str) -> None:

@@ -5,7 +5,6 @@ imports late is new too, and must work with the old modules that are already loa
 """
 
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -13,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.releases.archive import CODE, ROOT
-from tests.releases.deployment import LATEST, checkout_of, project_with_server, releases_since
+from tests.releases.archive import ROOT
+from tests.releases.deployment import LATEST, Installation, checkout_of, project_with_server, releases_since
 from tests.support.databases import private_database
 from tests.support.sdk.node_project import nodes_of
 
@@ -36,20 +35,12 @@ CASES = [
 ]
 
 
-def install(checkout: Path, folder: Path) -> Path:
-    for package in CODE:
-        if (checkout / package).is_dir():
-            shutil.copytree(checkout / package, folder / package)
-    return folder
-
-
 @pytest.mark.parametrize(("release", "setup"), CASES)
 @pytest.mark.database
 @pytest.mark.postgresql_only("the README's setup keeps Orbit's tables in a schema of the project's database")
 def test_a_released_worker_runs_tasks_after_its_files_were_replaced(release: str, setup: str, tmp_path: Path) -> None:
     command, start_method, checks = SETUPS[setup]
-    installed = install(checkout_of(release), tmp_path / "installed")
-    install(ROOT, tmp_path / "next")
+    installed = Installation(checkout_of(release), tmp_path).folder  # The phase `upgrade` replaces it.
     with private_database("studio") as url:
         programs = project_with_server("studio", installed, url, tmp_path)
         programs.environ["STUDIO_START_METHOD"] = start_method

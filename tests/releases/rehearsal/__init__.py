@@ -1,0 +1,1 @@
+"""The parts of `test_rehearsal.py`: a site, its customers, a report, and the manual that the operator follows."""

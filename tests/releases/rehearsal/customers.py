@@ -1,0 +1,84 @@
+"""Places orders through the web processes without a pause, and remembers what each order was promised."""
+
+import itertools
+import json
+import threading
+import urllib.request
+from dataclasses import dataclass
+from typing import Any, Self
+from urllib.parse import urlencode
+
+REQUEST_SECONDS_MAX = 60.0
+PAUSE_SECONDS = 0.3
+OUTCOMES = {"ship": "FAILED", "remind": "CANCELED"}  # The other tasks succeed.
+
+
+@dataclass(frozen=True)
+class Order:
+    number: int
+    ids: dict[str, str]  # of the results, by task
+    is_ordered: bool  # The code that placed it uses tags and sequences.
+    expects_apology: bool  # A worker with `on_failure` had started.
+
+
+def outcome_of(task: str) -> str:
+    return OUTCOMES.get(task, "SUCCESSFUL")
+
+
+def request(port: int, path: str, **query: str) -> Any:
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with opener.open(f"http://127.0.0.1:{port}/{path}?{urlencode(query)}", timeout=REQUEST_SECONDS_MAX) as response:
+        return json.load(response)
+
+
+class Customers:
+    """Each order goes to the next web process, and every web process then reads the latest orders' results."""
+
+    def __init__(self, ports: list[int], *, expect_apologies: bool) -> None:
+        self.orders: list[Order] = []
+        self.failures: list[str] = []
+        self.expect_apologies = expect_apologies
+        self._ports = list(ports)
+        self._ports_lock = threading.Lock()
+        self._stopped = threading.Event()
+        self._thread = threading.Thread(target=self._run)
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.stop()
+
+    def stop(self) -> None:
+        self._stopped.set()
+        self._thread.join()
+
+    def switch(self, old_port: int, new_port: int) -> None:
+        """Returns when the old web process has answered its last request."""
+        with self._ports_lock:
+            self._ports[self._ports.index(old_port)] = new_port
+
+    def _run(self) -> None:
+        for number in itertools.count(1):
+            if self._stopped.wait(PAUSE_SECONDS):
+                return
+            with self._ports_lock:
+                try:
+                    self._place_order(number, self._ports[number % len(self._ports)])
+                    for port, order in itertools.product(self._ports, self.orders[-4::3]):
+                        self._read_results(order, port)
+                except Exception as error:
+                    self.failures.append(f"a request for order {number} failed: {error!r}")
+
+    def _place_order(self, number: int, port: int) -> None:
+        expects_apology = self.expect_apologies
+        answer = request(port, f"orders/{number}/place")
+        order = Order(number, answer["ids"], answer["is_ordered"], expects_apology)
+        self.orders.append(order)
+        request(port, f"orders/{number}/cancel-reminder", id=order.ids["remind"])
+
+    def _read_results(self, order: Order, port: int) -> None:
+        for task, status in request(port, f"orders/{order.number}/results", **order.ids).items():
+            if status not in ("READY", "RUNNING", outcome_of(task)):
+                self.failures.append(f"{task} of order {order.number} was shown as {status}")

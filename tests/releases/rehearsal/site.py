@@ -1,0 +1,158 @@
+"""The processes of the project `store`, and what an operator does to them during a deploy."""
+
+import json
+import socket
+import subprocess
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import dataclass
+
+from tests.releases.deployment import Installation, Programs, database_setting, releases_since
+from tests.releases.programs.store import journal
+from tests.releases.rehearsal.customers import Customers, request
+from tests.releases.rehearsal.report import Report
+from tests.support.ports import free_port
+from tests.support.probes import is_ready
+from tests.support.waiting import eventually
+
+SECONDS = 180.0
+DRAIN_SECONDS = 5
+
+
+@dataclass(frozen=True)
+class Service:
+    process: subprocess.Popen[bytes]
+    port: int
+
+
+class Site(ExitStack):
+    """Two instances of `command` and two web processes. The first of `database_urls` is the project's."""
+
+    def __init__(
+        self, installation: Installation, command: str, options: dict[str, object], database_urls: list[str]
+    ) -> None:
+        super().__init__()
+        self.folder = installation.folder.parent
+        self.instances: list[Service] = []
+        self.webs: list[Service] = []
+        self.interrupted_exports = 0
+        self._command = command
+        self._database_urls = database_urls
+        self._programs = Programs(installation.folder, self.folder, url="", credentials=self.folder / "unused")
+        self._programs.includes_server = True
+        self._programs.environ |= {
+            "DJANGO_SETTINGS_MODULE": "store.settings",
+            "STORE_DATABASE": database_setting(database_urls[0]),
+            "STORE_OPTIONS": json.dumps(options),
+        }
+
+    def open(self, release: str) -> None:
+        """Starts the release's processes, the customers and the long tasks."""
+        (self.folder / journal.FILE).touch()
+        self._programs.run("-m", "django", "migrate", "--verbosity=0")
+        self.webs = [self._start_web() for _ in range(2)]
+        for _ in range(2):
+            self.instances.append(self._start_instance())
+            self._wait_until(lambda: is_ready(self.instances[-1].port))
+        self._wait_until(lambda: all(map(_is_listening, self.webs)))
+        has_on_failure = release in releases_since("1.9.0")
+        self.customers = self.enter_context(Customers([web.port for web in self.webs], expect_apologies=has_on_failure))
+        self.long_task_ids = request(self.webs[0].port, "long-tasks")
+        self._wait_until(lambda: self._runner_of("export") and self._runner_of("render"))
+        self.wait_for_orders()
+
+    def manage(self, *arguments: str) -> None:
+        """Runs a command of the project during a report."""
+        self.run("-m", "django", *arguments)
+
+    def run(self, *arguments: str, **environ: str) -> None:
+        """Runs Python during a report."""
+        with self._programs.running(*arguments, **environ) as process:
+            self._report_until(lambda: process.poll() is not None)
+        assert process.returncode == 0, arguments
+
+    def restart_instances(self) -> None:
+        """Restarts each in turn. The one with the export is first, so that its lease runs out meanwhile."""
+        exporter = self._runner_of("export")
+        for old in sorted(self.instances, key=lambda instance: instance.process.pid != exporter):
+            self._stop_instance(old)
+            self.instances.append(self._start_instance())
+            self._report_until(lambda: is_ready(self.instances[-1].port))
+            self.customers.expect_apologies = True
+            self.wait_for_orders()
+
+    def restart_web(self, index: int) -> None:
+        """Replaces a web process gracefully, as gunicorn does."""
+        old, new = self.webs[index], self._start_web()
+        self._wait_until(lambda: _is_listening(new))
+        self.customers.switch(old.port, new.port)
+        self.webs[index] = new
+        old.process.terminate()
+        self.wait_for_orders()
+
+    def release(self, task: str) -> None:
+        """Lets a long task end."""
+        (self.folder / f"{task}.released").touch()
+
+    def wait_for_orders(self) -> None:
+        """Waits until each web process has taken more orders, and a task of one of those has run."""
+        placed = len(self.customers.orders)
+
+        def has_served() -> bool:
+            later = {order.number for order in self.customers.orders[placed + 1 :]}
+            return len(later) >= 4 and any(entry.order in later for entry in journal.read(self.folder))
+
+        self._wait_until(lambda: self.customers.failures or has_served())
+        assert not self.customers.failures
+
+    def _report_until(self, is_done: Callable[[], bool]) -> None:
+        """Waits for a step beside a report. If that blocks the step, it ends only after more orders were served."""
+        with Report(self._database_urls) as report:
+            self._wait_until(lambda: is_done() or report.blocks_a_statement())
+            if not is_done():
+                print("The report blocks a statement.")
+                self.wait_for_orders()
+        self._wait_until(is_done)
+
+    def _stop_instance(self, instance: Service) -> None:
+        """`render` ends during the drain, and `export` outlasts it."""
+        self.instances.remove(instance)
+        instance.process.terminate()
+        if self._has_run("render", instance):
+            self.release("render")
+        status = instance.process.wait(SECONDS)
+        if self._has_run("export", instance):
+            self.interrupted_exports += 1
+        else:
+            assert status == 0
+
+    def _start_instance(self) -> Service:
+        port = free_port()
+        options = (f"--drain-timeout={DRAIN_SECONDS}", f"--health-addr=127.0.0.1:{port}")
+        return Service(self.enter_context(self._programs.running("-m", "django", self._command, *options)), port)
+
+    def _start_web(self) -> Service:
+        port = free_port()
+        return Service(self.enter_context(self._programs.running("-m", "store.web", str(port))), port)
+
+    def _runner_of(self, task: str) -> int | None:
+        """The process that began the task first."""
+        return next((entry.pid for entry in journal.read(self.folder) if entry.task == task), None)
+
+    def _has_run(self, task: str, instance: Service) -> bool:
+        return any((entry.task, entry.pid) == (task, instance.process.pid) for entry in journal.read(self.folder))
+
+    def _wait_until(self, condition: Callable[[], object]) -> None:
+        """Fails as soon as a process that should run has exited."""
+
+        def is_met() -> object:
+            exited = [service for service in self.instances + self.webs if service.process.poll() is not None]
+            assert not exited
+            return condition()
+
+        eventually(is_met, SECONDS)
+
+
+def _is_listening(web: Service) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", web.port)) == 0

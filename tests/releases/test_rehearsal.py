@@ -1,0 +1,84 @@
+"""An operator upgrades a busy site by the manual's steps. No request fails, and every task runs as its options say.
+
+A report holds the tables open during each command. One web process gets the new code early, as one does that its
+web server recycles. If you change the steps in the manual, change them here too.
+"""
+
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from tests.releases.deployment import Installation, cases_since, checkout_of, install_server
+from tests.releases.rehearsal.audit import broken_promises
+from tests.releases.rehearsal.balancer import load_balancer
+from tests.releases.rehearsal.customers import request
+from tests.releases.rehearsal.manual import arguments_in, upgrade_steps
+from tests.releases.rehearsal.site import Site
+from tests.support.databases import private_database
+from tests.support.ports import free_port
+from tests.support.server import ServerProcess, orbit_environ
+
+pytestmark = [
+    pytest.mark.processes,
+    pytest.mark.database,
+    pytest.mark.slow,
+    pytest.mark.timeout(900),
+    pytest.mark.parametrize("release", cases_since("1.8.0")),
+]
+
+
+@pytest.mark.postgresql_only("the manual's setup for NODE")
+def test_a_deploy_under_node_harms_nothing(release: str, tmp_path: Path) -> None:
+    _backup, _install, migrate_orbit, migrate, _instances, _webs = upgrade_steps("production/upgrades.md")
+    installation = Installation(checkout_of(release), tmp_path)
+    options = {"NODE": {"BIND": f"127.0.0.1:{free_port()}"}}
+    with private_database("store") as url, Site(installation, "orbit", options, [url]) as site:
+        site.open(release)
+
+        installation.upgrade()
+        site.manage(*arguments_in(migrate_orbit))
+        site.manage(*arguments_in(migrate))
+        site.restart_web(0)
+        site.restart_instances()
+        restart_webs(site)
+
+        assert broken_promises(site) == []
+
+
+@pytest.mark.mariadb_only("the manual's setup for separate servers")
+def test_a_deploy_with_separate_servers_harms_nothing(release: str, tmp_path: Path) -> None:
+    _migrate, _replace_servers, _upgrade_project = upgrade_steps("server/operations.md")
+    installation = Installation(checkout_of(release), tmp_path)
+    credentials = tmp_path / "credentials.json"
+    with ExitStack() as stack:
+        project_url = stack.enter_context(private_database("store"))
+        orbit_url = stack.enter_context(private_database("release"))
+        install_server(release, orbit_url, credentials)
+        servers = [ServerProcess(orbit_url, arguments=("--drain-timeout=3",)) for _ in range(2)]
+        for server in servers:
+            server.checkout = installation.folder
+            stack.enter_context(server)
+        options = {"URL": stack.enter_context(load_balancer(servers)), "CREDENTIALS_FILE": str(credentials)}
+        site = stack.enter_context(Site(installation, "orbit_tasks_worker", options, [project_url, orbit_url]))
+        site.open(release)
+        environ = orbit_environ(orbit_url, DJANGO_SETTINGS_MODULE="orbit_project.settings")
+
+        installation.upgrade()
+        site.run("-m", "orbit_project.command", "migrate", **environ)
+        for server in servers:
+            assert server.stop() == 0
+            server.start()
+            site.wait_for_orders()
+        site.manage("migrate")
+        site.restart_web(0)
+        site.restart_instances()
+        restart_webs(site)
+
+        assert broken_promises(site) == []
+
+
+def restart_webs(site: Site) -> None:
+    for index in range(len(site.webs)):
+        site.restart_web(index)
+        request(site.webs[index].port, "new-requests")

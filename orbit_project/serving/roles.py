@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Sequence
+from functools import cache
 from typing import Any
 
 from django.conf import settings
@@ -39,6 +40,7 @@ from tasks_app.domain.tasks.claims import fronts
 from tasks_app.domain.tenants.credentials import application_of
 from tasks_app.runtime.overload import Load
 from tasks_app.runtime.periodic import Loop, stop_all
+from tasks_app.shared.kept_sources import keep_sources
 from workers_app.consumers import WorkerConsumer
 from workers_app.hint_relay import HintRelay
 from workers_app.hub import WorkersHub
@@ -88,6 +90,7 @@ def parse_roles(text: str) -> tuple[str, ...]:
 
 def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
     """The node that `settings.ORBIT` describes."""
+    _keep_own_sources()
     configuration = settings.ORBIT
     load = Load()
     relay, throttle = HintRelay(), Throttle(load)
@@ -149,3 +152,10 @@ def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
         throttle=throttle,
         api_pool=api_pool,
     )
+
+
+@cache
+def _keep_own_sources() -> None:
+    """Django imports parts of the admin site on first use, which can be after an upgrade has replaced their files."""
+    for package in ("orbit_project", "tasks_app", "workers_app", "lifecycle_app"):
+        keep_sources(package)

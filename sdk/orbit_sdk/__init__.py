@@ -62,6 +62,7 @@ from orbit_sdk.models.tasks import (
     Waiting,
 )
 from orbit_sdk.models.unknown import ReconcileResult, SkippedTask, UnknownTask
+from orbit_sdk.shared.kept_sources import keep_sources as _keep_sources
 from orbit_sdk.states import (
     BatchStatus,
     Decision,
@@ -91,6 +92,8 @@ from orbit_sdk.worker import (
     WorkerRefused,
     WorkerStuck,
 )
+
+_keep_sources(__name__)
 
 __all__ = ["App", "Config", "Priority", "QueueConfig", "TaskHandle", "__version__", "chain", "chord", "group"]
 

@@ -13,6 +13,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
 
+from orbit_sdk import stand_ins  # noqa: F401 (for a process of 1.8.0)
 from orbit_sdk.app import App
 from orbit_sdk.app.schedules import app_schedules
 from orbit_sdk.app.settled import SettledAppTasks

@@ -34,6 +34,7 @@ from django.conf import settings
 from django.core import checks
 from django.utils import timezone
 
+from orbit_sdk import stand_ins  # noqa: F401 (for a process of 1.8.0)
 from orbit_sdk.client import in_memory
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import look_up_queue

@@ -1,6 +1,7 @@
 """Enqueues many calls of one Django task."""
 
 from collections.abc import Mapping, Sequence
+from dataclasses import fields
 from typing import Any
 
 from orbit_sdk.contrib.django import signals
@@ -22,6 +23,9 @@ from orbit_sdk.shared.generated_keys import new_direct_key, new_outbox_key
 from orbit_sdk.tasks.batches import Calls, for_each_call, submit_many
 from orbit_sdk.tasks.submission_rules import check_submission
 from orbit_sdk.worker.reporting.masking.scopes import masking, masking_errors
+
+# The options that can depend on a call's arguments. A running process of 1.8.0 lacks the last two.
+_FROM_ARGUMENTS = {"resource_key", "fairness_key", "debounce", "unique", "sequence_key", "tags"}
 
 
 def enqueue_many(backend: SendsToOrbit, task: DjangoTask, calls: Calls) -> list[OrbitTaskResult]:
@@ -118,7 +122,7 @@ class _ManyCalls:
         """The submission without what depends on a call's arguments."""
         options = self._options
         if options.depends_on_arguments:
-            options = options.without(("resource_key", "fairness_key", "sequence_key", "debounce", "unique", "tags"))
+            options = options.without(_FROM_ARGUMENTS & {field.name for field in fields(options)})
         return submissions.submission_of(self._task, Call([], {}, self._task.priority), self._policy, options)
 
     def _submission(self, call: Call) -> SubmitTask:

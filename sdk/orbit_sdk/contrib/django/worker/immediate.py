@@ -6,11 +6,12 @@ no time and nothing is retried. A task that waits for a signal stays READY until
 
 import secrets
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, Self
 
+from orbit_sdk import stand_ins  # noqa: F401 (for a process of 1.8.0)
 from orbit_sdk.app.tasks import AppTask
 from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.contrib.django import compat, signals
@@ -125,13 +126,17 @@ def enqueue(
     result = _new_result(backend, task, secrets.token_hex(16), args, kwargs)
     options = options_of(task, backend)
     with as_invalid_task(task):
-        building.set_tags(result, options.tags_for(result.args, result.kwargs, task_parameters(task)))
+        tags = options.tags_for(result.args, result.kwargs, task_parameters(task))
+    building.set_tags(result, tags)
     if not task.takes_context and not backend.options.get("MIDDLEWARE") and not options.atomic:
         run_immediately(backend, result)
         return result
     orbit = _ImmediateOrbit(backend, result)
     payload = Call([], {}, task.priority).as_payload()  # The arguments are in `result`.
-    accepted = orbit.submit_task(result.id, SubmitTask(task.queue_name, task.module_path, payload, tags=result.tags))
+    submission = SubmitTask(task.queue_name, task.module_path, payload)
+    if tags:  # A running process of 1.8.0 has no such field.
+        submission = replace(submission, tags=tags)
+    accepted = orbit.submit_task(result.id, submission)
     result.metadata.update(task_id=accepted.task_id)
     result.attach(orbit)
     update_result(result, enqueued_at=_now())

@@ -90,6 +90,7 @@ def test_the_project_sees_no_refusal() -> None:
         result.refresh()
 
         assert (result.status, result.errors) == ("READY", [])
+        assert [found.status for found in tasks.add.get_backend().find_results(tag="t")] == ["READY"]
         assert (list(failed.new()), find_refusals("")) == ([], None)
         with pytest.raises(WaitTimeout, match="a newer relay or server"):
             outbox.wait_until_sent(handle.reference, timeout=0)

@@ -13,7 +13,7 @@ from tasks_app.shared.online_indexes import LOCK_TIMEOUT_MS
 
 logger = logging.getLogger(__name__)
 
-COPIED_ROWS_MAX: Final = 10_000  # Writes wait for about a tenth of a second.
+COPIED_ROWS_MAX: Final = 10_000  # Writes wait for a fraction of a second.
 _IS_VALIDATED: Final = "SELECT 1 FROM pg_constraint WHERE conrelid = %s::regclass AND conname = %s AND convalidated"
 
 

@@ -1,11 +1,14 @@
 """A migration that meets a long transaction lets queries through, names it, and keeps no other server from starting."""
 
+import re
 import signal
 from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 
+from orbit_project.config.database_urls import parse_database_url
 from tasks_app.databases.postgresql.migration_lock import KEY
+from tasks_app.shared.mysql_schema_changes import describe_blockers
 from tests.support import engine
 from tests.support.databases import connect, private_database
 from tests.support.fixtures import migrated_database
@@ -86,6 +89,7 @@ def test_a_report_stops_neither_queries_nor_an_earlier_release(tmp_path, stack):
         wait_for_output(migrate, name)
 
     assert migrate.process.wait(SECONDS) == 0, migrate.output()
+    assert (migrate.output().count("Unapplying sessions"), migrate.output().count(" OK")) == (1, 1)
     assert manage(url, "migrate", "sessions", "--check", check=False).returncode == 1
 
 
@@ -131,6 +135,19 @@ def test_the_projects_migrate_gives_way_too_and_continues_after_ctrl_c(tmp_path,
 
     assert repeated.process.wait(SECONDS) == 0, repeated.output()
     project.manage("migrate", "--check")
+
+
+@pytest.mark.mariadb_only("PostgreSQL shows every user who blocks whom")
+def test_a_user_who_may_not_see_transactions_is_told_who_can(stack):
+    url = stack.enter_context(private_database("unprivileged"))
+    name = parse_database_url(url).name
+    account = f"'{name[-30:]}'@'127.0.0.1'"
+    execute(url, f"CREATE USER {account}", f"GRANT ALL ON {name}.* TO {account}")
+    stack.callback(execute, url, f"DROP USER {account}")
+    limited = re.sub("//[^@]*@", f"//{name[-30:]}@", url)
+
+    with closing(connect(limited)) as connection:
+        assert "PROCESS privilege" in describe_blockers(connection, "orbit_task", open_seconds=3)
 
 
 @contextmanager

@@ -70,10 +70,17 @@ class Command(DjangoMigrate):
 
         The migration lock is free between tries, because 1.9.0 and earlier releases need it to start.
         """
+        self._chosen_verbosity = options["verbosity"]
         while not self._try_to_migrate(connection, waits, options):
+            options = {**options, "verbosity": 0}  # Otherwise each try would repeat Django's headings.
             waits.say("a table is in use by a long transaction; retrying until it is free")
             self.before_pause()
             waits.pause(connection)
+
+    def migration_progress_callback(self, action: str, migration: Any = None, fake: bool = False) -> None:
+        if action in ("apply_success", "unapply_success"):
+            self.verbosity = self._chosen_verbosity  # A silent retry has got past its table.
+        super().migration_progress_callback(action, migration, fake)
 
     def before_pause(self) -> None:
         """A hook for subclasses: a migration has given way, and will be tried again."""

@@ -131,7 +131,7 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
                 await asyncio.sleep(subscription.delay_after(error))
 
     def _frames(self, subscription: Subscription) -> AsyncIterator[str | bytes]:
-        return event_sockets.async_frames(self.credentials, subscription, self.timeout)
+        return event_sockets.async_frames(self._socket_credentials(), subscription, self.timeout)
 
     submit_task = _awaitable(OrbitClient.submit_task)
     submit_task_until_known = _awaitable(OrbitClient.submit_task_until_known)

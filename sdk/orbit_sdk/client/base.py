@@ -4,7 +4,7 @@ import os
 from collections.abc import Callable, Mapping
 from typing import Any, Generic, Self, TypeVar
 
-from orbit_sdk.client.discovered import DiscoveredCredentials, Nodes
+from orbit_sdk.client.discovered import ChoosesNode, DiscoveredCredentials, Nodes
 from orbit_sdk.client.rotation import OutgoingRequest, TokenRotation
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.jsoncodec import Numbers
@@ -78,6 +78,12 @@ class BaseClient(Generic[TransportT]):
 
     def _transport_to(self, nodes: Nodes) -> TransportT:
         raise NotImplementedError
+
+    def _socket_credentials(self) -> Credentials:
+        """Where to open a WebSocket, and with which token. Call it after a request, which finds a running node."""
+        if isinstance(self._transport, ChoosesNode):
+            return self._transport.last_route or self.credentials
+        return self.credentials
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.credentials.url!r}, token=<hidden>)"

@@ -96,4 +96,4 @@ class BlockingBase(BaseClient[Transport]):
                 time.sleep(subscription.delay_after(error))
 
     def _frames(self, subscription: Subscription) -> Generator[str | bytes, None, None]:
-        return event_sockets.frames(self.credentials, subscription, self.timeout)
+        return event_sockets.frames(self._socket_credentials(), subscription, self.timeout)

@@ -1,7 +1,7 @@
 """Credentials for nodes whose addresses are looked up when they are needed, because they can change."""
 
 from dataclasses import dataclass, field, fields
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 
 from orbit_sdk.client.transport import AsyncTransport, Transport
 from orbit_sdk.credentials import Credentials
@@ -14,6 +14,15 @@ class Nodes(Protocol):
     def transport(self) -> Transport: ...
 
     def async_transport(self) -> AsyncTransport: ...
+
+
+@runtime_checkable
+class ChoosesNode(Protocol):
+    """A transport that chooses the node and the token of each request."""
+
+    @property
+    def last_route(self) -> Credentials | None:
+        """The URL and the token of the last request that was answered."""
 
 
 @dataclass(frozen=True)

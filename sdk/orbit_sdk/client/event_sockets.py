@@ -10,7 +10,6 @@ from typing import Any
 from websockets.asyncio.client import connect as async_connect
 from websockets.exceptions import InvalidStatus, WebSocketException
 
-from orbit_sdk.client.discovered import DiscoveredCredentials
 from orbit_sdk.client.subscriptions import Subscription
 from orbit_sdk.client.tunnels import proxy_errors, proxy_options
 from orbit_sdk.credentials import Credentials
@@ -56,9 +55,8 @@ async def async_frames(
 
 
 def _options(credentials: Credentials, subscription: Subscription, seconds: float) -> dict[str, Any]:
-    """Return the arguments of `connect`. It tries discovered nodes in turn, and can block."""
-    urls = credentials.nodes.urls() if isinstance(credentials, DiscoveredCredentials) else [credentials.url]
-    url = urls[subscription.failures % len(urls)]
+    """Return the arguments of `connect`. It can block."""
+    url = credentials.url
     return {
         "uri": url.replace("http", "ws", 1) + subscription.target(),
         "additional_headers": {"Authorization": Secret(f"Bearer {credentials.token}")},
@@ -66,7 +64,7 @@ def _options(credentials: Credentials, subscription: Subscription, seconds: floa
         "compression": None,
         "open_timeout": seconds,
         "close_timeout": CLOSE_SECONDS,
-        **proxy_options(url, use_proxy=credentials.use_proxy and url == credentials.url, timeout=seconds),
+        **proxy_options(url, use_proxy=credentials.use_proxy, timeout=seconds),
     }
 
 

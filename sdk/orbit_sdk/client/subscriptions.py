@@ -31,11 +31,10 @@ class Subscription:
     queue_ids: Sequence[str]
     numbers: Numbers
     was_closed: Callable[[], bool]
-    failures: int = 0
     _outage: repeating.RetryBackoff | None = None
 
     def probe(self) -> Call[EventPage]:
-        """Return the request that precedes each connection. It renews a rotated token and explains a wrong address."""
+        """Return the request that precedes each connection. It finds a node, renews a token or explains an error."""
         self._require_open()
         return answers.events(self.cursor, 1, None)
 
@@ -60,7 +59,6 @@ class Subscription:
         """Return the seconds until the next connection. Raises `error` if it is final, or the outage is too long."""
         if self.was_closed():
             raise error
-        self.failures += 1
         self._outage = self._outage or repeating.RetryBackoff(repeating.OUTAGE_SECONDS_MAX)
         return self._outage.delay_after(error)
 

@@ -92,7 +92,9 @@ class _Routes(Generic[TransportT]):
         self._node = node
         self._connect = connect
         self._tokens = node.tokens
+        self._credentials: dict[tuple[str, str], Credentials] = {}
         self.transports: dict[tuple[str, str], TransportT] = {}
+        self.last_route: Credentials | None = None
 
     def attempts(self, urls: list[str], request: Request) -> Generator[TransportT, Response, Response]:
         """Yields each transport through which to send the request."""
@@ -113,12 +115,14 @@ class _Routes(Generic[TransportT]):
             # A node answers 429 instead of 401 after repeated failures, so the token that works is tried first.
             if response.status != 401:
                 self._tokens = tokens[position:] + tokens[:position]
+                self.last_route = self._credentials[url, token]
                 break
         return response
 
     def _transport(self, url: str, token: str) -> TransportT:
         if (url, token) not in self.transports:
-            transport = self._connect(replace(self._node.credentials(url), token=token))
+            self._credentials[url, token] = replace(self._node.credentials(url), token=token)
+            transport = self._connect(self._credentials[url, token])
             self.transports.setdefault((url, token), transport)
         return self.transports[url, token]
 
@@ -132,6 +136,10 @@ class NodeTransport:
 
     def send(self, request: Request, *, timeout: float) -> Response:
         return drive(self._routes.attempts(self.urls(), request), lambda one: one.send(request, timeout=timeout))
+
+    @property
+    def last_route(self) -> Credentials | None:
+        return self._routes.last_route
 
     def urls(self) -> list[str]:
         """The URLs to try for a request, in order. Raises ConnectionLost."""
@@ -228,6 +236,10 @@ class _AsyncFollowingTransport:
         except ConnectionLost:
             self._recent.expire()
             raise
+
+    @property
+    def last_route(self) -> Credentials | None:
+        return self._routes.last_route
 
     async def close(self) -> None:
         for transport in list(self._routes.transports.values()):

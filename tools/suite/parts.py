@@ -119,6 +119,7 @@ PAGE_TESTS = (
 # Together, these use each of the server's other libraries.
 LIBRARY_TESTS = (
     *(f"tests/orbit_project/serving/test_{name}.py" for name in ("http_doors", "websockets", "proxies")),
+    "tests/orbit_project/serving/test_subscriptions.py",
     "tests/orbit_project/serving/test_orbit_serve.py"
     "::test_pages_have_their_scripts_and_styles_without_a_command_that_collects_them",
     "tests/orbit_project/test_requirements.py",

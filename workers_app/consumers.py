@@ -53,7 +53,7 @@ class WorkerConsumer(AsyncWebsocketConsumer):
         address = (self.scope.get("client") or ("", 0))[0]
         self._connection = self._hub.connect(principal=principal, address=address, transport=self)
         if has_room:
-            self._connection.opened()
+            self._connection.opened(api_refusal=handshakes.host_refusal(self.scope))
         else:
             reason = f"the node has reached its limit of {settings.ORBIT.max_connections} connections; try another node"
             self._connection.end(CloseCode.NODE_FULL, reason)

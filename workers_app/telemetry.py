@@ -66,6 +66,10 @@ def attempt_reported(session_id: str, attempt_id: str, task_id: str, state: str)
         _log.debug("attempt reported", session_id=session_id, attempt_id=attempt_id, task_id=task_id, state=state)
 
 
+def worker_cannot_use_api(session_id: str, worker_name: str, reason: str) -> None:
+    _log.warning("a worker cannot submit child tasks", session_id=session_id, worker_name=worker_name, reason=reason)
+
+
 def connection_closed(*, session_id: str | None, code: int, reason: str) -> None:
     """Records a connection that this node closed."""
     CONNECTIONS_CLOSED.labels(code=str(code)).inc()

@@ -10,6 +10,7 @@ from tasks_app.api.context import context_of, header_once, log_fields
 from tasks_app.api.errors import is_api, refusal_response
 from tasks_app.errors import InvalidArgument
 from tasks_app.observability import tracing
+from tasks_app.wire import hosts
 
 
 class RequestContextMiddleware:
@@ -44,7 +45,8 @@ class RequestContextMiddleware:
             try:
                 request.get_host()
             except DisallowedHost:
-                return refusal_response(
-                    request, InvalidArgument("the Host header is not an allowed host of this service")
-                )
+                original_host = request.headers.get(hosts.HEADER, "")
+                if not hosts.is_allowed(original_host):
+                    return refusal_response(request, InvalidArgument(hosts.refusal(request.headers.get("Host", ""))))
+                request.META["HTTP_HOST"] = original_host
         return self._get_response(request)

@@ -5,6 +5,8 @@ from typing import Any
 
 from django.conf import settings
 
+from tasks_app.wire import hosts
+
 
 def has_foreign_origin(scope: Mapping[str, Any]) -> bool:
     """Programs send no Origin; a browser always does, and is refused unless the settings list it."""
@@ -16,6 +18,12 @@ def bearer_token(scope: Mapping[str, Any]) -> str:
     authorization = _header(scope, b"authorization")
     scheme, _, token = (authorization[0] if len(authorization) == 1 else "").partition(" ")
     return token.strip() if scheme.lower() == "bearer" else ""
+
+
+def host_refusal(scope: Mapping[str, Any]) -> str | None:
+    """Why the API would refuse a request with the same headers, or None if it would accept their host."""
+    host, original_host = (",".join(_header(scope, name)) for name in (b"host", hosts.HEADER.lower().encode()))
+    return None if hosts.is_allowed(host) or hosts.is_allowed(original_host) else hosts.refusal(host)
 
 
 def _header(scope: Mapping[str, Any], name: bytes) -> list[str]:

@@ -1,9 +1,7 @@
 """A node under a path prefix behind nginx, configured as in the deployment guide."""
 
 import os
-import shutil
 import ssl
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -17,34 +15,20 @@ from tests.admin.world import World, detail, task
 from tests.browser.conftest import PASSWORD
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.doc_examples import blocks
+from tests.support.nginx import needs_nginx, running_nginx
 from tests.support.ports import free_port
 from tests.support.server import ServerProcess
-from tests.support.waiting import eventually
 from tests.support.worker_sockets import PATH, SUBPROTOCOL
 
-NGINX = shutil.which("nginx") or shutil.which("/usr/sbin/nginx")
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(NGINX is None, reason="needs nginx")]
+pytestmark = [pytest.mark.slow, needs_nginx]
 
-CONFIG = """
-daemon off;
-master_process off;
-pid nginx.pid;
-error_log stderr;
-events {{}}
-http {{
-    access_log off;
-    client_body_temp_path body;
-    proxy_temp_path proxy;
-    fastcgi_temp_path fastcgi;
-    uwsgi_temp_path uwsgi;
-    scgi_temp_path scgi;
-    server {{
-        listen 127.0.0.1:{port} ssl;
-        ssl_certificate {tls.certificate};
-        ssl_certificate_key {tls.key};
-        location / {{ return 404; }}
-        {location}
-    }}
+SITE = """
+server {{
+    listen 127.0.0.1:{port} ssl;
+    ssl_certificate {tls.certificate};
+    ssl_certificate_key {tls.key};
+    location / {{ return 404; }}
+    {location}
 }}
 """
 PROJECT_COOKIES = {"sessionid": "s" * 32, "csrftoken": "c" * 32, "messages": "unread", "django_language": "zh-hans"}
@@ -58,17 +42,12 @@ def tls(tmp_path: Path) -> IssuedCertificate:
 @pytest.fixture
 def origin(world: World, tls: IssuedCertificate, tmp_path: Path) -> Iterator[str]:
     (location,) = blocks("server/deployment.md", "nginx")
-    config, log = tmp_path / "nginx.conf", tmp_path / "nginx.log"
     with ServerProcess(os.environ["ORBIT_DATABASE_URL"], ORBIT_TRUSTED_PROXIES="127.0.0.1") as node:
         port = free_port()
         assert "http://127.0.0.1:8080" in location
-        config.write_text(CONFIG.format(port=port, tls=tls, location=location.replace(":8080", f":{node.port}")))
-        with log.open("w") as errors, subprocess.Popen([NGINX, "-p", tmp_path, "-c", config], stderr=errors) as nginx:
-            try:
-                eventually((tmp_path / "nginx.pid").exists, describe=log.read_text)  # written once it listens
-                yield f"https://127.0.0.1:{port}"
-            finally:
-                nginx.kill()
+        site = SITE.format(port=port, tls=tls, location=location.replace(":8080", f":{node.port}"))
+        with running_nginx(tmp_path, site):
+            yield f"https://127.0.0.1:{port}"
 
 
 @pytest.fixture

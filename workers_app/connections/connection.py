@@ -71,6 +71,7 @@ class WorkerConnection:
         self.principal = principal
         self.session: Session | None = None  # Set by `hello`.
         self._address = address
+        self._api_refusal: str | None = None
         self._transport = transport
         self._node = node
         self._state = State.OPEN
@@ -94,8 +95,12 @@ class WorkerConnection:
         """Whether no attempt is running and no message is being answered."""
         return self.session is None or not (self.session.held.running or self._answering)
 
-    def opened(self) -> None:
-        """Starts the timeout for `hello`."""
+    def opened(self, *, api_refusal: str | None = None) -> None:
+        """Starts the timeout for `hello`.
+
+        `api_refusal` says why the worker's HTTP requests would fail. It is still served, as plain tasks need none.
+        """
+        self._api_refusal = api_refusal
         self._hello_wait.start(on_timeout=lambda reason: self.end(CloseCode.SILENT, reason))
 
     async def received(self, text: str | None) -> None:
@@ -152,7 +157,10 @@ class WorkerConnection:
         telemetry.session_opened(
             opened.session_id, hello.worker_name, resumed=opened.resumed, held=len(session.held), address=self._address
         )
-        await self.send(handshake.welcome(principal, hello, opened, node_id=node.node_id))
+        if self._api_refusal is not None:
+            telemetry.worker_cannot_use_api(opened.session_id, hello.worker_name, self._api_refusal)
+        welcome = handshake.welcome(principal, hello, opened, node_id=node.node_id, api_refusal=self._api_refusal)
+        await self.send(welcome)
         session.repeat_cancel_requests(opened.held)  # The worker may have missed them while it was disconnected.
         # `end` may have run meanwhile. `lost` has not, because the consumer calls it only after `received` returns.
         if self.has_started_closing:

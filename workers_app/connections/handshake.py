@@ -60,7 +60,7 @@ def claimant(principal: Principal, hello: Hello, opened: OpenedSession) -> Claim
     )
 
 
-def welcome(principal: Principal, hello: Hello, opened: OpenedSession, *, node_id: str) -> str:
+def welcome(principal: Principal, hello: Hello, opened: OpenedSession, *, node_id: str, api_refusal: str | None) -> str:
     """Returns the frame that answers `hello`."""
     return server_messages.welcome(
         session_id=opened.session_id,
@@ -75,4 +75,5 @@ def welcome(principal: Principal, hello: Hello, opened: OpenedSession, *, node_i
         held=opened.held,
         log_bytes_max=LOG_BYTES_MAX if hello.logs and settings.ORBIT.retain_task_logs_days else None,
         inquiries=hello.inquiries,
+        api_refusal=api_refusal,
     )

@@ -298,6 +298,9 @@ def _server_messages() -> dict[str, Schema]:
                 "wait_causes": described(BOOLEAN, "The node supports `error` and `postponed` with `WAITING`."),
                 "snoozes": described(BOOLEAN, "The node supports `snooze` in `finish`."),
                 "loss_reports": described(BOOLEAN, "The node supports the outcome `LOST` in `finish`."),
+                "api_refusal": described(
+                    {"type": "string"}, "Why the HTTP API would refuse requests with the headers of this handshake."
+                ),
             },
         ),
         "heartbeat_ack": _answer("heartbeat_ack", {"server_time": ref("instant")}),

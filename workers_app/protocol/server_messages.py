@@ -65,6 +65,7 @@ def welcome(
     held: Iterable[TaskRow] = (),
     log_bytes_max: int | None = None,
     inquiries: bool = False,
+    api_refusal: str | None = None,
 ) -> str:
     """`log_bytes_max` is only for a worker that announced `logs`, and allows it to send them."""
     members = {
@@ -94,7 +95,7 @@ def welcome(
             for task in held
         ],
     }
-    return _text(members | _present(log_bytes_max=log_bytes_max, inquiries=inquiries or None))
+    return _text(members | _present(log_bytes_max=log_bytes_max, inquiries=inquiries or None, api_refusal=api_refusal))
 
 
 def offer(claimed: Offer, capability: Capability, policy: Policy, queue_scope: frozenset[str] | None = None) -> str:

@@ -40,6 +40,11 @@ class AsyncTransport(Protocol):
     async def close(self) -> None: ...
 
 
+def host_header(url: str) -> dict[str, str]:
+    """Repeat the URL's host in a header that Orbit accepts instead of `Host`, which a proxy may replace."""
+    return {"Orbit-Host": httpx2.URL(url).netloc.decode()}
+
+
 class _Address:
     """The base URL, the common headers and the proxy of one client's requests."""
 
@@ -52,7 +57,7 @@ class _Address:
         self._url = credentials.url
         self._token = credentials.token
         try:
-            first = httpx2.Request("GET", self._url, headers=headers)
+            first = httpx2.Request("GET", self._url, headers=headers | host_header(self._url))
         except httpx2.InvalidURL as error:
             raise ConfigError(f"{self._url!r} is not a URL: {error}") from None
         self._origin = f"{first.url.scheme}://{first.url.netloc.decode()}"  # without user and password

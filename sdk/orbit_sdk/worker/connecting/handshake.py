@@ -12,6 +12,7 @@ from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import InvalidHandshake, InvalidStatus
 from websockets.typing import Subprotocol
 
+from orbit_sdk.client.transport import host_header
 from orbit_sdk.client.tunnels import SUPPORTS_PROXIES, proxy_errors, proxy_options
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.names import is_id
@@ -161,7 +162,7 @@ async def open_websocket(credentials: Credentials, *, open_seconds: float, close
         websocket = await _Connect(
             credentials.url.replace("http", "ws", 1) + "/v1/workers/connect",
             subprotocols=[SUBPROTOCOL],
-            additional_headers={"Authorization": f"Bearer {credentials.token}"},
+            additional_headers={"Authorization": f"Bearer {credentials.token}", **host_header(credentials.url)},
             user_agent_header=USER_AGENT,
             compression=None,
             open_timeout=open_seconds,

@@ -39,6 +39,7 @@ _PRINTED = {
     "paused": (INFO, "paused: {running} running"),
     "resumed": (INFO, "resumed"),
     "refused": (ERROR, "refused: {reason}"),
+    "api_refused": (ERROR, "this worker cannot submit child tasks, so workflows that have them will fail: {reason}"),
     "stuck": (
         ERROR,
         "{handler} {task_id} did not stop after its attempt ended: reusing its slot, {stuck} stuck in total",

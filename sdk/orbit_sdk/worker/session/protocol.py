@@ -353,6 +353,8 @@ class WorkerProtocol:
         self._host.log_event(
             "connected", node=self.node_id, session=self.session_id, resumed=message["resumed"], held=len(held)
         )
+        if "api_refusal" in message:
+            self._host.log_event("api_refused", reason=message["api_refusal"])
         self._reconcile(held, now)
         self._next_renewal_scan_at = now
         self._outgoing.is_drain_due = self.draining and not self.connection.follows_drain

@@ -1,0 +1,26 @@
+"""Checks the host name under which a client calls the API.
+
+By default, nginx replaces `Host` with the server's internal name. The SDK therefore repeats the host of its URL in
+`Orbit-Host`. Any caller can set either header, and both must name an allowed host. Only the API reads the second one,
+because it builds no links from the host and accepts no cookies.
+"""
+
+from django.conf import settings
+from django.http.request import split_domain_port, validate_host
+
+HEADER = "Orbit-Host"
+_SHOWN_CHARACTERS_MAX = 260
+
+
+def is_allowed(host: str) -> bool:
+    domain, _ = split_domain_port(host)
+    return bool(domain) and validate_host(domain, settings.ALLOWED_HOSTS)
+
+
+def refusal(host: str) -> str:
+    """Explains why the API refuses requests with this Host header."""
+    shown = ascii(host) if len(host) <= _SHOWN_CHARACTERS_MAX else f"of {len(host)} characters"
+    return (
+        f"the Host header {shown} is not an allowed host of this service. Add the host of the client's URL to "
+        "ORBIT_ALLOWED_HOSTS, and make a proxy pass it on (in nginx: proxy_set_header Host $http_host)"
+    )

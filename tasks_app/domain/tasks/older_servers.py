@@ -6,7 +6,7 @@ from typing import Final
 from django.db.models import QuerySet
 
 from tasks_app.databases.transactions import Tx
-from tasks_app.instants import US_PER_SECOND
+from tasks_app.instants import US_PER_SECOND, to_datetime
 from tasks_app.models import Node, NodeState
 
 VERSIONS: Final = [f"1.{minor}.0" for minor in range(9)]
@@ -39,6 +39,6 @@ def remember(tx: Tx, node: Node) -> None:
             "roles": node.roles,
             "version": node.version,
             "started_at": node.started_at,
-            "heartbeat_at": tx.now_us,
+            "heartbeat_at": to_datetime(tx.now_us),
         },
     )

@@ -89,7 +89,7 @@ def test_the_project_sees_no_refusal() -> None:
 
         result.refresh()
 
-        assert (result.status, result.errors) == ("READY", [])
+        assert (result.status, result.errors, result.metadata["orbit_state"]) == ("READY", [], "PENDING")
         assert [found.status for found in tasks.add.get_backend().find_results(tag="t")] == ["READY"]
         assert (list(failed.new()), find_refusals("")) == ([], None)
         with pytest.raises(WaitTimeout, match="a newer relay or server"):

@@ -247,7 +247,7 @@ def read_refusal(result: OrbitTaskResult, entry: "OutboxEntry") -> None:
     """Make the result FAILED if Orbit refused its entry. An entry that is only delayed stays READY."""
     if not entry.error_code:
         return
-    from orbit_sdk.contrib.django.models import CANCELED, CANCELING  # needs the app registry
+    from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxState  # needs the app registry
     from orbit_sdk.contrib.django.outbox.old_refusals import is_refused
 
     if entry.error_code == CANCELING:  # READY until a relay has made sure that the task did not start
@@ -268,6 +268,8 @@ def read_refusal(result: OrbitTaskResult, entry: "OutboxEntry") -> None:
             text += f"\nThis does not affect the earlier task with that key. To see it: orbit task show {result.id}"
         error = _error(OrbitTaskFailed, text)
         update_result(result, status=TaskResultStatus.FAILED, finished_at=entry.updated_at, errors=[error])
+    elif entry.state == OutboxState.REFUSED:  # A newer relay will send it.
+        result.metadata.update(orbit_state="PENDING")
 
 
 def read_state(result: OrbitTaskResult, row: Task) -> None:

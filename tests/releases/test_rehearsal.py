@@ -11,7 +11,7 @@ import pytest
 
 from tests.releases.deployment import Installation, cases_since, checkout_of, install_server
 from tests.releases.rehearsal.audit import broken_promises
-from tests.releases.rehearsal.balancer import load_balancer
+from tests.releases.rehearsal.balancer import LoadBalancer
 from tests.releases.rehearsal.customers import request
 from tests.releases.rehearsal.manual import arguments_in, upgrade_steps
 from tests.releases.rehearsal.site import Site
@@ -59,7 +59,8 @@ def test_a_deploy_with_separate_servers_harms_nothing(release: str, tmp_path: Pa
         for server in servers:
             server.checkout = installation.folder
             stack.enter_context(server)
-        options = {"URL": stack.enter_context(load_balancer(servers)), "CREDENTIALS_FILE": str(credentials)}
+        balancer = stack.enter_context(LoadBalancer([server.port for server in servers]))
+        options = {"URL": balancer.url, "CREDENTIALS_FILE": str(credentials)}
         site = stack.enter_context(Site(installation, "orbit_tasks_worker", options, [project_url, orbit_url]))
         site.open(release)
         environ = orbit_environ(orbit_url, DJANGO_SETTINGS_MODULE="orbit_project.settings")
@@ -67,9 +68,10 @@ def test_a_deploy_with_separate_servers_harms_nothing(release: str, tmp_path: Pa
         installation.upgrade()
         site.run("-m", "orbit_project.command", "migrate", **environ)
         for server in servers:
-            assert server.stop() == 0
-            server.start()
-            site.wait_for_orders()
+            with balancer.without(server.port):
+                site.wait_for_orders()
+                assert server.stop() == 0
+                server.start()
         site.manage("migrate")
         site.restart_web(0)
         site.restart_instances()

@@ -31,7 +31,7 @@ def broken_promises(site: Site) -> list[str]:
 
 def _wrong_results(site: Site, order: Order) -> list[str]:
     port = site.webs[0].port
-    statuses = request(port, f"orders/{order.number}/results", **order.ids)
+    statuses = request(port, f"orders/{order.number}/results", **order.ids)["statuses"]
     findings = [f"{task} is {statuses[task]}" for task in order.ids if statuses[task] != outcome_of(task)]
     if order.is_ordered and request(port, f"orders/{order.number}/charges") != [order.ids["charge"]]:
         findings.append("its tag does not find the charge")

@@ -1,50 +1,64 @@
-"""A load balancer in front of separate servers."""
+"""A load balancer in front of separate servers. Like HAProxy, it chooses a server for each request."""
 
 import contextlib
+import re
 import socket
 import socketserver
 import threading
-from collections import deque
 from collections.abc import Iterator
-
-from tests.support.server import ServerProcess
-
-
-@contextlib.contextmanager
-def load_balancer(servers: list[ServerProcess]) -> Iterator[str]:
-    """Yields a URL whose connections go to the ready servers in turn."""
-    with _Balancer(servers) as balancer:
-        threading.Thread(target=balancer.serve_forever, daemon=True).start()
-        try:
-            yield f"http://127.0.0.1:{balancer.server_address[1]}"
-        finally:
-            balancer.shutdown()
+from itertools import count
+from typing import Self
 
 
-class _Balancer(socketserver.ThreadingTCPServer):
+class LoadBalancer(socketserver.ThreadingTCPServer):
+    """Sends requests and WebSockets to the loopback ports in turn. It retries nothing."""
+
     daemon_threads = True
+    request_queue_size = 128
 
-    def __init__(self, servers: list[ServerProcess]) -> None:
+    def __init__(self, ports: list[int]) -> None:
         super().__init__(("127.0.0.1", 0), socketserver.BaseRequestHandler)
-        self._servers = deque(servers)
+        self.url = f"http://127.0.0.1:{self.server_address[1]}"
+        self._ports = ports
+        self._turns = count()
+
+    def __enter__(self) -> Self:
+        threading.Thread(target=self.serve_forever, daemon=True).start()
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.shutdown()
+        self.server_close()
+
+    @contextlib.contextmanager
+    def without(self, port: int) -> Iterator[None]:
+        """Sends nothing new to that server during the block."""
+        all_ports = self._ports
+        self._ports = [other for other in all_ports if other != port]
+        yield
+        self._ports = all_ports
 
     def finish_request(self, request: socket.socket, client_address: object) -> None:
-        upstream = self._connect()
-        if upstream is None:
-            return
-        with upstream:
+        head = b""
+        while b"\r\n\r\n" not in head:
+            if not (data := request.recv(65_536)):
+                return
+            head += data
+        ports = self._ports
+        with socket.create_connection(("127.0.0.1", ports[next(self._turns) % len(ports)])) as upstream:
             for connection in (request, upstream):
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            upstream.sendall(_for_one_request(head))
             threading.Thread(target=_copy, args=(request, upstream), daemon=True).start()
             _copy(upstream, request)
 
-    def _connect(self) -> socket.socket | None:
-        self._servers.rotate()
-        for server in list(self._servers):
-            if server.readiness() == 200:
-                with contextlib.suppress(ConnectionError):  # It has stopped since.
-                    return socket.create_connection(("127.0.0.1", server.port))
-        return None
+
+def _for_one_request(start: bytes) -> bytes:
+    """Asks the server to close the connection after its response, unless that becomes a WebSocket."""
+    head, _, body = start.partition(b"\r\n\r\n")
+    if re.search(rb"(?i)\r\nupgrade:", head):
+        return start
+    return re.sub(rb"(?i)\r\nconnection:[^\r]*", b"", head) + b"\r\nConnection: close\r\n\r\n" + body
 
 
 def _copy(source: socket.socket, target: socket.socket) -> None:

@@ -79,6 +79,11 @@ class Customers:
         request(port, f"orders/{number}/cancel-reminder", id=order.ids["remind"])
 
     def _read_results(self, order: Order, port: int) -> None:
-        for task, status in request(port, f"orders/{order.number}/results", **order.ids).items():
-            if status not in ("READY", "RUNNING", outcome_of(task)):
+        answer = request(port, f"orders/{order.number}/results", **order.ids)
+        unfinished = ["READY", "RUNNING"]
+        if order.is_ordered and not answer["uses_1_9"]:
+            # A web process of 1.8.0 shows the temporary refusal by a relay of 1.8.0. No later code takes part in that.
+            unfinished.append("REFUSED")
+        for task, status in answer["statuses"].items():
+            if status not in (*unfinished, outcome_of(task)):
                 self.failures.append(f"{task} of order {order.number} was shown as {status}")

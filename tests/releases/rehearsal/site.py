@@ -103,7 +103,7 @@ class Site(ExitStack):
             return len(later) >= 4 and any(entry.order in later for entry in journal.read(self.folder))
 
         self._wait_until(lambda: self.customers.failures or has_served())
-        assert not self.customers.failures
+        assert not self.customers.failures, self.customers.failures
 
     def _report_until(self, is_done: Callable[[], bool]) -> None:
         """Waits for a step beside a report. If that blocks the step, it ends only after more orders were served."""
@@ -124,7 +124,7 @@ class Site(ExitStack):
         if self._has_run("export", instance):
             self.interrupted_exports += 1
         else:
-            assert status == 0
+            assert status == 0, f"{instance} exited with {status}"
 
     def _start_instance(self) -> Service:
         port = free_port()
@@ -147,7 +147,7 @@ class Site(ExitStack):
 
         def is_met() -> object:
             exited = [service for service in self.instances + self.webs if service.process.poll() is not None]
-            assert not exited
+            assert not exited, exited
             return condition()
 
         eventually(is_met, SECONDS)

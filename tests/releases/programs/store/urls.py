@@ -36,10 +36,10 @@ def show_results(request, order):
     for name, result_id in request.GET.items():
         if hasattr(tasks, name):
             result = getattr(tasks, name).get_result(result_id)
-            is_canceled = result.metadata.get("orbit_state") == "CANCELED"
-            statuses[name] = "CANCELED" if is_canceled else result.status
+            state = result.metadata.get("orbit_state")
+            statuses[name] = state if state in ("CANCELED", "REFUSED") else result.status
             assert result.status != "SUCCESSFUL" or result.return_value == order
-    return JsonResponse(statuses)
+    return JsonResponse({"statuses": statuses, "uses_1_9": settings.USES_1_9})
 
 
 def find_charges(request, order):

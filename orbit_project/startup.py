@@ -1,11 +1,15 @@
-"""Runs a management command without collecting garbage while it loads.
+"""Runs a management command from the command line.
 
-Modules and classes last as long as the process. Frozen, they are skipped by every collection, including those at exit.
+No garbage is collected while it loads. Modules and classes last as long as the process. Frozen, they are skipped by
+every collection, including those at exit.
 """
 
 import gc
 
-from django.core.management import BaseCommand, ManagementUtility
+from django.core.management import BaseCommand, CommandError, ManagementUtility
+from django.db import InterfaceError, OperationalError
+
+from tasks_app.shared.command_errors import database_errors_in_one_line
 
 GC_THRESHOLD = 10_000  # With the default, migrations spend much of their time in the collector.
 
@@ -18,6 +22,9 @@ class CommandLine(ManagementUtility):
     def fetch_command(self, subcommand: str) -> BaseCommand:
         """Django calls this after loading the apps, just before it runs the command."""
         command = super().fetch_command(subcommand)
+        if subcommand != "shell":  # It runs the user's own code, which needs its traceback.
+            in_one_line = database_errors_in_one_line(CommandError, OperationalError, InterfaceError)
+            command.execute = in_one_line(command.execute)  # type: ignore[method-assign]
         gc.freeze()
         gc.set_threshold(GC_THRESHOLD)
         gc.enable()

@@ -10,6 +10,7 @@ import sys
 import threading
 from collections.abc import Callable
 
+from django.db import OperationalError
 from django.utils import autoreload
 
 from tasks_app.shared.stop_signals import request_stop, stop_signals
@@ -23,6 +24,8 @@ def run_with_reloader(load: Callable[[], None], serve: Callable[[Callable[[], No
         sys.exit(_run_children())
     try:
         autoreload.check_errors(load)()
+    except OperationalError:
+        raise  # No change to the code would bring the database back.
     except Exception:
         autoreload.run_with_reloader(autoreload.raise_last_exception)  # prints the error, and waits for a change
         return

@@ -1,11 +1,26 @@
-"""The base class of the commands that run a worker or a relay."""
+"""The base classes of the commands that use the project's database."""
 
 from typing import Any
 
-from django.core.management.base import BaseCommand
+from django.core.management.base import BaseCommand, CommandError
+from django.db import InterfaceError, OperationalError
+
+from orbit_sdk.internals.django import is_from_command_line
+from orbit_sdk.shared.command_errors import database_errors_in_one_line
 
 
-class ServiceCommand(BaseCommand):
+class DatabaseCommand(BaseCommand):
+    def execute(self, *args: Any, **options: Any) -> str | None:
+        """After `call_command()`, the calling program gets the database's own exception."""
+        if not is_from_command_line(self):
+            return super().execute(*args, **options)
+        with database_errors_in_one_line(CommandError, OperationalError, InterfaceError):
+            return super().execute(*args, **options)
+
+
+class ServiceCommand(DatabaseCommand):
+    """A command that runs a worker or a relay."""
+
     def get_check_kwargs(self, options: dict[str, Any]) -> dict[Any, Any]:
         """Django 6.1's checks would connect to every database, and one that is down would prevent the start."""
         return {**super().get_check_kwargs(options), "databases": []}

@@ -270,7 +270,8 @@ def _read_urls(node: NodeOptions) -> list[str]:
         with own_statements():
             return node_urls(node)
     except DatabaseError as error:
-        raise ConnectionLost(f"the nodes' addresses cannot be read from the project's database: {error}") from error
+        reason = " ".join(str(error).split())
+        raise ConnectionLost(f"the nodes' addresses cannot be read from the project's database: {reason}") from error
 
 
 @own_statements()

@@ -4,9 +4,10 @@ from argparse import ArgumentParser
 from typing import Any
 
 from django.conf import settings
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 
 from orbit_sdk.contrib.django.destinations import orbit_backends
+from orbit_sdk.contrib.django.management.base import DatabaseCommand
 from orbit_sdk.contrib.django.server.connection import (
     uses_development_node,
 )
@@ -17,7 +18,7 @@ from orbit_sdk.contrib.django.server.options import node_options
 from orbit_sdk.errors import ConfigError
 
 
-class Command(BaseCommand):
+class Command(DatabaseCommand):
     help = (
         "Use the database that `manage.py orbit` or a relay has refused. The tasks in a copied database then run. "
         "Tasks in a different Orbit database are not moved, and commands that still use that one stop."

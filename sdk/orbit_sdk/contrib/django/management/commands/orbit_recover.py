@@ -12,12 +12,13 @@ from pathlib import Path
 from typing import Any
 
 from django.conf import settings
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 from django.db import Error as DatabaseError
 from django.db import router
 from django.db.models import Q
 
 from orbit_sdk.contrib.django.destinations import destination_of, orbit_backends
+from orbit_sdk.contrib.django.management.base import DatabaseCommand
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox.old_refusals import ENTRY_AWAITS_UPGRADE
 from orbit_sdk.contrib.django.server.copies import ProjectGuard
@@ -33,7 +34,7 @@ PAGE_ENTRIES = 500
 FINISHED_STATUSES = (0, 3)  # With 3, the server has listed entries that it cannot recover.
 
 
-class Command(BaseCommand):
+class Command(DatabaseCommand):
     help = "After a restore, pause all queues, recover lost tasks, and make those that must not run twice UNKNOWN."
     requires_system_checks: list[str] = []
 

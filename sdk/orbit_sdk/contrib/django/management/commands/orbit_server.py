@@ -6,9 +6,10 @@ from collections.abc import Sequence
 from typing import Any
 
 from django.conf import settings
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 
 from orbit_sdk.contrib.django.destinations import orbit_backends
+from orbit_sdk.contrib.django.management.base import DatabaseCommand
 from orbit_sdk.contrib.django.server import connection
 from orbit_sdk.contrib.django.server.derived import create_derived_database
 from orbit_sdk.contrib.django.server.development import DevelopmentNode
@@ -17,7 +18,7 @@ from orbit_sdk.contrib.django.server.options import node_options, project_folder
 from orbit_sdk.errors import ConfigError
 
 
-class Command(BaseCommand):
+class Command(DatabaseCommand):
     help = (
         'Run a command of the Orbit server, such as createsuperuser, on the database in OPTIONS["NODE"] or on that of '
         "the development server."

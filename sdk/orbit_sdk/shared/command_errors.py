@@ -1,0 +1,29 @@
+"""Reports a management command's database failure in one line. Only the command line uses it, not `call_command()`."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+
+@contextmanager
+def database_errors_in_one_line(command_error: type[Exception], *failures: type[Exception]) -> Iterator[None]:
+    """Turn `failures` into Django's `command_error`, which has no traceback unless `--traceback` is given.
+
+    The caller passes Django's classes, because this package does not import Django.
+    """
+    try:
+        yield
+    except failures as error:
+        notes = getattr(error, "__notes__", ())
+        raise command_error("\n".join([f"the database cannot be used: {_one_line(error)}", *notes])) from error
+    except command_error as error:
+        cause = error.__context__
+        while cause is not None and not isinstance(cause, failures):
+            cause = cause.__context__
+        if cause is not None:
+            error.args = (str(error).replace(str(cause), _one_line(cause)),)
+        raise
+
+
+def _one_line(error: BaseException) -> str:
+    """PostgreSQL's drivers put each hint, and each address that they tried, on a line of its own."""
+    return " ".join(str(error).split())

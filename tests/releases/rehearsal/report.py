@@ -1,35 +1,57 @@
 """A long transaction that has read every table, as a report or a dump has."""
 
-from contextlib import ExitStack, closing
+import re
+from typing import Self
 
 from tests.support import engine
 from tests.support.databases import connect
 
-TABLES = {
-    engine.POSTGRESQL: "SELECT format('%I.%I', schemaname, tablename) FROM pg_tables WHERE tableowner = current_user",
-    engine.MYSQL: "SHOW TABLES",
-}
-WAITERS = {
-    engine.POSTGRESQL: "SELECT 1 FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY(pg_blocking_pids(pid))",
-    engine.MYSQL: "SELECT 1 FROM information_schema.processlist WHERE db = DATABASE() AND state LIKE '%metadata lock'",
-}
+POSTGRESQL_TABLES = "SELECT (schemaname || '.' || tablename)::regclass::text FROM pg_tables WHERE tableowner = user"
+POSTGRESQL_WAITS = """
+    SELECT relation::regclass::text FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY(pg_blocking_pids(pid))
+"""
+MARIADB_WAITS = """
+    SELECT info FROM information_schema.processlist
+    WHERE db = DATABASE() AND state LIKE '%metadata lock' AND info REGEXP '(ALTER|CREATE|DROP|RENAME) '
+"""
 
 
-class Report(ExitStack):
-    """Holds the tables of the databases open until the end of its block."""
+class Report:
+    """Holds the tables of a database open until they are released, or until the end of its block."""
 
-    def __init__(self, database_urls: list[str]) -> None:
-        super().__init__()
-        self._cursors = [self.enter_context(closing(connect(url))).cursor() for url in database_urls]
-        for cursor in self._cursors:
-            cursor.execute("BEGIN")
-            cursor.execute(TABLES[engine.chosen_engine()])
-            for (table,) in cursor.fetchall():
-                cursor.execute(f"SELECT COUNT(*) FROM {table}")
+    def __init__(self, database_url: str) -> None:
+        self._url = database_url
+        self._is_postgresql = engine.chosen_engine() == engine.POSTGRESQL
+        self._connection = connect(database_url)
+        self._tables = set(self._values(POSTGRESQL_TABLES if self._is_postgresql else "SHOW TABLES"))
+        self._read_tables()
 
-    def blocks_a_statement(self) -> bool:
-        for cursor in self._cursors:
-            cursor.execute(WAITERS[engine.chosen_engine()])
-            if cursor.fetchall():
-                return True
-        return False
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self._connection.close()
+
+    def awaited_tables(self) -> set[str]:
+        """The tables for which a schema change waits. One that waits for the whole transaction awaits them all."""
+        if self._is_postgresql:
+            awaited = set(self._values(POSTGRESQL_WAITS))
+            return self._tables if None in awaited else awaited
+        return self._tables.intersection(re.findall(r"\w+", " ".join(self._values(MARIADB_WAITS))))
+
+    def release(self, tables: set[str]) -> None:
+        """A second transaction takes over the other tables before the first ends."""
+        first, self._connection = self._connection, connect(self._url)
+        self._tables = self._tables - tables
+        self._read_tables()
+        first.close()
+
+    def _read_tables(self) -> None:
+        self._connection.cursor().execute("BEGIN")
+        for table in self._tables:
+            self._values(f"SELECT COUNT(*) FROM {table}")
+
+    def _values(self, query: str) -> list:
+        cursor = self._connection.cursor()
+        cursor.execute(query)
+        return [value for (value,) in cursor.fetchall()]

@@ -15,7 +15,7 @@ from tests.support.ports import free_port
 from tests.support.probes import is_ready
 from tests.support.waiting import eventually
 
-SECONDS = 180.0
+SECONDS = 300.0
 DRAIN_SECONDS = 5
 
 
@@ -106,13 +106,19 @@ class Site(ExitStack):
         assert not self.customers.failures, self.customers.failures
 
     def _report_until(self, is_done: Callable[[], bool]) -> None:
-        """Waits for a step beside a report. If that blocks the step, it ends only after more orders were served."""
-        with Report(self._database_urls) as report:
-            self._wait_until(lambda: is_done() or report.blocks_a_statement())
-            if not is_done():
-                print("The report blocks a statement.")
-                self.wait_for_orders()
-        self._wait_until(is_done)
+        """Waits for a step beside reports. They release a table that it needs only after more orders were served."""
+
+        def has_ended() -> bool:
+            for report in reports:
+                if tables := report.awaited_tables():
+                    print(f"A schema change waits for the report on {sorted(tables)}.")
+                    self.wait_for_orders()
+                    report.release(tables)
+            return is_done()
+
+        with ExitStack() as stack:
+            reports = [stack.enter_context(Report(url)) for url in self._database_urls]
+            self._wait_until(has_ended)
 
     def _stop_instance(self, instance: Service) -> None:
         """`render` ends during the drain, and `export` outlasts it."""

@@ -62,6 +62,11 @@ def in_sequence(name):
     run_forever(name)
 
 
+@task(timeout=0.1)
+def hang():
+    time.sleep(600)
+
+
 @shared_task(acks_late=True)
 def of_celery(name):
     run_forever(name)

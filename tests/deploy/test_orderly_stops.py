@@ -103,6 +103,38 @@ def test_every_kind_of_task_is_reported_after_its_code_has_stopped(project, flag
     assert_stopped_before_reports(project)
 
 
+def test_a_worker_that_restarts_itself_reports_first_and_replaces_its_node(project):
+    web = project.web()
+    web("export.enqueue('export').id")
+    instance = project.start("instance", *MANAGE[1:], "--concurrency=2")
+    eventually((project.folder / "export.beat").exists, SECONDS, describe=instance.output)
+    (old_node,) = instance.nodes()
+
+    web("[hang.enqueue().id for _ in range(3)]")
+
+    eventually(lambda: tasks_of(project)["export"] == ("RUNNING", 2, 0), SECONDS, describe=instance.output)
+    assert instance.process.poll() is None and not command_of(old_node)
+    instance.process.terminate()
+    assert instance.process.wait(SECONDS) == 1, instance.output()
+    assert tasks_of(project)["export"] == ("READY", 2, 0)
+
+
+def test_a_worker_without_its_server_exits_and_says_that_the_leases_will_expire(project):
+    project.web()("export.enqueue('export').id")
+    server = project.start("server", *MANAGE[1:], "--queue=celery")
+    server.wait_until_ready()
+    worker = project.start("worker", "orbit_tasks_worker", "--drain-timeout=0.2")
+    eventually((project.folder / "export.beat").exists, SECONDS, describe=worker.output)
+
+    for instance, status in ((server, 0), (worker, 1)):
+        instance.process.terminate()
+        assert instance.process.wait(SECONDS) == status, instance.output()
+
+    assert "could not be reported, so their leases will expire" in worker.output()
+    assert "Traceback" not in worker.output()
+    assert tasks_of(project) == {"export": ("RUNNING", 1, 0)}
+
+
 @pytest.mark.parametrize(
     ("pool", "name", "call"),
     [("prefork", "export", "enqueue"), ("threads", "of_celery", "delay"), ("solo", "of_celery", "delay")],

@@ -113,6 +113,14 @@ def test_show_names_the_loss_that_a_worker_reported(api: FakeApi, orbit: Orbit) 
     assert shown(orbit)["cause"] == "worker lost: attempt 1 on w-1: PROCESS_DIED: signal 9"
 
 
+def test_show_names_an_orderly_stop_although_it_is_no_loss(api: FakeApi, orbit: Orbit) -> None:
+    api.task(state="UNKNOWN", attempts=1)
+    api.page(PRICE)
+    api.page(attempt(1, "LOST") | {"error": {"code": "DRAIN_EXPIRED", "message": "shut down"}})
+
+    assert shown(orbit)["cause"] == "worker stopped: attempt 1 on w-1: DRAIN_EXPIRED: shut down"
+
+
 def test_attempts_tells_a_retry_from_a_wait(api: FakeApi, orbit: Orbit) -> None:
     api.page(attempt(1, "WAITING") | {"error": {"code": "OSError", "message": "down"}}, attempt(2, "WAITING"))
 

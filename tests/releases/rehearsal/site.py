@@ -79,7 +79,7 @@ class Site(ExitStack):
             self.instances.append(self._start_instance())
             self._report_until(lambda: is_ready(self.instances[-1].port))
             self.customers.expect_apologies = True
-            self.wait_for_orders()
+            self.wait_for_orders(6)  # Enough for a sequence to go wrong while both releases run.
 
     def restart_web(self, index: int) -> None:
         """Replaces a web process gracefully, as gunicorn does."""
@@ -94,13 +94,13 @@ class Site(ExitStack):
         """Lets a long task end."""
         (self.folder / f"{task}.released").touch()
 
-    def wait_for_orders(self) -> None:
+    def wait_for_orders(self, count: int = 2) -> None:
         """Waits until each web process has taken more orders, and a task of one of those has run."""
         placed = len(self.customers.orders)
 
         def has_served() -> bool:
             later = {order.number for order in self.customers.orders[placed + 1 :]}
-            return len(later) >= 4 and any(entry.order in later for entry in journal.read(self.folder))
+            return len(later) >= count and any(entry.order in later for entry in journal.read(self.folder))
 
         self._wait_until(lambda: self.customers.failures or has_served())
         assert not self.customers.failures, self.customers.failures

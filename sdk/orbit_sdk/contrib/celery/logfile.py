@@ -2,13 +2,10 @@
 
 import logging
 import os
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from logging.handlers import WatchedFileHandler
-from typing import Any, TextIO
 
-from celery.utils.log import LoggingProxy, get_logger
 from celery.utils.nodenames import default_nodename, node_format
 
 from orbit_sdk.internals.python import all_loggers
@@ -55,23 +52,6 @@ class LogFile:
                 self.connect()
                 _log.critical("The worker cannot run: %s", error, exc_info=True)
             raise
-
-
-class _LoggedStream(LoggingProxy):
-    """Unlike Celery's own proxy, it keeps the stream's `fileno` and `buffer`, which a Django task may use."""
-
-    def __init__(self, stream: TextIO, level: int | str) -> None:
-        super().__init__(get_logger("celery.redirected"), level)
-        self._stream = stream
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._stream, name)
-
-
-def log_printed_text(level: int | str) -> None:
-    """Send what this process prints to Celery's log, as `worker_redirect_stdouts` does in the worker."""
-    sys.stdout = _LoggedStream(sys.stdout, level)
-    sys.stderr = _LoggedStream(sys.stderr, level)
 
 
 def enable_loggers() -> None:

@@ -13,10 +13,11 @@ from celery.app.utils import find_app
 
 from orbit_sdk.contrib.celery import internals
 from orbit_sdk.contrib.celery.identity import Identity, this_process, this_worker
-from orbit_sdk.contrib.celery.logfile import LogFile, enable_loggers, log_printed_text
+from orbit_sdk.contrib.celery.logfile import LogFile, enable_loggers
 from orbit_sdk.contrib.celery.options import options_of
 from orbit_sdk.contrib.celery.project import all_tasks, celery_app
 from orbit_sdk.contrib.celery.worker.context_variables import keeping_variables
+from orbit_sdk.contrib.celery.worker.printed_text import log_printed_text
 from orbit_sdk.internals.python import add_finalizer
 from orbit_sdk.tasks.execution import HandlerFunction
 from orbit_sdk.worker.databases.guard import guard_connections

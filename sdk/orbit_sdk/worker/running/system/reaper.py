@@ -4,7 +4,6 @@ It imports only the standard library, so that it starts quickly and stays small.
 """
 
 import os
-import resource
 import signal
 import sys
 from contextlib import suppress
@@ -31,6 +30,8 @@ def _all_processes() -> list[int]:
 
 
 def _is_orphan(pid: int, session: int, mark: int) -> bool:
+    import resource  # not at the top: Windows lacks it
+
     try:
         if os.getsid(pid) != session or resource.prlimit(pid, resource.RLIMIT_RSS)[0] != mark:
             return False

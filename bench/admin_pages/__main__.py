@@ -1,6 +1,8 @@
 """Measures the server time of admin pages, and exits with status 1 if a median exceeds the limit.
 
-Use a scratch database that `manage.py orbit_example_week` has filled: the benchmark adds users to it.
+With --growth-from, it instead counts the work of calls, commands and jobs in two databases of different sizes.
+
+Use a scratch database that `manage.py orbit_example_week` has filled: the benchmark adds users and other rows to it.
 """
 
 import argparse
@@ -8,6 +10,8 @@ import os
 import sys
 
 import django
+
+from bench.admin_pages import growth_report
 
 USERS = ("superuser", "largest", "smallest")
 
@@ -21,7 +25,12 @@ def main() -> int:
         action="append",
         help="a superuser, or an operator of the largest or the smallest application (default: all three)",
     )
-    parser.add_argument("--only", default="", metavar="REGEX", help="only pages whose kind or URL matches")
+    parser.add_argument("--only", default="", metavar="REGEX", help="only pages or cases that match")
+    parser.add_argument(
+        "--growth-from",
+        metavar="SMALL_URL",
+        help="exit with status 1 if a case does more than twice the work that it does in this smaller database",
+    )
     parser.add_argument("--samples", type=int, default=3, help="requests per page (default: 3)")
     parser.add_argument("--limit-ms", type=float, default=300, help="the limit for a page's median (default: 300)")
     parser.add_argument("--sql", action="store_true", help="print the slowest statement of each page over the limit")
@@ -51,6 +60,8 @@ def main() -> int:
         ORBIT_ALLOWED_HOSTS="testserver",
         ORBIT_LOG_LEVEL="ERROR",
     )
+    if options.growth_from:
+        return 0 if growth_report.report(options.growth_from, options.database_url, options.only) else 1
     django.setup()
     from bench.admin_pages import extremes, timing
 

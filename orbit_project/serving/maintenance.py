@@ -56,7 +56,7 @@ def loops(load: Load = UNLOADED) -> list[Loop]:
         Loop("alerts", 5.0, Alerts().step, load=load),
         Loop("statistics", 30.0, StatisticsRefresh().step, load=load),
         Loop("sessions", 60.0, lambda: sessions.prune() >= sessions.PRUNE_BATCH, load=load),
-        Loop("retention", 120.0, Retention().step, load=load),
+        Loop("retention", 120.0, Retention().step, load=load, paces_itself=True),
     ]
     return [*jobs, Loop("idle poll", idle_poll.POLL_SECONDS, idle_poll.IdlePoll(jobs).step, load=load)]
 
@@ -99,7 +99,7 @@ def catch_up(seconds: float) -> None:
         "observation": _observe,
         "statistics": StatisticsRefresh().step,
         "sessions": lambda: sessions.prune() >= sessions.PRUNE_BATCH,
-        "retention": Retention().step,
+        "retention": Retention(lease_seconds=seconds).step,
     }
 
     def run(name: str) -> None:

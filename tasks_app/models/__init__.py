@@ -20,6 +20,7 @@ from tasks_app.models.records import (
     EventHead,
     IdempotencyRecord,
     Operation,
+    RetentionProgress,
     ShortHistory,
 )
 from tasks_app.models.sequences import SequencePlace, TaskSequence

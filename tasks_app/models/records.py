@@ -153,3 +153,16 @@ class ShortHistory(models.Model):
     class Meta:
         db_table = "orbit_short_history"
         default_permissions = ()
+
+
+class RetentionProgress(models.Model):
+    """At most one row: which process runs retention, and how far it has read each table."""
+
+    progress_id = models.SmallIntegerField(primary_key=True, db_comment="always 1")
+    holder = IdField(db_comment="random ID of the process that last ran retention")
+    held_until = InstantField(db_comment="when another process may take over")
+    data = LongTextField(db_comment="JSON: the key at which each kind of row continues")
+
+    class Meta:
+        db_table = "orbit_retention_progress"
+        default_permissions = ()

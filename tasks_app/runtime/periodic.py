@@ -3,6 +3,7 @@
 A failing loop logs once, retries with a growing pause, and logs when it recovers, so an outage is one line in the log.
 """
 
+import itertools
 import random
 import threading
 import time
@@ -31,7 +32,8 @@ class Loop:
     """Calls `work` every `seconds`, and at once when `wake` is set.
 
     `work` does one small batch, and returns True to be called again at once. With `runs_at_stop`, it is called one last
-    time when the loop stops, or `last_work` is if that is given.
+    time when the loop stops, or `last_work` is if that is given. With `paces_itself`, `work` pauses between its
+    batches, so a run has no limit on their number.
     """
 
     def __init__(
@@ -44,11 +46,13 @@ class Loop:
         load: Load = UNLOADED,
         runs_at_stop: bool = False,
         last_work: Callable[[], None] | None = None,
+        paces_itself: bool = False,
     ) -> None:
         self.name = name
         self.seconds = seconds
         self._work = work
         self._load = load
+        self._paces_itself = paces_itself
         self._last_work = (last_work or work) if runs_at_stop else None
         self._wake = wake or threading.Event()
         self._idle_until = 0.0
@@ -106,7 +110,7 @@ class Loop:
         """Takes and returns the number of consecutive runs that have failed."""
         try:
             close_old_connections()
-            for _ in range(BATCHES_MAX):
+            for _ in itertools.count() if self._paces_itself else range(BATCHES_MAX):
                 began = time.monotonic()
                 with watchdog.watched():
                     has_more = self._work()

@@ -20,13 +20,14 @@
     bulk       ORBIT_RETAIN_AUDIT           the confirmation of the bulk operation
 
 Ids are time-ordered, so the rows that may be old enough are one range of the primary key. It is walked from its start:
-no index on time is needed. Only the audit entries of submissions need a stored position, because they lie among entries
-that stay much longer. A node remembers where its last round ended, and returns to the start only twice a day.
+no index on time is needed. One node at a time runs retention (`retention_progress`). A round continues where the last
+one ended, and returns to the start only twice a day. The audit entries of submissions are read only once, because they
+lie among entries that stay much longer.
 
-A batch is one transaction that deletes by primary key, a few rows a statement at first and at most 500. It commits once
-it has held its locks for `BATCH_SECONDS_MAX`, however many rows are left. The time is checked inside the transaction
-because what takes long is reading pages from disk, which no earlier batch can predict. A slow batch makes the next one
-smaller, and between two batches retention pauses several times as long as it worked.
+A batch is one transaction that deletes by primary key, at most 500 rows a statement. It is sized to work for
+`BATCH_SECONDS_TARGET` at the speed of the previous batch, and is followed by a pause several times as long. Round trips
+do not count as work, because a smaller batch needs just as many. On SQLite, where every write waits for the batch, each
+one starts with a few rows: what takes long is reading pages from disk, which no earlier batch can predict.
 """
 
 import time
@@ -41,15 +42,18 @@ from django.db.models import Q
 
 from tasks_app import ids
 from tasks_app.databases import crash_points, dialect
+from tasks_app.databases.dialect import Query
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, database_now_us, reading, run_transaction
+from tasks_app.databases.work_clock import WorkClock
 from tasks_app.domain import audit
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.reports import throughput
-from tasks_app.domain.tasks.replay_order import chains
+from tasks_app.domain.tasks.replay_order import chains, in_batches
 from tasks_app.domain.tasks.stopping import with_key_of_stopping_task
 from tasks_app.domain.upkeep import deleted_plans, sequences, short_history
 from tasks_app.domain.upkeep.checks import Row
+from tasks_app.domain.upkeep.retention_progress import LEASE_SECONDS, Lease, Progress, configured_periods
 from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime
 from tasks_app.limits import MS_PER_DAY
 from tasks_app.models import (
@@ -71,8 +75,9 @@ ROWS_MAX: Final = 500  # of one statement
 ROWS_MIN: Final = 20  # of one batch
 FIRST_BATCH_ROWS: Final = 100
 BEHIND_BATCH_ROWS: Final = (ROWS_MIN, *[ROWS_MAX] * 10)  # of each read of `is_behind`
-FIRST_STATEMENT_ROWS: Final = 5  # the speed of this batch's statements is not known yet
+FIRST_STATEMENT_ROWS: Final = 5  # while the speed of the statements is not known
 BATCH_SECONDS_MAX: Final = 0.025  # no statement of a batch starts after this time; a batch may hold its locks for 0.1 s
+BATCH_SECONDS_TARGET: Final = 0.04
 PAUSE_RATIO: Final = 4  # ratio of pause time to working time
 PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX = 0.01, 2.0
 US_PER_DAY: Final = MS_PER_DAY * US_PER_MS
@@ -92,7 +97,7 @@ class Kind:
     delete: Callable[[Tx, Sequence[Any], int], int]
     start: Any = ""  # below every key
     save_position: Callable[[str], None] | None = None  # called with the key up to which nothing is left to delete
-    resumes: bool = False  # Its keys are time-ordered ids, and many rows may outlast the period.
+    resumes: bool = False  # Its keys are time-ordered ids, so a round can continue where the last one ended.
     scans_table: bool = False  # A node then looks for its rows only twice a day.
     find_overdue: Callable[[Tx, Any, int, int], Expired] | None = None  # replaces `find` in `is_behind`
 
@@ -120,7 +125,7 @@ def aged(name: str, table: str, key: str, days: Callable[[], int], *, where: str
         rows, last = _oldest(tx, table, key, f"CASE WHEN {where} THEN 1 ELSE 0 END", after, cutoff, size)
         return [identity for identity, is_deletable in rows if is_deletable], last
 
-    return Kind(name, days, find, lambda tx, keys, cutoff: _delete(tx, table, key, keys, where))
+    return Kind(name, days, find, lambda tx, keys, cutoff: _delete(tx, table, key, keys, where), resumes=True)
 
 
 def with_task(name: str, table: str, key: str, days: Callable[[], int]) -> Kind:
@@ -154,7 +159,11 @@ def _of_ended_tasks(rows: Sequence[Row], *, as_of: int | None = None) -> list[An
 
 
 def _delete(tx: Tx, table: str, key: str, keys: Sequence[Any], where: str = "1 = 1") -> int:
-    return tx.execute(f"DELETE FROM {table} WHERE {key} IN ({dialect.placeholders(keys)}) AND {where}", sorted(keys))
+    return tx.execute(*_deletion(table, key, keys, where))
+
+
+def _deletion(table: str, key: str, keys: Sequence[Any], where: str = "1 = 1") -> Query:
+    return f"DELETE FROM {table} WHERE {key} IN ({dialect.placeholders(keys)}) AND {where}", sorted(keys)
 
 
 def dead_letters_days() -> int:
@@ -228,18 +237,18 @@ def _delete_tasks(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
         data = {"tasks": count, "days": dead_letters_days()}
         audit.write(tx, SYSTEM, "dead_letters.prune", "namespace", owner, namespace_id=owner, data=data)
     tags_by_task = {task_id: tags for task_id, *_, tags in rows}
-    _delete(tx, "orbit_failure", "task_id", list(tags_by_task))
-    return _delete_locked_tasks(tx, tags_by_task)
+    return _delete_locked_tasks(tx, tags_by_task, [_deletion("orbit_failure", "task_id", list(tags_by_task))])
 
 
-def _delete_locked_tasks(tx: Tx, tags_by_task: dict[str, str | None]) -> int:
-    locked = list(tags_by_task)
+def _delete_locked_tasks(tx: Tx, tags_by_task: dict[str, str | None], others: Sequence[Query]) -> int:
+    """Runs the `others` and deletes the tasks with their rows, in one round trip."""
+    locked, statements = list(tags_by_task), list(others)
     if tagged := [task_id for task_id, tags in tags_by_task.items() if tags is not None]:
-        _delete(tx, "orbit_task_tag", "task_id", tagged)
+        statements.append(_deletion("orbit_task_tag", "task_id", tagged))
     for table in ("orbit_attempt", "orbit_step", "orbit_wait", "orbit_inquiry"):
-        _delete(tx, table, "task_id", locked)
-    _delete(tx, "orbit_child", "child_id", locked)
-    return _delete(tx, "orbit_task", "task_id", locked)
+        statements.append(_deletion(table, "task_id", locked))
+    statements += [_deletion("orbit_child", "child_id", locked), _deletion("orbit_task", "task_id", locked)]
+    return tx.script(statements)[-1]
 
 
 def _find_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
@@ -266,14 +275,12 @@ def _delete_succeeded(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
     locked = list(tags_by_task)
     if not locked:
         return 0
-    short_history.note_deleted(max(locked))
-    for table, key, keys in (
-        ("orbit_event", "event_id", short_history.event_ids(locked)),
-        ("orbit_audit_entry", "audit_id", short_history.audit_ids(locked)),
-    ):
-        for first in range(0, len(keys), ROWS_MAX):
-            _delete(tx, table, key, keys[first : first + ROWS_MAX])
-    return _delete_locked_tasks(tx, tags_by_task)
+    event_ids, audit_ids = short_history.history_ids(tx, locked)
+    history = [_deletion("orbit_event", "event_id", keys) for keys in in_batches(event_ids, ROWS_MAX)]
+    history += [_deletion("orbit_audit_entry", "audit_id", keys) for keys in in_batches(audit_ids, ROWS_MAX)]
+    deleted = _delete_locked_tasks(tx, tags_by_task, history)
+    short_history.note_deleted(max(locked))  # This comes last, because relays wait for the row that it locks.
+    return deleted
 
 
 def _find_generated_keys(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
@@ -425,7 +432,11 @@ register(Kind("deleted plans", dead_letters_days, deleted_plans.find, deleted_pl
 register(_keys_of_tasks("bursts", Burst, "orbit_burst", "burst_id"))
 register(_keys_of_tasks("unique keys", UniqueKey, "orbit_unique_key", "key_id"))
 register(Kind("sequences", lambda: 0, sequences.find_outdated, sequences.request_rechecks))
-register(Kind("joined calls", lambda: settings.ORBIT.retain_tasks_days, _find_joined_calls, _delete_joined_calls))
+register(
+    Kind(
+        "joined calls", lambda: settings.ORBIT.retain_tasks_days, _find_joined_calls, _delete_joined_calls, resumes=True
+    )
+)
 register(aged("audit", "orbit_audit_entry", "audit_id", lambda: settings.ORBIT.retain_audit_days))
 register(
     Kind(
@@ -459,46 +470,67 @@ def is_behind(kind: Kind) -> bool:
 @dataclass(frozen=True, slots=True)
 class Batch:
     rows: int  # deleted, or in a dry run found
-    seconds: float  # including the read and the commit
+    seconds: float  # of work, including the read and the commit
     locked_seconds: float
-    is_last: bool
+    after: Any  # the key to continue after
+
+    @property
+    def is_last(self) -> bool:
+        return self.after is None
+
+
+@dataclass(frozen=True, slots=True)
+class _Deleted:
+    rows: int = 0
+    keys_done: int = 0
+    work_seconds: float = 0.0
+    locked_seconds: float = 0.0
 
 
 def run(kind: Kind, *, dry_run: bool = False) -> Iterator[Batch]:
     """Yields each batch of a kind once it is committed. The caller pauses between them, and may stop at any time."""
     cutoff, size, after = cutoff_of(kind.days()), FIRST_BATCH_ROWS, kind.start
+    first_rows = FIRST_STATEMENT_ROWS
     while after is not None:
-        began = time.monotonic()
-        with reading() as tx:
+        clock = WorkClock()
+        with reading() as tx, clock.counting(tx):
             expired, after = kind.find(tx, after, cutoff, size)
-        deleted, locked_seconds = len(expired), 0.0
+            if expired and not dry_run:
+                clock.calibrate(tx)
+        deleted, seconds_for_all = _Deleted(len(expired)), 0.0
         if expired and not dry_run:
-            delete = partial(_delete_within_time_limit, kind=kind, keys=expired, cutoff=cutoff)
-            deleted, reached, locked_seconds = run_transaction(delete)
-            if reached < len(expired):
-                after = expired[reached - 1]  # the next batch finds the rest again
-            telemetry.PRUNED.labels(kind=kind.name).inc(deleted)
+            deleted = run_transaction(partial(_delete_within_time_limit, kind, expired, cutoff, first_rows, clock))
+            if deleted.keys_done < len(expired):
+                after = expired[deleted.keys_done - 1]  # the next batch finds the rest again
+            if not tx.dialect.has_single_writer:
+                first_rows = _fitting_rows(deleted.keys_done, took=deleted.work_seconds, at_least=FIRST_STATEMENT_ROWS)
+            seconds_for_all = deleted.work_seconds * len(expired) / deleted.keys_done
+            telemetry.PRUNED.labels(kind=kind.name).inc(deleted.rows)
             crash_points.point("retention.committed")
         if kind.save_position and after is not None and not dry_run:
             kind.save_position(after)
-        seconds = time.monotonic() - began
-        size = next_batch_size(size, took=seconds)
-        yield Batch(deleted, seconds, locked_seconds, is_last=after is None)
+        size = next_batch_size(size, took=seconds_for_all)
+        yield Batch(deleted.rows, clock.seconds(), deleted.locked_seconds, after)
 
 
-def _delete_within_time_limit(tx: Tx, *, kind: Kind, keys: Sequence[Any], cutoff: int) -> tuple[int, int, float]:
-    """Deletes until all keys are done or `BATCH_SECONDS_MAX` are over; returns (rows deleted, keys done, seconds)."""
-    began = at = time.monotonic()
+def _delete_within_time_limit(
+    kind: Kind, keys: Sequence[Any], cutoff: int, size: int, clock: WorkClock, tx: Tx
+) -> _Deleted:
+    """Deletes `size` rows, and then more for as long as `BATCH_SECONDS_MAX` leaves time for them."""
+    locked_at = time.monotonic()
+    began = at = clock.seconds()
     rows = done = 0
-    size = FIRST_STATEMENT_ROWS
     while True:
         chunk = keys[done : done + size]
-        rows += kind.delete(tx, chunk, cutoff)
+        with clock.counting(tx):
+            rows += kind.delete(tx, chunk, cutoff)
         done += len(chunk)
-        ended = time.monotonic()
-        if done == len(keys) or ended - began >= BATCH_SECONDS_MAX:
-            return rows, done, ended - began
-        size = next_size(len(chunk), took=ended - at, left=BATCH_SECONDS_MAX - (ended - began))
+        ended = max(at, clock.seconds())
+        left = BATCH_SECONDS_MAX - (ended - began)
+        size = next_size(len(chunk), took=ended - at, left=left)
+        is_worth_round_trips = 2 * size >= len(chunk)
+        if done == len(keys) or left <= 0 or not is_worth_round_trips:
+            return _Deleted(rows, done, ended - began, time.monotonic() - locked_at)
         at = ended
 
 
@@ -509,25 +541,28 @@ def next_size(rows: int, *, took: float, left: float) -> int:
 
 
 def next_batch_size(rows: int, *, took: float) -> int:
-    """Half as many rows after a batch that took too long, twice as many after a quick one."""
-    if took > BATCH_SECONDS_MAX:
-        return max(ROWS_MIN, rows // 2)
-    return min(ROWS_MAX, rows * 2) if took < BATCH_SECONDS_MAX / 2 else rows
+    """How many rows to read next, if deleting the expired ones among `rows` takes that long."""
+    return _fitting_rows(rows, took=took, at_least=ROWS_MIN)
+
+
+def _fitting_rows(rows: int, *, took: float, at_least: int) -> int:
+    """How many rows fit into `BATCH_SECONDS_TARGET` at this speed; at most twice as many."""
+    fitting = round(rows * BATCH_SECONDS_TARGET / took) if took > 0 else ROWS_MAX
+    return max(at_least, min(ROWS_MAX, 2 * rows, fitting))
 
 
 def pause_seconds(worked_seconds: float) -> float:
-    """How long to pause after a batch. Unless batches are very slow, retention takes a fifth of one connection."""
+    """How long to pause after a batch. Unless batches are very slow, retention works for a fifth of the time."""
     return min(PAUSE_SECONDS_MAX, max(PAUSE_SECONDS_MIN, worked_seconds * PAUSE_RATIO))
 
 
 class Retention:
     """Runs retention one batch at a time, for a maintenance loop."""
 
-    def __init__(self, sleep: Callable[[float], object] = time.sleep) -> None:
+    def __init__(self, sleep: Callable[[float], object] = time.sleep, *, lease_seconds: float = LEASE_SECONDS) -> None:
         self._sleep = sleep
         self._batches: Iterator[Batch] | None = None
-        self._starts: dict[str, str] = {}  # by kind, the id at which the next round starts
-        self._revisit_at = 0
+        self._lease = Lease(lease_seconds)
 
     def step(self) -> bool:
         """Runs one batch and its pause. Returns False at the end of a round. A failure also ends the round."""
@@ -541,12 +576,29 @@ class Retention:
         return True
 
     def _round(self) -> Iterator[Batch]:
-        now_us = database_now_us()
-        if is_revisit := now_us >= self._revisit_at:
-            self._starts, self._revisit_at = {}, now_us + REVISIT_US
+        progress = self._lease.take()
+        if progress is None:
+            return
+        now_us, periods = database_now_us(), configured_periods()
+        if periods != progress.periods or not now_us < progress.revisit_at <= now_us + REVISIT_US:
+            progress = Progress(periods, revisit_at=now_us + REVISIT_US)
         for kind in kinds():
-            if kind.scans_table and not is_revisit:
-                continue
-            yield from run(replace(kind, start=self._starts.get(kind.name, kind.start)))
-            if kind.resumes:
-                self._starts[kind.name] = ids.id_floor(max(0, now_us - kind.days() * US_PER_DAY - OVERLAP_US))
+            for batch in _continue(kind, progress, now_us):
+                yield batch
+                if not self._lease.renew_if_due(progress):
+                    return
+        self._lease.renew(progress)
+
+
+def _continue(kind: Kind, progress: Progress, now_us: int) -> Iterator[Batch]:
+    """Runs a kind from the key in `progress`, and advances that key."""
+    if kind.scans_table and kind.name in progress.starts:
+        return
+    for batch in run(replace(kind, start=progress.starts.get(kind.name, kind.start))):
+        if kind.resumes and not batch.is_last:
+            progress.starts[kind.name] = batch.after
+        yield batch
+    if kind.resumes:
+        progress.starts[kind.name] = ids.id_floor(max(0, now_us - kind.days() * US_PER_DAY - OVERLAP_US))
+    elif kind.scans_table:
+        progress.starts[kind.name] = kind.start

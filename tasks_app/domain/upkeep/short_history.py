@@ -73,6 +73,8 @@ def _needed_by_relatives(tx: Tx, parents: dict[str, str | None], cutoff: int) ->
 
 
 def _needed_by_webhooks(task_ids: Collection[str]) -> list[str]:
+    if not Webhook.objects.exists():
+        return []
     successes = list(_events(task_ids).filter(state=TaskState.SUCCEEDED).defer("data"))
     hooks = Webhook.objects.filter(namespace_id__in={event.namespace_id for event in successes})
     return [event.task_id for hook in hooks for event in successes if _has_yet_to_send(hook, event)]
@@ -88,16 +90,21 @@ def _has_yet_to_send(hook: Webhook, event: Event) -> bool:
     )
 
 
-def event_ids(task_ids: Collection[str]) -> list[str]:
-    """The events that are deleted with these tasks."""
-    return [] if _is_set("retain_events_days") else list(_events(task_ids).values_list("pk", flat=True))
-
-
-def audit_ids(task_ids: Collection[str]) -> list[str]:
-    """The audit entries that are deleted with these tasks."""
-    if _is_set("retain_audit_days", "retain_submission_audit_days"):
-        return []
-    return list(_audit_entries(task_ids).filter(action__in=SUBMISSION_ACTIONS).values_list("pk", flat=True))
+def history_ids(tx: Tx, task_ids: Sequence[str]) -> tuple[list[str], list[str]]:
+    """The ids of the events and of the audit entries that are deleted with these tasks."""
+    of_tasks, force_index = f"IN ({dialect.placeholders(task_ids)})", tx.dialect.force_index
+    events, entries = tx.queries(
+        (f"SELECT event_id FROM orbit_event{force_index('event_of_task')} WHERE task_id {of_tasks}", task_ids),
+        (
+            f"SELECT audit_id, action FROM orbit_audit_entry{force_index('audit_of_object')}"
+            f" WHERE object_id {of_tasks}",
+            task_ids,
+        ),
+    )
+    event_ids = [event_id for (event_id,) in events]
+    audit_ids = [audit_id for audit_id, action in entries if action in SUBMISSION_ACTIONS]
+    keeps_audit = _is_set("retain_audit_days", "retain_submission_audit_days")
+    return [] if _is_set("retain_events_days") else event_ids, [] if keeps_audit else audit_ids
 
 
 def _events(task_ids: Collection[str]) -> QuerySet[Event]:

@@ -1,11 +1,13 @@
 """`manage.py orbit_prune [--dry-run]`: delete what is older than its retention, in small batches; stop at any time."""
 
 import time
+from collections.abc import Callable
 from typing import Any
 
 from django.core.management.base import CommandParser
 
 from tasks_app.domain.upkeep import retention
+from tasks_app.domain.upkeep.retention_progress import Lease, Progress
 from tasks_app.management import arguments
 from tasks_app.management.base import ServerCommand
 
@@ -21,13 +23,24 @@ class Command(ServerCommand):
         parser.add_argument("--dry-run", action="store_true", help="only count what would be deleted")
 
     def handle(self, *args: Any, **options: Any) -> None:
-        dry_run = options["dry_run"]
         with arguments.as_command_errors():
-            for kind in retention.kinds():
-                rows = 0
-                for batch in retention.run(kind, dry_run=dry_run):
-                    rows += batch.rows
-                    if not batch.is_last:
-                        time.sleep(retention.pause_seconds(batch.seconds))
-                verb = "would be deleted" if dry_run else "deleted"
-                self.stdout.write(f"{kind.name}: {rows} {verb} (kept for {kind.days()} days)")
+            if options["dry_run"]:
+                self._prune(dry_run=True, after_batch=lambda: None)
+                return
+            lease = Lease()  # The nodes wait meanwhile, because they would find the same rows.
+            progress = lease.take(from_others=True) or Progress()
+            try:
+                self._prune(dry_run=False, after_batch=lambda: lease.renew_if_due(progress))
+            finally:
+                lease.release()
+
+    def _prune(self, *, dry_run: bool, after_batch: Callable[[], object]) -> None:
+        for kind in retention.kinds():
+            rows = 0
+            for batch in retention.run(kind, dry_run=dry_run):
+                rows += batch.rows
+                after_batch()
+                if not batch.is_last:
+                    time.sleep(retention.pause_seconds(batch.seconds))
+            verb = "would be deleted" if dry_run else "deleted"
+            self.stdout.write(f"{kind.name}: {rows} {verb} (kept for {kind.days()} days)")

@@ -333,15 +333,21 @@ def batch_size(monkeypatch: pytest.MonkeyPatch, rows: int) -> None:
 def deletes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """How many rows each DELETE took."""
     counts: list[int] = []
-    real = Tx.execute
+    execute, send = Tx.execute, Tx._send
 
-    def watched(tx: Tx, sql: str, params: Any = ()) -> int:
-        rows = real(tx, sql, params)
+    def watched_execute(tx: Tx, sql: str, params: Any = ()) -> int:
+        rows = execute(tx, sql, params)
         if sql.startswith("DELETE"):
             counts.append(rows)
         return rows
 
-    monkeypatch.setattr(Tx, "execute", watched)
+    def watched_send(tx: Tx, statements: Any, read: Any) -> Any:
+        results = send(tx, statements, read)
+        counts.extend(rows for (sql, _), rows in zip(statements, results, strict=True) if sql.startswith("DELETE"))
+        return results
+
+    monkeypatch.setattr(Tx, "execute", watched_execute)
+    monkeypatch.setattr(Tx, "_send", watched_send)
     return counts
 
 
@@ -415,9 +421,9 @@ def test_dry_run_counts_and_deletes_nothing(tenant: Tenant, in_days) -> None:
 
 
 def test_a_slow_batch_makes_the_next_one_smaller_and_a_quick_one_larger() -> None:
-    assert next_batch_size(100, took=0.2) == 50
+    assert next_batch_size(100, took=0.08) == 50
     assert next_batch_size(100, took=0.001) == 200
-    assert next_batch_size(100, took=0.02) == 100
+    assert next_batch_size(100, took=0.04) == 100
     assert next_batch_size(400, took=0.001) == retention.ROWS_MAX == 500
     assert next_batch_size(30, took=1) == retention.ROWS_MIN
 
@@ -452,8 +458,11 @@ def test_a_batch_ends_in_time_however_slow_the_disk_is(tenant: Tenant, monkeypat
 def test_a_batch_that_was_cut_resumes_after_its_last_row(tenant: Tenant, monkeypatch) -> None:
     old_tasks(tenant, 60)
     slow = Slow(monkeypatch, seconds_a_row=0.002)
-    assert [batch.rows for batch in retention.run(slow.kind)] == [15, 15, 15, 15]
-    assert slow.statements == [5] * 12
+    batches = [batch.rows for batch in retention.run(slow.kind)]
+    if Tx().dialect.has_single_writer:
+        assert (batches, slow.statements) == ([15, 15, 15, 15], [5] * 12)
+    else:  # A batch starts with as many rows as the previous one suggests.
+        assert (batches, slow.statements) == ([15, 20, 20, 5], [5, 5, 5, 20, 20, 5])
 
 
 def test_a_statement_is_as_large_as_fits_into_half_of_the_time_that_is_left() -> None:

@@ -21,6 +21,7 @@ from bench.compare.idle_celery_measurement import IdleCeleryMeasurement
 from bench.compare.measurement import Measurement
 from bench.compare.project_measurement import ProjectMeasurement
 from bench.compare.results import Results
+from bench.compare.retention_measurement import RetentionMeasurement
 from bench.compare.snapshot_measurement import FILL_SECONDS_MAX, SIZES, SnapshotMeasurement
 from bench.compare.systems import PROGRAMS, SYSTEMS, System
 from bench.compare.testbed import Testbed, python_of
@@ -167,6 +168,8 @@ def _measurement(testbed: Testbed, system: System, workload: Workload, options: 
     common = (testbed, system, workload, options.scale, options.profile)
     if workload.kind == "snapshot":
         return SnapshotMeasurement(*common, tuple(options.snapshot_tasks), options.fill_seconds)
+    if workload.kind == "retention":
+        return RetentionMeasurement(*common)
     if workload.kind == "fleet":
         return FleetMeasurement(*common)
     if workload.kind == "copies":

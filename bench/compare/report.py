@@ -84,6 +84,14 @@ SNAPSHOT_COSTS = (  # title, figure, decimals
     ("Database CPU per task in a backlog, ms", "backlog_database_cpu_ms", 2),
     ("Database CPU per second when idle, ms", "idle_database_cpu_ms", 0),
 )
+RETENTION_FIGURES = (  # title, figure, decimals
+    ("Sustained tasks/s", "rate", 0),
+    ("Deleted tasks/s", "deleting_rate", 0),
+    ("Ratio of the rates", "rate_ratio", 2),
+    ("Wait (p99), ms", "wait_p99_ms", 0),
+    ("The same during retention", "deleting_wait_p99_ms", 0),
+    ("Ratio of the waits", "wait_ratio", 2),
+)
 CELERY_LOADS = {"burst": "in a burst", "paced": f"at {PACED_RATE} tasks/s"}
 CELERY_PHASES = {
     "first": "the first ten tasks together",
@@ -154,6 +162,10 @@ def idle_and_backlog_columns(engine: str) -> list[Column]:
     ]
 
 
+def retention_columns(engine: str) -> list[Column]:
+    return [Column(title, f"retention-{engine}", figure, decimals) for title, figure, decimals in RETENTION_FIGURES]
+
+
 def markdown(results: Results) -> str:
     software = [SOFTWARE.get(name, "{}").format(version) for name, version in sorted(results.versions.items())]
     summary = origin(results.commit, results.rounds)
@@ -210,6 +222,12 @@ def markdown(results: Results) -> str:
         "These figures are from one round of empty tasks on PostgreSQL. Costs per task include idle use. "
         "Ratios are to no snapshot.",
         [snapshot_table(results, system) for system in SYSTEMS],
+    )
+    parts += _section(
+        "Retention",
+        f"A round trip takes {ROUND_TRIP_MS} ms, and a commit {COMMIT_MS} ms. These figures are from one round. "
+        "While retention deletes, empty tasks arrive at half the sustained rate.",
+        [table(results, retention_columns(engine), f"On {title}") for engine, title in ENGINES.items()],
     )
     parts.append(noise(results, list(WORKLOADS)))
     problems = [f"- Skipped {system}: {reason}" for system, reason in results.skipped.items()]

@@ -10,7 +10,7 @@ LIGHT_RATES = (3, 30)  # tasks per second
 PACED_RATE = 30  # tasks per second, in `celery-worker`
 COPIES = 4
 COPIES_RATE, SNAPSHOT_RATE = 10, 5  # tasks per second
-COST_KINDS = ("light", "cost", "copies", "snapshot")
+COST_KINDS = ("light", "cost", "copies", "snapshot", "retention")
 CELERY_KINDS = ("celery", "celery-idle")
 IDLE_QUEUES = ("celery", "mail", "search", "reports", "backups")
 ROUND_TRIP_MS, COMMIT_MS = 1, 2  # of a database across a network
@@ -35,7 +35,7 @@ class Fleet:
 @dataclass(frozen=True)
 class Workload:
     name: str
-    kind: Literal["sustained", "light", "cost", "celery", "celery-idle", "copies", "snapshot", "fleet"]
+    kind: Literal["sustained", "light", "cost", "celery", "celery-idle", "copies", "snapshot", "retention", "fleet"]
     engine: str
     tasks: int = 0  # the size of a backlog or a burst; "sustained" and "fleet" run for a fixed time instead
     task_ms: int = 0  # only for the CELERY_KINDS
@@ -64,6 +64,8 @@ class Workload:
             return system.name in self.fleet.systems
         if self.kind in CELERY_KINDS:
             return system.name in ("orbit-celery", "celery")
+        if self.kind == "retention":
+            return system.name == "orbit-django"
         if self.kind in COST_KINDS:
             return system.name in WITH_PEER
         return self.engine in system.setup.engines
@@ -104,6 +106,7 @@ _ALL = (
     *(Workload(f"cost-{engine}", "cost", engine, tasks=1000) for engine in ENGINES),
     Workload("copies", "copies", "postgres", tasks=2000),
     Workload("snapshot", "snapshot", "postgres", tasks=2000),
+    *(Workload(f"retention-{engine}", "retention", engine) for engine in ENGINES),
     Workload("celery-worker", "celery", "postgres", tasks=300, task_ms=20),
     Workload("celery-idle", "celery-idle", "postgres", tasks=10, task_ms=20, slots=2),
     *FLEETS,

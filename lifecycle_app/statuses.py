@@ -18,6 +18,8 @@ class DisplayStatus(StrEnum):
 
 D = DisplayStatus
 
+RELEASED: Final = "RELEASED"  # Only notifications have this status, because a release removes the generation.
+
 TEXTS: Final[dict[str, dict[str, str]]] = {
     D.SUBMITTING: {"zh": "提交中", "en": "Submitting"},
     D.SUBMITTED: {"zh": "已提交", "en": "Submitted"},

@@ -5,7 +5,7 @@ from typing import Final
 
 from lifecycle_app.limits import GID_MAX, GID_MIN
 from lifecycle_app.states import IntentState
-from lifecycle_app.statuses import DisplayStatus
+from lifecycle_app.statuses import RELEASED, DisplayStatus
 from tasks_app.api.schema_components import COMPONENTS
 from tasks_app.wire import asyncapi
 from tasks_app.wire.json_schema import (
@@ -49,14 +49,14 @@ _STATUSES: Final = [one.value for one in (*DisplayStatus, IntentState.DELETED) i
 _MESSAGES: Final[dict[MessageType, tuple[str, Schema]]] = {
     MessageType.TASK_EVENT: ("An event of the feed.", ref("TaskEvent")),
     MessageType.OPERATION_STATUS: (
-        "An operation intent has reached a status for the first time.",
+        "The status of an operation intent has changed.",
         response_object(
             cursor=STRING,
             id=ref("Id"),
             namespace_id=ref("Id"),
             gid=integer(GID_MIN, GID_MAX),
             operation_id=ref("Id"),
-            status=one_of(_STATUSES),
+            status=one_of([*_STATUSES, RELEASED]),
             created_at=ref("Instant"),
         ),
     ),

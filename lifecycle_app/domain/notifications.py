@@ -1,19 +1,20 @@
 """Stores notifications in the transaction that they report on, and sends them to a webhook afterwards.
 
 A crash between commit and sending loses nothing, and a slow receiver blocks no request. Every delivery of a
-notification has the same id. There is one per generation and status, so a repeated report sends no duplicate.
+notification has the same id. There is one for each change of status, and the ids of a gid ascend in that order.
 """
 
 import json
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence, Set
 
 from django.conf import settings
-from django.db.models import F
+from django.db.models import F, QuerySet
 
 from lifecycle_app import limits, telemetry, wakeups
 from lifecycle_app.models import Notification, OperationIntent
 from tasks_app import ids
 from tasks_app.databases import crash_points
+from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.instants import US_PER_MS, format_rfc3339, to_datetime
 from tasks_app.outbound.http_call import call_once
@@ -23,30 +24,71 @@ _SENDING_MS = 4 * limits.NOTIFY_TIMEOUT_MS
 _ANSWER_BYTES_MAX = 4096
 
 
-def add(tx: Tx, changes: Sequence[tuple[OperationIntent, str]]) -> None:
-    """Puts a notification for each new status into the outbox, unless the generation has one for it already."""
-    wanted = {(intent.operation_id, str(status)): intent for intent, status in changes}
-    for batch in limits.batches(sorted({operation_id for operation_id, _ in wanted})):
-        # The intents are locked, so no other transaction adds notifications for them.
-        for known in Notification.objects.filter(operation_id__in=batch).values_list("operation_id", "status"):
-            wanted.pop(known, None)
-    if not wanted:
+def add(
+    tx: Tx,
+    changes: Sequence[tuple[OperationIntent, str]],
+    *,
+    is_release: bool = False,
+    unchanged_gids: Set[int] = frozenset(),
+) -> None:
+    """Stores a notification for each change of status, in order. The intents belong to one namespace.
+
+    Subscribers receive all of them. Unless the webhook asks for all, it gets neither a release nor a status that the
+    generation has had before.
+
+    A report that names a gid several times can end on the status that it began with. If one of these `unchanged_gids`
+    passes through no new status, the report is a repeat, and announces nothing.
+    """
+    if not changes:
         return
+    announced, newest_ids = _history([intent for intent, _status in changes])
+    gids_with_news = {intent.gid for intent, status in changes if (intent.operation_id, status) not in announced}
     now = to_datetime(tx.now_us)
-    outbox = [
-        Notification(
-            notification_id=ids.new_id(tx.now_us),
+    outbox = []
+    for intent, status in changes:
+        if intent.gid in unchanged_gids and intent.gid not in gids_with_news:
+            continue
+        is_first = not is_release and (intent.operation_id, status) not in announced
+        is_posted = settings.ORBIT.notify_url is not None and (is_first or settings.ORBIT.notify_all_changes)
+        announced.add((intent.operation_id, status))
+        newest_ids[intent.gid] = _id_after(newest_ids.get(intent.gid), tx.now_us)
+        notification = Notification(
+            notification_id=newest_ids[intent.gid],
             namespace_id=intent.namespace_id,
             gid=intent.gid,
-            operation_id=operation_id,
+            operation_id=intent.operation_id,
             status=status,
-            next_attempt_at=now if settings.ORBIT.notify_url is not None else None,
+            next_attempt_at=now if is_posted else None,
             created_at=now,
         )
-        for (operation_id, status), intent in wanted.items()
-    ]
+        outbox.append(notification)
     Notification.objects.bulk_create(outbox, batch_size=limits.ROWS_PER_STATEMENT)
     tx.after_commit(wakeups.NOTIFY.set)
+
+
+def _history(intents: Sequence[OperationIntent]) -> tuple[set[tuple[str, str]], dict[int, str]]:
+    """Returns each operation id and status that these gids have announced, and the newest id of each gid."""
+    announced: set[tuple[str, str]] = set()
+    newest_ids: dict[int, str] = {}
+    # The intents are locked, so no other transaction adds notifications for them.
+    for batch in limits.batches(sorted({intent.gid for intent in intents})):
+        rows = _of_gids(batch).filter(namespace_id=intents[0].namespace_id)
+        for notification_id, gid, operation_id, status in rows.values_list("pk", "gid", "operation_id", "status"):
+            announced.add((operation_id, status))
+            newest_ids[gid] = max(notification_id, newest_ids.get(gid, ""))
+    return announced, newest_ids
+
+
+def _id_after(previous: str | None, now_us: int) -> str:
+    """Returns a new id that sorts after `previous`. A transaction's time can precede its wait for the intent's lock."""
+    new_id = ids.new_id(now_us)
+    if previous is None or new_id > previous:
+        return new_id
+    return f"{int(previous, 16) + 1:032x}"
+
+
+def _of_gids(gids: Collection[int]) -> QuerySet[Notification]:
+    return using_index(Notification.objects.filter(gid__in=gids), "notification_of_gid")
 
 
 def send_due() -> None:
@@ -63,6 +105,8 @@ def take_due() -> list[Notification]:
     def run(tx: Tx) -> list[Notification]:
         rows = Notification.objects.filter(next_attempt_at__lte=tx.now_us).order_by("next_attempt_at")
         taken = list(rows.select_for_update(skip_locked=True)[: limits.NOTIFY_BATCH])
+        if settings.ORBIT.notify_all_changes:
+            taken = _postpone_successors(tx, taken)
         Notification.objects.filter(pk__in=[row.pk for row in taken]).update(
             attempts=F("attempts") + 1, next_attempt_at=tx.now_us + _SENDING_MS * US_PER_MS
         )
@@ -72,6 +116,20 @@ def take_due() -> list[Notification]:
     if due:
         crash_points.point("lifecycle.notify.taken")
     return due
+
+
+def _postpone_successors(tx: Tx, due: list[Notification]) -> list[Notification]:
+    """Postpones each notification whose gid has an earlier undelivered one, and returns the others."""
+    first_ids: dict[tuple[str, int], str] = {}
+    undelivered = _of_gids({row.gid for row in due}).filter(next_attempt_at__isnull=False)
+    for notification_id, namespace_id, gid in sorted(undelivered.values_list("pk", "namespace_id", "gid")):
+        first_ids.setdefault((namespace_id, gid), notification_id)
+    successors = {row.pk for row in due if row.pk != first_ids[row.namespace_id, row.gid]}
+    # `_record_delivery` ends this wait sooner, unless a server without the setting delivers the earlier one.
+    later = tx.now_us + limits.NOTIFY_BACKOFF_MS_MAX * US_PER_MS
+    if Notification.objects.filter(pk__in=successors).update(next_attempt_at=later):
+        tx.after_commit(wakeups.NOTIFY.set)  # More may be due, even if nothing of this batch is left.
+    return [row for row in due if row.pk not in successors]
 
 
 def document(notification: Notification) -> dict[str, object]:
@@ -90,14 +148,25 @@ def _send(due: Notification, url: str) -> None:
     content, timeout_ms = json.dumps(document(due)).encode(), limits.NOTIFY_TIMEOUT_MS
     answer = call_once("POST", url, timeout_ms=timeout_ms, body_bytes_max=_ANSWER_BYTES_MAX, content=content)
     crash_points.point("lifecycle.notify.sent")
-    row = Notification.objects.filter(pk=due.pk, delivered_at__isnull=True)
     if answer.is_success:
-        run_transaction(lambda tx: row.update(delivered_at=tx.now_us, next_attempt_at=None))
+        run_transaction(lambda tx: _record_delivery(tx, due))
     else:  # `due` was read before this attempt was counted
         wait_ms = max(backoff_ms(due.attempts + 1), answer.retry_after_ms)
+        row = Notification.objects.filter(pk=due.pk, delivered_at__isnull=True)
         run_transaction(lambda tx: row.update(next_attempt_at=tx.now_us + wait_ms * US_PER_MS))
     crash_points.point("lifecycle.notify.recorded")
     telemetry.NOTIFICATIONS.labels(result="RECEIVED" if answer.is_success else "FAILED").inc()
+
+
+def _record_delivery(tx: Tx, sent: Notification) -> None:
+    """Marks a notification as delivered, and makes the one that waits for it due."""
+    Notification.objects.filter(pk=sent.pk, delivered_at__isnull=True).update(
+        delivered_at=tx.now_us, next_attempt_at=None
+    )
+    if settings.ORBIT.notify_all_changes:
+        undelivered = _of_gids([sent.gid]).filter(namespace_id=sent.namespace_id, next_attempt_at__isnull=False)
+        if successor_id := min(undelivered.values_list("pk", flat=True), default=None):
+            Notification.objects.filter(pk=successor_id, attempts=0).update(next_attempt_at=tx.now_us)
 
 
 def backoff_ms(attempts: int) -> int:

@@ -19,7 +19,7 @@ from lifecycle_app.domain.ownership import Owner
 from lifecycle_app.limits import batches
 from lifecycle_app.models import Delivery, Favorite, LifecycleTask, OperationIntent
 from lifecycle_app.states import NOT_CERTAIN, TRANSITIONS, IntentState
-from lifecycle_app.statuses import DisplayStatus
+from lifecycle_app.statuses import RELEASED, DisplayStatus
 from tasks_app import ids
 from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx
 from tasks_app.domain import audit
@@ -137,11 +137,16 @@ def release(tx: Tx, intent: OperationIntent, context: AuditContext) -> None:
     _remove_task(intent)
     # first, because the entry refers to the generation being removed
     write_audit(tx, intent, context, before=intent.state, after=None)
+    is_announced = intent.state == IntentState.UNKNOWN  # Nobody hears of RESERVED and SUBMITTING.
+    if is_announced:
+        notifications.add(tx, [(intent, RELEASED)], is_release=True)
     if intent.tombstone is None:
         _require_matched(_as_read(intent).delete()[0])
     else:
         remembered = json.loads(intent.tombstone)
         update(tx, intent, state=IntentState.DELETED, task_id=None, tombstone=None, evidence=None, **remembered)
+        if is_announced:
+            notifications.add(tx, [(intent, IntentState.DELETED)], is_release=True)
 
 
 def mark_deleted(tx: Tx, intent: OperationIntent, context: AuditContext) -> None:
@@ -171,7 +176,7 @@ def update(tx: Tx, intent: OperationIntent, **columns: Any) -> None:
 
 
 def set_status(tx: Tx, intent: OperationIntent, task: LifecycleTask, status: DisplayStatus, **columns: Any) -> None:
-    """Sets the row's display status, with a notification if it is a new one; `columns` change with it."""
+    """Sets the row's display status, with a notification if that changes it; `columns` change with it."""
     is_new = task.status != status
     if columns.get("delivery") is Delivery.WAITING:
         columns |= {"sent_connection_id": None, "sent_at": None}
@@ -223,7 +228,8 @@ class ReportedRows:
         for (status_before, status, progress), keys in tasks.items():
             as_read = LifecycleTask.objects.filter(status=status_before)
             _update_all(as_read, keys, status=status, progress=progress, **settled)
-        notifications.add(tx, self._notifications)
+        unchanged = {task.gid for _intent, task, _revision, before in self._rows.values() if task.status == before}
+        notifications.add(tx, self._notifications, unchanged_gids=unchanged)
 
 
 def _insert(tx: Tx, task: LifecycleTask, context: AuditContext, **columns: Any) -> OperationIntent:

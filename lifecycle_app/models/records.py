@@ -8,13 +8,17 @@ from lifecycle_app import limits
 from lifecycle_app.models.intents import STATUS_CHOICES, GidQuerySet
 from lifecycle_app.models.storage_nodes import StorageNode
 from lifecycle_app.states import AckResult
-from lifecycle_app.statuses import DisplayStatus
+from lifecycle_app.statuses import RELEASED, DisplayStatus
 from tasks_app.fields import AsciiField, ExactTextField, IdField, InstantField, Reference
 from tasks_app.models import Namespace
 from tasks_app.models.constraints import at_least, in_range, is_member, only_when
 
 WEEK_LENGTH = len("2026-W48")
-_NOTIFIED = [*(one for one in STATUS_CHOICES if one[0] != DisplayStatus.SUBMITTING), ("DELETED", _("Deleted"))]
+_NOTIFIED = [
+    *(one for one in STATUS_CHOICES if one[0] != DisplayStatus.SUBMITTING),
+    ("DELETED", _("Deleted")),
+    (RELEASED, _("Released")),
+]
 
 
 class UsageEntry(models.Model):
@@ -117,14 +121,15 @@ class Notification(models.Model):
     class Meta:
         db_table = "orbit_notification"
         constraints = [
-            models.UniqueConstraint(fields=["operation_id", "status"], name="notification_told_once"),
-            is_member("notification_status_known", "status", [status for status, _text in _NOTIFIED]),
+            is_member("notification_status_is_known", "status", [status for status, _text in _NOTIFIED]),
             at_least("notification_attempts_not_negative", "attempts", 0),
             only_when("notification_received_or_to_send", "next_attempt_at", condition=Q(delivered_at__isnull=True)),
         ]
         indexes = [
             models.Index(fields=["next_attempt_at"], name="notification_to_send"),
             models.Index(fields=["namespace", "position", "notification_id"], name="notification_in_feed"),
+            models.Index(fields=["gid", "namespace"], name="notification_of_gid"),
+            models.Index(fields=["operation_id"], name="notification_of_operation"),
         ]
 
 

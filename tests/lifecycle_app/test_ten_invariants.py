@@ -372,7 +372,8 @@ class TestNotificationsAfterTheCommit:
         assert site.notified(GID) == told
         assert [due.status for due in notifications.take_due()] == ["SUBMITTED"]
 
-    def test_the_life_of_a_gid_is_reported_once_per_status(self, site: Site):
+    def test_the_life_of_a_gid_is_reported_once_per_status(self, site: Site, settings):
+        settings.ORBIT = replace(settings.ORBIT, notify_url="http://127.0.0.1/unused")
         operation_id, node = site.delivered(GID)
         for revision, status in ((1, 1), (2, 4), (3, 1), (4, 4)):
             site.report(node, progress(GID, operation_id, status), revision=revision)
@@ -380,7 +381,7 @@ class TestNotificationsAfterTheCommit:
         site.report(node, failure(GID, delete_id))
         site.delete(GID)
         site.report(node, confirm(GID, delete_id))
-        assert site.notified(GID) == [
+        assert [due.status for due in sorted(notifications.take_due(), key=lambda due: due.pk)] == [
             "SUBMITTED", "DOWNLOADING", "COMPLETE", "DELETE_PENDING", "DELETE_FAILED", "DELETED",
         ]  # fmt: skip
 

@@ -12,9 +12,10 @@ from django.utils.html import format_html
 from django.utils.translation import gettext, ngettext, pgettext, pgettext_lazy
 from django.utils.translation import gettext_lazy as _
 
-from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.mounts import mounted_path, mounts
 from orbit_sdk.contrib.django.outbox import entries as outbox
+from orbit_sdk.contrib.django.site import outbox_list
 from orbit_sdk.contrib.django.site.access import role_of
 from orbit_sdk.contrib.django.site.task_states import TaskStatus, task_statuses
 from orbit_sdk.encoding.jsoncodec import encode_text
@@ -68,12 +69,20 @@ def _hides_arguments(request: str) -> bool:
         return True
 
 
+def _sharing_label(calls: int, may_be_more: bool) -> str:
+    if calls == 1:
+        return gettext("May be shared") if may_be_more else ""
+    count = f"{calls}+" if may_be_more else calls
+    return ngettext("Shared by %(count)s call", "Shared by %(count)s calls", calls) % {"count": count}
+
+
 @admin.register(OutboxEntry)
 class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not generic at run time
     """Entries are read-only, because their key and content must stay as the project committed them."""
 
     list_display = ("task", "state", "task_state", "task_attempts", "send_error", "created_at", "key")
-    list_filter = ("state",)
+    list_filter = (("state", outbox_list.StateFilter),)
+    show_full_result_count = False
     show_facets = admin.ShowFacets.ALWAYS
     search_fields = ("key", "task_id")
     search_help_text = _("Search by result ID, task ID or key.")
@@ -108,23 +117,26 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
         sites = {mount.alias: mount.path for mount in mounts()} if role_of(request) else {}
         return super().changelist_view(request, {"orbit_sites": sites, **(extra_context or {})})
 
+    def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[ChangeList]:
+        return outbox_list.OutboxChangeList
+
     def get_changelist_instance(self, request: HttpRequest) -> ChangeList:
         changelist = super().get_changelist_instance(request)
-        self._annotate(request, changelist.result_list)
+        self._annotate(request, changelist.result_list, getattr(changelist, "scope", None))
         return changelist
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> OutboxEntry | None:
         entry: OutboxEntry | None = super().get_object(request, object_id, from_field)
         if entry is not None and self.has_view_permission(request, entry):
-            self._annotate(request, [entry])
+            self._annotate(request, [entry], None)
         return entry
 
-    def _annotate(self, request: HttpRequest, entries: Iterable[OutboxEntry]) -> None:
-        """Set `status`, `site_path` and `calls` on the sent entries of a page, for the columns below."""
+    def _annotate(self, request: HttpRequest, entries: Iterable[OutboxEntry], scope: outbox_list.Scope | None) -> None:
+        """Set `status`, `site_path` and the number of calls on the sent entries of a page, for the columns below."""
         if request.method != "GET":
             return
         sent = [entry for entry in entries if entry.task_id]
-        calls = self._count_unique_calls(request, sent)
+        self._count_unique_calls(request, [entry for entry in sent if outbox_list.is_unique_call(entry)], scope)
         for destination in {entry.destination for entry in sent}:
             group = [entry for entry in sent if entry.destination == destination]
             statuses = {}
@@ -136,15 +148,20 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
                 self.message_user(request, text % {"error": error}, messages.WARNING)
             site_path = mounted_path(destination or None) if role_of(request) else None
             for entry in group:
-                vars(entry).update(
-                    status=statuses.get(entry.task_id), site_path=site_path, calls=calls.get(entry.task_id, 1)
-                )
+                vars(entry).update(status=statuses.get(entry.task_id), site_path=site_path)
 
-    def _count_unique_calls(self, request: HttpRequest, entries: Iterable[OutboxEntry]) -> dict[str, int]:
-        """The number of entries by task ID. That column has no index, so a page without unique calls makes no query."""
-        task_ids = {entry.task_id for entry in entries if '"unique_key"' in entry.request}
-        sharing = self.get_queryset(request).filter(task_id__in=task_ids).order_by()
-        return dict(sharing.values("task_id").annotate(calls=Count("pk")).values_list("task_id", "calls"))
+    def _count_unique_calls(
+        self, request: HttpRequest, entries: list[OutboxEntry], scope: outbox_list.Scope | None
+    ) -> None:
+        """Count the entries of each task. That column has no index, so a large outbox is searched only nearby."""
+        if not entries:
+            return
+        nearby = outbox_list.range_for_shared_calls(entries, scope)
+        sharing = self.get_queryset(request).filter(nearby, task_id__in={entry.task_id for entry in entries}).order_by()
+        calls = dict(sharing.values("task_id").annotate(calls=Count("pk")).values_list("task_id", "calls"))
+        is_complete = not nearby or (scope is not None and scope.kind is outbox_list.Kind.STATE)
+        for entry in entries:
+            vars(entry).update(calls=calls.get(entry.task_id, 1), may_have_more_calls=not is_complete)
 
     def get_fields(self, request: HttpRequest, obj: OutboxEntry | None = None) -> list[Any]:
         """Leave out a secret request, and empty error fields, which suggest that a failed task had no error."""
@@ -183,8 +200,7 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
             yield self._task_link(entry, status.replayed_as, pgettext("Orbit task", "Replayed"))
         if status and status.created_by_orbit:
             yield gettext("Joined an existing task")
-        if (calls := getattr(entry, "calls", 1)) > 1:
-            label = ngettext("Shared by %(count)s call", "Shared by %(count)s calls", calls) % {"count": calls}
+        if label := _sharing_label(getattr(entry, "calls", 1), getattr(entry, "may_have_more_calls", False)):
             changelist = reverse("admin:orbit_outbox_outboxentry_changelist", current_app=self.admin_site.name)
             yield format_html('<a href="{}?q={}">{}</a>', changelist, entry.task_id, label)
 
@@ -212,7 +228,8 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
 
     @admin.action(description=_("Resend selected refused entries"), permissions=["change"])
     def send_again(self, request: HttpRequest, entries: QuerySet[OutboxEntry]) -> None:
-        resent_count = sum(outbox.retry(entry) for entry in entries)
+        refused = entries.filter(state=OutboxState.REFUSED).only("destination")
+        resent_count = sum(outbox.retry(entry) for entry in refused)
         if resent_count:
             text = ngettext("%(count)s entry will be resent.", "%(count)s entries will be resent.", resent_count)
             self.message_user(request, text % {"count": resent_count}, messages.SUCCESS)

@@ -1,0 +1,204 @@
+"""Limits the admin's list of a large outbox to a scope that is cheap to read, and tells the user which one.
+
+Django's search, filters, ordering, counts and actions then apply within that scope.
+"""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+from functools import cached_property
+from typing import Any
+
+from django.contrib.admin import ChoicesFieldListFilter
+from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
+from django.contrib.admin.options import IncorrectLookupParameters
+from django.contrib.admin.views.main import ChangeList
+from django.db.models import F, Max, Min, Q, QuerySet
+from django.http import HttpRequest
+from django.utils.formats import number_format
+from django.utils.translation import gettext
+
+from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.contrib.django.site.outbox_search import all_entries, exact_matches, in_state
+
+PART_SIZE = 5_000
+STATE = "state__exact"
+BEFORE = "_before"  # The part ends before this ID.
+EVERYTHING = "_everything"  # The user has asked for the whole outbox, however long that takes.
+INSIDE_KEYS = "_inside"  # This search term also matches parts of keys. A new term does not inherit that.
+SHOWN_FROM = "_shown_from"  # The first ID of the part that was shown, so that new entries do not shift an action.
+
+
+class Kind(Enum):
+    WHOLE = auto()  # The outbox is small, or the user has asked for all of it.
+    STATE = auto()  # An index finds all entries in the chosen state.
+    EXACT = auto()  # The entries whose ID or key is the search term.
+    PART = auto()  # `PART_SIZE` consecutive entries.
+
+
+@dataclass(frozen=True)
+class Scope:
+    kind: Kind
+    condition: Q
+    first_id: int | None = None  # of a part, if there are older entries
+
+
+class OutboxChangeList(ChangeList):
+    def __init__(self, request: HttpRequest, *args: Any, **kwargs: Any) -> None:
+        self._request = request
+        self._state_sizes: dict[str, int] = {}
+        super().__init__(request, *args, **kwargs)
+
+    def get_filters_params(self, params: Any = None) -> Any:
+        lookups = super().get_filters_params(params)
+        return {name: value for name, value in lookups.items() if name not in (BEFORE, EVERYTHING, INSIDE_KEYS)}
+
+    def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> QuerySet[OutboxEntry]:
+        entries: QuerySet[OutboxEntry] = super().get_queryset(request, exclude_parameters)
+        if selected := _selected_ids(request):
+            return entries.filter(pk__in=selected)
+        if self.scope.kind is Kind.STATE:
+            # To avoid a sort, the database might read the whole table in the order of its primary key.
+            unindexed = {"-id": (F("pk") + 0).desc(), "-pk": (F("pk") + 0).desc()}
+            entries = entries.order_by(*(unindexed.get(str(column), column) for column in entries.query.order_by))
+        return entries.filter(self.scope.condition)
+
+    @cached_property
+    def scope(self) -> Scope:
+        return self._scope_of(self._request.GET.getlist(STATE))
+
+    @property
+    def notice(self) -> str:
+        """What the list leaves out, if anything."""
+        if self.scope.kind is Kind.EXACT:
+            if self._shared_matches:
+                return gettext("This list shows only the calls from about the time when the task was created.")
+            return gettext("This list shows only exact matches.")
+        if self.scope.kind is Kind.PART:
+            if BEFORE in self.params:
+                text = gettext("This list, with its search, order and actions, covers up to %(count)s older entries.")
+            else:
+                text = gettext("This list, with its search, order and actions, covers the newest %(count)s entries.")
+            return text % {"count": _grouped(PART_SIZE)}
+        return gettext("This list covers the whole outbox.") if EVERYTHING in self.params else ""
+
+    @property
+    def notice_links(self) -> list[tuple[str, str]]:
+        """The label and query string of each other scope."""
+        links: list[tuple[str, dict[str, Any]]] = []
+        if self.scope.kind is Kind.EXACT:
+            links.append((gettext("Search inside keys"), {INSIDE_KEYS: self._term, BEFORE: None}))
+        elif BEFORE in self.params or EVERYTHING in self.params:
+            links.append((gettext("Newest entries"), {BEFORE: None, EVERYTHING: None}))
+        if self.scope.first_id is not None:
+            links.append((gettext("Older entries"), {BEFORE: self.scope.first_id}))
+        if EVERYTHING not in self.params:
+            links.append((gettext("Whole outbox (slow)"), {BEFORE: None, EVERYTHING: 1}))
+        return [(label, self.get_query_string(changes)) for label, changes in links]
+
+    def count_of(self, state: str) -> str:
+        """The number of matches in a state, with a plus sign if there may be more."""
+        has_conditions = self._term or self.get_filters_params().keys() - {STATE}
+        if not has_conditions and not self._is_whole:
+            size = self._size_of(state)
+            return _grouped(size) if size <= PART_SIZE else f"{_grouped(PART_SIZE)}+"
+        scope = self._scope_of([state])
+        count = self._matches_in_any_state.filter(scope.condition, state=state).count()
+        return f"{_grouped(count)}+" if scope.kind is Kind.PART else _grouped(count)
+
+    @cached_property
+    def _matches_in_any_state(self) -> QuerySet[OutboxEntry]:
+        entries: QuerySet[OutboxEntry] = super().get_queryset(self._request, [STATE, "state__isnull"])
+        return entries
+
+    def _scope_of(self, states: Sequence[str]) -> Scope:
+        if self._is_whole:
+            return Scope(Kind.WHOLE, Q())
+        if self._exact_matches:
+            matches = Q(pk__in=[entry.pk for entry in self._exact_matches])
+            return Scope(Kind.EXACT, matches | _near(self._shared_matches))
+        if len(states) == 1 and self._size_of(states[0]) <= PART_SIZE:
+            return Scope(Kind.STATE, Q(state=states[0]))
+        return self._part
+
+    @property
+    def _term(self) -> str:
+        return str(self.query).strip()
+
+    @cached_property
+    def _is_whole(self) -> bool:
+        return EVERYTHING in self.params or _is_small_outbox()
+
+    @cached_property
+    def _exact_matches(self) -> list[OutboxEntry]:
+        return exact_matches(self._term) if self._term and self.params.get(INSIDE_KEYS) != self._term else []
+
+    @property
+    def _shared_matches(self) -> list[OutboxEntry]:
+        return [entry for entry in self._exact_matches if entry.task_id == self._term.lower() and is_unique_call(entry)]
+
+    @cached_property
+    def _part(self) -> Scope:
+        end = Q(pk__lt=_entry_id(self.params[BEFORE])) if BEFORE in self.params else Q()
+        if SHOWN_FROM in self._request.POST:
+            return Scope(Kind.PART, end & Q(pk__gte=_entry_id(self._request.POST[SHOWN_FROM])))
+        newest_first = all_entries().filter(end).order_by("-pk").values_list("pk", flat=True)
+        last_and_next = list(newest_first[PART_SIZE - 1 : PART_SIZE + 1])
+        if len(last_and_next) == 2:
+            return Scope(Kind.PART, end & Q(pk__gte=last_and_next[0]), last_and_next[0])
+        return Scope(Kind.PART if end else Kind.WHOLE, end)
+
+    def _size_of(self, state: str) -> int:
+        """The number of entries in a state, up to one more than `PART_SIZE`."""
+        if state not in self._state_sizes:
+            self._state_sizes[state] = in_state(state).values("pk")[: PART_SIZE + 1].count()
+        return self._state_sizes[state]
+
+
+class StateFilter(ChoicesFieldListFilter):
+    """Counts each state separately, so that old refused entries are counted without reading the sent ones."""
+
+    def get_facet_queryset(self, changelist: Any) -> dict[str, str]:
+        states = [state for state, _label in self.field.flatchoices]
+        return {f"{number}__c": changelist.count_of(state) for number, state in enumerate(states)}
+
+
+def is_unique_call(entry: OutboxEntry) -> bool:
+    """Whether other entries may have the same task."""
+    return '"unique_key"' in entry.request
+
+
+def range_for_shared_calls(entries: Sequence[OutboxEntry], scope: Scope | None) -> Q:
+    """The condition for the entries among which those with the same tasks are counted. It is empty for all of them."""
+    if scope is not None and scope.kind is not Kind.EXACT:
+        return scope.condition
+    return Q() if _is_small_outbox() else _near(entries)
+
+
+def _near(entries: Iterable[OutboxEntry]) -> Q:
+    """The condition for the entries that were written shortly before or after these."""
+    ranges = [Q(pk__range=(entry.pk - PART_SIZE // 2, entry.pk + PART_SIZE // 2)) for entry in entries]
+    return Q(Q(pk__in=[]), *ranges, _connector=Q.OR)
+
+
+def _is_small_outbox() -> bool:
+    ids = all_entries().aggregate(first=Min("pk"), last=Max("pk"))
+    return bool(ids["first"] is None or ids["last"] - ids["first"] < PART_SIZE)
+
+
+def _selected_ids(request: HttpRequest) -> list[int]:
+    """The entries that the user has ticked for an action. They may have left the scope since."""
+    if request.POST.get("select_across", "0") != "0":
+        return []
+    return [_entry_id(text) for text in request.POST.getlist(ACTION_CHECKBOX_NAME)]
+
+
+def _entry_id(text: str) -> int:
+    try:
+        return int(text)
+    except ValueError as error:
+        raise IncorrectLookupParameters(error) from error
+
+
+def _grouped(number: int) -> str:
+    return str(number_format(number, force_grouping=True))

@@ -1,0 +1,76 @@
+"""Finds outbox entries by result ID, key or task ID without scanning the outbox.
+
+The task ID has no index, because every task would pay for it. Orbit's tables or the time in the ID lead to the entry.
+"""
+
+import logging
+import re
+from datetime import UTC, datetime, timedelta
+
+from django.conf import settings
+from django.db import Error as DatabaseError
+from django.db.models import QuerySet
+from django.utils import timezone
+
+from orbit_sdk.client import in_memory
+from orbit_sdk.contrib.django.destinations import orbit_backends
+from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.outbox import entries as outbox
+from orbit_sdk.contrib.django.results.orbit_tables import orbit_tables
+from orbit_sdk.contrib.django.server.options import node_options
+from orbit_sdk.encoding.names import is_id
+from orbit_sdk.errors import ConfigError
+
+_log = logging.getLogger("orbit_sdk.tasks")
+_TASK_ID = re.compile(r"0[0-9a-f]{11}7[0-9a-f]{19}")  # It begins with the milliseconds since the epoch.
+_CLOCK_SKEW = timedelta(seconds=1)
+_PROBE_SIZES = (200, 10_000)  # The second is for an entry that waited in a backlog.
+
+
+def all_entries() -> QuerySet[OutboxEntry]:
+    return OutboxEntry.objects.using(outbox.database())
+
+
+def in_state(state: str) -> QuerySet[OutboxEntry]:
+    """The entries in a state, in the order of the index `orbit_outbox_due`."""
+    return all_entries().filter(state=state).order_by("next_attempt_at", "id")
+
+
+def exact_matches(term: str) -> list[OutboxEntry]:
+    """Return the entries with this key or result ID, or else an entry with this task ID, if one can be located."""
+    found = list(all_entries().filter(key_digest=outbox.digest_of(term)))
+    identifier = term.lower()
+    if is_id(identifier):
+        found += outbox.with_reference(identifier)
+    if not found and _TASK_ID.fullmatch(identifier):
+        found = _by_stored_reference(identifier) or _by_time(identifier)
+    return found
+
+
+def _by_stored_reference(task_id: str) -> list[OutboxEntry]:
+    """Read the task's result ID from Orbit's tables, if they are beside the project's."""
+    nodes = [] if in_memory.orbit else [node_options(backend.options) for backend in orbit_backends().values()]
+    if not any(node is not None and node.is_derived for node in nodes):
+        return []
+    try:
+        with orbit_tables() as tables:
+            rows = tables.rows("SELECT reference FROM {orbit}orbit_task WHERE task_id = %s", task_id)
+    except (DatabaseError, ConfigError) as error:
+        _log.info("Searching the outbox by time, because Orbit's tables cannot be read: %s", error)
+        return []
+    if not rows or rows[0]["reference"] is None:
+        return []
+    return [entry for entry in outbox.with_reference(rows[0]["reference"]) if entry.task_id == task_id]
+
+
+def _by_time(task_id: str) -> list[OutboxEntry]:
+    """Look among the entries that last became due before Orbit created the task."""
+    latest = datetime.fromtimestamp(int(task_id[:12], 16) / 1000, UTC) + _CLOCK_SKEW
+    if not settings.USE_TZ:
+        latest = timezone.make_naive(latest)
+    candidates = in_state(OutboxState.SENT).filter(next_attempt_at__lte=latest).reverse()
+    for size in _PROBE_SIZES:
+        for entry_id, its_task_id in candidates.values_list("pk", "task_id")[:size]:
+            if its_task_id == task_id:
+                return list(all_entries().filter(pk=entry_id))
+    return []

@@ -87,7 +87,7 @@ def _id_after(previous: str | None, now_us: int) -> str:
     return f"{int(previous, 16) + 1:032x}"
 
 
-def _of_gids(gids: Collection[int]) -> QuerySet[Notification]:
+def _of_gids(gids: Collection[int | str]) -> QuerySet[Notification]:
     return using_index(Notification.objects.filter(gid__in=gids), "notification_of_gid")
 
 

@@ -137,7 +137,7 @@ def release(tx: Tx, intent: OperationIntent, context: AuditContext) -> None:
     _remove_task(intent)
     # first, because the entry refers to the generation being removed
     write_audit(tx, intent, context, before=intent.state, after=None)
-    is_announced = intent.state == IntentState.UNKNOWN  # Nobody hears of RESERVED and SUBMITTING.
+    is_announced = intent.state == IntentState.UNKNOWN  # RESERVED and SUBMITTING are never announced.
     if is_announced:
         notifications.add(tx, [(intent, RELEASED)], is_release=True)
     if intent.tombstone is None:

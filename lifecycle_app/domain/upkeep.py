@@ -6,6 +6,8 @@ repeated after its receipt was deleted changes nothing, because its revision is 
 
 from collections import Counter
 from collections.abc import Iterator
+from dataclasses import replace
+from functools import partial
 
 from django.conf import settings
 
@@ -26,10 +28,19 @@ def register() -> None:
     observation.register_attention_kind("unknown_operations", unknown_intents)
     observation.register_attention_kind("away_storage_nodes", offline_storage_nodes)
     retention.register(retention.aged("reports", "orbit_report_receipt", "receipt_id", _retained_days))
-    received = "next_attempt_at IS NULL"  # undelivered notifications are kept
-    retention.register(
-        retention.aged("notifications", "orbit_notification", "notification_id", _retained_days, where=received)
+    retention.register(_delivered_notifications())
+
+
+def _delivered_notifications() -> retention.Kind:
+    """An undelivered notification is kept with the later ones of its operation, or subscribers would end on it."""
+    kind = partial(retention.aged, "notifications", "orbit_notification", "notification_id", _retained_days)
+    all_delivered = (
+        "(SELECT COUNT(earlier.next_attempt_at) FROM orbit_notification earlier"
+        " WHERE earlier.operation_id = orbit_notification.operation_id"
+        " AND earlier.notification_id <= orbit_notification.notification_id) = 0"
     )
+    # MySQL's DELETE cannot read its own table.
+    return replace(kind(where="next_attempt_at IS NULL"), find=kind(where=all_delivered).find)
 
 
 def _retained_days() -> int:

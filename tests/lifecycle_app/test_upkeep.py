@@ -65,6 +65,13 @@ def test_notifications_go_with_the_receipts_but_not_before_they_were_received() 
     assert {found.notification_id for found in Notification.objects.all()} == {young, waiting}
 
 
+def test_an_undelivered_notification_keeps_the_later_ones_of_its_operation() -> None:
+    earlier, waiting, later = (notification(age, waits=age == 50) for age in (60, 50, 40))
+    Notification.objects.update(operation_id=earlier)
+    assert prune("notifications") == 1
+    assert {found.notification_id for found in Notification.objects.all()} == {waiting, later}
+
+
 def test_orbit_check_covers_the_lifecycle_too() -> None:
     assert list(checks.run_check("lifecycle")) == []
     WeeklyUsage.objects.create(namespace_id=make_tenant().namespace_id, requester="ada", week="2026-W48", quantity=5)

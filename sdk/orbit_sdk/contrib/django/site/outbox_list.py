@@ -158,7 +158,7 @@ class OutboxChangeList(ChangeList):
 class StateFilter(ChoicesFieldListFilter):
     """Counts each state separately, so that old refused entries are counted without reading the sent ones."""
 
-    def get_facet_queryset(self, changelist: Any) -> dict[str, str]:
+    def get_facet_queryset(self, changelist: Any) -> dict[str, Any]:
         states = [state for state, _label in self.field.flatchoices]
         return {f"{number}__c": changelist.count_of(state) for number, state in enumerate(states)}
 

@@ -21,8 +21,8 @@
 
 Ids are time-ordered, so the rows that may be old enough are one range of the primary key. It is walked from its start:
 no index on time is needed. One node at a time runs retention (`retention_progress`). A round continues where the last
-one ended, and returns to the start only twice a day. The audit entries of submissions are read only once, because they
-lie among entries that stay much longer.
+one ended, and returns to the rows that had to stay only twice a day. It skips the start of a table as far as no row
+there can ever expire under that period. The audit entries of submissions are read only once.
 
 A batch is one transaction that deletes by primary key, at most 500 rows a statement. It is sized to work for
 `BATCH_SECONDS_TARGET` at the speed of the previous batch, and is followed by a pause several times as long. Round trips
@@ -35,7 +35,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from django.conf import settings
 from django.db.models import Q
@@ -53,7 +53,7 @@ from tasks_app.domain.tasks.replay_order import chains, in_batches
 from tasks_app.domain.tasks.stopping import with_key_of_stopping_task
 from tasks_app.domain.upkeep import deleted_plans, sequences, short_history
 from tasks_app.domain.upkeep.checks import Row
-from tasks_app.domain.upkeep.retention_progress import LEASE_SECONDS, Lease, Progress, configured_periods
+from tasks_app.domain.upkeep.retention_progress import LEASE_SECONDS, Lease, Progress
 from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime
 from tasks_app.limits import MS_PER_DAY
 from tasks_app.models import (
@@ -81,10 +81,17 @@ BATCH_SECONDS_TARGET: Final = 0.04
 PAUSE_RATIO: Final = 4  # ratio of pause time to working time
 PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX = 0.01, 2.0
 US_PER_DAY: Final = MS_PER_DAY * US_PER_MS
-REVISIT_US: Final = US_PER_DAY // 2  # how often the rows that had to stay are read again
 OVERLAP_US: Final = 600 * US_PER_SECOND  # of two rounds, because a task ends later than its id says
 
 Expired = tuple[Sequence[Any], Any]  # keys to delete, and the key to continue after (None at the end)
+
+
+class Found(NamedTuple):
+    """An `Expired` for a kind whose rows lie among many that have a longer period."""
+
+    keys: Sequence[Any]
+    after: Any
+    is_final: bool = False  # None of the other rows that were read can ever expire under this kind.
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,13 +100,13 @@ class Kind:
 
     name: str
     days: Callable[[], int]
-    find: Callable[[Tx, Any, int, int], Expired]
+    find: Callable[[Tx, Any, int, int], Expired | Found]
     delete: Callable[[Tx, Sequence[Any], int], int]
     start: Any = ""  # below every key
     save_position: Callable[[str], None] | None = None  # called with the key up to which nothing is left to delete
     resumes: bool = False  # Its keys are time-ordered ids, so a round can continue where the last one ended.
     scans_table: bool = False  # A node then looks for its rows only twice a day.
-    find_overdue: Callable[[Tx, Any, int, int], Expired] | None = None  # replaces `find` in `is_behind`
+    find_overdue: Callable[[Tx, Any, int, int], Expired | Found] | None = None  # replaces `find` in `is_behind`
 
 
 _kinds: dict[str, Kind] = {}
@@ -251,10 +258,10 @@ def _delete_locked_tasks(tx: Tx, tags_by_task: dict[str, str | None], others: Se
     return tx.script(statements)[-1]
 
 
-def _find_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
+def _find_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
     """Leaves out those that are old enough for `_find_tasks`."""
     if (days := short_history.days()) is None:
-        return [], None
+        return Found([], None)
     tasks_cutoff = cutoff - (settings.ORBIT.retain_tasks_days - days) * US_PER_DAY
     rows, last = _oldest(tx, "orbit_task", "task_id", "state, finished_at, parent_task_id", after, cutoff, size)
     parents = {
@@ -262,10 +269,14 @@ def _find_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
         for task_id, state, finished_at, parent_id in rows
         if state == TaskState.SUCCEEDED and tasks_cutoff <= finished_at < cutoff
     }
-    return sorted(parents.keys() - short_history.still_needed(tx, parents, cutoff)), last
+    for task_id in short_history.exempt(parents):
+        del parents[task_id]
+    needed = short_history.still_needed(tx, parents, cutoff)
+    have_ended = all(finished_at is not None and finished_at < cutoff for _, _, finished_at, _ in rows)
+    return Found(sorted(parents.keys() - needed), last, is_final=have_ended and not needed)
 
 
-def _find_overdue_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
+def _find_overdue_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
     """Starts after the newest deleted one. Before it lie weeks of failures, and tasks that had a reason to stay."""
     return _find_succeeded(tx, after or short_history.deleted_until(), cutoff, size)
 
@@ -283,15 +294,16 @@ def _delete_succeeded(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
     return deleted
 
 
-def _find_generated_keys(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
+def _find_generated_keys(tx: Tx, after: str, cutoff: int, size: int) -> Found:
     """Those of outbox entries stay until their relay calls `short_history.release`."""
     if (days := short_history.key_days()) is None:
-        return [], None
+        return Found([], None)
     first, columns = short_history.successes_from(days), "idempotency_key, task_id"
     rows, last = _oldest(tx, "orbit_idempotency_record", "record_id", columns, max(after, first), cutoff, size)
     generated = {record_id: task_id for record_id, key, task_id in rows if task_id and is_direct_key(key)}
     deleted = short_history.deleted_tasks(generated.values(), above=first)
-    return [record_id for record_id, task_id in generated.items() if task_id in deleted], last
+    expired = [record_id for record_id, task_id in generated.items() if task_id in deleted]
+    return Found(expired, last, is_final=len(expired) == len(generated))
 
 
 def _find_firings(tx: Tx, after: int, cutoff: int, size: int) -> Expired:
@@ -461,7 +473,7 @@ def is_behind(kind: Kind) -> bool:
     find = kind.find_overdue or kind.find
     for size in BEHIND_BATCH_ROWS:
         with reading() as tx:
-            expired, after = find(tx, after, cutoff, size)
+            expired, after, _ = Found(*find(tx, after, cutoff, size))
         if expired or after is None:
             break
     return bool(expired)
@@ -473,6 +485,7 @@ class Batch:
     seconds: float  # of work, including the read and the commit
     locked_seconds: float
     after: Any  # the key to continue after
+    is_final: bool  # It left no row that can expire later.
 
     @property
     def is_last(self) -> bool:
@@ -487,14 +500,15 @@ class _Deleted:
     locked_seconds: float = 0.0
 
 
-def run(kind: Kind, *, dry_run: bool = False) -> Iterator[Batch]:
+def run(kind: Kind, *, cutoff: int | None = None, dry_run: bool = False) -> Iterator[Batch]:
     """Yields each batch of a kind once it is committed. The caller pauses between them, and may stop at any time."""
-    cutoff, size, after = cutoff_of(kind.days()), FIRST_BATCH_ROWS, kind.start
-    first_rows = FIRST_STATEMENT_ROWS
+    if cutoff is None:
+        cutoff = cutoff_of(kind.days())
+    size, first_rows, after = FIRST_BATCH_ROWS, FIRST_STATEMENT_ROWS, kind.start
     while after is not None:
         clock = WorkClock()
         with reading() as tx, clock.counting(tx):
-            expired, after = kind.find(tx, after, cutoff, size)
+            expired, after, is_final = Found(*kind.find(tx, after, cutoff, size))
             if expired and not dry_run:
                 clock.calibrate(tx)
         deleted, seconds_for_all = _Deleted(len(expired)), 0.0
@@ -502,6 +516,7 @@ def run(kind: Kind, *, dry_run: bool = False) -> Iterator[Batch]:
             deleted = run_transaction(partial(_delete_within_time_limit, kind, expired, cutoff, first_rows, clock))
             if deleted.keys_done < len(expired):
                 after = expired[deleted.keys_done - 1]  # the next batch finds the rest again
+            is_final = is_final and deleted.rows == deleted.keys_done  # Locked rows were skipped otherwise.
             if not tx.dialect.has_single_writer:
                 first_rows = _fitting_rows(deleted.keys_done, took=deleted.work_seconds, at_least=FIRST_STATEMENT_ROWS)
             seconds_for_all = deleted.work_seconds * len(expired) / deleted.keys_done
@@ -510,7 +525,7 @@ def run(kind: Kind, *, dry_run: bool = False) -> Iterator[Batch]:
         if kind.save_position and after is not None and not dry_run:
             kind.save_position(after)
         size = next_batch_size(size, took=seconds_for_all)
-        yield Batch(deleted.rows, clock.seconds(), deleted.locked_seconds, after)
+        yield Batch(deleted.rows, clock.seconds(), deleted.locked_seconds, after, is_final)
 
 
 def _delete_within_time_limit(
@@ -579,26 +594,34 @@ class Retention:
         progress = self._lease.take()
         if progress is None:
             return
-        now_us, periods = database_now_us(), configured_periods()
-        if periods != progress.periods or not now_us < progress.revisit_at <= now_us + REVISIT_US:
-            progress = Progress(periods, revisit_at=now_us + REVISIT_US)
+        if progress.is_revisit_due():
+            progress.begin_revisit()
         for kind in kinds():
-            for batch in _continue(kind, progress, now_us):
+            for batch in resume(kind, progress):
                 yield batch
                 if not self._lease.renew_if_due(progress):
                     return
         self._lease.renew(progress)
 
 
-def _continue(kind: Kind, progress: Progress, now_us: int) -> Iterator[Batch]:
-    """Runs a kind from the key in `progress`, and advances that key."""
-    if kind.scans_table and kind.name in progress.starts:
+def resume(kind: Kind, progress: Progress, *, dry_run: bool = False) -> Iterator[Batch]:
+    """Like `run`, but starts at the key in `progress`, and advances it."""
+    name = kind.name
+    if kind.scans_table:
+        if name not in progress.starts:
+            yield from run(kind, dry_run=dry_run)
+            progress.starts[name] = kind.start
         return
-    for batch in run(replace(kind, start=progress.starts.get(kind.name, kind.start))):
-        if kind.resumes and not batch.is_last:
-            progress.starts[kind.name] = batch.after
+    if not kind.resumes:
+        yield from run(kind, dry_run=dry_run)
+        return
+    cutoff, start = cutoff_of(kind.days()), progress.starts.get(name, kind.start)
+    is_final = start == progress.final.get(name, kind.start)
+    for batch in run(replace(kind, start=start), cutoff=cutoff, dry_run=dry_run):
+        if not batch.is_last:
+            progress.starts[name] = batch.after
+            is_final = is_final and batch.is_final
+            if is_final:
+                progress.final[name] = batch.after
         yield batch
-    if kind.resumes:
-        progress.starts[kind.name] = ids.id_floor(max(0, now_us - kind.days() * US_PER_DAY - OVERLAP_US))
-    elif kind.scans_table:
-        progress.starts[kind.name] = kind.start
+    progress.starts[name] = ids.id_floor(max(0, cutoff - OVERLAP_US))

@@ -14,6 +14,7 @@ from tasks_app.models import RetentionProgress
 
 LEASE_SECONDS: Final = 180  # longer than the pause between two rounds, so that one node keeps the lease
 RENEW_SECONDS: Final = 1.0
+REVISIT_US: Final = 12 * 3600 * US_PER_SECOND  # how often the rows that had to stay are read again
 _ROW: Final = 1
 
 
@@ -24,9 +25,33 @@ class Progress:
     periods: dict[str, int | None] = field(default_factory=dict)  # the settings under which the rows had to stay
     revisit_at: int = 0
     starts: dict[str, str] = field(default_factory=dict)  # by kind, the key after which to continue
+    final: dict[str, str] = field(default_factory=dict)  # by kind, the key up to which no row can ever expire
+
+    def is_revisit_due(self) -> bool:
+        return self._is_outdated() or database_now_us() >= self.revisit_at
+
+    def begin_revisit(self) -> None:
+        """Returns to the rows that had to stay, and may have expired since."""
+        if self._is_outdated():
+            self.periods, self.final = _configured_periods(), {}
+        self.starts, self.revisit_at = dict(self.final), database_now_us() + REVISIT_US
+
+    def _is_outdated(self) -> bool:
+        """Whether a period has changed, or the clock was set back."""
+        return self.periods != _configured_periods() or self.revisit_at > database_now_us() + REVISIT_US
 
 
-def configured_periods() -> dict[str, int | None]:
+def stored_progress() -> Progress:
+    data = RetentionProgress.objects.filter(pk=_ROW).values_list("data", flat=True).first()
+    return _parsed(data or "{}")
+
+
+def _parsed(data: str) -> Progress:
+    stored = json.loads(data)
+    return Progress(**{name: stored[name] for name in asdict(Progress()) if name in stored})
+
+
+def _configured_periods() -> dict[str, int | None]:
     """The retention settings that were given. The defaults of the others depend on them."""
     return {name: getattr(settings.ORBIT, name) for name in settings.ORBIT.given if name.startswith("retain_")}
 
@@ -49,8 +74,7 @@ class Lease:
             return None
         if not self._update(row.holder, held_until=to_datetime(now_us + self._term_us)):
             return None
-        stored = json.loads(row.data)
-        return Progress(**{name: stored[name] for name in asdict(Progress()) if name in stored})
+        return _parsed(row.data)
 
     def renew(self, progress: Progress) -> bool:
         """Stores the progress, and returns whether this process still holds the lease."""

@@ -49,14 +49,21 @@ def _is_set(*attributes: str) -> bool:
     return any(attribute in settings.ORBIT.given for attribute in attributes)
 
 
-def still_needed(tx: Tx, parents: dict[str, str | None], cutoff: int) -> set[str]:
-    """Those of the succeeded tasks that must stay. `parents` maps the id of each to that of its parent."""
-    if not parents:
+def exempt(task_ids: Collection[str]) -> set[str]:
+    """Those of the succeeded tasks that get the other periods, because they were UNKNOWN or an operator acted."""
+    if not task_ids:
         return set()
     routine = Q(actor_kind__in=SUBMISSION_ACTORS, action__in=[*SUBMISSION_ACTIONS, Operation.TASK_SIGNAL])
-    handled = _audit_entries(parents).exclude(routine).values_list("object_id", flat=True)
-    were_unknown = _events(parents).filter(state=TaskState.UNKNOWN).values_list("task_id", flat=True)
-    return {*handled, *were_unknown, *_needed_by_relatives(tx, parents, cutoff), *_needed_by_webhooks(parents)}
+    handled = _audit_entries(task_ids).exclude(routine).values_list("object_id", flat=True)
+    were_unknown = _events(task_ids).filter(state=TaskState.UNKNOWN).values_list("task_id", flat=True)
+    return {*handled, *were_unknown}
+
+
+def still_needed(tx: Tx, parents: dict[str, str | None], cutoff: int) -> set[str]:
+    """Those of the succeeded tasks that must stay for now. `parents` maps the id of each to that of its parent."""
+    if not parents:
+        return set()
+    return {*_needed_by_relatives(tx, parents, cutoff), *_needed_by_webhooks(parents)}
 
 
 def _needed_by_relatives(tx: Tx, parents: dict[str, str | None], cutoff: int) -> list[str]:

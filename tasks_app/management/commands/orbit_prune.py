@@ -7,7 +7,7 @@ from typing import Any
 from django.core.management.base import CommandParser
 
 from tasks_app.domain.upkeep import retention
-from tasks_app.domain.upkeep.retention_progress import Lease, Progress
+from tasks_app.domain.upkeep.retention_progress import Lease, Progress, stored_progress
 from tasks_app.management import arguments
 from tasks_app.management.base import ServerCommand
 
@@ -25,19 +25,21 @@ class Command(ServerCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         with arguments.as_command_errors():
             if options["dry_run"]:
-                self._prune(dry_run=True, after_batch=lambda: None)
+                self._prune(stored_progress(), dry_run=True, after_batch=lambda: None)
                 return
             lease = Lease()  # The nodes wait meanwhile, because they would find the same rows.
-            progress = lease.take(from_others=True) or Progress()
+            progress = lease.take(from_others=True) or stored_progress()
             try:
-                self._prune(dry_run=False, after_batch=lambda: lease.renew_if_due(progress))
+                self._prune(progress, dry_run=False, after_batch=lambda: lease.renew_if_due(progress))
+                lease.renew(progress)
             finally:
                 lease.release()
 
-    def _prune(self, *, dry_run: bool, after_batch: Callable[[], object]) -> None:
+    def _prune(self, progress: Progress, *, dry_run: bool, after_batch: Callable[[], object]) -> None:
+        progress.begin_revisit()
         for kind in retention.kinds():
             rows = 0
-            for batch in retention.run(kind, dry_run=dry_run):
+            for batch in retention.resume(kind, progress, dry_run=dry_run):
                 rows += batch.rows
                 after_batch()
                 if not batch.is_last:

@@ -3,18 +3,21 @@
 import threading
 
 import pytest
-from django.db import connection
+from django.db import connection, transaction
 
 from orbit_project.serving import maintenance
+from tasks_app.databases.transactions import Tx
 from tasks_app.domain.upkeep import retention
 from tasks_app.domain.upkeep.retention import Retention
 from tasks_app.rules.endings import Report
 from tasks_app.runtime import periodic
+from tasks_app.shared.generated_keys import new_direct_key
 from tests.support.domain.retention import count, finished, retain
 from tests.support.domain.retention import in_days as in_days
 from tests.support.domain.retention import receipts_may_outlive_tasks as receipts_may_outlive_tasks
 from tests.tasks_app import factories as f
-from tests.tasks_app.domain.upkeep.test_retention import TASKS, old_tasks
+from tests.tasks_app.concurrency import beside
+from tests.tasks_app.domain.upkeep.test_retention import TASKS, batch_size, old_tasks
 from tests.tasks_app.management.commands import output
 
 MINUTE = 1 / 1440
@@ -118,6 +121,50 @@ def test_a_restarted_node_reads_no_kept_row_again(tenant, in_days, read):
     assert run_round(node()) > 0
 
     assert read == []
+
+
+@pytest.mark.parametrize("prune", [lambda: run_round(node()), lambda: output("orbit_prune")], ids=["node", "command"])
+def test_failures_and_callers_keys_are_not_read_until_their_own_period_ends(tenant, in_days, read, monkeypatch, prune):
+    batch_size(monkeypatch, 2)
+    for _ in range(4):
+        finished(tenant, Report.FAILED)
+    in_days(8, prune)
+    read.clear()
+
+    in_days(9, prune)
+
+    assert read == []
+    in_days(91, prune)
+    assert (count("orbit_task"), count("orbit_idempotency_record")) == (0, 0)
+
+
+def test_a_task_that_ends_late_is_deleted_with_its_key(tenant, in_days, monkeypatch):
+    batch_size(monkeypatch, 1)
+    f.submit(tenant, key=new_direct_key())
+    for _ in range(2):
+        f.cancel(tenant, f.submit(tenant))
+    in_days(8, lambda: run_round(node()))
+    f.finish(f.run_one(tenant))
+    in_days(9, lambda: run_round(node()))
+
+    in_days(15.1, lambda: run_round(node()))
+
+    assert (count("orbit_task"), count("orbit_idempotency_record")) == (2, 2)
+
+
+@pytest.mark.server_only("SQLite locks no rows")
+def test_a_task_that_was_locked_is_read_again(tenant, in_days, monkeypatch):
+    batch_size(monkeypatch, 1)
+    locked, _ = finished(tenant), finished(tenant)
+    in_days(8)
+    with transaction.atomic(durable=True):
+        Tx().row("SELECT 1 FROM orbit_task WHERE task_id = %s FOR UPDATE", [locked])
+        beside(lambda: run_round(node())).result()
+    assert count("orbit_task") == 1
+
+    in_days(9, lambda: run_round(node()))
+
+    assert count("orbit_task") == 0
 
 
 def test_a_changed_period_applies_to_kept_rows_at_once(tenant, in_days, settings):

@@ -615,13 +615,12 @@ def resume(kind: Kind, progress: Progress, *, dry_run: bool = False) -> Iterator
     if not kind.resumes:
         yield from run(kind, dry_run=dry_run)
         return
-    cutoff, start = cutoff_of(kind.days()), progress.starts.get(name, kind.start)
-    is_final = start == progress.final.get(name, kind.start)
+    cutoff, final = cutoff_of(kind.days()), progress.final.get(name, kind.start)
+    start = max(final, progress.starts.get(name, kind.start))
+    is_final = start == final
     for batch in run(replace(kind, start=start), cutoff=cutoff, dry_run=dry_run):
-        if not batch.is_last:
-            progress.starts[name] = batch.after
-            is_final = is_final and batch.is_final
-            if is_final:
-                progress.final[name] = batch.after
+        is_final = is_final and batch.is_final
+        if is_final:
+            progress.final[name] = batch.after or ids.id_floor(max(0, cutoff))
+        progress.starts[name] = batch.after or ids.id_floor(max(0, cutoff - OVERLAP_US))
         yield batch
-    progress.starts[name] = ids.id_floor(max(0, cutoff - OVERLAP_US))

@@ -34,7 +34,7 @@ class Progress:
         """Returns to the rows that had to stay, and may have expired since."""
         if self._is_outdated():
             self.periods, self.final = _configured_periods(), {}
-        self.starts, self.revisit_at = dict(self.final), database_now_us() + REVISIT_US
+        self.starts, self.revisit_at = {}, database_now_us() + REVISIT_US
 
     def _is_outdated(self) -> bool:
         """Whether a period has changed, or the clock was set back."""

@@ -154,7 +154,7 @@ def test_only_a_credential_of_its_queue_releases_a_key(tenant, in_days):
 
 
 def test_kept_rows_are_read_again_only_twice_a_day(tenant, in_days, monkeypatch):
-    failed, loop, read = finished(tenant, Report.FAILED), retention.Retention(sleep=lambda seconds: None), []
+    unfinished, loop, read = f.submit(tenant), retention.Retention(sleep=lambda seconds: None), []
     oldest = retention._oldest
 
     def watched(*arguments):
@@ -167,7 +167,7 @@ def test_kept_rows_are_read_again_only_twice_a_day(tenant, in_days, monkeypatch)
         in_days(days)
         while loop.step():
             pass
-        assert read.count(failed) == reads
+        assert read.count(unfinished) == reads
 
 
 def behind() -> list[str]:

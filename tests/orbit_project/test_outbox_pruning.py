@@ -58,10 +58,12 @@ class Project:
         if kind == "sdk":
             self._relay = Relay(client_of(tenant))
             self.send, self._prune = self._relay.run_once, lambda: self._relay._prune_if_due(None)
+            self._superseded = self._relay._table._superseded
         else:
             namespace = Namespace.objects.get(pk=tenant.namespace_id)
             self._relay = Outbox(OutboxConfig(f"{namespace.application.name}/{namespace.name}", collected_database()))
             self.send, self._prune = self._relay.send, self._relay._prune_if_due
+            self._superseded = self._relay._superseded
 
     def run(self, key, report=Report.SUCCEEDED):
         write(key, queue="main")
@@ -76,7 +78,7 @@ class Project:
         while self._retention.step():
             pass
         if passed:
-            self._relay._pruner._revisit_at = 0
+            self._relay._pruner._revisit_at = self._superseded._revisit_at = 0
         self._relay._prune_at = 0
         while self._prune():
             pass
@@ -137,6 +139,24 @@ def test_an_old_entry_that_was_just_sent_keeps_its_key_for_a_second_relay(projec
     project.send()
     assert (project.prune_on(10), count("orbit_idempotency_record")) == ({key}, 1)
     assert (project.prune_on(17.1), count("orbit_idempotency_record")) == (set(), 0)
+
+
+def test_old_refused_entries_are_searched_for_superseded_ones_only_twice_a_day(project):
+    project.run(new_key())
+    upgrade()
+    write("canceled")
+    refused = OutboxEntry.objects.filter(key="canceled")
+    refused.update(state="REFUSED", error_code="CANCELED")
+    assert project.prune_on(40) == {"canceled"}
+    write("recent")
+    OutboxEntry.objects.filter(key="recent").update(state="SENT", task_id="a" * 32)
+    sent_at = refused.get().updated_at + timedelta(days=38)
+    OutboxEntry.objects.filter(key="recent").update(next_attempt_at=sent_at, updated_at=sent_at)
+
+    refused.update(superseded_by="a" * 32)  # A search that read the entry would now delete it.
+
+    assert project.prune_on(40) == {"canceled", "recent"}
+    assert project.prune_on(40.6) == {"recent"}
 
 
 def test_superseded_entries_expire_although_no_sent_one_gets_that_old(project):

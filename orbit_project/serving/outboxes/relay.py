@@ -62,6 +62,7 @@ from tasks_app.shared.outbox.statements import (
     delete,
     delete_tags_and_places,
 )
+from tasks_app.shared.outbox.superseded_scan import SupersededScan
 from tasks_app.shared.outbox.table import COMMAND_TABLE
 from tasks_app.shared.outbox.table import ENTRY_TABLE as TABLE
 from tasks_app.states import NOT_STARTED
@@ -139,6 +140,7 @@ class Outbox:
         self._bursts = Bursts(self._table, self._read_newer_task)
         self._sequences = Sequences(self._table, lambda: self.connection)
         self._reopener = too_old.Reopener(lambda: self.connection, "")
+        self._superseded = SupersededScan(self.execute, self._adapted)
         self._pruner = Pruner(self, lambda keys: short_history.release(self._principal(), keys), self._expire)
 
     def send(self, *, was_woken: bool = False) -> bool:
@@ -252,13 +254,14 @@ class Outbox:
             f"{destination_filter} AND next_attempt_at < %s AND updated_at < %s ORDER BY {BY_AGE} LIMIT {PRUNE_ENTRIES}"
         )
         table = self.by_index(DUE_INDEX)
-        expired = self.execute(f"SELECT id FROM {table} WHERE state = 'SENT' {old}", cutoff, cutoff)
+        sent = self.execute(f"SELECT id FROM {table} WHERE state = 'SENT' {old}", cutoff, cutoff)
+        expired = [entry_id for (entry_id,) in sent]
         if self._schema is Schema.KEYS:
             # These go first, because they are looked for only while there are old sent entries.
-            superseded = f"SELECT id FROM {table} WHERE state = 'REFUSED' AND superseded_by IS NOT NULL {old}"
-            expired = [*self.execute(superseded, cutoff, cutoff), *expired][:PRUNE_ENTRIES]
+            superseded = self._superseded.expired(table, "", datetime.now(UTC) - age, PRUNE_ENTRIES)
+            expired = [*superseded, *expired][:PRUNE_ENTRIES]
         if expired:
-            self.delete([entry_id for (entry_id,) in expired])
+            self.delete(expired)
         if self._schema >= Schema.COMMANDS:
             prune_refused(self, "", cutoff)
         return len(expired) == PRUNE_ENTRIES
@@ -383,8 +386,10 @@ class Outbox:
         return self.connection.ops.quote_name(column)
 
     def timestamp(self, *, seconds: float = 0.0) -> Any:
-        timestamp = datetime.now(UTC) + timedelta(seconds=seconds)
-        return self.connection.ops.adapt_datetimefield_value(timestamp)
+        return self._adapted(datetime.now(UTC) + timedelta(seconds=seconds))
+
+    def _adapted(self, moment: datetime) -> Any:
+        return self.connection.ops.adapt_datetimefield_value(moment)
 
     def execute(self, statement: str, *values: Any) -> list[Any]:
         with self.connection.cursor() as cursor:

@@ -5,6 +5,7 @@ Orbit has no older task of its queue and handler. Every backup within the retent
 """
 
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
@@ -26,6 +27,7 @@ from orbit_sdk.errors import NotFound, PermissionDenied
 
 CHECK_SECONDS = 600.0
 LEASE_SECONDS = 1.5 * CHECK_SECONDS
+REVISIT_SECONDS = 12 * 3600  # between two checks while old records must stay, because each check reads them all
 BATCH_SIZE = 500
 AGE_MIN = timedelta(days=90)  # After a restore, Orbit lacks the latest tasks until they are submitted again.
 CLOCK_MARGIN = timedelta(days=1)
@@ -36,19 +38,22 @@ class RecordPruner:
 
     def __init__(self, client: OrbitClient) -> None:
         self._client = client
+        self._revisit_at = 0.0
 
     def run(self, stopping: threading.Event) -> None:
-        def check() -> float:
-            for _ in self.delete_batches():
-                if stopping.is_set():
-                    break
-            return CHECK_SECONDS
-
         if stopping.wait(CHECK_SECONDS):
             return
         with closing(Lease(self._job, term_seconds=LEASE_SECONDS)) as lease:
-            check_in_turn = partial(in_turn, lease, check, standby_seconds=CHECK_SECONDS)
+            check_in_turn = partial(in_turn, lease, partial(self.check, stopping), standby_seconds=CHECK_SECONDS)
             poll(stopping, check_in_turn, "delete old completion records")
+
+    def check(self, stopping: threading.Event) -> float:
+        """Delete the obsolete records if that is due, and return the seconds until the next check."""
+        if time.monotonic() >= self._revisit_at:
+            for _ in self.delete_batches():
+                if stopping.is_set():
+                    break
+        return CHECK_SECONDS
 
     def _job(self) -> str:
         return job_name("pruning", self._client.credentials, _written_databases())
@@ -63,6 +68,7 @@ class RecordPruner:
     def _delete(self, old: QuerySet[CompletionRecord], queue_id: str, handler: str) -> Iterator[int]:
         while batch := dict(old.order_by("used_at").values_list("key", "used_at")[:BATCH_SIZE]):
             if self._may_have_task(queue_id, handler, before=max(batch.values()) + CLOCK_MARGIN):
+                self._revisit_at = time.monotonic() + REVISIT_SECONDS
                 return
             yield old.filter(key__in=list(batch)).delete()[0]
 

@@ -1,6 +1,7 @@
 """The options `atomic` and `reconcile` of Django tasks and App tasks, in the test helpers."""
 
 import asyncio
+import threading
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from decimal import Decimal
@@ -291,6 +292,19 @@ def test_a_record_stays_while_orbit_has_an_older_task(orbit):
 
     assert sum(pruner.delete_batches()) == 1
     assert CompletionRecord.objects.get().key == "recent"
+
+
+def test_records_that_must_stay_are_not_read_at_every_check(orbit, django_assert_num_queries):
+    task(atomic=True)(write).enqueue()
+    orbit.run_pending()
+    (row,) = orbit.store.tasks.values()
+    row.created_at = timezone.now() - timedelta(days=100)
+    CompletionRecord.objects.update(used_at=row.created_at)
+    pruner = RecordPruner(orbit)
+    pruner.check(threading.Event())
+
+    with django_assert_num_queries(0):
+        pruner.check(threading.Event())
 
 
 def test_a_record_outlives_its_task_as_long_as_a_key_can(orbit):

@@ -24,6 +24,7 @@ from orbit_sdk.shared.outbox.erasures import DUE_ERASURES
 from orbit_sdk.shared.outbox.key_rotation import BEFORE_ALL_KEYS
 from orbit_sdk.shared.outbox.pruning import SentEntry, sent_query
 from orbit_sdk.shared.outbox.statements import Changes, id_list
+from orbit_sdk.shared.outbox.superseded_scan import SupersededScan
 from orbit_sdk.shared.outbox.table import BurstEntry, Table, Timestamp
 from orbit_sdk.shared.outbox.too_old import Reopener
 
@@ -87,6 +88,7 @@ class OutboxTable(Table[DueEntry]):
         self.bookmarks = Bookmarks(self.execute)
         self.reopener = Reopener(lambda: connections[using], destination)
         self._refresh_at = 0.0
+        self._superseded = SupersededScan(self.execute, self.moment)
 
     def refresh_bookmark(self) -> None:
         """A relay that keeps running calls this before each round."""
@@ -188,10 +190,12 @@ class OutboxTable(Table[DueEntry]):
 
     def expired(self, before: datetime, limit: int, *, superseded: bool = False) -> list[int]:
         """The IDs of the oldest entries that were sent, or else superseded, before a moment."""
-        kind = "state = 'REFUSED' AND superseded_by IS NOT NULL" if superseded else "state = 'SENT'"
+        table = self._on_mysql_by_index("orbit_outbox_due")
+        if superseded:
+            return self._superseded.expired(table, self._destination, before, limit)
         # `next_attempt_at` is never later than `updated_at`, and it is in the index.
         statement = (
-            f"SELECT id FROM {self._on_mysql_by_index('orbit_outbox_due')} WHERE {kind} AND destination = %s"
+            f"SELECT id FROM {table} WHERE state = 'SENT' AND destination = %s"
             f" AND next_attempt_at < %s AND updated_at < %s ORDER BY next_attempt_at, id LIMIT {limit:d}"
         )
         moment = self.moment(before)

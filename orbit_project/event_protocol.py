@@ -6,6 +6,7 @@ from typing import Final
 from lifecycle_app.limits import GID_MAX, GID_MIN
 from lifecycle_app.states import IntentState
 from lifecycle_app.statuses import RELEASED, DisplayStatus
+from tasks_app.api.feed_cursors import AFTER_DESCRIPTION
 from tasks_app.api.schema_components import COMPONENTS
 from tasks_app.wire import asyncapi
 from tasks_app.wire.json_schema import (
@@ -72,7 +73,8 @@ _MESSAGES: Final[dict[MessageType, tuple[str, Schema]]] = {
     ),
 }
 _QUERY: Final = request_object(
-    after=described(STRING, "A cursor of the feed. If omitted, the feed starts at the oldest retained event."),
+    after=described(STRING, AFTER_DESCRIPTION),
+    events=described(BOOLEAN, "Send `task.event`. The default is true."),
     operations=described(BOOLEAN, "Also send `operation.status`. Needs `operations:read`."),
     depth=described(
         {**array_of(ref("Id")), "maxItems": DEPTH_QUEUES_MAX},

@@ -76,6 +76,7 @@ REPLAY_LIMIT_MIN, REPLAY_LIMIT_MAX = 1, 500
 
 # -- Reads
 PAGE_LIMIT_MIN, PAGE_LIMIT_MAX, PAGE_LIMIT_DEFAULT = 1, 200, 50
+FEED_LOOK_BACK_MAX = 20_000  # the most events before the end of the feed that a reader can ask for by their number
 LIST_SECONDS_MAX = 1.0  # after this time, a task list returns what it has found and a cursor
 LIST_SCAN_ROWS = 5_000  # rows scanned by one statement of a task list
 CHILD_RESULTS_BYTES_MAX = 2048 * KIB  # per page of children with results; the last child may exceed it

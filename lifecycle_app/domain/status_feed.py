@@ -10,40 +10,82 @@ from operator import attrgetter
 from django.db.models import QuerySet
 
 from lifecycle_app.models import Notification
+from tasks_app import ids
 from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.tasks import event_feed
+from tasks_app.domain.tasks.event_feed import Place
 from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.instants import to_datetime
 from tasks_app.models import Event, EventHead
 
 
-def read_feed(principal: Principal, *, after: int, limit: int) -> tuple[Sequence[Event | Notification], int]:
-    """Returns up to `limit` entries after position `after`, and the position to continue after."""
-    if has_unsequenced(principal.namespace_id):
-        run_transaction(partial(_sequence, principal.namespace_id, limit))
-    events, end = event_feed.read_feed(principal, after=after, limit=limit)
+def read_feed(
+    principal: Principal, *, after: int, limit: int, since: int = 0, with_events: bool = True
+) -> tuple[Sequence[Event | Notification], int]:
+    """Returns up to `limit` entries after position `after` and from `since` on, and the position to continue after."""
+    namespace_id = principal.namespace_id
+    if has_unsequenced(namespace_id, since):
+        run_transaction(partial(_sequence, namespace_id, since, limit))
+    events: Sequence[Event] = ()
+    if with_events:
+        events, end = event_feed.read_feed(principal, after=after, limit=limit, since=since)
+    else:
+        end = max(after, event_feed.head_position(namespace_id))
     # Positions commit in order, so every notification up to `end` is visible by now.
-    changes = _in_order(principal.namespace_id).filter(position__gt=after, position__lte=end)[:limit]
-    entries: list[Event | Notification] = [*events, *changes]
+    changes = _in_order(namespace_id).filter(position__gt=after, position__lte=end, created_at__gte=to_datetime(since))
+    entries: list[Event | Notification] = [*events, *changes[:limit]]
     entries.sort(key=attrgetter("position"))
     if len(entries) >= limit:
         end = entries[limit - 1].position or end
     return entries[:limit], end
 
 
-def has_unsequenced(namespace_id: str) -> bool:
-    """Whether a committed notification has no position yet. Takes no lock."""
-    return _in_order(namespace_id).filter(position=None).exists()
+def start_now(namespace_id: str) -> Place:
+    """Returns the place from which a reader gets every event and status change that commits from now on."""
+    since = event_feed.committed_until()
+    for _ in range(event_feed.ROUNDS_MAX):
+        if not has_unsequenced(namespace_id, since):
+            break
+        run_transaction(partial(_sequence, namespace_id, since, event_feed.SEQUENCE_BATCH))
+    has_history = has_unsequenced(namespace_id)
+    place = event_feed.start_now(namespace_id)
+    return Place(place.position, since) if has_history else place
 
 
-def _sequence(namespace_id: str, limit: int, tx: Tx) -> None:
+def has_unsequenced(namespace_id: str, since: int = 0) -> bool:
+    """Whether a committed notification from `since` on has no position yet. Takes no lock."""
+    return _unsequenced(namespace_id, since).exists()
+
+
+def has_changes_after(namespace_id: str, position: int) -> bool:
+    """Whether a notification has a later position."""
+    return _in_order(namespace_id).filter(position__gt=position).exists()
+
+
+def _sequence(namespace_id: str, since: int, limit: int, tx: Tx) -> None:
     head = EventHead.objects.select_for_update().get(namespace_id=namespace_id)
-    oldest = list(_in_order(namespace_id).filter(position=None).only("pk")[:limit])
+    oldest = list(_unsequenced(namespace_id, since).only("pk", "gid")[:limit])
+    if since and oldest:
+        oldest = _skipped_before(oldest, namespace_id) + oldest
     for notification in oldest:
         head.position += 1
         notification.position = head.position
     Notification.objects.bulk_update(oldest, ["position"])
     head.save(update_fields=["position"])
+
+
+def _skipped_before(batch: Sequence[Notification], namespace_id: str) -> list[Notification]:
+    """Returns the older notifications of the same gids that have no position, because they must come first."""
+    of_gids = Notification.objects.filter(namespace_id=namespace_id, gid__in={change.gid for change in batch})
+    # With conditions on these columns, the database could choose an index that has the whole history.
+    found = of_gids.only("pk", "position")
+    skipped = [change for change in found if change.position is None and change.pk < batch[0].pk]
+    return sorted(skipped, key=attrgetter("pk"))
+
+
+def _unsequenced(namespace_id: str, since: int) -> QuerySet[Notification]:
+    return _in_order(namespace_id).filter(position=None, pk__gte=ids.id_floor(since))
 
 
 def _in_order(namespace_id: str) -> QuerySet[Notification]:

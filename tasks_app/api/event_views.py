@@ -8,11 +8,12 @@ from rest_framework.request import Request
 from tasks_app.api import long_polling
 from tasks_app.api.documents import Document, event_document, log_document
 from tasks_app.api.endpoints import Endpoint
-from tasks_app.api.feed_cursors import feed_cursor, feed_position
+from tasks_app.api.feed_cursors import AFTER_DESCRIPTION, feed_cursor, feed_place
 from tasks_app.api.openapi import CURSOR, LIMIT, WAIT_MS, Parameter, Returns, operation
 from tasks_app.api.references import accepts_reference
 from tasks_app.domain.tasks import event_feed
 from tasks_app.domain.tasks.attempts import logs
+from tasks_app.domain.tasks.event_feed import Place
 from tasks_app.limits import WAIT_MS_MAX
 from tasks_app.models import Event
 from tasks_app.states import Action
@@ -22,11 +23,10 @@ TAG: Final = "events"
 
 
 class _Events(Endpoint):
-    def serialize(self, event: Event) -> Document:
+    def serialize(self, event: Event, since: int = 0) -> Document:
         """The event with its cursor for `GET /v1/events?after=`: its position, or its id while it has none yet."""
-        return event_document(
-            event, feed_cursor(self.principal, event.event_id if event.position is None else event.position)
-        )
+        place = event.event_id if event.position is None else Place(event.position, since)
+        return event_document(event, feed_cursor(self.principal, place))
 
 
 class TaskEvents(_Events):
@@ -74,25 +74,25 @@ class Feed(_Events):
             "Events are delivered at least once and in a fixed order. The feed never skips an event that commits "
             "late. `next_cursor` is never null: at the end of the feed, use it to poll for new events."
         ),
-        parameters=[
-            Parameter(
-                "after",
-                STRING,
-                "The cursor of an event or a page. If omitted, the feed starts at the oldest retained event.",
-            ),
-            LIMIT,
-            WAIT_MS,
-        ],
+        parameters=[Parameter("after", STRING, AFTER_DESCRIPTION), LIMIT, WAIT_MS],
         responses={200: Returns(ref("Feed"), "A page of events, which may be empty.")},
     )
     def get(self, request: Request) -> HttpResponse:
         limit = self.query.page_limit()
         wait_ms = self.query.integer("wait_ms", minimum=0, maximum=WAIT_MS_MAX)
-        after = feed_position(self.principal, self.query.text("after"))
-        found = event_feed.read_feed(self.principal, limit=limit, after=after)
-        position, items = found.next_position, [self.serialize(event) for event in found.events]
-        response = self.respond({"items": items, "next_cursor": feed_cursor(self.principal, position)})
+        after, since = self._start()
+        found = event_feed.read_feed(self.principal, limit=limit, after=after, since=since)
+        end = Place(found.next_position, since)
+        items = [self.serialize(event, since) for event in found.events]
+        response = self.respond({"items": items, "next_cursor": feed_cursor(self.principal, end)})
         if not items:
             namespace_id = self.principal.namespace_id
-            long_polling.hold(self.http, response, wait_ms, kind="events", namespace_id=namespace_id, position=position)
+            long_polling.hold(self.http, response, wait_ms, kind="events", namespace_id=namespace_id, **end._asdict())
         return response
+
+    def _start(self) -> Place:
+        """After a wait, the request continues where it was. A second `now` would skip the event that woke it."""
+        earlier = long_polling.earlier_wait(self.http)
+        if "position" in earlier:
+            return Place(earlier["position"], earlier["since"])
+        return feed_place(self.principal, self.query.text("after"))

@@ -36,6 +36,11 @@ class Dialect(ABC):
 
     @property
     @abstractmethod
+    def seeks_among_nulls(self) -> bool:
+        """Whether a read of the NULL entries of a unique index can start at a primary key."""
+
+    @property
+    @abstractmethod
     def ordered_join(self) -> str:
         """An inner join that reads its left table first, if the engine can be told to."""
 
@@ -82,6 +87,13 @@ class Dialect(ABC):
     @abstractmethod
     def oldest_first(self, key: str) -> str:
         """The clause that returns equal index entries by their time-ordered primary `key`, without sorting them."""
+
+    @abstractmethod
+    def newest_nulls_first(self, column: str, key: str) -> str:
+        """The last condition and the order to read the rows where `column IS NULL` backwards, without sorting them.
+
+        The column has no negative values.
+        """
 
     @abstractmethod
     def key_locks(self, keys: Collection[str]) -> list[Query]:

@@ -1,5 +1,6 @@
 """Status changes of operations in the event feed."""
 
+import json
 import os
 
 import pytest
@@ -44,6 +45,41 @@ def test_a_change_that_commits_late_is_not_skipped(site: Site):
     Notification.objects.filter(status="DELETE_PENDING").update(notification_id=ids.id_floor(0))
 
     assert read_all(site, limit=50, after=end)[0] == ["DELETE_PENDING"]
+
+
+def test_a_reader_from_now_leaves_old_changes_to_a_reader_from_the_beginning(site: Site):
+    site.submitted(7)
+    site.submitted(8)
+    for number, pk in enumerate(Notification.objects.order_by("pk").values_list("pk", flat=True), start=1):
+        Notification.objects.filter(pk=pk).update(notification_id=ids.id_floor(number * 1000), created_at=number)
+    site.submitted(9)
+    after, since = status_feed.start_now(site.tenant.namespace_id)
+    site.delete(7)
+    submit(site.tenant)
+
+    new, _ = status_feed.read_feed(site.tenant.principal, after=after, since=since, limit=50, with_events=False)
+
+    assert [(change.gid, change.status) for change in new] == [(7, "DELETE_PENDING")]
+    assert Notification.objects.get(position=None).gid == 8
+    everything, _ = status_feed.read_feed(site.tenant.principal, after=0, limit=50, with_events=False)
+    assert [change.status for change in everything if change.gid == 7] == ["SUBMITTED", "DELETE_PENDING"]
+    assert len(everything) == 4
+
+
+@pytest.mark.slow
+def test_a_subscriber_can_take_only_new_changes(site: Site):
+    site.submitted(7)
+    with (
+        ServerProcess(os.environ["ORBIT_DATABASE_URL"], arguments=("--roles", "api")) as server,
+        subscribe(server, site.tenant.token, "operations=true&events=false&after=now") as websocket,
+    ):
+        assert json.loads(websocket.recv(30))["type"] == "heartbeat"
+        submit(site.tenant)
+        site.delete(7)
+        while (message := json.loads(websocket.recv(30)))["type"] == "heartbeat":
+            pass
+
+    assert (message["type"], message["data"]["status"]) == ("operation.status", "DELETE_PENDING")
 
 
 @pytest.mark.slow

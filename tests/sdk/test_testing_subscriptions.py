@@ -19,3 +19,16 @@ def test_both_clients_get_events_and_depths():
 
     assert (event.task_id, depth.backlog_by_priority) == (accepted.task_id, {3: 1})
     assert asyncio.run(first()) == event
+
+
+def test_a_reader_can_start_now_or_decline_events():
+    orbit = InMemoryOrbit(queues=["work"])
+    orbit.submit_task("old", SubmitTask(queue="work", handler="h", payload={}))
+    start, events = orbit.events(after="now"), orbit.subscribe_events(after="now", depth=["work"])
+    assert (start.items, next(events).backlog_by_priority) == ((), {0: 1})
+
+    accepted = orbit.submit_task("new", SubmitTask(queue="work", handler="h", payload={}))
+
+    assert [event.task_id for event in orbit.events(after=start.next_cursor).items] == [accepted.task_id]
+    assert next(orbit.subscribe_events(depth=["work"], events=False)).backlog_by_priority == {0: 2}
+    assert next(events).task_id == accepted.task_id

@@ -13,12 +13,15 @@ IDS_PER_QUERY = 500
 def changed(waits: Sequence[Wait]) -> set[Key]:
     """Returns the keys of the waits whose revision or feed position has advanced. Runs in a thread; read-only."""
     seen: dict[Key, int] = {}
+    since: dict[Key, int] = {}
     for wait in waits:
+        its_since = wait.document.get("since", 0)
+        since[wait.key] = min(its_since, since.get(wait.key, its_since))
         seen[wait.key] = min(wait.seen, seen.get(wait.key, wait.seen))
     found = {
         (kind, subject)
         for (kind, subject), position in seen.items()
-        if kind == "events" and event_feed.has_new_events(subject, after=position)
+        if kind == "events" and event_feed.has_new_events(subject, after=position, since=since[kind, subject])
     }
     task_ids = sorted(subject for kind, subject in seen if kind == "task")
     for start in range(0, len(task_ids), IDS_PER_QUERY):

@@ -3,7 +3,7 @@
 A view that wants to wait answers at once with what it has and the header `X-Orbit-Wait`, a JSON object:
 
     {"kind": "task",   "task_id": "…",      "revision": 3,      "wait_ms": 12000}
-    {"kind": "events", "namespace_id": "…", "position": 118,    "wait_ms": 12000}
+    {"kind": "events", "namespace_id": "…", "position": 118,    "wait_ms": 12000, "since": 0}
 
 `revision` or `position` is what the view saw. The node holds the response until something changes, `wait_ms` have
 passed since the request arrived, or the node drains, and then runs the request again with the environ key `orbit.wait`:

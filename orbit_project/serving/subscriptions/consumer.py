@@ -71,18 +71,23 @@ class EventConsumer(AsyncWebsocketConsumer):
         heartbeat_at = 0.0
         depths_at = 0.0 if subscription.queue_ids else math.inf
         while not self._subscribers.is_draining:
-            with_depths = time.monotonic() >= depths_at
-            read = partial(subscription.read, with_depths=with_depths)
-            for message in await self._subscribers.run(subscription, read):
+            subscription.are_depths_due = time.monotonic() >= depths_at
+            for message in await self._subscribers.read(subscription):
                 await self.send(message)
             now = time.monotonic()
-            if with_depths:
-                depths_at = now + DEPTH_SECONDS
+            if subscription.are_depths_due:
+                pause = DEPTH_SECONDS / 2 if depths_at else DEPTH_SECONDS  # Only the first read is not at a tick.
+                depths_at = _next_tick(now + pause, DEPTH_SECONDS)
             if now >= heartbeat_at:
-                heartbeat_at = now + HEARTBEAT_SECONDS
+                heartbeat_at = _next_tick(now, HEARTBEAT_SECONDS)
                 await self.send(subscription.heartbeat())
             if not subscription.is_behind:
                 await self._subscribers.wait(subscription, until=min(heartbeat_at, depths_at))
+
+
+def _next_tick(after: float, seconds: float) -> float:
+    """Returns the next multiple of `seconds`. Subscribers whose timers expire together share a read."""
+    return (after // seconds + 1) * seconds
 
 
 def _closing(error: Exception) -> tuple[CloseCode, str]:

@@ -3,9 +3,10 @@
 import asyncio
 import math
 import time
-from collections import Counter
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Hashable, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Final
 from weakref import WeakValueDictionary
 
@@ -14,6 +15,7 @@ from orbit_project.serving import server_limits, telemetry
 from orbit_project.serving.admission.throttle import Kind, Throttle
 from orbit_project.serving.front.long_poll_changes import changed
 from orbit_project.serving.front.long_polls import Key, LongPolls, Wait
+from orbit_project.serving.subscriptions import shared_reads
 from orbit_project.serving.subscriptions.subscription import Subscription
 from tasks_app.errors import Unavailable
 from tasks_app.limits import REFUSAL_SECONDS
@@ -23,6 +25,7 @@ from workers_app.hint_relay import HintRelay
 
 DRAINING: Final = "the node is shutting down; connect to another node"
 READ_SECONDS_MIN: Final = 0.1  # between two reads at the end of a busy feed
+_NO_EVENTS: Final = "no events"  # the kind of wait that a task's event does not end
 
 
 class Subscribers:
@@ -40,6 +43,7 @@ class Subscribers:
         self._waits = LongPolls(pool, _changed, relay.pace)
         self._counts: Counter[str] = Counter()  # by application
         self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._next_reads: dict[Hashable, tuple[list[Subscription], asyncio.Task[shared_reads.Outcomes]]] = {}
 
     async def start(self) -> None:
         self._relay.subscribe(self._waits.hint)
@@ -67,24 +71,56 @@ class Subscribers:
         finally:
             self._counts -= Counter([application_id])
 
-    async def run(self, subscription: Subscription, read: Callable[[], list[str]]) -> list[str]:
-        """Runs a read in a thread. An application's subscribers take turns, which leaves threads for its requests."""
-        application_id = subscription.principal.application_id
+    async def read(self, subscription: Subscription) -> list[str]:
+        """Returns the subscriber's next messages. It joins a read for its group that has not begun, or adds one."""
+        key = shared_reads.group_key(subscription)
+        if key not in self._next_reads:
+            self._next_reads[key] = (
+                [],
+                asyncio.create_task(self._read_group(key, subscription.principal.application_id)),
+            )
+        group, reading = self._next_reads[key]
+        group.append(subscription)
+        outcome = (await asyncio.shield(reading))[subscription]  # The others need it even if this one disconnects.
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
+
+    async def _read_group(self, key: Hashable, application_id: str) -> shared_reads.Outcomes:
+        """Runs a read in a thread. An application's groups take turns, which leaves threads for its requests."""
         async with self._turns.setdefault(application_id, asyncio.Lock()):
             admitted = asyncio.Event()
             self._throttle.admit(application_id, Kind.LONG_POLL, admitted.set, is_tenant=True)
             await admitted.wait()
-            return await self.pool.run(read, key=application_id)
+            group, _ = self._next_reads.pop(key)
+            try:
+                return await self.pool.run(partial(shared_reads.read, group), key=application_id)
+            except Exception as error:  # Each subscriber that is still connected reports it.
+                return dict.fromkeys(group, error)
 
     async def wait(self, subscription: Subscription, *, until: float) -> None:
-        """Waits for a change of the feed, a drain, or that time of the monotonic clock."""
+        """Waits for a change that the subscriber wants, a drain, or that time of the monotonic clock."""
         principal, now = subscription.principal, time.monotonic()
-        wait_ms, options = math.ceil((until - now) * 1000), {"operations": subscription.with_operations}
-        wait = Wait(("events", principal.namespace_id), subscription.position, wait_ms, options)
-        await self._waits.hold(wait, caller=principal.application_id, arrived_at=now, seconds_min=READ_SECONDS_MIN)
+        position, since = subscription.place
+        wait_ms, options = math.ceil((until - now) * 1000), {"operations": subscription.with_operations, "since": since}
+        kind = "events" if subscription.with_events else _NO_EVENTS
+        wait = Wait((kind, principal.namespace_id), position, wait_ms, options)
+        # All who wait resume at the same tick of the clock, so that they share the next read.
+        seconds_min = READ_SECONDS_MIN - now % READ_SECONDS_MIN
+        await self._waits.hold(wait, caller=principal.application_id, arrived_at=now, seconds_min=seconds_min)
 
 
 def _changed(waits: Sequence[Wait]) -> set[Key]:
     found = changed(waits)
-    others = {wait.key for wait in waits if wait.document["operations"]} - found
-    return found | {(kind, namespace_id) for kind, namespace_id in others if status_feed.has_unsequenced(namespace_id)}
+    for_operations: dict[Key, list[Wait]] = defaultdict(list)
+    for wait in waits:
+        if wait.document["operations"] and wait.key not in found:
+            for_operations[wait.key].append(wait)
+    for (kind, namespace_id), its_waits in for_operations.items():
+        seen = min(wait.seen for wait in its_waits)
+        since = min(wait.document["since"] for wait in its_waits)
+        if status_feed.has_unsequenced(namespace_id, since) or (
+            kind == _NO_EVENTS and status_feed.has_changes_after(namespace_id, seen)
+        ):
+            found.add((kind, namespace_id))
+    return found

@@ -1,6 +1,7 @@
-"""Parses a subscriber's request, and reads its messages from the database."""
+"""Parses a subscriber's request, and selects its messages from the pages of the feed."""
 
 import time
+from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any, Final
 
@@ -9,28 +10,46 @@ from lifecycle_app.models import Notification
 from orbit_project.event_protocol import DEPTH_QUEUES_MAX, DEPTH_SECONDS, MessageType
 from tasks_app.api import envelope
 from tasks_app.api.documents import event_document
-from tasks_app.api.feed_cursors import feed_cursor, feed_position
+from tasks_app.api.feed_cursors import NOW, feed_cursor, feed_place
 from tasks_app.api.query import parse_query
 from tasks_app.domain.reports import statistics
-from tasks_app.domain.tasks import event_feed
+from tasks_app.domain.tasks.event_feed import Place
 from tasks_app.domain.tenants import queues
-from tasks_app.domain.tenants.credentials import authenticate
-from tasks_app.errors import InvalidArgument, NotFound
+from tasks_app.domain.tenants.credentials import Principal, authenticate
+from tasks_app.errors import InvalidArgument, NotFound, Unauthenticated
+from tasks_app.instants import from_datetime
 from tasks_app.limits import PAGE_LIMIT_MAX
 from tasks_app.models import Event
 from tasks_app.states import Action
 
-_REPEATABLE: Final = {"after": False, "operations": False, "depth": True}
+_REPEATABLE: Final = {"after": False, "events": False, "operations": False, "depth": True}
+
+
+class Page:
+    """Consecutive entries of a namespace's feed, and the position after them. It formats each message once."""
+
+    def __init__(self, reader: Principal, entries: Sequence[Event | Notification], end: int) -> None:
+        self.entries = entries
+        self.end = end
+        self._reader = reader
+        self._messages: dict[Place, str] = {}
+
+    def message(self, entry: Event | Notification, since: int) -> str:
+        assert entry.position is not None
+        place = Place(entry.position, since)
+        if place not in self._messages:
+            self._messages[place] = _entry_message(entry, feed_cursor(self._reader, place))
+        return self._messages[place]
 
 
 class Subscription:
-    """What one subscriber asked for, and how far it has read. Create it and call `read` in a thread."""
+    """What one subscriber asked for, and how far it has read. Create it and call `advance` in a thread."""
 
     def __init__(self, token: str, query_string: str) -> None:
         """Raises Unauthenticated, PermissionDenied or InvalidArgument."""
-        self._token = token
         self.principal = authenticate(token)
         query = parse_query(query_string, _REPEATABLE)
+        self.with_events = query.flag("events") is not False
         self.with_operations = bool(query.flag("operations"))
         self.queue_ids = query.identities("depth", count_max=DEPTH_QUEUES_MAX)
         self._require_permissions()
@@ -39,22 +58,36 @@ class Subscription:
                 queues.get(self.principal, queue_id)
             except NotFound:
                 raise InvalidArgument.field("depth", f"{queue_id} is not a queue of this namespace") from None
-        self.position = feed_position(self.principal, query.text("after"))
+        if self.with_operations and query.text("after") == NOW:
+            self.place = status_feed.start_now(self.principal.namespace_id)
+        else:
+            self.place = feed_place(self.principal, query.text("after"))
         self.is_behind = True
+        self.are_depths_due = bool(self.queue_ids)
         self._sent_depths: dict[str, str] = {}
 
-    def read(self, *, with_depths: bool) -> list[str]:
-        """Returns the next messages. It checks the credential again, as each request for the feed would."""
-        self.principal = authenticate(self._token)
+    def authorize(self, principal: Principal | None) -> None:
+        """Takes over the current state of the credential. Raises Unauthenticated or PermissionDenied."""
+        if principal is None:
+            raise Unauthenticated()
+        self.principal = principal
         self._require_permissions()
-        read_feed = status_feed.read_feed if self.with_operations else event_feed.read_feed
-        entries, self.position = read_feed(self.principal, after=self.position, limit=PAGE_LIMIT_MAX)
-        self.is_behind = len(entries) == PAGE_LIMIT_MAX
-        messages = [self._entry_message(entry) for entry in entries]
-        return messages + self._changed_depths() if with_depths else messages
+
+    def advance(self, page: Page) -> list[str]:
+        """Moves to the end of a page that starts at or before this subscriber's place, and returns its messages."""
+        position, since = self.place
+        messages = [page.message(entry, since) for entry in page.entries if self._wants(entry)]
+        self.place = Place(max(position, page.end), since)
+        self.is_behind = len(page.entries) == PAGE_LIMIT_MAX
+        return messages + self._changed_depths() if self.are_depths_due else messages
 
     def heartbeat(self) -> str:
-        return _message(MessageType.HEARTBEAT, cursor=feed_cursor(self.principal, self.position))
+        return _message(MessageType.HEARTBEAT, cursor=feed_cursor(self.principal, self.place))
+
+    def _wants(self, entry: Event | Notification) -> bool:
+        if (entry.position or 0) <= self.place.position or from_datetime(entry.created_at) < self.place.since:
+            return False
+        return not isinstance(entry, Event) or self.principal.in_scope(entry.queue_id)
 
     def _require_permissions(self) -> None:
         self.principal.require(Action.TASKS_READ)
@@ -64,17 +97,16 @@ class Subscription:
             self.principal.require(Action.QUEUES_READ)
             self.principal.require_queue(queue_id)
 
-    def _entry_message(self, entry: Event | Notification) -> str:
-        assert entry.position is not None
-        cursor = feed_cursor(self.principal, entry.position)
-        if isinstance(entry, Event):
-            return _message(MessageType.TASK_EVENT, **event_document(entry, cursor))
-        return _message(MessageType.OPERATION_STATUS, cursor=cursor, **notifications.document(entry))
-
     def _changed_depths(self) -> list[str]:
         before, period = self._sent_depths, time.monotonic() // DEPTH_SECONDS
         self._sent_depths = {queue_id: _depth_message(queue_id, period) for queue_id in self.queue_ids}
         return [message for queue_id, message in self._sent_depths.items() if message != before.get(queue_id)]
+
+
+def _entry_message(entry: Event | Notification, cursor: str) -> str:
+    if isinstance(entry, Event):
+        return _message(MessageType.TASK_EVENT, **event_document(entry, cursor))
+    return _message(MessageType.OPERATION_STATUS, cursor=cursor, **notifications.document(entry))
 
 
 @lru_cache(maxsize=1024)

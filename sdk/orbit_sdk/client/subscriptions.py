@@ -31,6 +31,7 @@ class Subscription:
     queue_ids: Sequence[str]
     numbers: Numbers
     was_closed: Callable[[], bool]
+    events: bool = True
     _outage: repeating.RetryBackoff | None = None
 
     def probe(self) -> Call[EventPage]:
@@ -40,7 +41,8 @@ class Subscription:
 
     def target(self) -> str:
         """Return the path and query of the next connection."""
-        query = query_of(after=self.cursor, operations=self.operations, depth=self.queue_ids)
+        events = None if self.events else False  # Servers before 1.10.0 refuse the parameter.
+        query = query_of(after=self.cursor, events=events, operations=self.operations, depth=self.queue_ids)
         return f"/v1/events/connect?{urlencode(query)}"
 
     def take(self, frame: str | bytes) -> Pushed | None:

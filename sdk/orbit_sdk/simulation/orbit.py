@@ -321,7 +321,9 @@ class _MemoryTransport:
             case "POST /v1/outbox:release":
                 return {"days": None, "keys": []}
             case "GET /v1/events":
-                after = query.get("after", "")
+                after = query.get("after", "")  # A negative number sorts first, and so keeps every event.
+                if after == "now":
+                    after = store.events[-1]["cursor"] if store.events else ""
                 events = [event for event in store.events if event["cursor"] > after][: int(query.get("limit", 50))]
                 return {"items": events, "next_cursor": events[-1]["cursor"] if events else after or "0"}
         return None

@@ -45,8 +45,9 @@ def async_client(orbit: OrbitClient, transport: AsyncTransport) -> AsyncOrbitCli
 def _new_frames(orbit: OrbitClient, subscription: "Subscription", depths: dict[str, object]) -> Iterator[bytes]:
     """Yield the next events, and each backlog that differs from the last one in `depths`."""
     page = orbit.events(after=subscription.cursor)
-    for event in page.items:
-        yield _frame("task.event", **event.raw)
+    if getattr(subscription, "events", True):  # A running process of 1.9.0 can load this module late.
+        for event in page.items:
+            yield _frame("task.event", **event.raw)
     for queue_id in subscription.queue_ids:
         stats = orbit.queue_stats(queue_id)
         if depths.get(queue_id) != stats.backlog_by_priority:

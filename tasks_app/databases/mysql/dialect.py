@@ -26,6 +26,7 @@ class MySQLDialect(Dialect):
     has_single_writer = False
     has_loose_index_scan = True
     has_correlated_ranges = False
+    seeks_among_nulls = False
     ordered_join = "STRAIGHT_JOIN"
     digest_type = "binary(32)"
 
@@ -69,6 +70,10 @@ class MySQLDialect(Dialect):
 
     def oldest_first(self, key: str) -> str:
         return ""  # Every index ends with the primary key, but ORDER BY would sort.
+
+    def newest_nulls_first(self, column: str, key: str) -> str:
+        # The OR makes it a range, which is read backwards, primary keys too. Naming the key would sort every row.
+        return f"({column} IS NULL OR {column} < 0) ORDER BY {column} DESC"
 
     def key_locks(self, keys: Collection[str]) -> list[Query]:
         return []  # InnoDB locks an inserted row.

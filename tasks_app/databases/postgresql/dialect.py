@@ -16,6 +16,7 @@ class PostgreSQLDialect(Dialect):
     has_single_writer = False
     has_loose_index_scan = False
     needs_bookmarks = True
+    seeks_among_nulls = True  # They have an index of their own.
     ordered_join = "JOIN"
     digest_type = "bytea"
 
@@ -72,6 +73,9 @@ class PostgreSQLDialect(Dialect):
 
     def oldest_first(self, key: str) -> str:
         return f" ORDER BY {key}"  # New rows fill the space of deleted ones. This needs an index that ends with `key`.
+
+    def newest_nulls_first(self, column: str, key: str) -> str:
+        return f"{column} IS NULL ORDER BY {key} DESC"
 
     def key_locks(self, keys: Collection[str]) -> list[Query]:
         # Sorted, so that overlapping batches cannot deadlock. Pairs never collide with locks on a single number.

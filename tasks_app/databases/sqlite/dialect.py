@@ -13,6 +13,7 @@ class SQLiteDialect(Dialect):
     now_us_sql = None
     has_single_writer = True
     has_loose_index_scan = False
+    seeks_among_nulls = False
     ordered_join = "CROSS JOIN"
     digest_type = "BLOB"
 
@@ -47,6 +48,9 @@ class SQLiteDialect(Dialect):
 
     def oldest_first(self, key: str) -> str:
         return ""  # Every index ends with the rowid, which is the order of insertion.
+
+    def newest_nulls_first(self, column: str, key: str) -> str:
+        return f"{column} IS NULL ORDER BY rowid DESC"
 
     def key_locks(self, keys: Collection[str]) -> list[Query]:
         return []

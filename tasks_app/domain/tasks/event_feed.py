@@ -3,6 +3,8 @@
 An event gets its position after it is committed. The next reader of the feed assigns it while locking the namespace's
 `EventHead`. Readers continue after the last position they saw, so an event that commits late gets a later position and
 is still read, however long its transaction was open (docs/internals/decisions/event-feed.md).
+
+A reader that wants only the events `since` some time leaves the older ones without a position, for whoever wants them.
 """
 
 from collections import defaultdict, deque
@@ -14,14 +16,26 @@ from tasks_app import ids
 from tasks_app.databases import crash_points, dialect
 from tasks_app.databases.bookmarks import bookmarks, start_time
 from tasks_app.databases.index_hints import using_index
-from tasks_app.databases.transactions import Tx, reading, run_transaction
+from tasks_app.databases.transactions import TRANSACTION_SECONDS_MAX, Tx, database_now_us, reading, run_transaction
 from tasks_app.domain.tasks.rows import require_own
 from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.instants import US_PER_SECOND, to_datetime
 from tasks_app.models import Event, EventHead
 
 SEQUENCE_BATCH: Final = 1000  # events that get their position in one transaction
-_ROUNDS_MAX: Final = 20  # the most batches that one read scans for a credential that can see few of the events
+ROUNDS_MAX: Final = 20  # the most batches that one read scans for a credential that can see few of the events
 _STATEMENT_ROWS: Final = 100  # rows per UPDATE; a CASE expression is searched linearly
+_BACKWARD_READS: Final = (32, 2_000, 32_000)  # index entries; each read is tried if the previous one was too short
+_COMMIT_LAG_US: Final = 2 * int(TRANSACTION_SECONDS_MAX) * US_PER_SECOND  # from an event's time to its commit
+_ID_LEAD_US: Final = 2 * US_PER_SECOND  # by which the time in an ID can be ahead
+_POSITION_MAX: Final = 2**63 - 1
+
+
+class Place(NamedTuple):
+    """Where a reader continues. An old event can get a later position, so a reader that skipped it also has a time."""
+
+    position: int
+    since: int = 0
 
 
 class FeedPage(NamedTuple):
@@ -36,30 +50,32 @@ def of_task(principal: Principal, task_id: str, *, limit: int, after: str | None
     return events[:limit], events[limit - 1].event_id if len(events) > limit else None
 
 
-def read_feed(principal: Principal, *, after: int, limit: int) -> FeedPage:
-    """Returns up to `limit` events after position `after` that the credential may see.
+def read_feed(principal: Principal, *, after: int, limit: int, since: int = 0) -> FeedPage:
+    """Returns up to `limit` events after position `after` that the credential may see, and none from before `since`.
 
     Positions are assigned only if the events that already have one do not fill the page, so a lagging reader takes no
     locks. An empty page means the end of the feed, unless the credential sees fewer than one event in `SEQUENCE_BATCH *
-    _ROUNDS_MAX`. In that case the client continues from `next_position`.
+    ROUNDS_MAX`. In that case the client continues from `next_position`.
     """
-    page = _page(principal, after, limit)
-    for _ in range(_ROUNDS_MAX):
-        if len(page.events) == limit or not sequence(principal.namespace_id):
+    page = _page(principal, Place(after, since), limit)
+    for _ in range(ROUNDS_MAX):
+        if len(page.events) == limit or not sequence(principal.namespace_id, since):
             break
-        page = _page(principal, after, limit)
+        page = _page(principal, Place(after, since), limit)
     return page
 
 
-def _page(principal: Principal, after: int, limit: int) -> FeedPage:
-    wanted = Event.objects.filter(namespace_id=principal.namespace_id, position__gt=after)
+def _page(principal: Principal, place: Place, limit: int) -> FeedPage:
+    wanted = Event.objects.filter(namespace_id=principal.namespace_id, position__gt=place.position)
+    if place.since:
+        wanted = wanted.filter(created_at__gte=to_datetime(place.since))
     if principal.queue_scope is not None:
         wanted = wanted.filter(queue_id__in=sorted(principal.queue_scope))
     # Read the head first, so that an event that gets its position between the two reads is not skipped.
     head = head_position(principal.namespace_id)
     events = list(using_index(wanted, "event_position_unique").order_by("position")[:limit])
     last = max((event.position or 0 for event in events), default=0)
-    return FeedPage(events, last if len(events) == limit else max(head, after, last))
+    return FeedPage(events, last if len(events) == limit else max(head, place.position, last))
 
 
 def start_after(principal: Principal, event_id: str) -> int:
@@ -74,27 +90,61 @@ def start_after(principal: Principal, event_id: str) -> int:
     return head if found.position is None else found.position
 
 
+def start_now(namespace_id: str) -> Place:
+    """Returns the place from which a reader gets every event that commits from now on.
+
+    Time alone cannot tell a recent event from one that has yet to commit, so the recent ones get their positions first.
+    """
+    since = committed_until()
+    for _ in range(ROUNDS_MAX):
+        if sequence(namespace_id, since) < SEQUENCE_BATCH:
+            break
+    with reading() as tx:
+        oldest = _unsequenced_ids(tx, namespace_id, 1)
+    has_history = bool(oldest) and oldest[0] < ids.id_floor(since + _ID_LEAD_US)
+    return Place(head_position(namespace_id), since if has_history else 0)
+
+
+def start_before_end(namespace_id: str, count: int) -> Place:
+    """Returns a place from which a reader gets at least the last `count` events, and all later ones."""
+    # The position is read first, so an event that gets its own between the two reads comes after it.
+    numbered = using_index(Event.objects.filter(namespace_id=namespace_id, position__gt=0), "event_position_unique")
+    position = numbered.order_by("-position").values_list("position", flat=True)[count : count + 1].first() or 0
+    with reading() as tx:
+        skipped = tx.row(f"{_newest_sql(tx, 1)} OFFSET {count}", [namespace_id])
+    if skipped is None:
+        return Place(position)
+    return Place(position, min(ids.time_of(skipped[0]) - _ID_LEAD_US, committed_until()))
+
+
+def committed_until() -> int:
+    """Returns a time such that no transaction can still commit an earlier event."""
+    return database_now_us() - _COMMIT_LAG_US
+
+
 def head_position(namespace_id: str) -> int:
     """The last position that was assigned."""
     return EventHead.objects.filter(namespace_id=namespace_id).values_list("position", flat=True).first() or 0
 
 
-def has_new_events(namespace_id: str, *, after: int) -> bool:
+def has_new_events(namespace_id: str, *, after: int, since: int = 0) -> bool:
     """Whether a reader that has seen the feed up to `after` would find more. Takes no lock."""
     with reading() as tx:
         head = "SELECT position FROM orbit_event_head WHERE namespace_id = %s"
-        unsequenced = _unsequenced_sql(tx, "event_id", _unsequenced_start(namespace_id), 1)
+        if since and not tx.dialect.seeks_among_nulls:
+            unsequenced = _newest_sql(tx, 1)
+        else:
+            unsequenced = _unsequenced_sql(tx, "event_id", _unsequenced_start(namespace_id, since), 1)
         ((position, unsequenced_id),) = tx.rows(f"SELECT ({head}), ({unsequenced})", [namespace_id, namespace_id])
-    return (position or 0) > after or unsequenced_id is not None
+    return (position or 0) > after or (unsequenced_id is not None and unsequenced_id >= ids.id_floor(since))
 
 
-def sequence(namespace_id: str) -> int:
-    """Assigns positions to a batch of committed events that have none. Returns how many."""
-    with reading() as tx:
-        if not _unsequenced_ids(tx, namespace_id, 1):
-            return 0
+def sequence(namespace_id: str, since: int = 0) -> int:
+    """Assigns positions to a batch of committed events from `since` on that have none. Returns how many."""
+    if not has_new_events(namespace_id, after=_POSITION_MAX, since=since):
+        return 0
     # After an unknown commit, the caller reads and calls again, which continues after any assigned positions.
-    return run_transaction(lambda tx: _sequence_in(tx, namespace_id), on_unknown=lambda: 1)
+    return run_transaction(lambda tx: _sequence_in(tx, namespace_id, since), on_unknown=lambda: SEQUENCE_BATCH)
 
 
 class _Unsequenced(NamedTuple):
@@ -104,10 +154,10 @@ class _Unsequenced(NamedTuple):
     revision: int
 
 
-def _sequence_in(tx: Tx, namespace_id: str) -> int:
+def _sequence_in(tx: Tx, namespace_id: str, since: int) -> int:
     # Locked until COMMIT, so later positions are assigned only after these are visible to readers.
     head = EventHead.objects.select_for_update().get(namespace_id=namespace_id)
-    placed = in_order(_unsequenced(tx, namespace_id, SEQUENCE_BATCH))
+    placed = in_order(_unsequenced(tx, namespace_id, SEQUENCE_BATCH, since))
     if not placed:
         return 0
     positions = [(event.event_id, head.position + number) for number, event in enumerate(placed, start=1)]
@@ -124,19 +174,41 @@ def _sequence_in(tx: Tx, namespace_id: str) -> int:
     return len(positions)
 
 
-def _unsequenced_ids(tx: Tx, namespace_id: str, limit: int) -> list[str]:
+def _unsequenced_ids(tx: Tx, namespace_id: str, limit: int, since: int = 0) -> list[str]:
     """Returns the oldest events without a position. In another order, a task's later revision could come first."""
-    start_us = _unsequenced_start(namespace_id)
+    if since and not tx.dialect.seeks_among_nulls:
+        recent = _all_unsequenced_since(tx, namespace_id, since)
+        if recent is not None:
+            return recent[:limit]
+    start_us = _unsequenced_start(namespace_id, since)
     return [event_id for (event_id,) in tx.rows(_unsequenced_sql(tx, "event_id", start_us, limit), [namespace_id])]
 
 
-def _unsequenced_start(namespace_id: str) -> int | None:
-    return start_time(("event_unsequenced", namespace_id), partial(_first_unsequenced_time, namespace_id))
+def _all_unsequenced_since(tx: Tx, namespace_id: str, since: int) -> list[str] | None:
+    """Reads the index backwards as far as `since`, so that it passes no older entries. Returns None if that is far."""
+    first_id = ids.id_floor(since)
+    for count in _BACKWARD_READS:
+        newest = tx.rows(_newest_sql(tx, count), [namespace_id])
+        recent = sorted(event_id for (event_id,) in newest if event_id >= first_id)
+        if len(recent) < count:
+            return recent
+    return None
 
 
-def _first_unsequenced_time(namespace_id: str, tx: Tx, start_us: int) -> int | None:
-    row = tx.row(_unsequenced_sql(tx, "created_at", start_us, 1), [namespace_id])
+def _unsequenced_start(namespace_id: str, since: int) -> int | None:
+    first_time = partial(_first_unsequenced_time, namespace_id, since)
+    return max(start_time(("event_unsequenced", namespace_id, since), first_time) or 0, since) or None
+
+
+def _first_unsequenced_time(namespace_id: str, since: int, tx: Tx, start_us: int) -> int | None:
+    row = tx.row(_unsequenced_sql(tx, "created_at", max(start_us, since), 1), [namespace_id])
     return None if row is None else int(row[0])
+
+
+def _newest_sql(tx: Tx, limit: int) -> str:
+    index = tx.dialect.force_unique_index("event_position_unique")
+    newest_first = tx.dialect.newest_nulls_first("position", "event_id")
+    return f"SELECT event_id FROM orbit_event{index} WHERE namespace_id = %s AND {newest_first} LIMIT {limit}"
 
 
 def _unsequenced_sql(tx: Tx, column: str, start_us: int | None, limit: int) -> str:
@@ -147,11 +219,11 @@ def _unsequenced_sql(tx: Tx, column: str, start_us: int | None, limit: int) -> s
     return f"SELECT {column} FROM orbit_event{index} WHERE {where}{order} LIMIT {limit}"
 
 
-def _unsequenced(tx: Tx, namespace_id: str, limit: int) -> set[_Unsequenced]:
-    """A batch of events without a position, plus all later ones of the same tasks, so that the order of one task's
+def _unsequenced(tx: Tx, namespace_id: str, limit: int, since: int = 0) -> set[_Unsequenced]:
+    """A batch of events without a position, plus all others of the same tasks, so that the order of one task's
     events does not depend on where the batch ends."""
-    may_skip_events = bookmarks.has_old_snapshot  # A task's earlier event can then be below the bookmark.
-    event_ids = _unsequenced_ids(tx, namespace_id, limit)
+    may_skip_events = since or bookmarks.has_old_snapshot  # A task's earlier event can then be before the start.
+    event_ids = _unsequenced_ids(tx, namespace_id, limit, since)
     if not event_ids:
         return set()
     select = "SELECT created_at, event_id, task_id, revision FROM orbit_event"

@@ -3,7 +3,9 @@
 import hashlib
 import secrets
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Final, NamedTuple
@@ -11,7 +13,7 @@ from typing import Any, Final, NamedTuple
 from django.db.models import QuerySet
 
 from tasks_app import ids
-from tasks_app.databases.dialect import Query
+from tasks_app.databases.dialect import Query, placeholders
 from tasks_app.databases.transactions import UNAVAILABLE_ERRORS, Tx, reading, run_transaction, transaction_deadline
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
@@ -83,11 +85,12 @@ def token_digest(token: str) -> bytes:
     return hashlib.sha256(token.encode("utf-8", "surrogatepass")).digest()
 
 
-_PRINCIPAL = (
+_PRINCIPALS = (
     "SELECT c.credential_id, c.namespace_id, n.application_id, n.policy, n.default_priority, c.actions, c.all_queues,"
     " c.expires_at, c.revoked_at, c.last_used_at, {now}"
-    " FROM orbit_credential c JOIN orbit_namespace n ON n.namespace_id = c.namespace_id WHERE {which} = %s"
+    " FROM orbit_credential c JOIN orbit_namespace n ON n.namespace_id = c.namespace_id"
 )
+_PRINCIPAL = _PRINCIPALS + " WHERE {which} = %s"
 
 
 class _PrincipalRow(NamedTuple):
@@ -118,6 +121,27 @@ def authenticate(token: str) -> Principal:
     if last_used_at is None or last_used_at < now_us - _USE_RECORDED_EVERY_US:
         _record_use(principal.credential_id, now_us)
     return principal
+
+
+def authenticate_again(credential_ids: Collection[str]) -> dict[str, Principal]:
+    """The current principals of authenticated credentials, by id, without those that are no longer valid."""
+    listed, principals = placeholders(credential_ids), {}
+    with reading() as tx:
+        select = _PRINCIPALS.format(now=tx.now_sql)
+        found = tx.rows(f"{select} WHERE c.credential_id IN ({listed})", list(credential_ids))
+        rows = [_PrincipalRow._make(row) for row in found]
+        scopes: dict[str, set[str]] = defaultdict(set)
+        if not all(row.all_queues for row in rows):
+            select = f"SELECT credential_id, queue_id FROM orbit_credential_queue WHERE credential_id IN ({listed})"
+            for credential_id, queue_id in tx.rows(select, list(credential_ids)):
+                scopes[credential_id].add(queue_id)
+        for row in rows:
+            with suppress(Unauthenticated):
+                principals[row.credential_id] = principal_of(tx, [row], scopes[row.credential_id])
+    for row in rows:
+        if row.credential_id in principals and (row.last_used_at or 0) < row.now_us - _USE_RECORDED_EVERY_US:
+            _record_use(row.credential_id, int(row.now_us))
+    return principals
 
 
 def application_of(token: str) -> str | None:
@@ -198,8 +222,11 @@ def _operator_query(tx: Tx, namespace_id: str) -> Query:
     return _OPERATOR.format(now=tx.now_sql), [NO_CREDENTIAL, " ".join(Action.values), namespace_id]
 
 
-def principal_of(tx: Tx, rows: Sequence[tuple[Any, ...]]) -> Principal:
-    """The principal that the rows of `principal_query` describe. Raises Unauthenticated."""
+def principal_of(tx: Tx, rows: Sequence[tuple[Any, ...]], queue_ids: Collection[str] | None = None) -> Principal:
+    """The principal that the rows of `principal_query` describe. Raises Unauthenticated.
+
+    It reads the credential's queues, unless they are given.
+    """
     if not rows:
         raise Unauthenticated()
     row = _PrincipalRow._make(rows[0])
@@ -207,7 +234,9 @@ def principal_of(tx: Tx, rows: Sequence[tuple[Any, ...]]) -> Principal:
     if row.revoked_at is not None or (row.expires_at is not None and row.expires_at <= int(row.now_us)):
         raise Unauthenticated()
     scope = None
-    if not row.all_queues:
+    if not row.all_queues and queue_ids is not None:
+        scope = frozenset(queue_ids)
+    elif not row.all_queues:
         found = tx.rows("SELECT queue_id FROM orbit_credential_queue WHERE credential_id = %s", [row.credential_id])
         scope = frozenset(queue_id for (queue_id,) in found)
     return Principal(

@@ -28,7 +28,7 @@ from tasks_app import instants
 from tasks_app.databases import crash_points
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, reading, run_transaction
-from tasks_app.domain.tasks.event_feed import read_feed
+from tasks_app.domain.tasks.event_feed import has_new_events, read_feed
 from tasks_app.domain.tenants.credentials import operator_of
 from tasks_app.domain.webhooks.result_ids import result_id_of
 from tasks_app.instants import US_PER_MS, US_PER_SECOND
@@ -124,14 +124,19 @@ def due() -> list[Due]:
     with reading() as tx:
         index = tx.dialect.force_unique_index("event_position_unique")
         rows = tx.rows(
-            "SELECT w.webhook_id, n.application_id, w.next_at FROM orbit_webhook w"
-            " JOIN orbit_namespace n ON n.namespace_id = w.namespace_id"
+            "SELECT w.webhook_id, n.application_id, w.next_at, w.namespace_id, w.position, w.since, h.position"
+            " FROM orbit_webhook w JOIN orbit_namespace n ON n.namespace_id = w.namespace_id"
             " JOIN orbit_event_head h ON h.namespace_id = w.namespace_id"
             f" WHERE w.paused_at IS NULL AND w.next_at <= {tx.now_sql} AND (h.position > w.position OR"
             f" (SELECT e.event_id FROM orbit_event e{index} WHERE e.namespace_id = w.namespace_id"
             " AND e.position IS NULL LIMIT 1) IS NOT NULL) ORDER BY w.next_at"
         )
-    return [Due(*row) for row in rows]
+    return [
+        Due(webhook_id, application_id, next_at)
+        for webhook_id, application_id, next_at, namespace_id, position, since, head in rows
+        # The events without a position may all be older than the webhook.
+        if head > position or has_new_events(namespace_id, after=position, since=since)
+    ]
 
 
 def deliver(one: Due) -> None:
@@ -199,8 +204,8 @@ def _undelivered(hook: Webhook) -> Iterator[tuple[int, Event | None, dict[str, A
     position, is_last = hook.position, False
     principal = operator_of(hook.namespace_id)
     while not is_last:
-        page = read_feed(principal, after=position, limit=PAGE_EVENTS)
-        wanted = [event for event in page.events if event.created_at >= hook.since and _is_wanted(hook, event)]
+        page = read_feed(principal, after=position, limit=PAGE_EVENTS, since=instants.from_datetime(hook.since))
+        wanted = [event for event in page.events if _is_wanted(hook, event)]
         # A message never holds a task's payload, its result or the text of an error.
         tasks = with_ids(Task, {event.task_id for event in wanted})
         rows = tasks.values_list("task_id", "queue__name", "handler__handler", "attempts", "error_code")

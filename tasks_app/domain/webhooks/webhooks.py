@@ -108,9 +108,12 @@ def pause(operator: Operator, hook: Webhook, *, reason: str) -> None:
 
 def resume(operator: Operator, hook: Webhook, *, skip: bool) -> None:
     """Continues where it stopped, or with new events only (`skip`). A failing webhook is tried again at once."""
+    head = head_position(hook.namespace_id)  # Read before the clock, so that every later event comes after it.
     now = instants.process_now_us()
     columns = {"paused_at": None, "failing_since": None, "failures": 0, "next_at": now}
-    _change(operator, hook, "webhook.resume", columns | ({"since": now} if skip else {}), data={"skip": skip})
+    if skip:
+        columns |= {"since": now, "position": head}
+    _change(operator, hook, "webhook.resume", columns, data={"skip": skip})
 
 
 def remove(operator: Operator, hook: Webhook, *, reason: str) -> None:

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 from websockets.exceptions import ConnectionClosed, InvalidStatus
@@ -64,6 +65,34 @@ def test_a_subscriber_gets_the_feed_and_resumes_from_a_cursor(orbit_server, own,
             assert receive(websocket) == pushed
 
 
+def test_a_subscriber_can_start_now(orbit_server, own, submit):
+    submit()
+    with subscribe(orbit_server.server, own.token, "after=now") as websocket:
+        task_id = submit()
+        assert receive(websocket)["task_id"] == task_id
+
+
+def test_a_long_poll_from_now_gets_the_event_that_ends_its_wait(orbit_server, own, submit):
+    old = submit()
+    with OrbitClient(orbit_server.url, own.token) as client, ThreadPoolExecutor(1) as pool:
+        polling = pool.submit(client.events, after="now", wait_ms=20_000)
+        new = []
+        while not wait([polling], timeout=0.3).done:
+            new.append(submit())
+
+    assert polling.result().items[0].task_id in set(new) - {old}
+
+
+def test_a_subscriber_can_decline_task_events(orbit_server, own, submit):
+    submit(priority=1)
+    with OrbitClient(orbit_server.url, own.token) as client:
+        depths = client.subscribe_events(depth=["work"], events=False)
+        assert next(depths).backlog_by_priority == {1: 1}
+        submit(priority=2)
+        while next(depths).backlog_by_priority != {2: 1, 1: 1}:
+            pass
+
+
 def test_depths_are_by_priority_and_a_second_apart(orbit_server, own, submit):
     began = time.monotonic()
     with subscribe(orbit_server.server, own.token, f"depth={own.queues['work']}") as websocket:
@@ -86,6 +115,8 @@ def test_a_bad_handshake_is_refused_with_its_reason(orbit_server, own, foreign_a
         (own.token, "", {"origin": "https://example.com"}, 403, "Origin"),
         (own.token, "after=" + foreign_api.get("/v1/events").data["next_cursor"], {}, 400, "after: is not a valid"),
         (own.token, "operations=1", {}, 400, "operations: must be true or false"),
+        (own.token, "events=no", {}, 400, "events: must be true or false"),
+        (own.token, "after=-20001", {}, 400, "after: must be a cursor, now, or from -20000 to -1"),
         (own.token, "limit=1", {}, 400, "limit: is not a known"),
         (own.token, "depth=work", {}, 400, "depth: must be an id"),
         (own.token, "depth=" + foreign_api.make_queue()["queue_id"], {}, 400, "is not a queue of this namespace"),

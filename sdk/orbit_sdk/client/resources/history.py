@@ -39,11 +39,16 @@ class HistoryMethods(BlockingBase):
         return self.call(get(task_path(task_id, "/logs"), one(tuple[AttemptLog, ...], "items")))
 
     def events(self, *, after: str | None = None, limit: int | None = None, wait_ms: int | None = None) -> EventPage:
-        """Fetch a page of the namespace's event feed, starting after `after`. Delivery is at least once."""
+        """Fetch a page of the namespace's event feed, starting after `after`. Delivery is at least once.
+
+        `after` is a cursor, or `"now"` to skip the events so far. Without it, the feed starts at the oldest event.
+        """
         return self.call(answers.events(after, limit, wait_ms))
 
     def follow_events(self, *, after: str | None = None, wait_ms: int = 20_000) -> Iterator[Event]:
         """Iterate over the event feed indefinitely. To resume, pass the `cursor` of the last event you processed.
+
+        With `after="now"`, it skips the events from before the iteration begins.
 
         If Orbit stops responding, the request is retried for a minute. Then the error is raised.
         """
@@ -51,16 +56,18 @@ class HistoryMethods(BlockingBase):
 
     @looks_up_queues
     def subscribe_events(
-        self, *, after: str | None = None, operations: bool = False, depth: Sequence[str] = ()
+        self, *, after: str | None = None, operations: bool = False, depth: Sequence[str] = (), events: bool = True
     ) -> Iterator[Pushed]:
         """Iterate over the event feed indefinitely, as Orbit pushes it through a WebSocket.
 
         With `operations`, it also yields an `OperationEvent` for each status change of an operation intent. For each
-        queue in `depth`, it also yields a `QueueDepth`, at most once a second.
+        queue in `depth`, it also yields a `QueueDepth`, at most once a second. With `events=False`, it yields no task
+        events. With `after="now"`, it skips what happened before the iteration begins.
 
         If the connection is lost, it reconnects and resumes. After a minute without success, the error is raised.
         """
         if isinstance(depth, str) or not isinstance(depth, Sequence):
             raise InvalidRequest("depth", "must be a list of queue names or ids")
         queue_ids = [self.credentials.queue_id(queue, place="depth") for queue in depth]
-        return self._pushed_items(Subscription(after, operations, queue_ids, self._numbers, self._close_detector()))
+        subscription = Subscription(after, operations, queue_ids, self._numbers, self._close_detector(), events)
+        return self._pushed_items(subscription)

@@ -1,0 +1,61 @@
+"""Reads the feed once for a group of subscribers."""
+
+from collections.abc import Hashable, Sequence
+from dataclasses import replace
+
+from lifecycle_app.domain import status_feed
+from orbit_project.serving.subscriptions.subscription import Page, Subscription
+from tasks_app.domain.tasks import event_feed
+from tasks_app.domain.tenants.credentials import authenticate_again
+from tasks_app.errors import PermissionDenied, Unauthenticated
+from tasks_app.limits import PAGE_LIMIT_MAX
+
+Outcomes = dict[Subscription, list[str] | Exception]
+
+
+def read(group: Sequence[Subscription]) -> Outcomes:
+    """Returns each subscriber's next messages, or the error that ends it. Call it in a thread.
+
+    It checks the credentials again, as each request for the feed would.
+    """
+    principals = authenticate_again({subscription.principal.credential_id for subscription in group})
+    outcomes: Outcomes = {}
+    for subscription in group:
+        try:
+            subscription.authorize(principals.get(subscription.principal.credential_id))
+        except (Unauthenticated, PermissionDenied) as refusal:
+            outcomes[subscription] = refusal
+    allowed = [subscription for subscription in group if subscription not in outcomes]
+    if allowed:
+        page = _page_for(allowed)
+        for subscription in allowed:
+            outcomes[subscription] = subscription.advance(page)
+    return outcomes
+
+
+def group_key(subscription: Subscription) -> Hashable:
+    """Returns a value that is equal for subscribers who can share a read.
+
+    One that is behind shares only with those at the same place, and one that skips the history never waits for it.
+    """
+    kinds = subscription.with_events, subscription.with_operations
+    place = subscription.place if subscription.is_behind else bool(subscription.place.since)
+    return subscription.principal.namespace_id, kinds, place
+
+
+def _page_for(group: Sequence[Subscription]) -> Page:
+    """Reads from the earliest place in the group, in all queues that any of its members may see."""
+    first = group[0]
+    after = min(subscription.place.position for subscription in group)
+    since = min(subscription.place.since for subscription in group)
+    scopes = [subscription.principal.queue_scope for subscription in group]
+    scope = None if None in scopes else frozenset[str]().union(*filter(None, scopes))
+    reader = replace(first.principal, queue_scope=scope)
+    if first.with_operations:
+        entries, end = status_feed.read_feed(
+            reader, after=after, limit=PAGE_LIMIT_MAX, since=since, with_events=first.with_events
+        )
+        return Page(reader, entries, end)
+    if first.with_events:
+        return Page(reader, *event_feed.read_feed(reader, after=after, limit=PAGE_LIMIT_MAX, since=since))
+    return Page(reader, (), after)

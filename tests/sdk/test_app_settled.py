@@ -4,6 +4,7 @@ import threading
 from collections.abc import Iterator
 from decimal import Decimal
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -63,6 +64,15 @@ def test_a_new_worker_continues_at_the_saved_position(orbit: InMemoryOrbit, monk
     assert SettledAppTasks(app).run_once(orbit) == total - read_first
     orbit.run_pending(app.handlers)
     assert [amount for amount, *_ in calls] == [1, 2]
+
+
+def test_the_first_worker_saves_where_it_started(orbit: InMemoryOrbit, monkeypatch: pytest.MonkeyPatch) -> None:
+    app, stopping = shop([]), threading.Event()
+    for _ in range(2):
+        monkeypatch.setattr(stopping, "wait", Mock(side_effect=[False, False, True]))
+        SettledAppTasks(app).run(stopping)
+
+    assert [task.handler.startswith("orbit.settled.") for task in orbit.list_tasks()] == [True]
 
 
 def test_a_follower_that_does_not_exist_is_an_error() -> None:

@@ -2,7 +2,8 @@
 
 Every worker of the App reads Orbit's event feed, and an idempotency key prevents duplicates. An App has no database for
 its position in the feed, so a worker saves it in Orbit periodically, as the payload of a canceled task. A new worker
-starts there, or at the oldest event. Reading an event again is harmless, so none can be missed.
+starts there. The first one starts among the last events, and saves its position at once. Reading an event again is
+harmless.
 """
 
 from __future__ import annotations
@@ -44,6 +45,7 @@ _log = logging.getLogger("orbit_sdk.settled")
 WAIT_MS = 1000
 FAILURE_SECONDS = 5.0
 EVENTS_PER_CHECKPOINT = 20_000
+LOOK_BACK_EVENTS = 20_000  # A worker before 1.10.0 has saved no position until it has read this many.
 _CHECKPOINT_DELAY_MS = 86_400_000  # so that it is never queued
 
 
@@ -63,12 +65,14 @@ class SettledAppTasks:
         self._checkpoint_handler = f"orbit.settled.{followed}"
         self._cursor: str | None = None
         self._unsaved_events = 0
+        self._saves_first_position = False
         self._postponed = Postponed()
 
     def run(self, stopping: threading.Event) -> None:
         """Read events until `stopping` is set. A persistent failure is logged once, and retried."""
         for warning in signature_warnings(self._app):
             _log.warning("%s", warning)
+        self._saves_first_position = True  # After a long stop, the next worker would not look back far enough.
         pause, last_failure = 0.0, None
         while self._followers and not stopping.wait(pause):
             try:
@@ -83,14 +87,16 @@ class SettledAppTasks:
         if not self._followers:
             return 0
         self._postponed.retry_due()
-        page, restarted = read_feed(client, self._cursor or self._saved_cursor(client), wait_ms=wait_ms)
+        cursor = self._cursor or self._saved_cursor(client)
+        page, restarted = read_feed(client, cursor, wait_ms=wait_ms, look_back=LOOK_BACK_EVENTS)
         for event in page.items:
             follow = partial(self.follow, client, event, client.submit_task)
             if event.type is EventType.RECONCILED:
                 self._postponed.attempt(f"on_settled task of task {event.task_id}", follow)
         self._cursor = page.next_cursor
         self._unsaved_events += len(page.items)
-        is_due = restarted or self._unsaved_events >= EVENTS_PER_CHECKPOINT
+        is_due = self._saves_first_position if cursor is None else restarted
+        is_due |= self._unsaved_events >= EVENTS_PER_CHECKPOINT
         if is_due and not self._postponed:  # A new worker must start before their events.
             self._unsaved_events = 0  # If saving fails, reading continues.
             self._save_cursor(client)

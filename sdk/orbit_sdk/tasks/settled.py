@@ -17,24 +17,29 @@ from orbit_sdk.states import ENDS, EventType
 
 _log = logging.getLogger("orbit_sdk.settled")
 CAUGHT_UP_SECONDS = 0.5
+LOOK_BACK_EVENTS = 1000  # covers what happened while the first worker was starting
 SIGNATURE_WARNING = "The on_settled task {follower}{takes} cannot take the arguments of {task}{passes} and `outcome`."
 
 
-def read_feed(client: OrbitClient, cursor: str | None, *, wait_ms: int | None) -> tuple[EventPage, bool]:
+def read_feed(
+    client: OrbitClient, cursor: str | None, *, wait_ms: int | None, look_back: int = LOOK_BACK_EVENTS
+) -> tuple[EventPage, bool]:
     """The page after `cursor`, and whether Orbit rejected the cursor. The page then starts at the oldest event.
 
+    A reader without a cursor starts `look_back` events before the end, or at the oldest on a server before 1.10.0.
     Reading an event again enqueues no second task, because `follower_key` is the same.
     """
     try:
-        return client.events(after=cursor, limit=PAGE_LIMIT_MAX, wait_ms=wait_ms), False
+        return client.events(after=cursor or f"-{look_back}", limit=PAGE_LIMIT_MAX, wait_ms=wait_ms), False
     except InvalidArgument as error:
         if error.detail("field") != "after":
             raise
-    _log.warning(
-        "Orbit rejected the saved cursor of the event feed, probably because the server's secret key or the namespace "
-        "has changed. This worker reads the feed again from the oldest event, and skips the on_settled tasks that are "
-        "already enqueued."
-    )
+    if cursor:
+        _log.warning(
+            "Orbit rejected the saved cursor of the event feed, probably because the server's secret key or the "
+            "namespace has changed. This worker reads the feed again from the oldest event, and skips the on_settled "
+            "tasks that are already enqueued."
+        )
     return client.events(limit=PAGE_LIMIT_MAX, wait_ms=wait_ms), True
 
 

@@ -105,8 +105,8 @@ class Follower:
         cursor = positions.get_or_create(pk=POSITION_ID)[0].cursor
         release_pooled_connections()
         with job_connection.returned():
-            page, restarted = read_feed(self._client, cursor or None, wait_ms=wait_ms)
-        if page.items or restarted:
+            page, _ = read_feed(self._client, cursor or None, wait_ms=wait_ms)
+        if page.next_cursor != cursor:
             self._note([event for event in page.items if event.state in ENDS or event.state is TaskState.UNKNOWN])
             positions.filter(pk=POSITION_ID, cursor=cursor).update(cursor=page.next_cursor)
         return len(page.items)

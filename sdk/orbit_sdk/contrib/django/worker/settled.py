@@ -110,13 +110,13 @@ class SettledTasks:
         self._postponed.retry_due()
         release_pooled_connections()
         with job_connection.returned():
-            page, restarted = read_feed(self._client, cursor, wait_ms=wait_ms)
+            page, _ = read_feed(self._client, cursor, wait_ms=wait_ms)
         for event in page.items:
             if event.type is EventType.RECONCILED:
                 self._postponed.attempt(f"on_settled task of task {event.task_id}", partial(self._follow, event))
         if self._postponed:  # Another process must start before their events.
             self._unsaved_cursor = page.next_cursor
-        elif page.items or restarted or self._unsaved_cursor:
+        elif page.next_cursor != position.cursor or self._unsaved_cursor:
             position.cursor = page.next_cursor
             position.save()
             self._unsaved_cursor = None

@@ -579,6 +579,14 @@ _GENERATED = {"dispatch_at", "wake_at", "attention"}
 _DIGITS = "(" + " UNION ALL ".join(f"SELECT {digit} AS n" for digit in range(10)) + ")"
 
 
+def history(task: Task, count: int) -> None:
+    """Like `backlog`, for a task that ended without an attempt. The IDs of the copies precede all others."""
+    finished = row(task)
+    backlog(finished.task_id, count)
+    for table, key in (("orbit_queue", "queue_id"), ("orbit_application", "application_id")):
+        execute(f"UPDATE {table} SET unfinished = unfinished - {count} WHERE {key} = %s", [getattr(finished, key)])
+
+
 def backlog(task_id: str, count: int) -> None:
     """Copies of a waiting task, `count` of them (a power of ten), each a microsecond ahead of the next and all ahead of
     it in line. Written straight into the tables: accepting them would take minutes.

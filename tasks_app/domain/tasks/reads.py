@@ -304,20 +304,20 @@ def _search(
     """Returns up to `count` ids that come after `start`, and the id at which the search stopped if it timed out.
 
     If the second index matches few rows, all of them are read. Otherwise the first index is scanned in chunks, so that
-    a filter that matches nothing never reads millions of rows in one statement.
+    a filter that matches nothing never reads millions of rows in one statement. The longer that scan gets, the more
+    rows count as few, so that a search for a long backlog does not read the whole history.
     """
     _, id_column = _source_of(plan.scan_index)
     beyond = f"{id_column} {order.beyond} %s"
     scan = plan.scan if start is None else [*plan.scan, (beyond, [start])]
-    if plan.indexed:
-        where, params = _where(plan.indexed)
-        index = tx.dialect.force_index(plan.index)
-        few = f"SELECT 1 FROM orbit_task t{index} WHERE {where} LIMIT {LIST_SCAN_ROWS + 1}"
-        if tx.rows(f"SELECT COUNT(*) FROM ({few}) few", params)[0][0] <= LIST_SCAN_ROWS:
-            return _ids(tx, plan.index, scan + plan.rest, order, count), None
     found: list[str] = []
     ends_at = time.monotonic() + LIST_SECONDS_MAX
+    scanned, few = 0, LIST_SCAN_ROWS
     while True:
+        if plan.indexed and 2 * scanned + LIST_SCAN_ROWS >= few:
+            if _has_at_most(tx, plan, few):
+                return found + _ids(tx, plan.index, scan + plan.rest, order, count - len(found)), None
+            few *= 2
         boundary = _ids(tx, plan.scan_index, scan, order, 1, offset=LIST_SCAN_ROWS - 1) if plan.rest else []
         if boundary and is_scoped:
             # The boundary may become a cursor, which the caller can decode, and it may be a task outside the scope.
@@ -329,6 +329,14 @@ def _search(
         if time.monotonic() >= ends_at:
             return found, boundary[0]
         scan = [*plan.scan, (beyond, boundary)]
+        scanned += LIST_SCAN_ROWS
+
+
+def _has_at_most(tx: Tx, plan: _Plan, rows_max: int) -> bool:
+    """Returns whether the plan's second index matches at most so many rows."""
+    where, params = _where(plan.indexed)
+    rows = f"SELECT 1 FROM orbit_task t{tx.dialect.force_index(plan.index)} WHERE {where} LIMIT {rows_max + 1}"
+    return bool(tx.rows(f"SELECT COUNT(*) FROM ({rows}) few", params)[0][0] <= rows_max)
 
 
 def _ids(tx: Tx, index: str, conditions: list[Query], order: _Order, count: int, *, offset: int = 0) -> list[str]:

@@ -1,6 +1,7 @@
 """Reading and steering tasks."""
 
 import json
+import math
 from collections.abc import Callable
 from typing import Any
 
@@ -12,7 +13,9 @@ from orbit_project.serving.front import long_polls
 from tasks_app.api import long_polling
 from tasks_app.domain.tasks import reads
 from tasks_app.instants import format_rfc3339
+from tasks_app.states import TaskState
 from tests.support.domain.failures import failed
+from tests.support.domain.query_costs import work_of
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories
 from tests.tasks_app.api.callers import Answer, Caller
@@ -164,6 +167,26 @@ def test_a_selective_filter_never_scans_everything_at_once(
         seen, pages = seen + ids(answer), pages + 1
         cursor = answer.data["next_cursor"] and f"&cursor={answer.data['next_cursor']}"
     assert (seen, pages) == ([last, first], 11)
+
+
+@pytest.mark.each_engine
+def test_a_long_backlog_is_found_without_reading_the_history(tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(reads, "LIST_SCAN_ROWS", 10)
+    monkeypatch.setattr(reads, "LIST_SECONDS_MAX", math.inf)
+    canceled = factories.in_state(tenant, TaskState.CANCELED)
+    factories.history(canceled, 100)
+    backlog = factories.submit_many(tenant, 25)
+    ready = reads.TaskFilter(states=[TaskState.READY])
+
+    def read_in_both_orders() -> None:
+        assert reads.matching_ids(tenant.principal, ready, limit=50, after=None) == (backlog, None)
+        newest_first, cursor = reads.page(tenant.principal, ready, limit=50, before=None)
+        assert ([task.task_id for task in newest_first], cursor) == (backlog[::-1], None)
+
+    before = work_of(read_in_both_orders)
+    factories.history(canceled, 1000)
+
+    assert work_of(read_in_both_orders) <= 1.5 * before
 
 
 def test_summaries_leave_out_payload_result_and_the_details_of_an_error(caller: Caller, tenant: Tenant):

@@ -53,7 +53,8 @@ def unfinished_rows(tx: Tx, namespace_id: str) -> dict[str, int]:
     """How many unfinished rows each connected storage node of the namespace has, negotiated or about to be."""
     nodes = with_connected(tx, StorageNode.objects.filter(namespace_id=namespace_id)).filter(is_connected=True)
     load = dict.fromkeys(nodes.values_list("pk", flat=True), 0)
-    rows = LifecycleTask.objects.filter(storage_node_id__in=list(load)).exclude(status=DisplayStatus.COMPLETE)
+    # COMPLETE sorts before every other status. The index can seek this range, whereas `<>` would read all rows.
+    rows = LifecycleTask.objects.filter(storage_node_id__in=list(load), status__gt=DisplayStatus.COMPLETE)
     return load | dict(rows.values_list("storage_node_id").annotate(Count("pk")))
 
 

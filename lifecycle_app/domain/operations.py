@@ -4,19 +4,23 @@ A row without an intent predates intents. It was submitted, but has no generatio
 with an unsaved intent until its first report or its deletion creates a real one.
 """
 
+import heapq
 from collections.abc import Collection
 
-from django.db.models import Exists, OuterRef
+from django.db.models import Exists, OuterRef, QuerySet, Subquery
 
 from lifecycle_app.domain import transitions
 from lifecycle_app.models import Delivery, Favorite, LifecycleTask, OperationIntent
 from lifecycle_app.states import IntentState
+from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.errors import NotFound
 from tasks_app.instants import to_datetime
 
 ABSENT = "no such operation"
 _OLD_ROW = "-"  # in a cursor; sorts below every operation id
+_FIRST_SEARCH_ROWS = 250
+_NEWEST_FIRST = OperationIntent.objects.select_related("task__storage_node").order_by("-operation_id")
 
 
 def get(namespace_id: str, gid: int) -> OperationIntent:
@@ -32,25 +36,54 @@ def page(
     namespace_id: str, states: Collection[str], requester: str | None, *, limit: int, behind: str | None
 ) -> tuple[list[OperationIntent], str | None]:
     """Up to `limit` operations, newest generation first, then rows that never had one; and the next cursor, if any."""
-    intents = OperationIntent.objects.select_related("task__storage_node").filter(namespace_id=namespace_id)
+    intents = _NEWEST_FIRST.filter(namespace_id=namespace_id)
     has_intent = Exists(OperationIntent.objects.filter(namespace_id=OuterRef("namespace_id"), gid=OuterRef("gid")))
     # Nothing is delivered for a row without an intent, so there are few rows to scan.
     old_rows = LifecycleTask.objects.filter(~has_intent, namespace_id=namespace_id, delivery=Delivery.NONE)
     if states:
         intents = intents.filter(state__in=states)
     if requester is not None:
-        intents, old_rows = intents.filter(task__requester=requester), old_rows.filter(requester=requester)
+        old_rows = old_rows.filter(requester=requester)
     if behind is not None and behind.startswith(_OLD_ROW):
         intents, old_rows = intents.none(), old_rows.filter(task_id__lt=behind.removeprefix(_OLD_ROW))
     elif behind is not None:
         intents = intents.filter(operation_id__lt=behind)
-    found = list(intents.order_by("-operation_id")[: limit + 1])
+    if requester is not None:
+        intents = _of_requester(intents, namespace_id, requester, limit + 1)
+    found = list(intents[: limit + 1])
     if len(found) <= limit and (not states or IntentState.SUBMITTED in states):
         found += map(_of_old_row, old_rows.select_related("storage_node").order_by("-pk")[: limit + 1 - len(found)])
     if len(found) <= limit:
         return found, None
     last = found[limit - 1]
     return found[:limit], last.operation_id or f"{_OLD_ROW}{last.task_id}"
+
+
+def _of_requester(
+    intents: QuerySet[OperationIntent], namespace_id: str, requester: str, count: int
+) -> QuerySet[OperationIntent]:
+    """Narrows the intents, which are newest first, to a selection that has the requester's first `count`.
+
+    No index has both the requester and the order. This therefore reads either all of the requester's rows or the
+    newest intents, whichever ends first as the number of rows doubles.
+    """
+    rows = LifecycleTask.objects.filter(namespace_id=namespace_id, requester=requester)
+    rows = using_index(rows, "lifecycle_task_of_requester")
+    requester_of_row = Subquery(LifecycleTask.objects.filter(pk=OuterRef("task_id")).values("requester"))
+    own_intents = intents.alias(requester=requester_of_row).filter(requester=requester)
+    size = _FIRST_SEARCH_ROWS
+    while rows[: size + 1].count() > size:
+        boundary = intents.values_list("operation_id", flat=True)[size : size + 1].first()
+        if boundary is None:
+            return own_intents
+        newest = own_intents.filter(operation_id__gt=boundary)
+        if len(newest.values_list("pk")[:count]) == count:
+            return newest
+        size *= 2
+    intent_of_row = using_index(intents.filter(gid=OuterRef("gid")).order_by(), "intent_gid_unique")
+    operation_ids = rows.values_list(Subquery(intent_of_row.values("operation_id")), flat=True)
+    newest_ids = heapq.nlargest(count, filter(None, operation_ids))
+    return _NEWEST_FIRST.filter(operation_id__in=newest_ids)
 
 
 def add_favorite(namespace_id: str, gid: int, requester: str) -> tuple[Favorite, bool]:

@@ -4,7 +4,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Any
 
-from django.db.models import Case, Exists, OuterRef, Q, QuerySet, When
+from django.db.models import Case, Exists, OuterRef, Q, QuerySet, Subquery, When
 
 from lifecycle_app.domain.ownership import Owner
 from lifecycle_app.limits import (
@@ -162,7 +162,9 @@ def offline_with_work(rows: QuerySet[Any]) -> QuerySet[Any]:
 
     Those rows make no progress until the node reconnects or an operator reassigns them.
     """
-    unfinished = LifecycleTask.objects.filter(storage_node=OuterRef("pk")).exclude(status=DisplayStatus.COMPLETE)
+    # COMPLETE sorts first, so one index entry answers this. For EXISTS, MariaDB would read all of a node's rows.
+    statuses = LifecycleTask.objects.filter(storage_node=OuterRef("pk")).order_by("-status").values("status")
+    with_work = rows.alias(last_status=Subquery(statuses[:1])).filter(last_status__gt=DisplayStatus.COMPLETE)
     with reading() as tx:
         ended = Q(disconnected_at__isnull=True) | Q(disconnected_at__lt=tx.now_us - OFFLINE_SECONDS * US_PER_SECOND)
-        return with_connected(tx, rows).filter(ended, Exists(unfinished), is_connected=False)
+        return with_connected(tx, with_work).filter(ended, is_connected=False)

@@ -177,6 +177,7 @@ class Outbox:
     def _send(self, *, was_woken: bool) -> bool:
         self._detect_migrations()
         if self._schema >= Schema.COMMANDS and self._reopener.is_due:
+            self._reopener.has_key_index = self._schema is Schema.KEYS
             self._reopener.reopen()
         order = next(self._orders) if self._schema >= Schema.DESTINATIONS else BY_AGE
         entries = self._due(self._destination_filter, order)

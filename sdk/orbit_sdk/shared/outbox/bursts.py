@@ -14,6 +14,7 @@ import enum
 from collections.abc import Callable, Sequence
 from typing import Generic, NamedTuple
 
+from .key_rotation import BEFORE_ALL_KEYS
 from .table import BurstEntry, EntryT, Table, Timestamp
 
 HOLD_SECONDS = 1.0
@@ -140,7 +141,7 @@ def remaining_wait_ms(wait_ms: int, *, outbox_ms: int, expires_in_ms: int | None
     return max(wait_ms - outbox_ms, shortest_ms)
 
 
-def superseded_columns(successor_digest: str) -> dict[str, str | None]:
+def superseded_columns(successor_digest: str) -> dict[str, str | int | None]:
     """The values that mark an unsent entry as replaced by the entry with this key digest."""
     return {
         "state": "REFUSED",
@@ -148,6 +149,7 @@ def superseded_columns(successor_digest: str) -> dict[str, str | None]:
         "error_message": "A newer call of the debounced task replaced this one before it left the outbox.",
         "superseded_by": successor_digest[:32],
         "burst": None,  # Later reads of the burst need not scan it.
+        "fairness_hash": BEFORE_ALL_KEYS,  # Searches among refused entries can skip this range of its index.
     }
 
 

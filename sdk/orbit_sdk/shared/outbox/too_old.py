@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from .key_rotation import BEFORE_ALL_KEYS
 from .statements import Changes, by_index, update_where
 from .table import COMMAND_TABLE
 
@@ -26,7 +27,7 @@ COMMAND_REFUSALS = (
 LATEST_CHANGE = '{"latest": true, '
 PAUSE_SECONDS_MIN = 5.0
 PAUSE_SECONDS_MAX = 60.0
-PAUSE_RATIO = 100  # of the pause after a search to its duration, because it also reads all superseded entries
+PAUSE_RATIO = 100  # of the pause after a search to its duration, because it may also read all canceled entries
 ROWS_MAX = 500  # of one update
 
 
@@ -69,6 +70,7 @@ class Reopener:
         self._connection = connection
         self._destination = destination
         self._due_at = 0.0
+        self.has_key_index = True  # False for an outbox that lacks migration 0006
 
     @property
     def is_due(self) -> bool:
@@ -99,10 +101,12 @@ class Reopener:
 
     def _searches(self) -> tuple[str, str]:
         """Return the queries for entries and for commands. The parameter of each is the destination."""
-        entries = by_index(self._connection(), "orbit_outbox_due")
+        index, condition = "orbit_outbox_due", ENTRY_AWAITS_UPGRADE
+        if self.has_key_index:
+            index, condition = "orbit_outbox_by_key", f"{condition} AND fairness_hash > {BEFORE_ALL_KEYS}"
         rest = "AND destination = %s ORDER BY next_attempt_at"
         return (
-            f"SELECT id FROM {entries} WHERE {ENTRY_AWAITS_UPGRADE} {rest}",
+            f"SELECT id FROM {by_index(self._connection(), index)} WHERE {condition} {rest}",
             f"SELECT id FROM {COMMAND_TABLE} WHERE {_COMMAND_AWAITS_UPGRADE} {rest}",
         )
 

@@ -1,8 +1,9 @@
 """Identifies what is stored as REFUSED but only waits for an upgrade (see `orbit_sdk.shared.outbox.too_old`)."""
 
-from django.db.models import Q
+from django.db.models import Q, QuerySet
 
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
+from orbit_sdk.shared.outbox.key_rotation import BEFORE_ALL_KEYS
 from orbit_sdk.shared.outbox.too_old import COMMAND_REFUSALS, UNKNOWN_FIELD_REFUSAL, is_too_old
 
 
@@ -15,6 +16,13 @@ def _refused_with(*refusals: tuple[str, str]) -> Q:
 
 ENTRY_AWAITS_UPGRADE = _refused_with(UNKNOWN_FIELD_REFUSAL)
 COMMAND_AWAITS_UPGRADE = _refused_with(*COMMAND_REFUSALS)
+
+
+def refused_entries(alias: str, destination: str) -> QuerySet[OutboxEntry]:
+    """Return the entries that are refused or canceled, without those that are superseded or wait for an upgrade."""
+    refused = OutboxEntry.objects.using(alias).filter(state=OutboxState.REFUSED, destination=destination)
+    # The hash lets an index skip superseded entries. Releases before 1.10.0 do not set it.
+    return refused.filter(fairness_hash__gt=BEFORE_ALL_KEYS, superseded_by=None).exclude(ENTRY_AWAITS_UPGRADE)
 
 
 def is_refused(entry: OutboxEntry) -> bool:

@@ -11,15 +11,15 @@ from datetime import UTC, datetime, timedelta
 
 from django.db import router
 
-from orbit_sdk.contrib.django.models import CANCELING, FeedPosition, OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.models import CANCELING, FeedPosition, OutboxEntry
 from orbit_sdk.contrib.django.outbox.entries import database, decode_request
-from orbit_sdk.contrib.django.outbox.old_refusals import ENTRY_AWAITS_UPGRADE
+from orbit_sdk.contrib.django.outbox.old_refusals import refused_entries
 from orbit_sdk.contrib.django.results.building import project_time
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.shared.failures import WATCH_PERIOD
 
 OVERLAP = timedelta(hours=2)  # Without USE_TZ, the end of daylight saving time repeats an hour.
-PAUSE_RATIO = 100  # of the pause after a search to its duration, because it also reads all superseded entries
+PAUSE_RATIO = 100  # of the pause after a search to its duration, because it may also read all canceled entries
 PAUSE_SECONDS_MAX = 60.0
 _POSITION_IDS_FROM = 2**34  # above those of `on_settled` and Celery
 
@@ -48,13 +48,8 @@ class FailedEntries:
     def new(self) -> Iterator[OutboxEntry]:
         """Yield the watched entries that this process has not handled. One is handled when the next is requested."""
         self._searched_at, started_at = datetime.now(UTC), time.monotonic()
-        failed = OutboxEntry.objects.using(database()).filter(
-            state=OutboxState.REFUSED,
-            destination=self._destination,
-            superseded_by=None,
-            updated_at__gte=project_time(min(self._since.values())),
-        )
-        failed = failed.exclude(ENTRY_AWAITS_UPGRADE)
+        since = project_time(min(self._since.values()))
+        failed = refused_entries(database(), self._destination).filter(updated_at__gte=since)
         current = set(failed.exclude(error_code=CANCELING).values_list("pk", "updated_at"))
         self._due_at = started_at + min((time.monotonic() - started_at) * PAUSE_RATIO, PAUSE_SECONDS_MAX)
         self._seen &= current

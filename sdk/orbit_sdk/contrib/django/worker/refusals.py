@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from orbit_sdk.contrib.django.models import CANCEL_REFUSED, CANCELED, CANCELING, OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox.entries import database, decode_request
-from orbit_sdk.contrib.django.outbox.old_refusals import COMMAND_AWAITS_UPGRADE, ENTRY_AWAITS_UPGRADE
+from orbit_sdk.contrib.django.outbox.old_refusals import COMMAND_AWAITS_UPGRADE, refused_entries
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.shared.outbox import schedules
 
@@ -23,7 +23,7 @@ def find_refusals(destination: str) -> Refusals | None:
     refused = {"state": OutboxState.REFUSED, "destination": destination}
     commands = OutboxCommand.objects.using(database()).filter(**refused).exclude(COMMAND_AWAITS_UPGRADE)
     changes, commands = commands.filter(action=schedules.ACTION), commands.exclude(action=schedules.ACTION)
-    entries = OutboxEntry.objects.using(database()).filter(**refused).exclude(ENTRY_AWAITS_UPGRADE)
+    entries = refused_entries(database(), destination)
     entries = entries.exclude(error_code__in=(CANCELING, CANCELED, CANCEL_REFUSED))
     paragraphs, times = [], []
     if entry := entries.order_by("updated_at").last():

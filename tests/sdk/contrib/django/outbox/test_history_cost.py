@@ -1,0 +1,48 @@
+"""The searches among refused entries do not read the superseded ones, which are stored as refused too."""
+
+from datetime import timedelta
+
+import pytest
+from django.db import connection
+from django.utils import timezone
+
+from orbit_sdk.contrib.django.models import CANCELED, OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.outbox.relay.outbox_table import OutboxTable
+from orbit_sdk.contrib.django.worker.failed_entries import FailedEntries
+from orbit_sdk.contrib.django.worker.refusals import find_refusals
+from orbit_sdk.shared.outbox.bursts import superseded_columns
+from tests.support.domain.query_costs import assert_not_more, work_of
+
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.each_engine]
+SUPERSEDED = superseded_columns("1" * 32)
+on_postgresql = pytest.mark.postgresql_only("has partial indexes")
+
+
+def add_entries(count: int, columns: dict) -> None:
+    then = timezone.now() - timedelta(days=1)
+    times = {"next_attempt_at": then, "created_at": then, "updated_at": then}
+    keys = [f"{count} {number}" for number in range(count)]
+    OutboxEntry.objects.bulk_create(OutboxEntry(key=key, key_digest=key, **times, **columns) for key in keys)
+    if connection.vendor == "postgresql":
+        connection.cursor().execute(f"ANALYZE {OutboxEntry._meta.db_table}")
+
+
+@pytest.mark.parametrize(
+    "columns",
+    [
+        pytest.param(SUPERSEDED, id="superseded"),
+        pytest.param(SUPERSEDED | {"fairness_hash": 0}, id="superseded by 1.9.0", marks=on_postgresql),
+        pytest.param({"state": OutboxState.REFUSED, "error_code": CANCELED}, id="canceled", marks=on_postgresql),
+    ],
+)
+def test_periodic_searches_skip_the_history(columns: dict) -> None:
+    failed = FailedEntries("")
+    failed.watch(["h"])
+    searches = [OutboxTable("default", "").reopener.reopen, lambda: find_refusals(""), lambda: list(failed.new())]
+    add_entries(1, columns)
+    before = [work_of(search) for search in searches]
+
+    add_entries(1000, columns)
+
+    for search, alone in zip(searches, before, strict=True):
+        assert_not_more(work_of(search), alone)

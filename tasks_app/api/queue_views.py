@@ -9,13 +9,14 @@ from tasks_app.api import visibility
 from tasks_app.api.documents import key_document, queue_document, statistics_document
 from tasks_app.api.endpoints import Endpoint, revision_of
 from tasks_app.api.openapi import CURSOR, LIMIT, Parameter, Returns, operation
+from tasks_app.api.schema_components.common import STATE
 from tasks_app.domain import deletion
 from tasks_app.domain.limits.key_gates import KeySettings
 from tasks_app.domain.reports import keys, statistics
 from tasks_app.domain.tasks import wait_reasons
 from tasks_app.domain.tenants import queue_holds, queue_keys, queues
 from tasks_app.domain.tenants.queues import QueueSettings
-from tasks_app.states import Action
+from tasks_app.states import UNFINISHED, Action, TaskState
 from tasks_app.wire.json_fields import Fields
 from tasks_app.wire.json_schema import page, ref, response_object
 
@@ -154,10 +155,20 @@ class QueueStats(Endpoint):
             f"reason the first task is waiting. For a queue with more than {statistics.LONG_QUEUE:,} tasks, the "
             "counts can be a few seconds old."
         ),
+        parameters=[
+            Parameter(
+                "state",
+                STATE,
+                "Count only the finished tasks in these states, which is faster in a queue with a long history. "
+                "Unfinished tasks are always counted.",
+                repeats=True,
+            )
+        ],
         responses={200: Returns(response_object(stats=ref("QueueStatistics")), "The current statistics.")},
     )
     def get(self, request: Request, queue_id: str) -> HttpResponse:
-        found = statistics.of_queue(self.principal, queue_id)
+        states = self.query.choices("state", TaskState.values) or TaskState.values
+        found = statistics.of_queue(self.principal, queue_id, states={*states, *UNFINISHED})
         head = None if found.head_task_id is None else wait_reasons.explain(found.head_task_id)
         return self.respond({"stats": statistics_document(found, visibility.waiting(self.principal, head))})
 

@@ -40,7 +40,7 @@ from orbit_sdk.simulation.submissions import Refused, check_name, invalid
 from orbit_sdk.simulation.subscriptions import PollingClient, async_client
 from orbit_sdk.simulation.trees import cancel_descendants, cancel_tree, child_counts
 from orbit_sdk.simulation.unknown_tasks import UnknownTasks
-from orbit_sdk.states import BatchStatus, Policy, TaskState
+from orbit_sdk.states import ENDS, BatchStatus, Policy, TaskState
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, built_in_handler
 from orbit_sdk.worker.handling.handlers import Handler, Handlers
 from orbit_sdk.worker.outcomes import Report
@@ -343,7 +343,8 @@ class _MemoryTransport:
             case "GET /v1/queues/{id}":
                 return _queue(store.queue(queue_id))
             case "GET /v1/queues/{id}/stats":
-                return {"stats": self._stats(store.queue(queue_id))}
+                states = [value for name, value in request.query if name == "state"]
+                return {"stats": self._stats(store.queue(queue_id), states or list(TaskState))}
             case "GET /v1/queues/{id}/keys":
                 return _page_of_keys(list_keys(store, store.queue(queue_id)), dict(request.query))
             case "POST /v1/queues/{id}/keys" | "PATCH /v1/queues/{id}/keys":
@@ -454,7 +455,7 @@ class _MemoryTransport:
                 )
         return sorted(found, key=lambda halt: halt["halted_at"])
 
-    def _stats(self, queue: QueueRow) -> Json:
+    def _stats(self, queue: QueueRow, states: list[str]) -> Json:
         self._store.run_maintenance()
         tasks = [task for task in self._store.tasks.values() if task.queue_id == queue.queue_id]
         counts = Counter(task.state for task in tasks)
@@ -465,7 +466,7 @@ class _MemoryTransport:
                 wait_ms = max(0, (now - task.available_at) // timedelta(milliseconds=1))
                 waits_ms.setdefault(str(task.priority), []).append(wait_ms)
         return {
-            "counts": {state: counts[state] for state in TaskState},
+            "counts": {state: counts[state] for state in TaskState if state in states or state not in ENDS},
             "backlog_by_priority": {priority: len(waits) for priority, waits in waits_ms.items()},
             "oldest_waiting_ms_by_priority": {priority: max(waits) for priority, waits in waits_ms.items()},
             "running": counts[TaskState.RUNNING],

@@ -6,7 +6,7 @@ from typing import Final
 from tasks_app import limits
 from tasks_app.api.schema_components.common import COUNT, PRIORITY, REASON
 from tasks_app.api.schema_components.tasks import WAITING
-from tasks_app.states import RetryPriority, TaskState
+from tasks_app.states import FINAL_STATES, RetryPriority, TaskState
 from tasks_app.wire.json_schema import (
     BOOLEAN,
     INTEGER,
@@ -84,7 +84,10 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
 
 STATISTICS: Final[Mapping[str, Schema]] = {
     "QueueStatistics": response_object(
-        counts=response_object(**dict.fromkeys(TaskState.values, INTEGER)),
+        counts=described(
+            response_object(sorted(FINAL_STATES), **dict.fromkeys(TaskState.values, INTEGER)),
+            "A state is missing only if the request's `state` leaves it out.",
+        ),
         backing_off=described(INTEGER, "The number of SCHEDULED tasks that are waiting for a retry."),
         backlog_by_priority={"type": "object", "additionalProperties": INTEGER},
         oldest_waiting_ms_by_priority={"type": "object", "additionalProperties": INTEGER},

@@ -9,7 +9,6 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx, reading
 from tasks_app.domain.reports.ready_groups import ready_groups, ready_tasks_sql
 from tasks_app.domain.reports.starvation import starving_priorities
@@ -52,7 +51,7 @@ def of_queue(principal: Principal, queue_id: str, *, states: Collection[str] = T
         starving = starving_priorities(tx, queue_id, oldest_of(count.backlog))
     waiting, oldest_waiting_ms = _by_priority(count.backlog, now_us)
     return QueueStatistics(
-        counts=count.by_state,
+        counts={state: tasks for state, tasks in count.by_state.items() if state in states},
         backlog=waiting,
         oldest_waiting_ms=oldest_waiting_ms,
         starts_left=None if budget is None else budget.left(now_us),
@@ -94,11 +93,11 @@ def _count(tx: Tx, queue_id: str, states: frozenset[str], now_us: int) -> _Count
         cached.valid_until = began_at + CACHE_FACTOR * cached.seconds  # others use the old count while this call counts
     index = tx.dialect.force_index("task_in_state")
     others = states - {TaskState.READY}  # READY tasks are counted with the backlog, so that they are read only once.
-    sql = (
-        f"SELECT state, lane, COUNT(*) FROM orbit_task{index}"
-        f" WHERE queue_id = %s AND state IN ({dialect.placeholders(others)}) GROUP BY state, lane"
-    )
-    rows = tx.rows(sql, [queue_id, *others]) if others else []
+    # With a list of states, PostgreSQL may read the queue's other states too.
+    tasks_in_state = f"orbit_task{index} WHERE queue_id = %s AND state = %s"
+    select = f"SELECT state, lane, COUNT(*) FROM {tasks_in_state} GROUP BY state, lane"
+    params = [value for state in others for value in (queue_id, state)]
+    rows = tx.rows(" UNION ALL ".join([select] * len(others)), params) if others else []
     due, ready = _backlog_and_ready(tx, queue_id, now_us, rows_max=None)
     by_state = {state.value: 0 for state in TaskState}
     by_state[TaskState.READY.value] = ready if TaskState.READY in states else 0

@@ -312,6 +312,15 @@ def test_status_is_a_table(api: FakeApi, orbit: Orbit) -> None:
     ]
 
 
+def test_status_counts_only_what_it_shows_unless_the_server_is_older(api: FakeApi, orbit: Orbit) -> None:
+    api.page(queue_object())
+    api.failure(400, "INVALID_ARGUMENT")
+    api.success({"stats": stats_object({"0": 2})})
+
+    assert "reports\t2" in orbit("status").out
+    assert [seen.query for seen in api.seen[1:3]] == [[("state", "FAILED")], []]
+
+
 def test_following_a_log_shows_the_lines_that_arrive_after_the_end(
     api: FakeApi, orbit: Orbit, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -260,4 +260,6 @@ def test_queues_are_made_changed_paused_and_counted(orbit: OrbitClient, queue: s
         orbit.update_queue(queue, before.revision if before.revision != lifted.revision else "99", max_unfinished=1)
     assert stats.counts == {state: 2 if state is TaskState.READY else 0 for state in TaskState}
     assert dict(stats.backlog_by_priority) == {2: 1, 0: 1}
+    left_out = stats.counts.keys() - orbit.queue_stats(queue, states=["FAILED"]).counts.keys()
+    assert left_out == {TaskState.SUCCEEDED, TaskState.CANCELED, TaskState.EXPIRED}
     assert queue in [found.name for found in orbit.list_queues()]

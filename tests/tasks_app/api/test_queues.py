@@ -7,6 +7,8 @@ import pytest
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.instants import parse_rfc3339
 from tasks_app.runtime.hints import Hint
+from tasks_app.states import TaskState
+from tests.support.domain.query_costs import assert_not_more, work_of
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories
 from tests.tasks_app.api.callers import Answer, Caller
@@ -280,6 +282,23 @@ def test_counts_are_by_state(caller: Caller, tenant: Tenant):
     counted = {state: n for state, n in found["counts"].items() if n}
     assert counted == {"SUCCEEDED": 1, "RUNNING": 1, "RESERVED": 1, "READY": 1, "SCHEDULED": 1}
     assert (found["running"], found["reserved"]) == (1, 1)
+
+
+@pytest.mark.each_engine
+def test_statistics_read_only_the_finished_tasks_that_are_asked_for(caller: Caller, tenant: Tenant):
+    factories.in_state(tenant, TaskState.FAILED)
+    canceled = factories.in_state(tenant, TaskState.CANCELED)
+    factories.running(tenant)
+    path = f"/v1/queues/{tenant.queue_id}/stats?state=FAILED"
+    alone = work_of(lambda: caller.get(path).expect(200))
+
+    factories.history(canceled, 1000)
+
+    assert_not_more(work_of(lambda: caller.get(path).expect(200)), alone)
+    counts = caller.get(path).data["stats"]["counts"]
+    assert counts == {"SCHEDULED": 0, "READY": 0, "RESERVED": 0, "RUNNING": 1, "UNKNOWN": 0, "FAILED": 1}
+    assert stats(caller, tenant)["counts"]["CANCELED"] == 1001
+    caller.get(f"{path}&state=DONE").expect(400)
 
 
 @pytest.mark.parametrize(("policy", "low"), [("AGED", 0), ("STRICT", -9)])

@@ -15,7 +15,7 @@ from orbit_sdk.cli.options import Cursor, Limit, QueueName, checked_duration
 from orbit_sdk.cli.session import session
 from orbit_sdk.cli.tables import cell_text, render_table
 from orbit_sdk.client.blocking import UNSET
-from orbit_sdk.errors import NotFound, PermissionDenied
+from orbit_sdk.errors import InvalidArgument, NotFound, PermissionDenied
 from orbit_sdk.models.queues import Queue, QueueStats
 from orbit_sdk.models.rates import rate_text
 from orbit_sdk.states import TaskState
@@ -43,7 +43,7 @@ def status(
     """Show how many tasks are in each queue."""
     if watch and (session.json or not session.console.is_terminal):
         raise BadParameter("--watch needs a terminal")
-    found = _read_status(queue)
+    found = _read_status(queue, by_priority)
     if watch:
         # Use the alternate screen, like `top`, so that the terminal is restored. The last status is then printed.
         with suppress(KeyboardInterrupt), Live(console=session.console, screen=True, auto_refresh=False) as live:
@@ -51,7 +51,7 @@ def status(
                 table = render_table(STATUS_HEADERS, starmap(_row, found), width=session.console.width)
                 live.update(Text(_backlogs(found)) if by_priority else table, refresh=True)
                 time.sleep(every)
-                found = _read_status(queue)
+                found = _read_status(queue, by_priority)
     data = {"items": [{"queue": one.raw, "stats": stats.raw} for one, stats in found]}
     if by_priority:
         session.show(_backlogs(found), data=data)
@@ -71,10 +71,19 @@ def _warn_of_halts() -> None:
         session.warn(f"the sequence {halt.sequence_key} is halted; `orbit sequence halted` lists all that are")
 
 
-def _read_status(names: list[str] | None) -> Status:
+def _read_status(names: list[str] | None, by_priority: bool) -> Status:
     client = session.client
     queues = [client.get_queue(name) for name in names] if names else client.list_queues(page_size=200)
-    return [(queue, client.queue_stats(queue.queue_id)) for queue in sorted(queues, key=lambda queue: queue.name)]
+    return [(queue, _read_stats(queue, by_priority)) for queue in sorted(queues, key=lambda queue: queue.name)]
+
+
+def _read_stats(queue: Queue, by_priority: bool) -> QueueStats:
+    """Count only the finished tasks that the output shows."""
+    if not session.json:
+        shown = TaskState.READY if by_priority else TaskState.FAILED
+        with suppress(InvalidArgument):  # A server before 1.10.0 can only count them all.
+            return session.client.queue_stats(queue.queue_id, states=[shown])
+    return session.client.queue_stats(queue.queue_id)
 
 
 def _backlogs(found: Status) -> str:

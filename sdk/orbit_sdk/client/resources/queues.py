@@ -1,7 +1,7 @@
 """The client's methods for queues and their fairness keys."""
 
 import enum
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict
 from typing import Any
 
@@ -12,7 +12,7 @@ from orbit_sdk.client.queue_lookup import looks_up_queues
 from orbit_sdk.encoding.wire import Answer, Call, Request, get, post, query_of, without_none
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.models.queues import Queue, QueueKey, QueueStats, StartRate
-from orbit_sdk.states import RetryPriority
+from orbit_sdk.states import RetryPriority, TaskState
 
 
 class Unset(enum.Enum):
@@ -126,9 +126,14 @@ class QueueMethods(BlockingBase):
         return self.call(Call(Request("DELETE", f"/v1/queues/{queue_id}"), one(Queue, "queue", queue_id=queue_id)))
 
     @looks_up_queues
-    def queue_stats(self, queue: str) -> QueueStats:
-        """Fetch a queue's task counts and waiting times."""
-        return self.call(get(f"/v1/queues/{self.credentials.queue_id(queue)}/stats", one(QueueStats, "stats")))
+    def queue_stats(self, queue: str, *, states: Iterable[TaskState | str] = ()) -> QueueStats:
+        """Fetch a queue's task counts and waiting times.
+
+        With `states`, finished tasks in other states are not counted, which is faster in a queue with a long history.
+        Unfinished tasks are always counted. Servers before 1.10.0 refuse `states`.
+        """
+        path = f"/v1/queues/{self.credentials.queue_id(queue)}/stats"
+        return self.call(get(path, one(QueueStats, "stats"), query_of(state=states)))
 
     @looks_up_queues
     def set_queue_key(

@@ -3,6 +3,7 @@
 import asyncio
 
 from orbit_sdk import SubmitTask
+from orbit_sdk.client import answers
 from orbit_sdk.testing import InMemoryOrbit
 
 
@@ -32,3 +33,8 @@ def test_a_reader_can_start_now_or_decline_events():
     assert [event.task_id for event in orbit.events(after=start.next_cursor).items] == [accepted.task_id]
     assert next(orbit.subscribe_events(depth=["work"], events=False)).backlog_by_priority == {0: 2}
     assert next(events).task_id == accepted.task_id
+
+
+def test_following_from_now_gets_a_cursor_before_it_waits():
+    """A request that is repeated after an outage would start at a later `now`."""
+    assert dict(answers.feed("now", 20_000).request.query) == {"after": "now"}

@@ -99,7 +99,8 @@ def events(after: str | None, limit: int | None, wait_ms: int | None) -> Call[Ev
 
 def feed(after: str | None, wait_ms: int) -> Call[Page[Event]]:
     """The event feed as a list whose pages never end."""
-    call = events(after, None, wait_ms)
+    # A wait that is repeated after an outage would skip the events in between, so "now" first becomes a cursor.
+    call = events(after, None, None if after == "now" else wait_ms)
 
     def verify(answer: Answer) -> Page[Event]:
         found = call.verify(answer)

@@ -12,10 +12,12 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
+from django.db.models import Min, Q
+
 from tasks_app import ids
 from tasks_app.databases import crash_points, dialect
 from tasks_app.databases.bookmarks import bookmarks, start_time
-from tasks_app.databases.index_hints import using_index
+from tasks_app.databases.index_hints import PRIMARY, using_index
 from tasks_app.databases.transactions import TRANSACTION_SECONDS_MAX, Tx, database_now_us, reading, run_transaction
 from tasks_app.domain.tasks.rows import require_own
 from tasks_app.domain.tenants.credentials import Principal
@@ -87,7 +89,11 @@ def start_after(principal: Principal, event_id: str) -> int:
     found = Event.objects.filter(event_id=event_id, namespace_id=principal.namespace_id).first()
     if found is None:
         return 0
-    return head if found.position is None else found.position
+    position = head if found.position is None else found.position
+    # A reader that skipped this event may have numbered later ones first.
+    later = using_index(Event.objects.filter(event_id__gt=event_id), PRIMARY)
+    first = later.aggregate(first=Min("position", filter=Q(namespace_id=principal.namespace_id)))["first"]
+    return position if first is None else min(position, int(first) - 1)
 
 
 def start_now(namespace_id: str) -> Place:

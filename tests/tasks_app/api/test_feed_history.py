@@ -10,6 +10,7 @@ from orbit_project.serving.front.long_poll_changes import changed
 from orbit_project.serving.front.long_polls import parse_wait
 from tasks_app import ids
 from tasks_app.api import long_polling
+from tasks_app.api.feed_cursors import feed_cursor
 from tasks_app.databases.columns import EVENT_COLUMNS
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.tasks import event_feed
@@ -93,6 +94,18 @@ def test_a_stored_cursor_misses_nothing_that_another_reader_has_skipped(caller, 
     read_on(caller, "now")
 
     assert sorted(task_ids(read_on(caller, stored)[0])) == sorted([*missed, new])
+
+
+@pytest.mark.parametrize("history_is_read", [False, True])
+def test_the_cursor_of_an_unnumbered_event_misses_no_later_one(caller, tenant, history_is_read):
+    (old,) = write_events(tenant, 1)
+    stored = feed_cursor(tenant.principal, Event.objects.get(task_id=old).event_id)
+    new = submit(tenant)
+    read_on(caller, "now")
+    if history_is_read:
+        read_on(caller)
+
+    assert new in task_ids(read_on(caller, stored)[0])
 
 
 @pytest.mark.parametrize("pending", [3, 7, 30])

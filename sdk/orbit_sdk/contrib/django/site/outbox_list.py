@@ -63,6 +63,11 @@ class OutboxChangeList(ChangeList):
             entries = entries.order_by(*(unindexed.get(str(column), column) for column in entries.query.order_by))
         return entries.filter(self.scope.condition)
 
+    def get_results(self, request: HttpRequest) -> None:
+        super().get_results(request)
+        if not self._term and not self.get_filters_params():
+            self.full_result_count = self.result_count  # Otherwise Django offers a link to this very list.
+
     @cached_property
     def scope(self) -> Scope:
         return self._scope_of(self._request.GET.getlist(STATE))

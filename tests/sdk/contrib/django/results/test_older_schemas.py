@@ -1,5 +1,7 @@
 """A web process reads Orbit's tables before they are migrated to its release, without a node."""
 
+from datetime import timedelta
+
 import pytest
 from django.db import transaction
 
@@ -7,6 +9,7 @@ from orbit_sdk import ChildCounts
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.relay import Relay
+from orbit_sdk.contrib.django.site.outbox_search import exact_matches
 from orbit_sdk.contrib.django.site.task_states import TaskStatus, task_statuses
 from tests.support.sdk.backend import fresh_tasks, settings_of
 from tests.support.sdk.derived_site import PROJECT, derived_site
@@ -41,6 +44,8 @@ def test_every_read_works_on_the_schemas_of_earlier_releases(django_db_setup, dj
             expected = orbit.get_task(done.id)
         site.server.stop()
         entry = OutboxEntry.objects.get(task_id=expected.task_id)
+        # Only Orbit's tables can now lead the admin's search from the task ID to the entry.
+        OutboxEntry.objects.filter(pk=entry.pk).update(next_attempt_at=entry.updated_at + timedelta(days=1))
 
         for release, migration in LAST_MIGRATIONS.items():
             manage(site.database_url, "migrate", "tasks_app", migration)
@@ -56,3 +61,4 @@ def test_every_read_works_on_the_schemas_of_earlier_releases(django_db_setup, dj
                 assert backend.find_results(tag=release, before=done.id) == []
                 assert backend.reader.cancelable_with_tag(release) == {}
             assert list(task_statuses("", [entry])) == [TaskStatus(entry.task_id, "SUCCEEDED", 1)]
+            assert exact_matches(entry.task_id) == [entry]

@@ -54,6 +54,7 @@ def test_the_parts_together_have_every_entry_once(admin_client):
 
     assert keys(newest) + keys(older) + keys(oldest) == KEYS[::-1]
     assert "covers the newest 10 entries" in newest.text and "Older entries" not in oldest.text
+    assert "10 results" not in newest.text
     assert keys(follow(admin_client, oldest, "Newest entries")) == keys(newest)
 
 

@@ -30,6 +30,7 @@ from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
 from tasks_app.domain.upkeep.key_ranks import RankWriter
 from tasks_app.domain.upkeep.retention import Retention
 from tasks_app.domain.upkeep.sequences import catch_up_with_older_servers
+from tasks_app.domain.upkeep.tag_rows import TagRowUpkeep
 from tasks_app.domain.webhooks.deliveries import Deliveries, deliver, due
 from tasks_app.observability import telemetry
 from tasks_app.runtime.overload import UNLOADED, Load
@@ -55,6 +56,7 @@ def loops(load: Load = UNLOADED) -> list[Loop]:
         Loop("observation", 5.0, _observe, load=load),
         Loop("alerts", 5.0, Alerts().step, load=load),
         Loop("statistics", 30.0, StatisticsRefresh().step, load=load),
+        Loop("tags", 30.0, TagRowUpkeep().step, load=load),
         Loop("sessions", 60.0, lambda: sessions.prune() >= sessions.PRUNE_BATCH, load=load),
         Loop("retention", 120.0, Retention().step, load=load, paces_itself=True),
     ]
@@ -98,6 +100,7 @@ def catch_up(seconds: float) -> None:
         "fairness keys": KeyUpkeep().step,
         "observation": _observe,
         "statistics": StatisticsRefresh().step,
+        "tags": TagRowUpkeep().step,
         "sessions": lambda: sessions.prune() >= sessions.PRUNE_BATCH,
         "retention": Retention(lease_seconds=seconds).step,
     }

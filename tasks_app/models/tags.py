@@ -2,7 +2,7 @@
 
 from django.db import models
 
-from tasks_app.fields import ExactTextField, IdField
+from tasks_app.fields import AsciiField, ExactTextField, IdField
 from tasks_app.models.constraints import not_empty
 
 
@@ -13,11 +13,21 @@ class TaskTag(models.Model):
     namespace_id = IdField(db_comment="the task's namespace")
     tag = ExactTextField(max_length=128, db_comment="printable, compared byte for byte")
     task_id = IdField(db_comment="the task that has the tag")
+    handler_ref = models.BigIntegerField(db_default=0, db_comment="the task's handler; 0: not recorded yet")
+    final_state = AsciiField(
+        max_length=9, db_default="", db_comment="the state in which the task ended; empty: not recorded yet"
+    )
 
     class Meta:
         db_table = "orbit_task_tag"
         default_permissions = ()
-        indexes = [models.Index(fields=["namespace_id", "tag", "task_id"], name="task_with_tag")]
+        indexes = [
+            models.Index(fields=["namespace_id", "tag", "task_id"], name="task_with_tag"),
+            models.Index(fields=["final_state", "namespace_id", "tag", "task_id"], name="tag_by_state"),
+            models.Index(
+                fields=["handler_ref", "final_state", "namespace_id", "tag", "task_id"], name="tag_by_handler"
+            ),
+        ]
         constraints = [not_empty("task_tag_not_empty", "tag")]
 
     def __str__(self) -> str:

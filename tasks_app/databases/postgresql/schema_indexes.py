@@ -6,6 +6,8 @@ good. These definitions take the bad choices away: a query can use a partial ind
 
 from typing import Final
 
+from tasks_app.shared import tag_index
+
 # Conditions that hold for every row, and that only `hint` adds to a query.
 _ON_REQUEST: Final = {
     "task_to_claim": "dispatch_at IS NOT NULL",
@@ -13,6 +15,7 @@ _ON_REQUEST: Final = {
     "task_in_state": "abs(lane) <> -1",  # The column is in the index, so counts read no rows.
     "task_in_namespace": "yields <> -1",
     "key_backlog_in_order": "turn_at <> -1",
+    **tag_index.CONDITIONS,
 }
 
 # No condition may test the state alone, or updates by id would read that whole index.

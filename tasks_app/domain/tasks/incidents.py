@@ -105,7 +105,7 @@ def open_incidents(namespace_ids: Iterable[str]) -> list[Incident]:
 def unknown_tasks(namespace_id: str, *, after: str | None = "", tag: str | None = None) -> Iterator[UnknownTask]:
     """Yields the tasks whose IDs come after a given one, in order."""
     unknown = Task.objects.filter(namespace_id=namespace_id, attention="UNKNOWN").order_by("task_id")
-    unknown = unknown.filter(with_tag(namespace_id, tag))
+    unknown = unknown.filter(with_tag(namespace_id, tag, ()))
     last_attempt = FilteredRelation("starts", condition=Q(starts__number=F("attempts")))
     columns = ["task_id", "revision", "queue_id", "handler__handler", "error_code", "steps", "updated_at"]
     columns += ["last__state", "last__session_id", "last__worker_name", "last__finished_at"]

@@ -12,9 +12,10 @@ from tasks_app import ids
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx, reading
+from tasks_app.domain.tasks import tags
 from tasks_app.domain.tasks.references import newest_task_query
 from tasks_app.domain.tasks.sequences import sequence_id
-from tasks_app.domain.tasks.tags import TAG_INDEX, has_tag
+from tasks_app.domain.tasks.tags import has_tag
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import NotFound
@@ -24,6 +25,7 @@ from tasks_app.models import Handler, ResourceKey
 from tasks_app.rules.restores import token_after_ending
 from tasks_app.rules.retries import RetryPolicy, mode_of
 from tasks_app.shared.messages import NO_SUCH_TASK
+from tasks_app.shared.tag_index import ids_query
 from tasks_app.shared.tags import decode_tags
 from tasks_app.states import TaskState
 
@@ -170,7 +172,7 @@ def page(
             found, last = _children(tx, principal.namespace_id, wanted, plan, limit=limit, before=before)
         else:
             is_scoped = principal.queue_scope is not None
-            plan = _through_tag(plan, principal.namespace_id, wanted.tag)
+            plan = _through_tag(tx, plan, principal.namespace_id, wanted)
             found, last = _search(tx, plan, _NEWEST_FIRST, start=before, count=limit + 1, is_scoped=is_scoped)
             if len(found) > limit:
                 found, last = found[:limit], found[limit - 1]
@@ -207,7 +209,7 @@ def matching_ids(
         if wanted.parent_task_id is not None:
             return _children(tx, principal.namespace_id, wanted, plan, limit=limit, before=after)
         is_scoped = principal.queue_scope is not None
-        plan = _through_tag(plan, principal.namespace_id, wanted.tag)
+        plan = _through_tag(tx, plan, principal.namespace_id, wanted)
         found, last = _search(tx, plan, _OLDEST_FIRST, start=after, count=limit + 1, is_scoped=is_scoped)
     return (found[:limit], found[limit - 1]) if len(found) > limit else (found, last)
 
@@ -234,20 +236,21 @@ class _Plan:
     rest: list[Query] = field(default_factory=list)  # all others
     indexed: list[Query] = field(default_factory=list)  # those of `rest` that `index` serves, in another order
     index: str = "task_in_state"
+    handler_refs: Sequence[int] = ()
+    id_range: list[tuple[str, str]] = field(default_factory=list)  # the comparisons of `scan` with a task ID
+    tag_seeks: Sequence[Query] = ()  # If set, their rows `g` are scanned instead of `scan_index`.
 
 
-def _through_tag(plan: _Plan, namespace_id: str, tag: str | None) -> _Plan:
-    """Returns a plan that scans the tag's rows `g`, and looks up each task. A join could scan the tasks instead."""
-    if tag is None:
+def _through_tag(tx: Tx, plan: _Plan, namespace_id: str, wanted: TaskFilter) -> _Plan:
+    """Returns a plan that scans the tag's rows `g`, and looks up each task."""
+    if wanted.tag is None:
         return plan
-    where, params = _where(plan.scan + plan.rest)
-    matches = f"(SELECT CASE WHEN {where} THEN 1 END FROM orbit_task t WHERE t.task_id = g.task_id) = 1"
-    return _Plan([("g.namespace_id = %s AND g.tag = %s", [namespace_id, tag])], TAG_INDEX, rest=[(matches, params)])
-
-
-def _source_of(index: str) -> tuple[str, str]:
-    """Returns the table of an index, and its column of task IDs."""
-    return ("orbit_task_tag g", "g.task_id") if index == TAG_INDEX else ("orbit_task t", "t.task_id")
+    states = [TaskState.FAILED] if wanted.dead else wanted.states
+    return _Plan(
+        scan=[(f"g.task_id {comparison} %s", [bound]) for comparison, bound in plan.id_range],
+        rest=[tags.index_of(tx).task_matches(_where(plan.scan + plan.rest))],
+        tag_seeks=tags.seeks(namespace_id, wanted.tag, states, plan.handler_refs),
+    )
 
 
 def children_sql(tx: Tx) -> str:
@@ -307,7 +310,8 @@ def _search(
     a filter that matches nothing never reads millions of rows in one statement. The longer that scan gets, the more
     rows count as few, so that a search for a long backlog does not read the whole history.
     """
-    _, id_column = _source_of(plan.scan_index)
+    id_column = "g.task_id" if plan.tag_seeks else "t.task_id"
+    source = plan.tag_seeks or plan.scan_index
     beyond = f"{id_column} {order.beyond} %s"
     scan = plan.scan if start is None else [*plan.scan, (beyond, [start])]
     found: list[str] = []
@@ -318,12 +322,12 @@ def _search(
             if _has_at_most(tx, plan, few):
                 return found + _ids(tx, plan.index, scan + plan.rest, order, count - len(found)), None
             few *= 2
-        boundary = _ids(tx, plan.scan_index, scan, order, 1, offset=LIST_SCAN_ROWS - 1) if plan.rest else []
+        boundary = _ids(tx, source, scan, order, 1, offset=LIST_SCAN_ROWS - 1) if plan.rest else []
         if boundary and is_scoped:
             # The boundary may become a cursor, which the caller can decode, and it may be a task outside the scope.
             boundary = [boundary[0][:_ID_TIME_DIGITS].ljust(len(boundary[0]), order.last_digit)]
         chunk = [*scan, (f"{id_column} {order.within} %s", boundary)] if boundary else scan
-        found += _ids(tx, plan.scan_index, chunk + plan.rest, order, count - len(found))
+        found += _ids(tx, source, chunk + plan.rest, order, count - len(found))
         if not boundary or len(found) == count:
             return found, None
         if time.monotonic() >= ends_at:
@@ -339,12 +343,19 @@ def _has_at_most(tx: Tx, plan: _Plan, rows_max: int) -> bool:
     return bool(tx.rows(f"SELECT COUNT(*) FROM ({rows}) few", params)[0][0] <= rows_max)
 
 
-def _ids(tx: Tx, index: str, conditions: list[Query], order: _Order, count: int, *, offset: int = 0) -> list[str]:
-    """Returns ids in order. Without the index hint, the optimizers scan a whole namespace for a short range."""
-    where, params = _where(conditions)
-    table, id_column = _source_of(index)
-    sql = f"SELECT {id_column} FROM {table}{tx.dialect.force_index(index)} WHERE {where}"
-    rows = tx.rows(f"{sql} ORDER BY {id_column} {order.keyword} LIMIT {count} OFFSET {offset}", params)
+def _ids(
+    tx: Tx, source: str | Sequence[Query], conditions: list[Query], order: _Order, count: int, *, offset: int = 0
+) -> list[str]:
+    """Returns ids in order, from an index of the tasks or from a tag's seeks.
+
+    Without the index hint, the optimizers scan a whole namespace for a short range.
+    """
+    if isinstance(source, str):
+        where, params = _where(conditions)
+        sql = f"SELECT t.task_id FROM orbit_task t{tx.dialect.force_index(source)} WHERE {where}"
+        rows = tx.rows(f"{sql} ORDER BY t.task_id {order.keyword} LIMIT {count} OFFSET {offset}", params)
+    else:
+        rows = tx.rows(*ids_query(source, conditions, order.keyword, count, offset=offset))
     return [task_id for (task_id,) in rows]
 
 
@@ -379,7 +390,8 @@ def _plan(principal: Principal, wanted: TaskFilter) -> _Plan | None:
         handlers = Handler.objects.filter(namespace_id=namespace_id, handler=wanted.handler)
         if not handlers:
             return None
-        plan.rest.append(_in_condition("t.handler_ref", [handler.pk for handler in handlers]))
+        plan.handler_refs = [handler.pk for handler in handlers]
+        plan.rest.append(_in_condition("t.handler_ref", plan.handler_refs))
     if wanted.fairness_key is not None:
         # The key follows the queue and the state in its index. With both listed, every combination is one seek.
         states = [state.value for state in wanted.states or TaskState]
@@ -398,12 +410,13 @@ def _plan(principal: Principal, wanted: TaskFilter) -> _Plan | None:
         plan.rest += plan.indexed
     # Ids begin with the acceptance time. The id range narrows the scan, and the column gives the exact bound.
     if wanted.created_from is not None:
-        plan.scan.append(("t.task_id >= %s", [ids.id_floor(max(0, wanted.created_from))]))
+        plan.id_range.append((">=", ids.id_floor(max(0, wanted.created_from))))
         plan.rest.append(("t.created_at >= %s", [wanted.created_from]))
     if wanted.created_to is not None:
         slack = wanted.created_to + 2 * US_PER_SECOND  # ids of one burst may run ahead of the clock by a second
-        plan.scan.append(("t.task_id < %s", [ids.id_floor(max(0, slack))]))
+        plan.id_range.append(("<", ids.id_floor(max(0, slack))))
         plan.rest.append(("t.created_at < %s", [wanted.created_to]))
+    plan.scan += [(f"t.task_id {comparison} %s", [bound]) for comparison, bound in plan.id_range]
     return plan
 
 

@@ -424,7 +424,7 @@ def _select(principal: Principal, criteria: ReplayCriteria) -> list[str]:
     if criteria.handler is not None:
         handlers = Handler.objects.filter(namespace_id=principal.namespace_id, handler=criteria.handler)
         wanted = wanted.filter(handler__in=list(handlers))
-    wanted = wanted.filter(with_tag(principal.namespace_id, criteria.tag))
+    wanted = wanted.filter(with_tag(principal.namespace_id, criteria.tag, criteria.states))
     return list(wanted.order_by("task_id").values_list("task_id", flat=True)[: criteria.limit])
 
 

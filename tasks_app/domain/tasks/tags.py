@@ -1,22 +1,46 @@
-"""Narrows a query of tasks to those with a tag."""
+"""Finds the tasks with a tag, and records their endings in its index (docs/internals/decisions/tags.md)."""
 
-from typing import Final
+from collections.abc import Collection, Mapping, Sequence
 
+from django.db import connection
 from django.db.models import Q
 
 from tasks_app.databases.dialect import Query
+from tasks_app.databases.transactions import Tx, reading
 from tasks_app.models import TaskTag
+from tasks_app.shared.tag_index import NOT_ENDED, TagIndex, Wanted, ids_query
 
-TAG_INDEX: Final = "task_with_tag"
+
+def index_of(tx: Tx) -> TagIndex:
+    return TagIndex(tx.rows, connection.vendor)
 
 
-def with_tag(namespace_id: str, tag: str | None) -> Q:
-    """Returns the condition for a queryset of tasks. None matches every task."""
+def seeks(namespace_id: str, tag: str, states: Collection[str], handler_refs: Collection[int]) -> list[Query]:
+    """Returns ranges of rows `g` that include every match. An empty collection matches everything."""
+    with reading() as tx:
+        return index_of(tx).seeks(Wanted(("%s", [namespace_id]), tag, states, handler_refs))
+
+
+def task_ids(ranges: Sequence[Query], conditions: Sequence[Query], direction: str, limit: int) -> list[str]:
+    """Returns the first task IDs in the result of `seeks` whose rows `g` meet the conditions."""
+    with reading() as tx:
+        return [task_id for (task_id,) in tx.rows(*ids_query(ranges, conditions, direction, limit))]
+
+
+def with_tag(namespace_id: str, tag: str | None, final_states: Collection[str]) -> Q:
+    """Returns the condition for a queryset of tasks that are unfinished or in these states. None matches every task."""
     if tag is None:
         return Q()
-    return Q(task_id__in=TaskTag.objects.filter(namespace_id=namespace_id, tag=tag).values("task_id"))
+    rows = TaskTag.objects.filter(namespace_id=namespace_id, tag=tag, final_state__in=[NOT_ENDED, *final_states])
+    return Q(task_id__in=rows.values("task_id"))
 
 
 def has_tag(tag: str) -> Query:
     """Returns the condition for a task `t` that another index has found."""
     return "(SELECT 1 FROM orbit_task_tag g WHERE g.task_id = t.task_id AND g.tag = %s) = 1", [tag]
+
+
+def update_statement(tx: Tx, columns_by_task: Mapping[str, Mapping[str, object]]) -> Query:
+    """Returns the statement that sets the same columns in the rows of these tasks. They must be locked."""
+    ordered = sorted(columns_by_task)
+    return tx.dialect.update_by_id("orbit_task_tag", "task_id", ordered, [columns_by_task[one] for one in ordered])

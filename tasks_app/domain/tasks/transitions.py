@@ -31,7 +31,7 @@ from tasks_app.domain.fairness.changes import Group, KeyChanges
 from tasks_app.domain.limits import count_parts, resource_keys
 from tasks_app.domain.limits.holds import Holds
 from tasks_app.domain.limits.quotas import counter_statements
-from tasks_app.domain.tasks import failure_watches, inquiry_rows, sequences
+from tasks_app.domain.tasks import failure_watches, inquiry_rows, sequences, tags
 from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.observability import tallies, telemetry
 from tasks_app.rules.attempt_items import UNDECLARED, Declaration, Starter
@@ -86,6 +86,7 @@ class Ledger:
         self._hints: list[Hint] = []
         self._ended: list[TaskState] = []
         self._failed: list[str] = []
+        self._tag_rows: dict[str, dict[str, Any]] = {}  # the new columns, by task
         self._counted: list[tuple[EventType, str, int, int | None]] = []
 
     def move(
@@ -128,6 +129,8 @@ class Ledger:
         if to in FINAL_STATES:
             columns["finished_at"] = self.tx.now_us
             self.sequences.note_end(task, leaves=to is not TaskState.FAILED or bool(task.sequence_continues))
+            if task.tags is not None:
+                self._tag_rows[task.task_id] = {"final_state": to.value, "handler_ref": task.handler_ref}
             if task.parent_task_id is not None:
                 self.hint(Hint(HintKind.CHILD_ENDED, namespace_id=task.namespace_id, task_id=task.parent_task_id))
         if to in FINAL_STATES or to is TaskState.UNKNOWN:
@@ -279,7 +282,7 @@ class Ledger:
                 self.note(task, changes={"available_at": available_at})
 
     def _history_writes(self) -> list[Query]:
-        """Returns the statements that write the attempts, the events and the watched failures."""
+        """Returns the statements that write the attempts, the events, the watched failures and the tags' rows."""
         writes: list[Query] = []
         if self._begun:
             columns = (*ATTEMPT_COLUMNS, *Declaration._fields)
@@ -289,6 +292,8 @@ class Ledger:
             writes.append(insert_statement("orbit_event", EVENT_COLUMNS, self._events))
         if self._failed:
             writes.append(failure_watches.record_statement(self.tx, self._failed))
+        if self._tag_rows:
+            writes.append(tags.update_statement(self.tx, self._tag_rows))
         attempt_ids = [*self._begun, *(attempt_id for rows in self._attempts.values() for attempt_id in rows)]
         writes_a_row_twice = len(set(attempt_ids)) < len(attempt_ids)
         return writes if writes_a_row_twice else self.tx.dialect.combine_writes(writes)

@@ -7,7 +7,9 @@ import pytest
 
 from tasks_app.domain.tasks import reads
 from tasks_app.domain.tasks.submission import submission
+from tasks_app.domain.upkeep import tag_rows
 from tasks_app.models import StandingCancel, Task, TaskTag
+from tasks_app.shared import tag_index
 from tasks_app.states import TaskState
 from tests.support.domain.query_costs import assert_not_more, statements, work_of
 from tests.support.domain.retention import in_days as in_days
@@ -136,3 +138,61 @@ def test_a_search_reads_only_the_tasks_of_its_tag(tenant):
         "INSERT INTO orbit_task_tag (namespace_id, tag, task_id) SELECT namespace_id, 'b', task_id FROM orbit_task"
     )
     assert_not_more(work_of(search), alone)
+
+
+def work_of_list(tenant, expected, **filters):
+    """The first run on PostgreSQL also steps over the index entries of rows that were updated."""
+
+    def search():
+        tasks, _ = reads.page(tenant.principal, reads.TaskFilter(tag="a", **filters), limit=20, before=None)
+        assert [task.task_id for task in tasks] == expected
+
+    return min(work_of(search) for _ in range(2))
+
+
+def test_finished_tasks_of_a_tag_add_no_work_for_other_states_and_handlers(tenant, caller):
+    job = f.in_state(tenant, TaskState.SCHEDULED, tags=("a",), handler="job")
+    searches = [([job], {"handler": "job"}), ([job], {"states": [TaskState.SCHEDULED]}), ([], {"dead": True})]
+    f.submit_many(tenant, 100)
+    alone = [work_of_list(tenant, expected, **filters) for expected, filters in searches]
+
+    f.submit_many(tenant, 100, tags=("a",))
+    assert_not_more(work_of_list(tenant, [job], handler="job"), alone[0])
+    body = {"tag": "a", "states": ["READY"]}
+    while cursor := caller.post("/v1/tasks:cancel", body).expect(200).data.get("next_cursor"):
+        body["cursor"] = cursor
+
+    for (expected, filters), work in zip(searches, alone, strict=True):
+        assert_not_more(work_of_list(tenant, expected, **filters), work)
+
+
+def test_ready_tasks_of_a_tag_add_no_work_for_its_running_ones(tenant, monkeypatch):
+    monkeypatch.setattr(tag_index, "FEW_TAGGED_MAX", 2)
+    running = f.running(tenant, tags=("a",)).task.task_id
+    f.in_state(tenant, TaskState.RUNNING)
+    f.submit_many(tenant, 3, tags=("a",))
+    few = work_of_list(tenant, [running], states=[TaskState.RUNNING])
+
+    f.submit_many(tenant, 100, tags=("a",))
+
+    assert_not_more(work_of_list(tenant, [running], states=[TaskState.RUNNING]), few)
+
+
+def test_rows_of_an_older_server_are_found_and_then_completed(tenant, caller, monkeypatch):
+    monkeypatch.setattr(tag_rows, "BATCH_ROWS", 2)
+    states = (TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELED, TaskState.READY)
+    for state in states:
+        f.in_state(tenant, state, tags=("a", "b"))
+    tasks = dict(Task.objects.values_list("state", "pk"))
+    f.submit(f.make_tenant(), tags=("a",))
+    complete = set(TaskTag.objects.values_list())
+    TaskTag.objects.update(final_state="")
+    TaskTag.objects.exclude(task_id=tasks[TaskState.FAILED]).update(handler_ref=0)  # A new server accepted that one.
+
+    for state, task_id in tasks.items():
+        assert found(caller, f"tag=a&state={state}") == found(caller, f"tag=b&state={state}&handler=h") == [task_id]
+    upkeep = tag_rows.TagRowUpkeep()
+    while upkeep.step():
+        pass
+
+    assert set(TaskTag.objects.values_list()) == complete

@@ -146,8 +146,13 @@ def _related_inserts(principal: Principal, rows: Sequence[_Rows], tasks: Sequenc
     children = [(task.task_id, task.parent_task_id) for task in tasks if task.parent_task_id is not None]
     if children:
         statements.append(insert_statement("orbit_child", ("child_id", "parent_id"), children))
-    if tags := [(principal.namespace_id, tag, task.task_id) for task in tasks for tag in task.tags]:
-        statements.append(insert_statement("orbit_task_tag", ("namespace_id", "tag", "task_id"), tags))
+    tags = [
+        (principal.namespace_id, tag, task.task_id, row.task["handler_ref"])
+        for task, row in zip(tasks, rows, strict=True)
+        for tag in task.tags
+    ]
+    if tags:
+        statements.append(insert_statement("orbit_task_tag", ("namespace_id", "tag", "task_id", "handler_ref"), tags))
     if erasures := [(task.task_id, task.created_at + US_PER_SECOND) for task in tasks if task.is_sensitive]:
         statements.append(insert_statement("orbit_erasure", ("task_id", "due_at"), erasures))
     return statements

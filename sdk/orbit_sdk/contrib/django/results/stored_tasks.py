@@ -4,9 +4,11 @@ The documents must equal those of the server's `api/documents.py`. The schema ma
 """
 
 from collections import defaultdict
-from collections.abc import Sized
+from collections.abc import Iterable, Sequence, Sized
 from datetime import UTC, datetime, timedelta
 from typing import Any
+
+from django.db import DatabaseError
 
 from orbit_sdk.contrib.django.results.orbit_tables import OrbitTables, Row
 from orbit_sdk.encoding.instants import format_instant
@@ -16,10 +18,13 @@ from orbit_sdk.encoding.wire import without_none
 from orbit_sdk.models.children import ChildCounts
 from orbit_sdk.models.tasks import Attempt, Task
 from orbit_sdk.shared.child_counts import count_children
+from orbit_sdk.shared.tag_index import Query, TagIndex, Wanted, ids_query
 from orbit_sdk.states import Policy, RetryMode
 from orbit_sdk.tasks.tag_search import CANCELABLE, FoundTask, TagSearch
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_ID_LEAD_MS = 2000  # more than the time in a task's ID can be ahead of its `created_at`
+_MYSQL_NO_SUCH_INDEX = 1176
 _JSON_COLUMNS = ("payload", "result", "error", "tags")
 # A subquery and not a join, so that stale statistics cannot make the planner scan all tasks of the namespace.
 _IN_NAMESPACE = """(
@@ -55,15 +60,12 @@ _ATTEMPTS = """
         task_id, progress_percent, progress_message, late_report, late_report_at
     FROM {orbit}orbit_attempt
 """
-_WITH_TAG = """
-    SELECT t.task_id, t.parent_task_id, t.reference FROM {orbit}orbit_task_tag g
-    JOIN {orbit}orbit_task t ON t.task_id = g.task_id
-    WHERE g.tag = %s AND g.namespace_id = (
-        SELECT own.namespace_id FROM {orbit}orbit_namespace own
-        JOIN {orbit}orbit_application a ON a.application_id = own.application_id WHERE a.name = %s AND own.name = %s
-    )
-"""
-_HANDLER = "(SELECT h.handler FROM {orbit}orbit_handler h WHERE h.handler_ref = t.handler_ref)"
+_NAMESPACE_ID = """(
+    SELECT own.namespace_id FROM {orbit}orbit_namespace own
+    JOIN {orbit}orbit_application a ON a.application_id = own.application_id WHERE a.name = %s AND own.name = %s
+)"""
+_HANDLER_REFS = f"SELECT handler_ref FROM {{orbit}}orbit_handler WHERE namespace_id = {_NAMESPACE_ID}"
+_PARENT_ID = "(SELECT t.parent_task_id FROM {orbit}orbit_task t WHERE t.task_id = found.task_id)"
 
 
 class StoredTasks:
@@ -90,45 +92,63 @@ class StoredTasks:
         return _attempts(self._tables.rows(f"{_ATTEMPTS} WHERE task_id = %s ORDER BY number", task["task_id"]))
 
     def with_tag(self, search: TagSearch) -> list[FoundTask] | None:
-        matching = self._matching(search, f"ORDER BY g.task_id DESC LIMIT {search.limit:d}")
-        references = {row["task_id"]: row["reference"] for row in matching}
-        if not references:
+        query = self._matching_ids(search, "DESC", search.limit)
+        task_ids = [] if query is None else [task_id for (task_id,) in self._select(*query)]
+        if not task_ids:
             return None
-        listed = f"task_id IN ({_marks(references)})"
-        rows = self._tables.rows(f"{_TASK} WHERE t.{listed} ORDER BY t.task_id DESC", *references)
+        listed = f"task_id IN ({_marks(task_ids)})"
+        rows = self._tables.rows(f"{_TASK} WHERE t.{listed} ORDER BY t.task_id DESC", *task_ids)
         attempts = defaultdict(list)
-        for attempt in self._tables.rows(f"{_ATTEMPTS} WHERE {listed} ORDER BY number", *references):
+        for attempt in self._tables.rows(f"{_ATTEMPTS} WHERE {listed} ORDER BY number", *task_ids):
             attempts[attempt["task_id"]].append(attempt)
-        return [_found_task(row, attempts[row["task_id"]], references[row["task_id"]]) for row in rows]
+        return [_found_task(row, attempts[row["task_id"]], row["reference"]) for row in rows]
 
     def cancelable_with_tag(self, tag: str) -> dict[str, str | None] | None:
-        rows = self._matching(TagSearch(tag, limit=0, states=CANCELABLE), "ORDER BY g.task_id")
-        return {row["task_id"]: row["parent_task_id"] for row in rows} or None
+        query = self._matching_ids(TagSearch(tag, limit=0, states=CANCELABLE), "ASC", None)
+        if query is None:
+            return None
+        sql, values = query
+        rows = self._tables.rows(f"SELECT found.task_id, {_PARENT_ID} AS parent_id FROM ({sql}) found", *values)
+        return {row["task_id"]: row["parent_id"] for row in rows} or None
 
-    def _matching(self, search: TagSearch, ending: str) -> list[Row]:
+    def _matching_ids(self, search: TagSearch, direction: str, limit: int | None) -> Query | None:
+        """Return the query for the IDs of the matching tasks, or None if there can be none."""
         if "tags" not in self._tables.columns("orbit_task"):  # The schema is older, so no task has a tag.
+            return None
+        handler_refs = self._handler_refs(search.handlers)
+        if search.handlers and not handler_refs:
+            return None
+        index = TagIndex(self._select, self._tables.connection.vendor, "{orbit}")
+        states = [str(state) for state in search.states]
+        wanted = Wanted((_NAMESPACE_ID, self._names), search.tag, states, handler_refs)
+        has_new_indexes = self._has_tag_indexes()
+        seeks = index.seeks(wanted) if has_new_indexes else [index.whole_tag(wanted)]
+        return ids_query(seeks, _conditions(index, wanted, search.before), direction, limit)
+
+    def _has_tag_indexes(self) -> bool:
+        """Whether the seeks can run. MariaDB refuses the hint for an index that a migration is still building."""
+        hint = " FORCE INDEX (tag_by_handler)" if self._tables.connection.vendor == "mysql" else ""
+        try:
+            return "final_state" in self._tables.columns(f"orbit_task_tag{hint}")
+        except DatabaseError as error:
+            if error.args[:1] != (_MYSQL_NO_SUCH_INDEX,):
+                raise
+            return False
+
+    def _handler_refs(self, handlers: Sequence[str]) -> list[int]:
+        if not handlers:
             return []
-        sql, values = _WITH_TAG, [search.tag, *self._names]
-        for column, wanted in ((_HANDLER, search.handlers), ("t.state", search.states)):
-            if wanted:
-                sql += f" AND {column} IN ({_marks(wanted)})"
-                values += map(str, wanted)
-        if isinstance(search.before, Task):
-            sql += " AND g.task_id < %s"
-            values.append(search.before.task_id)
-        elif search.before is not None:
-            sql += f" AND t.created_at < {(search.before - _EPOCH) // timedelta(microseconds=1):d}"
-        return self._tables.rows(f"{sql} {ending}", *values)
+        rows = self._select(f"{_HANDLER_REFS} AND handler IN ({_marks(handlers)})", [*self._names, *handlers])
+        return [handler_ref for (handler_ref,) in rows]
+
+    def _select(self, sql: str, values: Sequence[Any]) -> list[Iterable[Any]]:
+        return [row.values() for row in self._tables.rows(sql, *values)]
 
     def child_counts(self, task_id: str) -> ChildCounts | None:
         task = self._find(_TASK_ID, task_id)
         if task is None:
             return None
-        counts = count_children(
-            lambda sql, values: (row.values() for row in self._tables.rows(sql, *values)),
-            task["task_id"],
-            table_prefix="{orbit}",
-        )
+        counts = count_children(self._select, task["task_id"], table_prefix="{orbit}")
         return ChildCounts(**counts)
 
     def states(self, task_ids: list[str]) -> list[Row]:
@@ -151,6 +171,24 @@ class StoredTasks:
 
     def _rows_with(self, select: str, column: str, value: str) -> list[Row]:
         return self._tables.rows(f"{select} WHERE t.{column} = %s AND {_IN_NAMESPACE}", value, *self._names)
+
+
+def _conditions(index: TagIndex, wanted: Wanted, before: Task | datetime | None) -> list[Query]:
+    """Return the conditions of a search on the tag's rows `g`."""
+    conditions: list[Query] = []
+    of_task = ["1 = 1"]
+    for column, values in (("t.handler_ref", wanted.handler_refs), ("t.state", wanted.states)):
+        if values:
+            of_task.append(f"{column} IN ({_marks(values)})")
+    if isinstance(before, Task):
+        conditions.append(("g.task_id < %s", [before.task_id]))
+    elif before is not None:
+        before_us = (before - _EPOCH) // timedelta(microseconds=1)
+        conditions.append(
+            ("g.task_id < %s", [f"{before_us // 1000 + _ID_LEAD_MS:012x}"])
+        )  # An ID begins with its time.
+        of_task.append(f"t.created_at < {before_us:d}")
+    return [*conditions, index.task_matches((" AND ".join(of_task), [*wanted.handler_refs, *wanted.states]))]
 
 
 def _marks(values: Sized) -> str:

@@ -28,6 +28,7 @@ from orbit_sdk.contrib.django.server.models import NodeAddress, NodeDatabase
 from orbit_sdk.contrib.django.site.task_states import TaskStatus, task_statuses
 from orbit_sdk.models.debounce import Debounce
 from orbit_sdk.models.tasks import Task
+from orbit_sdk.shared.tag_index import FEW_TAGGED_MAX
 from tests.support import engine
 from tests.support.deadlines import expire_leases
 from tests.support.sdk.backend import fresh_tasks, settings_of
@@ -148,6 +149,19 @@ def test_results_are_found_and_canceled_by_tag(tasks, start, orbit):
         later = tagged.enqueue(9, 10)
     Relay(orbit).run_once()
     assert (find(status="READY"), find(status="FAILED")) == ([later.id], newest[:3])
+
+
+def test_a_running_task_is_found_by_tag_among_many_ready_ones(tasks, start, orbit):
+    tag, backend = secrets.token_hex(4), tasks.add.get_backend()
+    job = tasks.send.using(tags=tag).enqueue("ada")
+    start(job.id)
+    tasks.add.using(tags=tag).enqueue_many([((1, 2), {})] * (FEW_TAGGED_MAX + 1))
+    while OutboxEntry.objects.filter(state="PENDING").exists():
+        Relay(orbit).run_once()
+
+    for filters in ({"status": "RUNNING"}, {"task": tasks.send}):
+        assert [result.id for result in backend.find_results(tag=tag, **filters)] == [job.id]
+    assert len(backend.reader.cancelable_with_tag(tag)) == FEW_TAGGED_MAX + 2
 
 
 @without_node

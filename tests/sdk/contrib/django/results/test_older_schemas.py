@@ -42,6 +42,8 @@ def test_every_read_works_on_the_schemas_of_earlier_releases(django_db_setup, dj
             succeed(site, orbit, done.id, 3)
             succeed(site, orbit, handle.id, "Hello")
             expected = orbit.get_task(done.id)
+            tagged = tasks.add.using(tags="stored").enqueue(6, 7)
+            Relay(orbit).run_once()
         site.server.stop()
         entry = OutboxEntry.objects.get(task_id=expected.task_id)
         # Only Orbit's tables can now lead the admin's search from the task ID to the entry.
@@ -60,5 +62,9 @@ def test_every_read_works_on_the_schemas_of_earlier_releases(django_db_setup, dj
                 assert [found.id for found in backend.find_results(tag=release)] == [unsent.id]
                 assert backend.find_results(tag=release, before=done.id) == []
                 assert backend.reader.cancelable_with_tag(release) == {}
+                with_tag = [tagged.id] if release == "1.9.0" else []
+                found = backend.find_results(tag="stored", task=tasks.add, status="READY")
+                assert [result.id for result in found] == with_tag
+                assert len(backend.reader.cancelable_with_tag("stored")) == len(with_tag)
             assert list(task_statuses("", [entry])) == [TaskStatus(entry.task_id, "SUCCEEDED", 1)]
             assert exact_matches(entry.task_id) == [entry]

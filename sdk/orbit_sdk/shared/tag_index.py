@@ -1,0 +1,126 @@
+"""Builds the queries of `orbit_task_tag`, for the server and for a project that reads Orbit's tables.
+
+A search is a union of seeks. Each reads one range of an index in the order of task IDs, and stops after a page.
+See docs/internals/decisions/tags.md.
+"""
+
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+Query = tuple[str, Sequence[Any]]
+Select = Callable[[str, Sequence[Any]], Iterable[Iterable[Any]]]
+
+# The defaults of the two columns. A server before 1.10.0 never changes them, so such a row may match any search.
+NOT_ENDED = ""
+UNKNOWN_HANDLER = 0
+FINAL_STATES = ("SUCCEEDED", "FAILED", "CANCELED", "EXPIRED")
+UNFINISHED_STATES = ("SCHEDULED", "READY", "RESERVED", "RUNNING", "UNKNOWN")
+
+HANDLERS_MAX = 50  # Each handler takes up to five seeks, and SQLite allows 500 in a union.
+FEW_TAGGED_MAX = 200
+FEW_IN_STATE_MAX = 5000
+
+# On PostgreSQL, each index has a condition that holds for every row. A query must imply it to use the index.
+CONDITIONS = {
+    "tag_by_state": "length(final_state) <> -1",
+    "tag_by_handler": "abs(handler_ref) <> -1",
+}
+_HINTED = {**CONDITIONS, "task_to_claim": "dispatch_at IS NOT NULL"}
+# The planner drops `condition OR this` for the index that has the condition, so only other plans seem to pay for it.
+_SEEMS_EXPENSIVE = "(SELECT COUNT(*) FROM generate_series(length(g.task_id), 0)) >= 0"
+
+
+class Wanted(NamedTuple):
+    """The tasks with a tag in one namespace. An empty collection matches everything."""
+
+    namespace: Query  # an expression for its ID
+    tag: str
+    states: Collection[str] = ()
+    handler_refs: Collection[int] = ()
+
+
+@dataclass(frozen=True)
+class TagIndex:
+    """The table in one database. `select` runs a query with its parameters."""
+
+    select: Select
+    vendor: str
+    table_prefix: str = ""
+
+    def seeks(self, wanted: Wanted) -> list[Query]:
+        """Return the FROM and WHERE clauses of rows `g` that include every match. The caller must test their tasks."""
+        final_states = [state for state in FINAL_STATES if not wanted.states or state in wanted.states]
+        task_ids = None if final_states else self._few_in_unfinished_states(wanted)
+        if task_ids is None:
+            return [seek for state in (NOT_ENDED, *final_states) for seek in self._in_final_state(wanted, state)]
+        listed = f"g.task_id IN ({_marks(task_ids)})" if task_ids else "1 = 0"
+        return [(f"{self._table('orbit_task_tag', 'PRIMARY')} g.tag = %s AND {listed}", [wanted.tag, *task_ids])]
+
+    def whole_tag(self, wanted: Wanted) -> Query:
+        """Return one seek of all the tag's rows. It also works on the schema of 1.9.0."""
+        return self._seek(wanted, "task_with_tag")
+
+    def task_matches(self, condition: Query) -> Query:
+        """Turn a condition on the task `t` into one on its row `g`. With a join, the planner could scan the tasks."""
+        sql, values = condition
+        task = f"{self.table_prefix}orbit_task t WHERE t.task_id = g.task_id"
+        return f"(SELECT CASE WHEN {sql} THEN 1 END FROM {task}) IS NOT NULL", values
+
+    def _in_final_state(self, wanted: Wanted, state: str) -> list[Query]:
+        in_state = f" AND g.final_state = '{state}'"
+        if not 0 < len(wanted.handler_refs) <= HANDLERS_MAX:
+            return [self._seek(wanted, "tag_by_state", in_state)]
+        handler_refs = sorted({UNKNOWN_HANDLER, *wanted.handler_refs})
+        return [self._seek(wanted, "tag_by_handler", f"{in_state} AND g.handler_ref = {ref:d}") for ref in handler_refs]
+
+    def _few_in_unfinished_states(self, wanted: Wanted) -> list[str] | None:
+        """Return the namespace's tasks in the wanted unfinished states, if reading them is cheaper than the seeks.
+
+        The rows of the tag do not tell these states apart, and a few running tasks may be among many ready ones.
+        """
+        states = ", ".join(f"'{state}'" for state in UNFINISHED_STATES if state in wanted.states)
+        unfinished, values = ids_query(self._in_final_state(wanted, NOT_ENDED), [], "ASC", 1, offset=FEW_TAGGED_MAX)
+        if not self._column(unfinished, values):
+            return None
+        namespace, values = wanted.namespace
+        queues = f"SELECT queue_id FROM {self.table_prefix}orbit_queue WHERE namespace_id = {namespace}"
+        queue_ids = self._column(queues, values)
+        tasks = f"{self._table('orbit_task', 'task_to_claim')} g.queue_id IN ({_marks(queue_ids)})"
+        sql = f"SELECT g.task_id FROM {tasks} AND g.state IN ({states}) LIMIT {FEW_IN_STATE_MAX + 1}"
+        task_ids = self._column(sql, queue_ids)
+        return task_ids if len(task_ids) <= FEW_IN_STATE_MAX else None
+
+    def _seek(self, wanted: Wanted, index: str, more: str = "") -> Query:
+        namespace, values = wanted.namespace
+        rows = self._table("orbit_task_tag", index)
+        return f"{rows} g.namespace_id = {namespace} AND g.tag = %s{more}", [*values, wanted.tag]
+
+    def _table(self, name: str, index: str) -> str:
+        """Return the table as `g` with a hint for the index, and the beginning of a WHERE clause."""
+        table = f"{self.table_prefix}{name} g"
+        if self.vendor == "mysql":
+            return f"{table} FORCE INDEX ({index}) WHERE"
+        if self.vendor == "postgresql" and index in _HINTED:
+            return f"{table} WHERE {_HINTED[index]} AND ({_HINTED[index]} OR {_SEEMS_EXPENSIVE}) AND"
+        return f"{table} WHERE"
+
+    def _column(self, sql: str, values: Sequence[Any]) -> list[str]:
+        return [value for (value,) in self.select(sql, values)]
+
+
+def ids_query(
+    seeks: Sequence[Query], conditions: Sequence[Query], direction: str, limit: int | None, *, offset: int = 0
+) -> Query:
+    """Return a query for the task IDs of the rows `g` that meet the conditions. `direction` is ASC or DESC."""
+    where = "".join(f" AND {sql}" for sql, _ in conditions)
+    common = [value for _, values in conditions for value in values]
+    first = "" if limit is None else f" ORDER BY g.task_id {direction} LIMIT {offset + limit:d}"
+    parts = [f"SELECT task_id FROM (SELECT g.task_id FROM {seek}{where}{first}) part" for seek, _ in seeks]
+    page = "" if limit is None else f" LIMIT {limit:d} OFFSET {offset:d}"
+    sql = f"{' UNION ALL '.join(parts)} ORDER BY task_id {direction}{page}"
+    return sql, [value for _, values in seeks for value in (*values, *common)]
+
+
+def _marks(values: Collection[object]) -> str:
+    return ", ".join(["%s"] * len(values))

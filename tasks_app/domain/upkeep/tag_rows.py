@@ -1,0 +1,70 @@
+"""Completes the rows of `orbit_task_tag` that a server before 1.10.0 wrote, or whose tasks it ended.
+
+Searches find these rows anyway, but must read the task of each.
+"""
+
+import time
+from collections.abc import Sequence
+from functools import partial
+from typing import Final
+
+from tasks_app.databases.index_hints import with_ids
+from tasks_app.databases.transactions import Tx, reading, run_idempotent_transaction
+from tasks_app.domain.tasks import tags
+from tasks_app.domain.tasks.replay_order import in_batches
+from tasks_app.models import Task
+from tasks_app.shared.tag_index import FINAL_STATES, NOT_ENDED, UNKNOWN_HANDLER
+
+BATCH_ROWS = 5000
+REST_SECONDS: Final = 3600  # between passes
+_KEY: Final = ("namespace_id", "tag", "task_id")
+
+
+class TagRowUpkeep:
+    """Passes over the rows without a final state. Once they are complete, those belong only to unfinished tasks."""
+
+    def __init__(self) -> None:
+        self._after: tuple[str, ...] = ()
+        self._rests_until = 0.0
+
+    def step(self) -> bool:
+        """Completes one batch. Returns whether the pass continues."""
+        if time.monotonic() < self._rests_until:
+            return False
+        with reading() as tx:
+            rows = _rows_after(tx, self._after)
+        outdated = {task_id for _, _, task_id, is_outdated in rows if is_outdated}
+        for task_ids in in_batches(sorted(outdated)):
+            run_idempotent_transaction(partial(_complete, task_ids))
+        if len(rows) == BATCH_ROWS:
+            self._after = rows[-1][:3]
+            return True
+        self._after, self._rests_until = (), time.monotonic() + REST_SECONDS
+        return False
+
+
+def _rows_after(tx: Tx, after: tuple[str, ...]) -> list[tuple[str, str, str, bool]]:
+    """Returns the keys of the next rows, and whether each is outdated."""
+    has_ended = "(SELECT t.finished_at FROM orbit_task t WHERE t.task_id = g.task_id) IS NOT NULL"
+    select = (
+        f"SELECT {', '.join(_KEY)}, g.handler_ref = {UNKNOWN_HANDLER} OR {has_ended}"
+        f" FROM orbit_task_tag g{tx.dialect.force_index('tag_by_state')} WHERE g.final_state = '{NOT_ENDED}'"
+    )
+    rows: list[tuple[str, str, str, bool]] = []
+    # MariaDB cannot seek with a comparison of rows. So this reads the rest of the tag, of the namespace, and of all.
+    for equal in range(len(_KEY) - 1, -1, -1) if after else [0]:
+        where = "".join(f" AND {column} = %s" for column in _KEY[:equal]) + f" AND {_KEY[equal]} > %s"
+        sql = f"{select}{where} ORDER BY {', '.join(_KEY[equal:])} LIMIT {BATCH_ROWS - len(rows)}"
+        rows += tx.rows(sql, after[: equal + 1] or [""])
+    return rows
+
+
+def _complete(task_ids: Sequence[str], tx: Tx) -> None:
+    """A task that is locked is left for the next pass."""
+    tasks = with_ids(Task, task_ids).select_for_update(skip_locked=True).values_list("pk", "handler_id", "state")
+    columns = {
+        task_id: {"handler_ref": handler_ref, "final_state": state if state in FINAL_STATES else NOT_ENDED}
+        for task_id, handler_ref, state in tasks
+    }
+    if columns:
+        tx.script([tags.update_statement(tx, columns)])

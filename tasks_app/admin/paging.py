@@ -4,9 +4,9 @@ Primary keys are time-ordered, so a page is a range of them: its URL can be shar
 index answers a filter, a page scans the next `SCANNED_ROWS_MAX` rows, says so, and links to the rest.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from django.contrib.admin.options import IncorrectLookupParameters
 from django.contrib.admin.utils import NotRelationField, get_fields_from_path
@@ -22,7 +22,7 @@ from unfold.views import ChangeList
 from tasks_app.admin import empty_lists
 from tasks_app.admin.columns import keep_last_day_in_utc, relative_text
 from tasks_app.admin.tenant_scope import has_one_namespace
-from tasks_app.databases.index_hints import using_index
+from tasks_app.databases.index_hints import PRIMARY, using_index
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.fields import AsciiField
 from tasks_app.ids import is_id
@@ -33,6 +33,7 @@ BEFORE: Final = "_before"  # the page ends before this key
 OLDEST: Final = "_oldest"  # "1" lists the oldest rows first
 SEARCH_MODE: Final = "_by"  # how to interpret the search term (see `search.py`)
 SCANNED_ROWS_MAX: Final = 20_000
+CANDIDATES_MAX: Final = 5_000  # per page, in place of `SCANNED_ROWS_MAX`
 BATCH_ROWS: Final = 500
 _ID_TIME_DIGITS: Final = 16  # the rest of an ID is random
 
@@ -42,6 +43,16 @@ _TEXT_LOOKUPS: Final = frozenset(
 )
 
 RangeCondition = Callable[[Any, Any], Q]  # (lowest key or None, highest key or None) -> condition
+
+
+class Candidates(Protocol):
+    """The keys of rows that include every match of a list."""
+
+    def after(self, cursor: Any, ascending: bool, count: int) -> list[Any]:
+        """Returns the next keys in that order. Without a cursor, it returns the first ones."""
+
+    def in_states(self, states: Collection[Any]) -> Q:
+        """Returns a condition that narrows a query for the list's rows in these states."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +73,7 @@ class Scan:
     is_indexed: bool = False  # an index finds the rows, so the scan needs no limit
     narrowed: Scanned | None = None  # the part of an index that has every match; other filters are applied to it
     key_range: Q = field(default_factory=Q)  # no row outside this range of primary keys matches
+    candidates: Candidates | None = None  # replaces the scan
     search_mode: str | None = None
     search_modes: dict[str, Any] = field(default_factory=dict)  # name -> label
     unsearched: QuerySet[Any] | None = None  # the filtered rows before the search is applied
@@ -180,8 +192,12 @@ class KeysetChangeList(ChangeList):
         _remove_parameters(request, AFTER, BEFORE, ERROR_FLAG)
         backwards = before is not None
         cursor = before if backwards else after
-        found, boundary = self._window(request, cursor, ascending=self.is_oldest_first != backwards)
-        rows = list(self.model_admin.page_rows(request, found)[: size + 1])
+        # Usually all candidates match, so the first try takes only one more than a page.
+        for candidates in (size + 1, CANDIDATES_MAX) if self.scan.candidates else (0,):
+            found, boundary = self._window(request, cursor, candidates, ascending=self.is_oldest_first != backwards)
+            rows = list(self.model_admin.page_rows(request, found)[: size + 1])
+            if boundary is None or len(rows) > size:
+                break
         is_incomplete = boundary is not None and len(rows) <= size
         resume_at = getattr(rows[size - 1], key) if len(rows) > size else boundary
         rows = rows[:size]
@@ -190,7 +206,7 @@ class KeysetChangeList(ChangeList):
             following, preceding = getattr(rows[-1], key) if rows else None, resume_at
         else:
             following, preceding = resume_at, getattr(rows[0], key) if rows and cursor is not None else None
-        self.scanned_rows = SCANNED_ROWS_MAX if is_incomplete else None
+        self.scanned_rows = (candidates or SCANNED_ROWS_MAX) if is_incomplete else None
         self.next_address = None if following is None else self.get_query_string({AFTER: following})
         self.previous_address = None if preceding is None else self.get_query_string({BEFORE: preceding})
         self.first_address = self.get_query_string() if cursor is not None else None
@@ -216,7 +232,7 @@ class KeysetChangeList(ChangeList):
         """Yields `columns` and the key of every matching row, oldest first. Each query reads a bounded range."""
         key, size, cursor = self.model_admin.keyset, size or BATCH_ROWS, None
         while True:
-            found, boundary = self._window(request, cursor, ascending=True)
+            found, boundary = self._window(request, cursor, CANDIDATES_MAX, ascending=True)
             found = found.filter(where or Q()).prefetch_related(None).values(*dict.fromkeys((key, *columns)))
             rest = found
             while rows := list(rest[:size]):
@@ -229,10 +245,19 @@ class KeysetChangeList(ChangeList):
                 return
             cursor = boundary
 
-    def _window(self, request: HttpRequest, cursor: Any, *, ascending: bool) -> tuple[QuerySet[Any], Any]:
-        """Returns the matches among the next `SCANNED_ROWS_MAX` rows, and the last key read if more may follow."""
+    def _window(
+        self, request: HttpRequest, cursor: Any, candidates: int, *, ascending: bool
+    ) -> tuple[QuerySet[Any], Any]:
+        """Returns the matches among the next `SCANNED_ROWS_MAX` rows, and the last key read if more may follow.
+
+        If the scan lists candidates, it covers the given number of those instead.
+        """
         key, scan = self.model_admin.keyset, self.scan
         order = key if ascending else f"-{key}"
+        if scan.candidates is not None:
+            keys = scan.candidates.after(cursor, ascending, candidates)
+            listed = using_index(self.queryset.filter(**{f"{key}__in": keys}).order_by(order), PRIMARY)
+            return listed, keys[-1] if len(keys) == candidates else None
         beyond, within = (f"{key}__gt", f"{key}__lte") if ascending else (f"{key}__lt", f"{key}__gte")
         window = Q() if cursor is None else Q((beyond, cursor))
         boundary, index, scope = None, None, Q()

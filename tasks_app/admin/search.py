@@ -14,7 +14,7 @@ from django.db.models import Count, Max, Min, Q, QuerySet
 from django.http import HttpRequest
 from django.utils.text import capfirst
 
-from tasks_app.admin.paging import SEARCH_MODE, RangeCondition, scan_of
+from tasks_app.admin.paging import SEARCH_MODE, Candidates, RangeCondition, scan_of
 from tasks_app.fields import AsciiField, as_ascii
 
 INLINE_MAX: Final = 5_000
@@ -29,6 +29,7 @@ class Match:
     is_indexed: bool = False
     in_range: RangeCondition | None = None
     key_range: Q = field(default_factory=Q)  # no match is outside this range of primary keys
+    candidates: Candidates | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +63,8 @@ class SearchMixin:
             scan.search_mode = mode.name
             if match := mode.find(request, queryset, term):
                 if match.is_indexed:
-                    scan.is_indexed, scan.narrowed = True, None
+                    scan.is_indexed, scan.narrowed, scan.candidates = True, None, None
+                scan.candidates = scan.candidates or match.candidates
                 scan.key_range &= match.key_range
                 scan.unsearched, scan.search_in_range = queryset.filter(match.key_range), match.in_range
                 return queryset.filter(match.condition, match.key_range), False

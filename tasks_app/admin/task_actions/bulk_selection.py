@@ -12,7 +12,7 @@ from django import forms
 from django.contrib import admin, messages
 from django.core import signing
 from django.core.exceptions import PermissionDenied
-from django.db.models import Count, Exists, OuterRef, QuerySet
+from django.db.models import Count, Exists, OuterRef, Q, QuerySet
 from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
 from django.urls import reverse
@@ -198,11 +198,13 @@ class BulkSelectionPages(OrbitModelAdmin):
 
     def _eligible(self, request: HttpRequest, listing: KeysetChangeList, verb: BulkVerb) -> QuerySet[Task]:
         """The listed tasks that the action applies to. Each branch names the first columns of an index."""
-        listed = listing.queryset.order_by()
+        states = {BulkVerb.CANCEL: CANCELABLE, BulkVerb.RUN_NOW: [TaskState.SCHEDULED]}.get(verb, REPLAYABLE)
+        narrowed = listing.scan.candidates.in_states(states) if listing.scan.candidates else Q()
+        listed = listing.queryset.filter(narrowed).order_by()
         if verb is BulkVerb.DISMISS or (verb is BulkVerb.REPLAY and request.GET.get("attention")):
             return listed.filter(namespace_id__in=namespace_ids(request), attention="DEAD")
         if verb is BulkVerb.RUN_NOW:
-            scheduled = _scheduled(request, listing)
+            scheduled = _scheduled(request, listing).filter(narrowed)
             return scheduled if includes_delayed(request) else scheduled.exclude(IS_DELAYED)
         queue_ids = _queue_ids(request)
         if verb is BulkVerb.CANCEL:

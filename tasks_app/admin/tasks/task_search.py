@@ -21,7 +21,7 @@ from tasks_app.admin.tasks.task_filters import (
     PayloadFilter,
     payload_search_range,
 )
-from tasks_app.admin.tasks.task_tags import tag_entries
+from tasks_app.admin.tasks.task_tags import TaggedTasks, tag_entries
 from tasks_app.admin.tenant_scope import filter_by_tenant, namespace_ids
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.tasks.submitted_keys import LARGEST_GAP_MS, id_prefix, idempotency_keys, timestamp_ms
@@ -90,14 +90,27 @@ def _by_id_or_key(request: HttpRequest, rows: QuerySet[Task], term: str) -> Matc
     conditions = [
         Q(pk__in=list(records.values_list("task_id", flat=True))),
         Q(resource__in=list(resources.values_list("pk", flat=True))),
-        Q(pk__in=tag_entries(namespaces, term).values("task_id")),
         Q(pk__in=places(namespaces, term).values("task_id")),
     ]
     if is_id(term):
         of_attempt = Attempt.objects.filter(attempt_id=term).values_list("task_id", flat=True)
         joined = JoinedCall.objects.filter(reference=term).values_list("task_id", flat=True)
         conditions += [Q(pk__in=[term, *of_attempt.union(joined)]), Q(reference=term, namespace_id__in=namespaces)]
-    return match_any(filter_by_tenant(request, Task.objects.all(), "namespace_id"), conditions)
+    visible = filter_by_tenant(request, Task.objects.all(), "namespace_id")
+    tagged_ids = few_values(tag_entries(namespaces, term), "task_id")
+    if tagged_ids is not None:
+        return match_any(visible, [*conditions, Q(pk__in=tagged_ids)])
+    return _with_large_tag(TaggedTasks(request, term), match_any(visible, conditions))
+
+
+def _with_large_tag(tagged: TaggedTasks, by_key: Match | None) -> Match:
+    if by_key is None:
+        return Match(tagged.condition, candidates=tagged)
+    either = tagged.condition | by_key.condition
+    if not by_key.is_indexed:  # The term is also a key of very many tasks, so the list scans.
+        return Match(either)
+    tagged.other_ids = list(Task.objects.filter(by_key.condition).values_list("pk", flat=True))
+    return Match(either, candidates=tagged)
 
 
 def _by_handler(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:

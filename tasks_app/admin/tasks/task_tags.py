@@ -1,20 +1,38 @@
 """Shows the tags of tasks as links, and filters the task list by one."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from typing import Final
 from urllib.parse import urlencode
 
-from django.db.models import Max, Min, Q, QuerySet
+from django.db.models import OuterRef, Q, QuerySet, Subquery
+from django.db.models.lookups import IsNull
 from django.http import HttpRequest
 from django.urls import reverse
 from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin.filters import NameFilter, within_keys
+from tasks_app.admin import search
+from tasks_app.admin.filters import NameFilter, handlers_named
 from tasks_app.admin.paging import scan_of
-from tasks_app.admin.search import few_values
+from tasks_app.admin.tasks import task_filters
 from tasks_app.admin.tenant_scope import namespace_ids
-from tasks_app.models import Task, TaskTag
+from tasks_app.databases.dialect import Query
+from tasks_app.domain.tasks import tags
+from tasks_app.models import Namespace, Task, TaskTag
 from tasks_app.shared.tags import decode_tags
+from tasks_app.states import LEASED, UNFINISHED, TaskState
+
+# The states that the values of other filters imply, by parameter.
+_IMPLIED_STATES: Final[dict[str, dict[str, Collection[TaskState]]]] = {
+    task_filters.StateFilter.parameter_name: {state.value: [state] for state in TaskState},
+    task_filters.AttentionFilter.parameter_name: {"DEAD": [TaskState.FAILED], "UNKNOWN": [TaskState.UNKNOWN]},
+    task_filters.SituationFilter.parameter_name: {
+        **dict.fromkeys(("held", "slow", "stopping"), LEASED),
+        "late": [TaskState.READY],
+        "retrying": [TaskState.SCHEDULED],
+        "overdue": UNFINISHED,
+    },
+}
 
 
 class TagFilter(NameFilter):
@@ -22,13 +40,67 @@ class TagFilter(NameFilter):
     parameter_name = "tag"
 
     def condition(self, request: HttpRequest, name: str) -> Q:
-        entries = tag_entries(namespace_ids(request), name)
-        if (task_ids := few_values(entries, "task_id")) is not None:
-            scan = scan_of(request)
+        scan = scan_of(request)
+        if (task_ids := search.few_values(tag_entries(namespace_ids(request), name), "task_id")) is not None:
             scan.is_indexed, scan.narrowed = True, None
             return Q(pk__in=task_ids)
-        span = entries.aggregate(first=Min("task_id"), last=Max("task_id"))
-        return Q(pk__in=entries.values("task_id")) & within_keys(request, Q(pk__range=(span["first"], span["last"])))
+        scan.candidates = tagged = TaggedTasks(request, name)
+        return tagged.condition
+
+
+class TaggedTasks:
+    """The candidates of a list for a tag with many tasks, narrowed by the list's states, handler and times."""
+
+    def __init__(self, request: HttpRequest, tag: str) -> None:
+        self._request, self._tag = request, tag
+        self.other_ids: Sequence[str] = ()  # further candidates, which need not have the tag
+        # Unlike IN, this cannot make the planner read all rows of the tag.
+        own_row = TaskTag.objects.filter(task_id=OuterRef("pk"), tag=tag).values("task_id")
+        self.condition = Q(IsNull(Subquery(own_row), False))
+
+    def after(
+        self, cursor: str | None, ascending: bool, count: int, states: Collection[TaskState] = frozenset(TaskState)
+    ) -> list[str]:
+        beyond, direction = (">", "ASC") if ascending else ("<", "DESC")
+        id_range = _comparisons(scan_of(self._request).key_range)
+        found = set(self.other_ids)
+        if cursor is not None:
+            id_range.append((f"g.task_id {beyond} %s", [cursor]))
+            found = {task_id for task_id in found if (task_id > cursor if ascending else task_id < cursor)}
+        handler = self._request.GET.get(task_filters.HandlerFilter.parameter_name, "").strip()
+        handler_refs = handlers_named(self._request, handler) if handler else []
+        wanted = _filtered_states(self._request).intersection(states)
+        if wanted and (handler_refs or not handler):
+            for namespace_id in self._namespace_ids():
+                seeks = tags.seeks(namespace_id, self._tag, () if wanted == set(TaskState) else wanted, handler_refs)
+                found.update(tags.task_ids(seeks, id_range, direction, count))
+        return sorted(found, reverse=not ascending)[:count]
+
+    def in_states(self, states: Collection[TaskState]) -> Q:
+        task_ids = self.after(None, True, search.INLINE_MAX + 1, states)
+        return Q(pk__in=task_ids) if len(task_ids) <= search.INLINE_MAX else Q()
+
+    def _namespace_ids(self) -> list[str]:
+        listed = task_filters.listed_namespace_ids(self._request)
+        namespaces = Namespace._base_manager.filter(pk__in=namespace_ids(self._request) if listed is None else listed)
+        rows = TaskTag.objects.filter(namespace_id=OuterRef("pk"), tag=self._tag).order_by("task_id")
+        return list(namespaces.filter(IsNull(Subquery(rows.values("task_id")[:1]), False)).values_list("pk", flat=True))
+
+
+def _filtered_states(request: HttpRequest) -> set[TaskState]:
+    """Returns the states that the other filters allow. A repeated filter matches any of its values."""
+    allowed = set(TaskState)
+    for parameter, implied in _IMPLIED_STATES.items():
+        if values := list(filter(None, request.GET.getlist(parameter))):
+            allowed &= {state for value in values for state in implied.get(value, TaskState)}
+    return allowed
+
+
+def _comparisons(key_range: Q) -> list[Query]:
+    """Returns the bounds that the time filters have set, as conditions on the tag's rows `g`."""
+    operators = {"pk__gte": ">=", "pk__lt": "<"}
+    bounds = [child for child in key_range.children if isinstance(child, tuple) and child[0] in operators]
+    return [(f"g.task_id {operators[lookup]} %s", [value]) for lookup, value in bounds]
 
 
 def tag_entries(namespaces: Sequence[str], tag: str) -> QuerySet[TaskTag]:
@@ -37,9 +109,9 @@ def tag_entries(namespaces: Sequence[str], tag: str) -> QuerySet[TaskTag]:
 
 def links(task: Task) -> str:
     """Links each tag to the list of its tasks. Returns "" if there are none."""
-    if not (tags := decode_tags(task.tags)):
+    if not (names := decode_tags(task.tags)):
         return ""
     address = reverse("admin:tasks_app_task_changelist")
     link = '<a class="orbit-tag" href="{0}?{1}" title="{2}">{2}</a>'
-    each = format_html_join(" ", link, ((address, urlencode({TagFilter.parameter_name: tag}), tag) for tag in tags))
+    each = format_html_join(" ", link, ((address, urlencode({TagFilter.parameter_name: tag}), tag) for tag in names))
     return format_html('<span class="orbit-tags">{}</span>', each)

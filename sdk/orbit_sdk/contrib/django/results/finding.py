@@ -1,21 +1,22 @@
 """Finds the results that have a tag, in the outbox and in Orbit.
 
-Calls that wait in the outbox come first, because Orbit will accept them after all the tasks that it has. The order of
-a list therefore does not change when they are sent.
+Calls that wait in the outbox come first, because Orbit will accept them after all the tasks that it has.
+`call_order` then sorts each page.
 """
 
 import heapq
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from datetime import datetime
+from functools import cache
 from itertools import islice
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.compat import TaskResultDoesNotExist
 from orbit_sdk.contrib.django.defining.options import options_of
 from orbit_sdk.contrib.django.destinations import SendsToOrbit, destination_of
 from orbit_sdk.contrib.django.results import building
+from orbit_sdk.contrib.django.results.call_order import Listed, call_key, page_after
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult
 from orbit_sdk.encoding.names import checked_integer, checked_name, is_id
 from orbit_sdk.encoding.references import reference_of
@@ -29,32 +30,33 @@ if TYPE_CHECKING:
     from orbit_sdk.contrib.django.results.tagged_entries import TaggedEntries
 
 
-class _Dated(NamedTuple):
-    created_at: datetime
-    result: OrbitTaskResult
-
-
 def find_results(
     backend: SendsToOrbit, tag: str, task: object, status: object, before: str | None, limit: int
 ) -> list[OrbitTaskResult]:
     """See `OrbitBackend.find_results`."""
     checked_integer(limit, "limit", 1, PAGE_LIMIT_MAX)
     search = TagSearch(checked_name(tag, "tag"), limit, _handlers(task), _states(status))
-    unsent = None
-    if before is not None:
-        if not is_id(before):
-            raise TaskResultDoesNotExist(f"before must be the id of a result, not {before!r}")
-        entry = building.find_entry(before) if backend.uses_outbox else None
-        if entry is None or entry.task_id:
-            task_id = before if entry is None else entry.task_id
-            search = search._replace(before=building.get_task(backend.reader, task_id, before))
-        else:
-            unsent = entry
+    if before is not None and not is_id(before):
+        raise TaskResultDoesNotExist(f"before must be the id of a result, not {before!r}")
+    entry_of = cache(building.find_entry) if backend.uses_outbox else lambda result_id: None
+
+    def read(after: str | None, count: int) -> list[Listed]:
+        return _read(backend, search._replace(limit=count), after, None if after is None else entry_of(after))
+
+    return page_after(read, before, None if before is None else call_key(entry_of(before)), limit)
+
+
+def _read(backend: SendsToOrbit, search: TagSearch, before: str | None, entry: "OutboxEntry | None") -> list[Listed]:
+    """Return the results that follow `before` in Orbit's order. `entry` is that of `before`."""
+    unsent = entry if entry is not None and not entry.task_id else None
+    if before is not None and unsent is None:
+        task_id = before if entry is None else entry.task_id
+        search = search._replace(before=building.get_task(backend.reader, task_id, before))
     found = _with_outbox(backend, search, unsent) if backend.uses_outbox else _in_orbit(backend, search, None)
-    return [result for _, result in islice(found, limit)]
+    return list(islice(found, search.limit))
 
 
-def _with_outbox(backend: SendsToOrbit, search: TagSearch, before: "OutboxEntry | None") -> Iterable[_Dated]:
+def _with_outbox(backend: SendsToOrbit, search: TagSearch, before: "OutboxEntry | None") -> Iterable[Listed]:
     from orbit_sdk.contrib.django.results.tagged_entries import TaggedEntries, is_waiting  # needs the app registry
 
     if before is not None and not is_waiting(before):
@@ -68,22 +70,23 @@ def _with_outbox(backend: SendsToOrbit, search: TagSearch, before: "OutboxEntry 
     return {one.result.id: one for one in (*waiting, *others)}.values()
 
 
-def _of_entries(backend: SendsToOrbit, entries: Iterable["OutboxEntry"]) -> Iterator[_Dated]:
+def _of_entries(backend: SendsToOrbit, entries: Iterable["OutboxEntry"]) -> Iterator[Listed]:
     for entry in entries:
         with suppress(TaskResultDoesNotExist):  # It is not a Django task of this project.
             result = building.result_of_entry(backend, reference_of(entry.key), entry)
             result.metadata.update(progress=None)
-            yield _Dated(entry.created_at, result)
+            yield Listed(entry.created_at, result, call_key(entry))
 
 
-def _in_orbit(backend: SendsToOrbit, search: TagSearch, outbox: "TaggedEntries | None") -> Iterator[_Dated]:
+def _in_orbit(backend: SendsToOrbit, search: TagSearch, outbox: "TaggedEntries | None") -> Iterator[Listed]:
     while True:
         page = backend.reader.with_tag(search)
         entries = {} if outbox is None else outbox.of_tasks(page)
         for found in page:
             with suppress(TaskResultDoesNotExist):  # It is not a Django task of this project.
-                result = building.result_of_found(backend, found, entries.get(found.task.task_id))
-                yield _Dated(building.project_time(found.task.created_at), result)
+                entry = entries.get(found.task.task_id)
+                result = building.result_of_found(backend, found, entry)
+                yield Listed(building.project_time(found.task.created_at), result, call_key(entry))
         if len(page) < search.limit:
             return
         search = search._replace(before=page[-1].task)

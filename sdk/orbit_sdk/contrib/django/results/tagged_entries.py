@@ -2,16 +2,17 @@
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime
-from itertools import count
 
-from django.db.models import Q, QuerySet
+from django.db.models import Q
 
 from orbit_sdk.contrib.django.models import CANCELING, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import cancels, entries
 from orbit_sdk.contrib.django.outbox.old_refusals import ENTRY_AWAITS_UPGRADE, is_pending
 from orbit_sdk.contrib.django.outbox.tags import entries_with_tag
+from orbit_sdk.contrib.django.outbox.unsent_tagged import UnsentEntries
 from orbit_sdk.contrib.django.results.building import project_time, reference_in
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
+from orbit_sdk.models.tasks import Task
 from orbit_sdk.states import TaskState
 from orbit_sdk.tasks.tag_search import FoundTask, TagSearch
 
@@ -21,6 +22,11 @@ def is_waiting(entry: OutboxEntry) -> bool:
     return is_pending(entry) or entry.error_code == CANCELING
 
 
+def _is_sensitive_call(task: Task) -> bool:
+    """Children, replays and the runs of schedules have no entry."""
+    return bool(task.sensitive) and not (task.parent_task_id or task.replayed_from or task.plan_id)
+
+
 class TaggedEntries:
     """The entries that match a search. `before` is the entry of the last result seen, if that is unsent."""
 
@@ -28,22 +34,24 @@ class TaggedEntries:
         self._search = search
         self._before = before
         self._tagged = entries_with_tag(search.tag, entries.database(), destination)
+        self._unsent = UnsentEntries(search.tag, destination)
 
     def waiting(self) -> Iterator[OutboxEntry]:
         """Yield those that are on their way to Orbit, newest first."""
         if self._search.before is None and self._wants(TaskState.READY):
             waiting = Q(state=OutboxState.PENDING) | Q(state=OutboxState.REFUSED, error_code=CANCELING)
-            yield from self._newest_first(self._tagged.filter(waiting | ENTRY_AWAITS_UPGRADE, self._earlier_entries()))
+            states = (OutboxState.PENDING, OutboxState.REFUSED)
+            yield from self._newest_first(states, waiting | ENTRY_AWAITS_UPGRADE, self._before)
 
     def failed(self) -> Iterator[OutboxEntry]:
         """Yield those that have ended without a task in Orbit, newest first."""
-        failed = self._tagged.filter(state=OutboxState.REFUSED).exclude(Q(error_code=CANCELING) | ENTRY_AWAITS_UPGRADE)
-        if isinstance(before := self._search.before, datetime):
-            failed = failed.filter(self._earlier_entries())
-        elif before is not None:
-            failed = failed.filter(created_at__lte=project_time(before.created_at))
+        failed = Q(state=OutboxState.REFUSED) & ~(Q(error_code=CANCELING) | ENTRY_AWAITS_UPGRADE)
+        before = self._search.before
+        if isinstance(before, Task):
+            failed &= Q(created_at__lte=project_time(before.created_at))
         if self._wants(TaskState.FAILED):
-            yield from self._newest_first(failed)
+            last_seen = self._before if isinstance(before, datetime) else None
+            yield from self._newest_first([OutboxState.REFUSED], failed, last_seen)
 
     def of_tasks(self, found: Sequence[FoundTask]) -> dict[str, OutboxEntry]:
         """Return the entries that created these tasks, by task ID."""
@@ -52,25 +60,18 @@ class TaggedEntries:
         stored = OutboxEntry.objects.using(self._tagged.db).filter(pk__in=by_entry)
         known = {by_entry[one.pk]: one for one in stored if is_waiting(one) or one.task_id == by_entry[one.pk]}
         # A sensitive task hides the payload that has its reference. Of calls that joined, the first one counts.
-        hidden = [one.task.task_id for one in found if one.task.sensitive and one.reference is None]
+        hidden = [one.task.task_id for one in found if one.reference is None and _is_sensitive_call(one.task)]
         return known | {entry.task_id: entry for entry in self._tagged.filter(task_id__in=hidden).order_by("-pk")}
 
     def _wants(self, state: TaskState) -> bool:
         return not self._search.states or state in self._search.states
 
-    def _earlier_entries(self) -> Q:
-        if self._before is None:
-            return Q()
-        return Q(created_at__lt=self._before.created_at) | Q(created_at=self._before.created_at, pk__lt=self._before.pk)
-
-    def _newest_first(self, matching: QuerySet[OutboxEntry]) -> Iterator[OutboxEntry]:
-        handlers, size = self._search.handlers, self._search.limit
+    def _newest_first(self, states: Sequence[str], condition: Q, before: OutboxEntry | None) -> Iterator[OutboxEntry]:
+        handlers = self._search.handlers
         names_handler = Q()
         for handler in handlers:  # This only narrows the query, because a payload can contain the name too.
             names_handler |= Q(request__contains=encode_text(handler))
-        ordered = matching.filter(names_handler).order_by("-created_at", "-pk")
-        for first in count(0, size):
-            page = list(ordered[first : first + size])
-            yield from (entry for entry in page if not handlers or decode(entry.request)["handler"] in handlers)
-            if len(page) < size:
-                return
+        before_id = None if before is None else before.pk
+        for entry in self._unsent.in_states(states, condition & names_handler, before=before_id):
+            if not handlers or decode(entry.request)["handler"] in handlers:
+                yield entry

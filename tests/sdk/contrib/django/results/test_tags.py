@@ -14,9 +14,12 @@ from orbit_sdk.contrib.django import outbox, task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.compat import InvalidTaskError, TaskResultDoesNotExist, task_backends
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxTag
+from orbit_sdk.contrib.django.outbox import unsent_tagged
 from orbit_sdk.contrib.django.relay import Relay
+from orbit_sdk.contrib.django.results import call_order
 from orbit_sdk.testing import orbit_in_memory
 from tasks_app.models import TaskTag
+from tests.support.domain.query_costs import assert_not_more, work_of
 from tests.support.sdk.backend import sent, settings_of
 from tests.support.sdk.relays import node  # noqa: F401 (a fixture)
 
@@ -111,6 +114,96 @@ def test_pages_cover_waiting_superseded_and_accepted_calls_and_skip_other_tasks(
     assert ids(find("me", task=other)) == [*newest[:2], newest[5]]
     assert ids(find("me", status="READY")) == newest[:3]
     assert ids(find("me", status=["FAILED", "SUCCESSFUL"])) == newest[3:]
+
+
+def pages(tag, limit):
+    found = [ids(find(tag, limit=limit))]
+    while found[-1]:
+        found.append(ids(find(tag, limit=limit, before=found[-1][-1])))
+    return found[:-1]
+
+
+def overtaking_calls(orbit, packing):
+    """Return the ids of calls, newest first, that Orbit has accepted in another order or not at all."""
+    mine = packing.using(tags="me")
+    results = [mine.using(priority=priority).enqueue(1) for priority in (0, 0, 50, 0, 100, 0, 0, 100, 0)]
+    results[3].cancel()
+    newest = ids(reversed(results))
+    assert ids(find("me")) == newest
+    orbit.run_pending()
+    return newest
+
+
+def test_a_canceled_or_urgent_call_keeps_its_place_when_it_is_sent(orbit, packing):
+    newest = overtaking_calls(orbit, packing)
+
+    assert pages("me", 20) == [newest]
+    for limit in range(1, len(newest) + 1):
+        found = pages("me", limit)
+        assert sorted(result_id for page in found for result_id in page) == sorted(newest)
+        assert found == [sorted(page, key=newest.index) for page in found]
+        assert {len(page) for page in found[:-1]} <= {limit}
+
+
+def test_late_pages_list_each_overtaking_call_once(orbit, packing, monkeypatch):
+    monkeypatch.setattr(call_order, "REREAD_RESULTS_MAX", 1)
+    newest = overtaking_calls(orbit, packing)
+
+    for limit in (2, 3, 4):
+        assert sorted(result_id for page in pages("me", limit) for result_id in page) == sorted(newest)
+
+
+def test_calls_with_keys_keep_their_order_in_a_batch(orbit):
+    keyed = task(follow, tags="me", key=lambda order: f"order-{order}")
+    newest = ids(reversed(keyed.enqueue_many([((order,), {}) for order in range(8)])))
+    assert ids(find("me")) == newest
+
+    orbit.run_pending()
+
+    assert ids(find("me")) == newest
+
+
+@pytest.mark.parametrize("others", [0, 12])
+def test_unsent_calls_are_found_and_canceled_behind_sent_ones(orbit, monkeypatch, others):
+    monkeypatch.setattr(unsent_tagged, "FIRST_ROWS", 2)
+    mine = task(follow, tags="me")
+    held = mine.enqueue_many([((), {})] * 3)
+    task(follow).enqueue_many([((), {})] * others)
+    OutboxEntry.objects.update(next_attempt_at=timezone.now() + timedelta(days=1))
+    mine.enqueue_many([((), {})] * 11)
+    orbit.run_pending()
+    assert ids(find("me", status="READY")) == ids(reversed(held))
+
+    mine.get_backend().cancel_all(tag="me")
+
+    assert set(OutboxCommand.objects.values_list("reference", flat=True)) == set(ids(held))
+
+
+def test_sent_entries_do_not_add_to_the_work_for_unfinished_calls(orbit):
+    mine = task(follow, tags="me")
+
+    def work_after(calls):
+        mine.enqueue_many([((), {})] * calls)
+        OutboxEntry.objects.filter(state="PENDING").update(state="SENT", task_id="0" * 32)
+        return min(work_of(lambda: (find("me"), mine.get_backend().cancel_all(tag="me"))) for _ in range(2))
+
+    few = work_after(200)
+    assert_not_more(work_after(1000), few)
+
+
+def test_cancel_all_spares_on_failure_tasks_among_many_entries(orbit):
+    later = timezone.now() + timedelta(hours=1)
+    follower = task(follow, retry=1, tags="order")
+    packing = task(pack, takes_context=True, tags="order", on_failure=follower.using(run_after=later))
+    packing.using(run_after=later).enqueue(1)
+    follower.enqueue_many([((), {})] * 110)
+    orbit.run_pending()
+
+    for _ in range(2):
+        packing.get_backend().cancel_all(tag="order")
+        orbit.run_pending()
+
+    assert [len(find("order", status=status)) for status in ("READY", "FAILED")] == [1, 1]
 
 
 def test_a_call_whose_receipt_was_lost_is_listed_once(orbit, packing):

@@ -9,17 +9,19 @@ from datetime import UTC, datetime, timedelta
 
 from django.conf import settings
 from django.db import Error as DatabaseError
+from django.db import connections
 from django.db.models import QuerySet
 from django.utils import timezone
 
 from orbit_sdk.client import in_memory
 from orbit_sdk.contrib.django.destinations import orbit_backends
-from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import entries as outbox
 from orbit_sdk.contrib.django.results.orbit_tables import orbit_tables
 from orbit_sdk.contrib.django.server.options import node_options
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.shared.outbox.statements import by_index
 
 _log = logging.getLogger("orbit_sdk.tasks")
 _TASK_ID = re.compile(r"0[0-9a-f]{11}7[0-9a-f]{19}")  # It begins with the milliseconds since the epoch.
@@ -68,9 +70,16 @@ def _by_time(task_id: str) -> list[OutboxEntry]:
     latest = datetime.fromtimestamp(int(task_id[:12], 16) / 1000, UTC) + _CLOCK_SKEW
     if not settings.USE_TZ:
         latest = timezone.make_naive(latest)
-    candidates = in_state(OutboxState.SENT).filter(next_attempt_at__lte=latest).reverse()
-    for size in _PROBE_SIZES:
-        for entry_id, its_task_id in candidates.values_list("pk", "task_id")[:size]:
-            if its_task_id == task_id:
-                return list(all_entries().filter(pk=entry_id))
+    connection = connections[outbox.database()]
+    # Without the hint, MariaDB can read the sent entries from the newest one back to that time.
+    table = by_index(connection, "orbit_outbox_due")
+    candidates = (
+        f"SELECT id, task_id FROM {table} WHERE state = 'SENT' AND next_attempt_at <= %s"
+        " ORDER BY next_attempt_at DESC, id DESC LIMIT %s"
+    )
+    with connection.cursor() as cursor:
+        for size in _PROBE_SIZES:
+            cursor.execute(candidates, [connection.ops.adapt_datetimefield_value(latest), size])
+            if found := [entry_id for entry_id, its_task_id in cursor.fetchall() if its_task_id == task_id]:
+                return list(all_entries().filter(pk=min(found)))
     return []

@@ -36,7 +36,7 @@ def page(
     namespace_id: str, states: Collection[str], requester: str | None, *, limit: int, behind: str | None
 ) -> tuple[list[OperationIntent], str | None]:
     """Up to `limit` operations, newest generation first, then rows that never had one; and the next cursor, if any."""
-    intents = _NEWEST_FIRST.filter(namespace_id=namespace_id)
+    intents: QuerySet[OperationIntent] = _NEWEST_FIRST.filter(namespace_id=namespace_id)
     has_intent = Exists(OperationIntent.objects.filter(namespace_id=OuterRef("namespace_id"), gid=OuterRef("gid")))
     # Nothing is delivered for a row without an intent, so there are few rows to scan.
     old_rows = LifecycleTask.objects.filter(~has_intent, namespace_id=namespace_id, delivery=Delivery.NONE)
@@ -67,8 +67,8 @@ def _of_requester(
     No index has both the requester and the order. This therefore reads either all of the requester's rows or the
     newest intents, whichever ends first as the number of rows doubles.
     """
-    rows = LifecycleTask.objects.filter(namespace_id=namespace_id, requester=requester)
-    rows = using_index(rows, "lifecycle_task_of_requester")
+    of_requester = LifecycleTask.objects.filter(namespace_id=namespace_id, requester=requester)
+    rows = using_index(of_requester, "lifecycle_task_of_requester")
     requester_of_row = Subquery(LifecycleTask.objects.filter(pk=OuterRef("task_id")).values("requester"))
     own_intents = intents.alias(requester=requester_of_row).filter(requester=requester)
     size = _FIRST_SEARCH_ROWS

@@ -133,6 +133,21 @@ def test_a_rejected_cursor_is_replaced_even_if_the_feed_is_empty(orbit: InMemory
     assert FeedPosition.objects.get().cursor == feed().next_cursor
 
 
+def test_only_the_first_read_starts_near_the_end(orbit: InMemoryOrbit, monkeypatch: pytest.MonkeyPatch) -> None:
+    starts = []
+
+    def events(*, after: str | None, **options: Any) -> EventPage:
+        starts.append(after)
+        return EventPage((), "end")
+
+    monkeypatch.setattr(orbit, "events", events)
+
+    for _ in range(2):
+        SettledTasks(orbit).run_once()
+
+    assert starts == ["-1000", "end"]
+
+
 def test_another_invalid_argument_keeps_the_cursor(orbit: InMemoryOrbit, monkeypatch: pytest.MonkeyPatch) -> None:
     def events(*, after: str | None, **options: Any) -> EventPage:
         if after is not None:

@@ -96,6 +96,7 @@ def test_every_index_of_a_task_is_named_after_what_it_serves(database: None):
 def test_the_migrations_adapt_indexes_and_autovacuum(database: None):
     definitions = {index.indexname: index.indexdef for index in rows_of("pg_indexes", "schemaname = 'orbit'")}
     partial = {*CONDITIONS, "event_unsequenced", "orbit_outbox_urgent", "orbit_outbox_by_key", "orbit_outbox_burst"}
+    partial |= {"orbit_outbox_refused", "orbit_outbox_failed"}
     assert {name for name, sql in definitions.items() if " WHERE " in sql} == partial
     assert [name for name, column in FIRST_COLUMNS.items() if f"({column}, " not in definitions[name]] == []
     assert [name for name in definitions if name.endswith("_like")] == []

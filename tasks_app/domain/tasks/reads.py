@@ -380,8 +380,7 @@ def _plan(principal: Principal, wanted: TaskFilter) -> _Plan | None:
         plan.scan.append(("t.attention = 'UNKNOWN'", []))
     elif wanted.states:
         if not plan.indexed:
-            all_queues = "t.queue_id IN (SELECT queue_id FROM orbit_queue WHERE namespace_id = %s)"
-            plan.indexed.append((all_queues, [namespace_id]))
+            plan.indexed.append(_in_any_queue(namespace_id, wanted.states))
         plan.indexed.append(_in_condition("t.state", [state.value for state in wanted.states]))
     plan.rest += plan.indexed
     if wanted.priority is not None:
@@ -418,6 +417,18 @@ def _plan(principal: Principal, wanted: TaskFilter) -> _Plan | None:
         plan.rest.append(("t.created_at < %s", [wanted.created_to]))
     plan.scan += [(f"t.task_id {comparison} %s", [bound]) for comparison, bound in plan.id_range]
     return plan
+
+
+def _in_any_queue(namespace_id: str, states: Sequence[TaskState]) -> Query:
+    """Returns the condition on the queue that lets an index seek each of the states."""
+    queues_sql = "SELECT queue_id FROM orbit_queue WHERE namespace_id = %s"
+    with reading() as tx:
+        # After a join, MariaDB seeks only one state. For several, it would read all tasks of each queue.
+        needs_list = len(states) > 1 and not tx.dialect.has_correlated_ranges
+        rows = tx.rows(queues_sql, [namespace_id]) if needs_list else []
+    if rows:
+        return _in_condition("t.queue_id", [queue_id for (queue_id,) in rows])
+    return f"t.queue_id IN ({queues_sql})", [namespace_id]
 
 
 def _queues_with_key(principal: Principal, wanted: TaskFilter, states: Sequence[str]) -> list[str]:

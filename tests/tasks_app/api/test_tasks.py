@@ -15,7 +15,7 @@ from tasks_app.domain.tasks import reads
 from tasks_app.instants import format_rfc3339
 from tasks_app.states import TaskState
 from tests.support.domain.failures import failed
-from tests.support.domain.query_costs import work_of
+from tests.support.domain.query_costs import assert_not_more, work_of
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories
 from tests.tasks_app.api.callers import Answer, Caller
@@ -187,6 +187,21 @@ def test_a_long_backlog_is_found_without_reading_the_history(tenant: Tenant, mon
     factories.history(canceled, 1000)
 
     assert work_of(read_in_both_orders) <= 1.5 * before
+
+
+@pytest.mark.mariadb_only("PostgreSQL seeks a list of states only in a queue that its statistics know")
+def test_several_states_are_found_without_reading_the_history(tenant: Tenant):
+    canceled = factories.in_state(tenant, TaskState.CANCELED)
+    ready = factories.submit(tenant)
+    unfinished = reads.TaskFilter(states=[TaskState.READY, TaskState.RUNNING])
+
+    def read() -> None:
+        assert reads.matching_ids(tenant.principal, unfinished, limit=50, after=None) == ([ready], None)
+
+    alone = work_of(read)
+    factories.history(canceled, 1000)
+
+    assert_not_more(work_of(read), alone)
 
 
 def test_summaries_leave_out_payload_result_and_the_details_of_an_error(caller: Caller, tenant: Tenant):

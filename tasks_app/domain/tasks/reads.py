@@ -322,7 +322,9 @@ def _search(
             if _has_at_most(tx, plan, few):
                 return found + _ids(tx, plan.index, scan + plan.rest, order, count - len(found)), None
             few *= 2
-        boundary = _ids(tx, source, scan, order, 1, offset=LIST_SCAN_ROWS - 1) if plan.rest else []
+        # Usually all rows of a tag's seeks match, so their first chunk is only as long as the page.
+        size = min(count, LIST_SCAN_ROWS) if plan.tag_seeks and not scanned else LIST_SCAN_ROWS
+        boundary = _ids(tx, source, scan, order, 1, offset=size - 1) if plan.rest else []
         if boundary and is_scoped:
             # The boundary may become a cursor, which the caller can decode, and it may be a task outside the scope.
             boundary = [boundary[0][:_ID_TIME_DIGITS].ljust(len(boundary[0]), order.last_digit)]
@@ -333,7 +335,7 @@ def _search(
         if time.monotonic() >= ends_at:
             return found, boundary[0]
         scan = [*plan.scan, (beyond, boundary)]
-        scanned += LIST_SCAN_ROWS
+        scanned += size
 
 
 def _has_at_most(tx: Tx, plan: _Plan, rows_max: int) -> bool:

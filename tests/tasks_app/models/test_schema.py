@@ -100,8 +100,9 @@ def test_the_migrations_adapt_indexes_and_autovacuum(database: None):
     assert {name for name, sql in definitions.items() if " WHERE " in sql} == partial
     assert [name for name, column in FIRST_COLUMNS.items() if f"({column}, " not in definitions[name]] == []
     assert [name for name in definitions if name.endswith("_like")] == []
-    (table,) = rows_of("pg_class", "oid = 'orbit_task'::regclass")
-    assert "autovacuum_vacuum_scale_factor=0" in table.reloptions
+    for name in ("orbit_task", "orbit_task_tag"):
+        (table,) = rows_of("pg_class", f"oid = '{name}'::regclass")
+        assert "autovacuum_vacuum_scale_factor=0" in table.reloptions
 
 
 # -- computed columns

@@ -91,6 +91,8 @@ RETENTION_FIGURES = (  # title, figure, decimals
     ("Wait (p99), ms", "wait_p99_ms", 0),
     ("The same during retention", "deleting_wait_p99_ms", 0),
     ("Ratio of the waits", "wait_ratio", 2),
+    ("Outbox pruning: ratio of the rates", "outbox_rate_ratio", 2),
+    ("Outbox pruning: ratio of the waits", "outbox_wait_ratio", 2),
 )
 CELERY_LOADS = {"burst": "in a burst", "paced": f"at {PACED_RATE} tasks/s"}
 CELERY_PHASES = {

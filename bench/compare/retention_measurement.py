@@ -42,6 +42,9 @@ class RetentionMeasurement(ProjectMeasurement):
                     raise MeasurementFailed("retention began while the wait without it was measured")
                 worker.wait_until(lambda: self._has_begun(stored), "retention to begin", FIRST_ROUND_SECONDS_MAX)
                 busy, deleting_rate = self._while_deleting(worker, rate / 2)
+            old_tasks.add_entries(database, round(OLD_TASKS * self.scale))
+            with self._without_old_results(), project.worker(self._task) as worker:
+                outbox_busy, outbox_rate = self._while_deleting_entries(worker, rate / 2)
         self._verify(first_credit=project.enqueued())
         return {
             "rate": [rate],
@@ -50,6 +53,8 @@ class RetentionMeasurement(ProjectMeasurement):
             "wait_p99_ms": [quiet],
             "deleting_wait_p99_ms": [busy],
             "wait_ratio": [busy / quiet],
+            "outbox_rate_ratio": [outbox_rate / rate],
+            "outbox_wait_ratio": [outbox_busy / quiet],
         }
 
     def _has_begun(self, stored: int) -> bool:
@@ -68,6 +73,17 @@ class RetentionMeasurement(ProjectMeasurement):
 
         wait_ms, seconds = self._pace_until(worker, rate, is_done, DELETING_SECONDS_MAX * self.scale)
         return wait_ms, (stored - left) / seconds
+
+    def _while_deleting_entries(self, worker: Program, rate: float) -> tuple[float, float]:
+        """Return the p99 of the wait, and the outbox entries deleted per second."""
+        counts = [old_tasks.count_entries(self._database)]
+
+        def is_done() -> bool:
+            counts.append(old_tasks.count_entries(self._database))
+            return counts[-1] == 0
+
+        wait_ms, seconds = self._pace_until(worker, rate, is_done, DELETING_SECONDS_MAX * self.scale)
+        return wait_ms, (counts[0] - counts[-1]) / seconds
 
     def _pace_until(
         self, worker: Program, rate: float, is_done: Callable[[], bool], seconds_max: float

@@ -62,7 +62,7 @@ class RetentionMeasurement(ProjectMeasurement):
         return old_tasks.count(self._database) < stored
 
     def _while_deleting(self, worker: Program, rate: float) -> tuple[float, float]:
-        """Return the p99 of the wait, and the tasks deleted per second. The time includes deleting their keys."""
+        """Return the p99 of the wait, and the tasks deleted per second. Their keys go last, if time is left."""
         database = self._database
         stored = left = old_tasks.count(database)
 

@@ -47,6 +47,6 @@ class RequestContextMiddleware:
             except DisallowedHost:
                 original_host = request.headers.get(hosts.HEADER, "")
                 if not hosts.is_allowed(original_host):
-                    return refusal_response(request, InvalidArgument(hosts.refusal(request.headers.get("Host", ""))))
+                    return refusal_response(request, InvalidArgument(hosts.REFUSAL))
                 request.META["HTTP_HOST"] = original_host
         return self._get_response(request)

@@ -9,6 +9,11 @@ from django.conf import settings
 from django.http.request import split_domain_port, validate_host
 
 HEADER = "Orbit-Host"
+_RULE = (
+    "is not an allowed host of this service. Add the host of the client's URL to ORBIT_ALLOWED_HOSTS, "
+    "and make a proxy pass it on (in nginx: proxy_set_header Host $http_host)"
+)
+REFUSAL = f"the Host header {_RULE}"  # A response to an unknown caller does not repeat the header.
 _SHOWN_CHARACTERS_MAX = 260
 
 
@@ -18,9 +23,6 @@ def is_allowed(host: str) -> bool:
 
 
 def refusal(host: str) -> str:
-    """Explains why the API refuses requests with this Host header."""
+    """Explains the refusal to an authenticated worker and in the log, which may name the host."""
     shown = ascii(host) if len(host) <= _SHOWN_CHARACTERS_MAX else f"of {len(host)} characters"
-    return (
-        f"the Host header {shown} is not an allowed host of this service. Add the host of the client's URL to "
-        "ORBIT_ALLOWED_HOSTS, and make a proxy pass it on (in nginx: proxy_set_header Host $http_host)"
-    )
+    return f"the Host header {shown} {_RULE}"

@@ -84,6 +84,7 @@ def test_otherwise_plain_tasks_run_and_both_sides_name_the_cause_at_once(run_tas
     assert (plain.state, parent.state) == (TaskState.SUCCEEDED, TaskState.FAILED)
     at_connect = errors_in(caplog)[0]
     assert "cannot submit child tasks" in at_connect
-    for text in (at_connect, node.server.log.read_text(), parent.error.message):
+    for text in (at_connect, node.server.log.read_text()):
         assert "orbit_nodes" in text
         assert "ORBIT_ALLOWED_HOSTS" in text
+    assert "ORBIT_ALLOWED_HOSTS" in parent.error.message

@@ -31,6 +31,7 @@ from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.shared.generated_keys import new_outbox_key
 from orbit_sdk.shared.outbox import erasures
 from orbit_sdk.shared.outbox.characters import escaped, is_character_error
+from orbit_sdk.shared.outbox.key_rotation import BEFORE_ALL_KEYS
 from orbit_sdk.shared.outbox.too_old import CODE as TOO_OLD
 from orbit_sdk.shared.outbox.too_old import is_too_old
 from orbit_sdk.shared.sensitive import CHECK_SECONDS_MIN
@@ -359,6 +360,7 @@ def retry_all(entries: QuerySet[OutboxEntry], destination: str = MAIN) -> int:
     """Requeue those of `entries` that Orbit refused, and return how many. Canceled entries stay as they are."""
     now = timezone.now()
     refused = entries.filter(state=OutboxState.REFUSED).exclude(error_code__in=(CANCELING, CANCELED, CANCEL_REFUSED))
+    refused = refused.filter(fairness_hash__gt=BEFORE_ALL_KEYS)  # An index then skips superseded entries.
     if count := refused.update(state=OutboxState.PENDING, attempts=0, next_attempt_at=now, updated_at=now):
         wake_relay_on_commit(refused.db, destination)
     return count

@@ -50,7 +50,8 @@ class DatabaseGuard:
     def last_sent(self) -> str | None:
         """The id of a recent task that the project's Orbit database must know, if any. Raises ConfigError."""
         entries = OutboxEntry.objects.using(router.db_for_write(OutboxEntry))
-        sent = entries.filter(state=OutboxState.SENT, destination=destination_of(self._alias)).order_by("-pk")
+        sent = entries.filter(state=OutboxState.SENT, destination=destination_of(self._alias))
+        sent = sent.order_by("-next_attempt_at", "-pk")  # An index has this order.
         elsewhere = left_in_development()
         try:
             if not _databases().filter(namespace=self._namespace).exists():

@@ -7,7 +7,10 @@ from django.db import connection
 from django.utils import timezone
 
 from orbit_sdk.contrib.django.models import CANCELED, OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.outbox.entries import retry_all
 from orbit_sdk.contrib.django.outbox.relay.outbox_table import OutboxTable
+from orbit_sdk.contrib.django.server import identity
+from orbit_sdk.contrib.django.server.models import NodeDatabase
 from orbit_sdk.contrib.django.worker.failed_entries import FailedEntries
 from orbit_sdk.contrib.django.worker.refusals import find_refusals
 from orbit_sdk.shared.outbox.bursts import superseded_columns
@@ -39,6 +42,7 @@ def test_periodic_searches_skip_the_history(columns: dict) -> None:
     failed = FailedEntries("")
     failed.watch(["h"])
     searches = [OutboxTable("default", "").reopener.reopen, lambda: find_refusals(""), lambda: list(failed.new())]
+    searches.append(lambda: retry_all(OutboxEntry.objects.filter(destination="")))
     add_entries(1, columns)
     before = [work_of(search) for search in searches]
 
@@ -46,3 +50,16 @@ def test_periodic_searches_skip_the_history(columns: dict) -> None:
 
     for search, alone in zip(searches, before, strict=True):
         assert_not_more(work_of(search), alone)
+
+
+def test_startup_reads_only_the_latest_sent_entries(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(identity, "RECENT_ENTRIES", 5)
+    NodeDatabase.objects.create(namespace="shop/main", database_id="0" * 32)
+    guard = identity.DatabaseGuard("default", "shop/main", lambda: None)
+    monkeypatch.setattr(identity, "release_connections", lambda: None)  # The work is counted on one connection.
+    add_entries(500, {"state": OutboxState.SENT, "task_id": "1" * 32})
+    add_entries(10, {"state": OutboxState.SENT, "task_id": "2" * 32})
+    add_entries(1000, SUPERSEDED)
+
+    assert guard.last_sent() == "2" * 32
+    assert_not_more(work_of(guard.last_sent), 10)

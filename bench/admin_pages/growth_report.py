@@ -47,6 +47,7 @@ def fault_of(small: Work, large: Work) -> str:
 def _modules(only: str) -> list[str]:
     """Returns the module whose name is the first word of `only`, to spare the others' preparation, or else all."""
     names = [module.name for module in pkgutil.iter_modules(growth.__path__) if not module.name.startswith("_")]
+    names.sort(key=lambda name: name == "retention")  # It deletes the history that the others need.
     first_word = only.partition(" ")[0]
     return [first_word] if first_word in names else names
 

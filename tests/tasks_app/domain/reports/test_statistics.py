@@ -63,7 +63,9 @@ def test_only_the_states_that_are_asked_for_are_counted(tenant: Tenant):
     factories.submit(tenant)
     unfinished = statistics.of_queue(tenant.principal, tenant.queue_id, states=["READY"])
     everything = statistics.of_queue(tenant.principal, tenant.queue_id)
-    assert [(one.counts["READY"], one.counts["SUCCEEDED"]) for one in (unfinished, everything)] == [(1, 0), (1, 1)]
+    assert (everything.counts["READY"], everything.counts["SUCCEEDED"]) == (1, 1)
+    assert unfinished.counts["READY"] == 1
+    assert "SUCCEEDED" not in unfinished.counts
 
 
 def test_a_long_queue_is_counted_once_for_everybody_who_asks(tenant: Tenant, monkeypatch: pytest.MonkeyPatch):

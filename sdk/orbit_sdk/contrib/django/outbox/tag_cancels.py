@@ -9,7 +9,7 @@ from orbit_sdk.contrib.django.defining.payloads import read_payload
 from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxState
 from orbit_sdk.contrib.django.outbox import cancels, entries
 from orbit_sdk.contrib.django.outbox.tags import entries_with_tag, tags_in
-from orbit_sdk.contrib.django.outbox.unsent_tagged import UnsentEntries
+from orbit_sdk.contrib.django.outbox.unsent_tagged import CURRENT, UnsentEntries
 from orbit_sdk.errors import NotFound, PermissionDenied
 from orbit_sdk.limits import PAGE_LIMIT_MAX
 from orbit_sdk.models.tasks import Task
@@ -50,7 +50,7 @@ def _unsent(outbox: UnsentEntries, destination: str) -> tuple[list[str], dict[st
     """Return the keys of the entries that can be canceled, and the entries by reference, oldest first."""
     states = (OutboxState.PENDING, OutboxState.REFUSED)
     is_cancelable = Q(state__in=states) & ~Q(error_code__in=(CANCELING, CANCELED))
-    rows = sorted(outbox.columns_in_states(states, is_cancelable, "pk", "key", "state"))
+    rows = sorted(outbox.columns(CURRENT, is_cancelable, "pk", "key", "state"))
     by_reference = {entries.reference_of(key): cancels.Entry(pk, state, destination, "") for pk, key, state in rows}
     return [key for _, key, _ in rows], by_reference
 

@@ -1,6 +1,6 @@
 """Finds the unsent entries that have a tag, without reading all of the tag's entries or all unsent ones."""
 
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from itertools import islice
 from typing import Any
 
@@ -9,10 +9,18 @@ from django.db.models import Case, OuterRef, Q, QuerySet, Subquery, When
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState, OutboxTag
 from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.shared.outbox.key_rotation import BEFORE_ALL_KEYS
 
 FIRST_ROWS = 50
 GROWTH = 4
 IDS_PER_QUERY = 900
+
+# Ranges of the index `orbit_outbox_by_key`. Superseded entries have the hash BEFORE_ALL_KEYS.
+CURRENT = (
+    Q(state=OutboxState.PENDING, fairness_hash__gt=BEFORE_ALL_KEYS),
+    Q(state=OutboxState.REFUSED, fairness_hash__gt=BEFORE_ALL_KEYS),
+)
+REFUSED_OR_SUPERSEDED = (Q(state=OutboxState.REFUSED, fairness_hash__gte=BEFORE_ALL_KEYS),)
 
 
 class UnsentEntries:
@@ -24,39 +32,38 @@ class UnsentEntries:
         self._destination = destination
         self._newest = self._tagged_before(None, FIRST_ROWS)
 
-    def in_states(self, states: Collection[str], condition: Q, *, before: int | None) -> Iterator[OutboxEntry]:
-        """Yield the entries that meet the condition and have an ID below `before`, by descending ID."""
-        for batch in self._batches(states, condition, before, FIRST_ROWS):
+    def newest_first(self, ranges: tuple[Q, ...], condition: Q, *, before: int | None) -> Iterator[OutboxEntry]:
+        """Yield the entries that meet the condition and have an ID below `before`. `ranges` must contain them all."""
+        for batch in self._batches(ranges, condition, before, FIRST_ROWS):
             yield from batch.order_by("-pk")
 
-    def columns_in_states(self, states: Collection[str], condition: Q, *columns: str) -> Iterator[tuple[Any, ...]]:
-        """Yield these columns of all entries that meet the condition."""
-        for batch in self._batches(states, condition, None, IDS_PER_QUERY):
+    def columns(self, ranges: tuple[Q, ...], condition: Q, *columns: str) -> Iterator[tuple[Any, ...]]:
+        """Yield these columns of all entries that meet the condition. `ranges` must contain them all."""
+        for batch in self._batches(ranges, condition, None, IDS_PER_QUERY):
             yield from batch.values_list(*columns)
 
     def _batches(
-        self, states: Collection[str], condition: Q, before: int | None, size: int
+        self, ranges: tuple[Q, ...], condition: Q, before: int | None, size: int
     ) -> Iterator[QuerySet[OutboxEntry]]:
         # Inside CASE, the condition cannot make the planner prefer another index to the primary key.
         matches = Case(When(Q(condition, destination=self._destination), then=True), default=False)
         matching = self._entries.alias(matches=matches).filter(matches=True)
-        entry_ids = self._ids(states, before)
+        entry_ids = self._ids(ranges, before)
         while batch := list(islice(entry_ids, size)):
             yield matching.filter(pk__in=batch)
 
-    def _ids(self, states: Collection[str], before: int | None) -> Iterator[int]:
-        """Read growing parts of two indexes in turn, those of the tag and of the state, until one of them ends."""
+    def _ids(self, ranges: tuple[Q, ...], before: int | None) -> Iterator[int]:
+        """Read growing parts of two indexes in turn, that of the tag and that of the ranges, until one of them ends."""
         count = FIRST_ROWS
         tagged = self._newest if before is None else self._tagged_before(before, count)
         while True:
-            # A pending entry may have been refused since it was read.
-            yield from (entry_id for entry_id, state in tagged if state in (OutboxState.PENDING, *states))
+            yield from (entry_id for entry_id, state in tagged if state in (OutboxState.PENDING, OutboxState.REFUSED))
             if len(tagged) < count:
                 return
             before, _state = tagged[-1]
-            in_states = [row for state in states for row in self._in_state(state)[:count]]
-            if len(in_states) < count:
-                yield from sorted({pk for pk, has_tag in in_states if has_tag and pk < before}, reverse=True)
+            unsent = [row for index_range in ranges for row in self._in_range(index_range)[:count]]
+            if len(unsent) < count:
+                yield from sorted({pk for pk, has_tag in unsent if has_tag and pk < before}, reverse=True)
                 return
             count *= GROWTH
             tagged = self._tagged_before(before, count)
@@ -66,10 +73,11 @@ class UnsentEntries:
         state = Subquery(self._entries.filter(pk=OuterRef("entry_id")).values("state"))
         return list(rows.order_by("-entry_id").values_list("entry_id", state)[:count])
 
-    def _in_state(self, state: str) -> "QuerySet[OutboxEntry, tuple[int, int | None]]":
+    def _in_range(self, index_range: Q) -> "QuerySet[OutboxEntry, tuple[int, int | None]]":
         has_tag = Subquery(self._rows.filter(entry_id=OuterRef("pk")).values("entry_id")[:1])
-        # The order is that of the index `orbit_outbox_due`, so that the planner does not scan the table.
-        return self._entries.filter(state=state).order_by("next_attempt_at", "pk").values_list("pk", has_tag)
+        in_range = self._entries.filter(index_range, destination=self._destination)
+        # The order is that of the index, so that the planner does not scan the table.
+        return in_range.order_by("fairness_hash", "next_attempt_at", "pk").values_list("pk", has_tag)
 
     def has_more_entries_than(self, count: int) -> bool:
         """Return whether the tag has that many entries, including the sent ones."""

@@ -9,7 +9,7 @@ from orbit_sdk.contrib.django.models import CANCELING, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import cancels, entries
 from orbit_sdk.contrib.django.outbox.old_refusals import ENTRY_AWAITS_UPGRADE, is_pending
 from orbit_sdk.contrib.django.outbox.tags import entries_with_tag
-from orbit_sdk.contrib.django.outbox.unsent_tagged import UnsentEntries
+from orbit_sdk.contrib.django.outbox.unsent_tagged import CURRENT, REFUSED_OR_SUPERSEDED, UnsentEntries
 from orbit_sdk.contrib.django.results.building import project_time, reference_in
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
 from orbit_sdk.models.tasks import Task
@@ -40,8 +40,7 @@ class TaggedEntries:
         """Yield those that are on their way to Orbit, newest first."""
         if self._search.before is None and self._wants(TaskState.READY):
             waiting = Q(state=OutboxState.PENDING) | Q(state=OutboxState.REFUSED, error_code=CANCELING)
-            states = (OutboxState.PENDING, OutboxState.REFUSED)
-            yield from self._newest_first(states, waiting | ENTRY_AWAITS_UPGRADE, self._before)
+            yield from self._newest_first(CURRENT, waiting | ENTRY_AWAITS_UPGRADE, self._before)
 
     def failed(self) -> Iterator[OutboxEntry]:
         """Yield those that have ended without a task in Orbit, newest first."""
@@ -51,7 +50,7 @@ class TaggedEntries:
             failed &= Q(created_at__lte=project_time(before.created_at))
         if self._wants(TaskState.FAILED):
             last_seen = self._before if isinstance(before, datetime) else None
-            yield from self._newest_first([OutboxState.REFUSED], failed, last_seen)
+            yield from self._newest_first(REFUSED_OR_SUPERSEDED, failed, last_seen)
 
     def of_tasks(self, found: Sequence[FoundTask]) -> dict[str, OutboxEntry]:
         """Return the entries that created these tasks, by task ID."""
@@ -66,12 +65,12 @@ class TaggedEntries:
     def _wants(self, state: TaskState) -> bool:
         return not self._search.states or state in self._search.states
 
-    def _newest_first(self, states: Sequence[str], condition: Q, before: OutboxEntry | None) -> Iterator[OutboxEntry]:
+    def _newest_first(self, ranges: tuple[Q, ...], condition: Q, before: OutboxEntry | None) -> Iterator[OutboxEntry]:
         handlers = self._search.handlers
         names_handler = Q()
         for handler in handlers:  # This only narrows the query, because a payload can contain the name too.
             names_handler |= Q(request__contains=encode_text(handler))
         before_id = None if before is None else before.pk
-        for entry in self._unsent.in_states(states, condition & names_handler, before=before_id):
+        for entry in self._unsent.newest_first(ranges, condition & names_handler, before=before_id):
             if not handlers or decode(entry.request)["handler"] in handlers:
                 yield entry

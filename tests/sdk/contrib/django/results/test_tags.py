@@ -17,6 +17,7 @@ from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry, OutboxTa
 from orbit_sdk.contrib.django.outbox import unsent_tagged
 from orbit_sdk.contrib.django.relay import Relay
 from orbit_sdk.contrib.django.results import call_order
+from orbit_sdk.shared.outbox.bursts import superseded_columns
 from orbit_sdk.testing import orbit_in_memory
 from tasks_app.models import TaskTag
 from tests.support.domain.query_costs import assert_not_more, work_of
@@ -186,6 +187,20 @@ def test_sent_entries_do_not_add_to_the_work_for_unfinished_calls(orbit):
         mine.enqueue_many([((), {})] * calls)
         OutboxEntry.objects.filter(state="PENDING").update(state="SENT", task_id="0" * 32)
         return min(work_of(lambda: (find("me"), mine.get_backend().cancel_all(tag="me"))) for _ in range(2))
+
+    few = work_after(200)
+    assert_not_more(work_after(1000), few)
+
+
+def test_superseded_entries_do_not_add_to_the_work_for_unfinished_calls(orbit):
+    mine = task(follow, tags="me")
+
+    def work_after(calls):
+        mine.enqueue_many([((), {})] * calls)
+        OutboxEntry.objects.filter(state="PENDING").update(**superseded_columns("0" * 32))
+        return min(
+            work_of(lambda: (find("me", status="READY"), mine.get_backend().cancel_all(tag="me"))) for _ in range(2)
+        )
 
     few = work_after(200)
     assert_not_more(work_after(1000), few)

@@ -33,9 +33,10 @@ def cases() -> Iterator[Case]:
     site.force_login(User.objects.get_or_create(username="bench-superuser", defaults=defaults)[0])
     tasks = reverse("admin:tasks_app_task_changelist")
     for parameter in ("q", "tag"):
-        for more in ("", "&state__exact=READY", f"&handler_name={JOB_HANDLER}"):
+        # Not READY: that tab also counts the backlog, which grows with the example week.
+        for more in ("", "&state__exact=RUNNING", f"&handler_name={JOB_HANDLER}"):
             query = f"?{parameter}={LARGE_TAG}"
-            yield Case(f"Task list, {query}{more[:19]}", partial(_shown, site, f"{tasks}{query}{more}"))
+            yield Case(f"Task list, {query}{more[:21]}", partial(_shown, site, f"{tasks}{query}{more}"))
     cancel = f"{reverse('admin:tasks_app_bulk', args=['cancel'])}?tag={LARGE_TAG}"
     yield Case(f"Cancel all that match, ?tag={LARGE_TAG}", lambda: site.get(cancel, secure=True).status_code)
 

@@ -23,7 +23,6 @@ from tests.support.ports import free_port
 from tools.node import bootstrap_command
 from tools.steps import run_program
 
-TASK_MS = 100  # at real speed
 RAMP_SECONDS, WINDOW_SECONDS = 2.5, 12.0
 SPARE_SECONDS = 3.0  # The backlog must outlast the window, even after the workers have prefetched from it.
 RELAY_RATE_MAX = 300  # entries per second; it only sizes the outbox's backlog
@@ -64,6 +63,7 @@ class RunningFleet(ExitStack):
         self._server = testbed.servers[workload.engine]
         self._log = testbed.output / f"{system.name}-{workload.name}.log"
         self._window_seconds = WINDOW_SECONDS * measurement.scale
+        self._task_ms = self._shape.task_ms * self._shape.slowdown
         self._programs: list[Program] = []
         self._proxy: Program | None = None
         self._enqueued = 0
@@ -72,8 +72,9 @@ class RunningFleet(ExitStack):
             "COMPARE_FUNCTIONS": str(self._shape.functions),
             "COMPARE_KEYS": str(self._shape.keys),
             "COMPARE_OPTIONS": json.dumps(self._shape.options),
+            "COMPARE_RETRIES": str(system.retries),
             "COMPARE_SLOWDOWN": str(self._shape.slowdown),
-            "COMPARE_TASK_MS": str(TASK_MS * self._shape.slowdown),
+            "COMPARE_TASK_MS": str(self._task_ms),
         }
 
     def open(self) -> None:
@@ -119,6 +120,7 @@ class RunningFleet(ExitStack):
             raise MeasurementFailed(f"no task was counted in {used['seconds']:.0f} s: {self._log}")
         figures = {
             "rate": tasks / used["seconds"],
+            "slot_idle_ms": len(self.workers) * SLOTS * used["seconds"] * 1000 / tasks - self._task_ms,
             "total_cpu_ms": (used["programs"] + used["database"]) * 1000 / tasks,
             "database_cpu_ms": used["database"] * 1000 / tasks,
             "machine_percent": 100 - 100 * used["idle"] / used["seconds"],
@@ -141,7 +143,7 @@ class RunningFleet(ExitStack):
     @property
     def _capacity(self) -> float:
         """The tasks per second that the slots allow."""
-        return len(self.workers) * SLOTS * 1000 / (TASK_MS * self._shape.slowdown)
+        return len(self.workers) * SLOTS * 1000 / self._task_ms
 
     def _start_workers(self, count: int) -> list[Program]:
         return [self._start(self.project.setup.worker.format(slots=SLOTS).split()) for _ in range(count)]

@@ -39,6 +39,7 @@ class Part:
 
 PARTS = {
     "sustained": Part(("sustained-postgres", "sustained-mariadb"), report.sustained_tables),
+    "short-tasks": Part(("short-tasks",), lambda results: [report.short_tasks_table(results)]),
     "light": Part(
         ("light-postgres",),
         lambda results: [

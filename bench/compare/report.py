@@ -47,6 +47,11 @@ IDLE_CELERY = (
     Column("Connections to PostgreSQL", "celery-idle", "connections"),
     Column("Memory (PSS), MiB", "celery-idle", "memory_mib"),
 )
+SHORT_TASK_COLUMNS = (
+    Column("Tasks/s", "short-tasks", "rate_1"),
+    Column("A slot idles between tasks, ms", "short-tasks", "slot_idle_ms_1"),
+    Column("CPU per task, ms", "short-tasks", "total_cpu_ms_1", 1),
+)
 COSTS = (  # title, figure, decimals
     ("CPU per empty task, ms", "total_cpu_ms", 1),
     ("Of that, in the node", "node_cpu_ms", 1),
@@ -209,6 +214,12 @@ def markdown(results: Results) -> str:
         [copies_table(results, system) for system in SYSTEMS],
     )
     parts += _section(
+        "A backlog of short tasks",
+        f"One instance runs tasks of 20 ms. A round trip takes {ROUND_TRIP_MS} ms, and a commit {COMMIT_MS} ms. "
+        f"Ratios are to {BASELINE}.",
+        [short_tasks_table(results)],
+    )
+    parts += _section(
         "A fleet",
         f"Except at real speed, this is a simulation that is slowed {SLOWDOWN} times. CPU time includes the database. "
         f"Ratios are to as many instances of {BASELINE}.",
@@ -270,6 +281,10 @@ def sustained_tables(results: Results) -> list[str]:
 
 def light_table(results: Results, engine: str, rate: int) -> str:
     return table(results, light_columns(engine, rate), f"{rate} tasks/s on {ENGINES[engine]}")
+
+
+def short_tasks_table(results: Results) -> str:
+    return table(results, SHORT_TASK_COLUMNS, "Tasks of 20 ms on PostgreSQL")
 
 
 def idle_celery_table(results: Results) -> str:

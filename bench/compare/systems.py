@@ -48,6 +48,7 @@ class System:
     title: str
     setup: Setup
     task: str = "credit"  # for the sustained workload
+    retries: int = 0  # of the tasks of a fleet
 
     @property
     def is_orbit(self) -> bool:
@@ -115,7 +116,7 @@ _PGQUEUER = Setup(
 )
 _ALL = (
     System("orbit-django", "Orbit Django", _DJANGO),
-    System("orbit-django-retry", "Orbit Django, retry", _DJANGO, task="credit_with_retry"),
+    System("orbit-django-retry", "Orbit Django, retry", _DJANGO, task="credit_with_retry", retries=3),
     System("orbit-django-atomic", "Orbit Django, atomic", _DJANGO, task="credit_atomically"),
     System("orbit-celery", "Celery on Orbit", _CELERY_ON_ORBIT),
     System("dj_queue", "dj_queue", _DJ_QUEUE),

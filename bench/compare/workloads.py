@@ -24,6 +24,7 @@ class Fleet:
     systems: tuple[str, ...] = ("orbit-django",)
     copies: tuple[int, ...] = (8,)
     slowdown: int = SLOWDOWN
+    task_ms: int = 100  # the mean, at real speed
     functions: int = 30
     keys: int = 0
     options: Mapping[str, object] = field(default_factory=dict)  # of Orbit's backend
@@ -100,6 +101,10 @@ ARRIVALS = (
     _fleet("arrivals-keys", Fleet("100 fairness keys", WITH_PEER, functions=1, keys=100, options=_KEYS, load=1)),
     _fleet("arrivals-wait", Fleet("30 task functions", WITH_PEER, load=0.5)),
 )
+_SHORT_TASK_SYSTEMS = ("orbit-django", "orbit-django-retry", "dj_queue")
+SHORT_TASKS = _fleet(
+    "short-tasks", Fleet(systems=_SHORT_TASK_SYSTEMS, copies=(1,), slowdown=1, task_ms=20, functions=1)
+)
 _ALL = (
     *(Workload(f"sustained-{engine}", "sustained", engine) for engine in ENGINES),
     *(Workload(f"light-{engine}", "light", engine, tasks=1000) for engine in ENGINES),
@@ -109,6 +114,7 @@ _ALL = (
     *(Workload(f"retention-{engine}", "retention", engine) for engine in ENGINES),
     Workload("celery-worker", "celery", "postgres", tasks=300, task_ms=20),
     Workload("celery-idle", "celery-idle", "postgres", tasks=10, task_ms=20, slots=2),
+    SHORT_TASKS,
     *FLEETS,
     *ARRIVALS,
 )

@@ -8,6 +8,7 @@ from bench.compare.programs.work import MEAN_SECONDS, record_start
 
 NAMES = [f"fleet_{index}" for index in range(int(os.environ.get("COMPARE_FUNCTIONS", "0")))]
 KEYS = int(os.environ.get("COMPARE_KEYS", "0"))
+RETRIES = int(os.environ.get("COMPARE_RETRIES", "0"))
 
 
 def name_of(number: int) -> str:

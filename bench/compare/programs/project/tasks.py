@@ -33,6 +33,9 @@ if IS_ORBIT_DJANGO:
 
 
 if QUEUE_APP != "orbit_sdk.contrib.celery":
-    has_keys = IS_ORBIT_DJANGO and fleet.KEYS > 0
-    fleet_task = orbit_task(fairness_key=lambda number: f"key-{number % fleet.KEYS}") if has_keys else task
+    fleet_task = task
+    if IS_ORBIT_DJANGO and fleet.KEYS:
+        fleet_task = orbit_task(fairness_key=lambda number: f"key-{number % fleet.KEYS}")
+    elif IS_ORBIT_DJANGO and fleet.RETRIES:
+        fleet_task = orbit_task(retry=fleet.RETRIES)
     globals().update({name: fleet_task(fleet.task_function(__name__, name)) for name in fleet.NAMES})

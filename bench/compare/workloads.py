@@ -102,9 +102,7 @@ ARRIVALS = (
     _fleet("arrivals-wait", Fleet("30 task functions", WITH_PEER, load=0.5)),
 )
 _SHORT_TASK_SYSTEMS = ("orbit-django", "orbit-django-retry", "dj_queue")
-SHORT_TASKS = _fleet(
-    "short-tasks", Fleet(systems=_SHORT_TASK_SYSTEMS, copies=(1,), slowdown=1, task_ms=20, functions=1)
-)
+SHORT_TASKS = _fleet("short-tasks", Fleet(systems=_SHORT_TASK_SYSTEMS, copies=(1,), slowdown=1, task_ms=20))
 _ALL = (
     *(Workload(f"sustained-{engine}", "sustained", engine) for engine in ENGINES),
     *(Workload(f"light-{engine}", "light", engine, tasks=1000) for engine in ENGINES),

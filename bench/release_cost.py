@@ -28,7 +28,7 @@ from django.core.management import call_command
 
 django.setup()
 call_command("migrate", verbosity=0)
-from tasks_app.domain.tasks import reads
+from tasks_app.domain.tasks.queries import reads
 from tests.support.domain.query_costs import statements
 from tests.tasks_app import factories
 

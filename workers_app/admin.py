@@ -25,7 +25,7 @@ from tasks_app.admin.tenants import credentials
 from tasks_app.domain.operators import rights
 from tasks_app.domain.operators.rights import Operator
 from tasks_app.domain.reports.attention import SILENT_NODE_SECONDS
-from tasks_app.domain.tasks.incidents import unknown_tasks
+from tasks_app.domain.tasks.unknown.incidents import unknown_tasks
 from tasks_app.domain.tasks.workflows.children import FLOW_HANDLER
 from tasks_app.instants import US_PER_SECOND, from_datetime
 from tasks_app.models import Queue, Task

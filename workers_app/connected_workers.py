@@ -12,7 +12,7 @@ from tasks_app.databases.transactions import Tx, reading
 from tasks_app.domain.reports import statistics
 from tasks_app.domain.reports.attention import SILENT_NODE_SECONDS, AttentionSummary, Tenants, filter_by_tenants
 from tasks_app.domain.reports.ready_groups import ready_groups
-from tasks_app.domain.tasks.wait_reasons import Worker
+from tasks_app.domain.tasks.queries.wait_reasons import Worker
 from tasks_app.instants import US_PER_SECOND, from_datetime
 from tasks_app.models import Handler, HandlerPause, Queue, Task
 from tasks_app.states import Lane, TaskState

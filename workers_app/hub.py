@@ -15,8 +15,8 @@ from django.conf import settings
 
 from tasks_app import ids
 from tasks_app.domain.tasks.claims import fronts
-from tasks_app.domain.tasks.inquiries import undeclared
 from tasks_app.domain.tasks.submission import immediate_claim
+from tasks_app.domain.tasks.unknown.inquiries import undeclared
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import process_now_us
 from tasks_app.runtime.hints import Hint, HintKind

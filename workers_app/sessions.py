@@ -18,10 +18,10 @@ from tasks_app.databases import crash_points
 from tasks_app.databases.dialect import placeholders
 from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain.tasks.attempts.attempts import release_in
-from tasks_app.domain.tasks.inquiries.asking import due_subjects
-from tasks_app.domain.tasks.rows import TaskRow, held_by_session
+from tasks_app.domain.tasks.ledger.transitions import Ledger
+from tasks_app.domain.tasks.records.rows import TaskRow, held_by_session
 from tasks_app.domain.tasks.submission.registry import handler_refs
-from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.unknown.inquiries.asking import due_subjects
 from tasks_app.domain.tenants.credentials import Principal, principal_of, principal_query, reload_principal
 from tasks_app.errors import NotFound, Unauthenticated
 from tasks_app.instants import US_PER_SECOND, from_datetime, to_datetime

@@ -10,12 +10,12 @@ from tasks_app.domain.plans.plans import PlanView
 from tasks_app.domain.reports.keys import KeyReport
 from tasks_app.domain.reports.statistics import QueueStatistics
 from tasks_app.domain.tasks.attempts.logs import AttemptLog
-from tasks_app.domain.tasks.late_attempts import is_still_reported
-from tasks_app.domain.tasks.reads import TaskView
+from tasks_app.domain.tasks.ordering.late_attempts import is_still_reported
+from tasks_app.domain.tasks.queries.reads import TaskView
+from tasks_app.domain.tasks.queries.wait_reasons import Waiting
 from tasks_app.domain.tasks.submission import batches
 from tasks_app.domain.tasks.submission.batches import ItemResult, Verdict
 from tasks_app.domain.tasks.submission.submission import Receipt
-from tasks_app.domain.tasks.wait_reasons import Waiting
 from tasks_app.instants import format_rfc3339
 from tasks_app.models import Attempt, Event, PlanFiring, PlanVersion, Queue, Step
 from tasks_app.rules.retries import RetryPolicy

@@ -8,7 +8,8 @@ from rest_framework.request import Request
 from tasks_app import limits
 from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.openapi import CURSOR, LIMIT, Returns, operation
-from tasks_app.domain.tasks import due_work, postponed, ready_handlers
+from tasks_app.domain.tasks.controls import postponed
+from tasks_app.domain.tasks.queries import due_work, ready_handlers
 from tasks_app.errors import InvalidArgument, require_range
 from tasks_app.states import Action
 from tasks_app.wire.json_fields import Fields, read_identity, read_object

@@ -10,7 +10,7 @@ from django.http import HttpRequest
 
 from tasks_app.api.context import header_values
 from tasks_app.api.openapi import Parameter
-from tasks_app.domain.tasks.standing_cancels import clock_correction
+from tasks_app.domain.tasks.cancels.standing_cancels import clock_correction
 from tasks_app.errors import InvalidArgument
 from tasks_app.wire.json_schema import STRING
 

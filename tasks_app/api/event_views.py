@@ -11,9 +11,9 @@ from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.feed_cursors import AFTER_DESCRIPTION, feed_cursor, feed_place
 from tasks_app.api.openapi import CURSOR, LIMIT, WAIT_MS, Parameter, Returns, operation
 from tasks_app.api.references import accepts_reference
-from tasks_app.domain.tasks import event_feed
 from tasks_app.domain.tasks.attempts import logs
-from tasks_app.domain.tasks.event_feed import Place
+from tasks_app.domain.tasks.queries import event_feed
+from tasks_app.domain.tasks.queries.event_feed import Place
 from tasks_app.limits import WAIT_MS_MAX
 from tasks_app.models import Event
 from tasks_app.states import Action

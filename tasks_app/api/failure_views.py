@@ -5,7 +5,7 @@ from rest_framework.request import Request
 
 from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.openapi import Returns, operation
-from tasks_app.domain.tasks import failure_watches
+from tasks_app.domain.tasks.ledger import failure_watches
 from tasks_app.errors import InvalidArgument
 from tasks_app.limits import NAME_LENGTH_MAX
 from tasks_app.shared.failures import FAILURES_MAX, HANDLERS_MAX, WATCH_PERIOD

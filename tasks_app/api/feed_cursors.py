@@ -4,8 +4,8 @@ import re
 from typing import Final
 
 from tasks_app.api.cursors import sign_cursor, unsign_cursor
-from tasks_app.domain.tasks import event_feed
-from tasks_app.domain.tasks.event_feed import Place
+from tasks_app.domain.tasks.queries import event_feed
+from tasks_app.domain.tasks.queries.event_feed import Place
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import InvalidArgument
 from tasks_app.limits import FEED_LOOK_BACK_MAX

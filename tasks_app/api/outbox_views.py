@@ -7,7 +7,7 @@ from rest_framework.request import Request
 
 from tasks_app.api.endpoints import Endpoint, reason_of
 from tasks_app.api.openapi import Returns, operation
-from tasks_app.domain.tasks.relayed_cancels import cancel_for_relay
+from tasks_app.domain.tasks.controls.relayed_cancels import cancel_for_relay
 from tasks_app.domain.tasks.workflows.children import flows_among
 from tasks_app.domain.upkeep import short_history
 from tasks_app.errors import InvalidArgument

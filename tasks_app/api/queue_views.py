@@ -13,7 +13,7 @@ from tasks_app.api.schema_components.common import STATE
 from tasks_app.domain import deletion
 from tasks_app.domain.limits.key_gates import KeySettings
 from tasks_app.domain.reports import keys, statistics
-from tasks_app.domain.tasks import wait_reasons
+from tasks_app.domain.tasks.queries import wait_reasons
 from tasks_app.domain.tenants import queue_holds, queue_keys, queues
 from tasks_app.domain.tenants.queues import QueueSettings
 from tasks_app.states import UNFINISHED, Action, TaskState

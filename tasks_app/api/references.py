@@ -8,7 +8,7 @@ from django.http import HttpResponse
 from rest_framework.request import Request
 
 from tasks_app.api.endpoints import Endpoint
-from tasks_app.domain.tasks import references
+from tasks_app.domain.tasks.records import references
 from tasks_app.errors import IdempotencyConflict, NotFound
 
 View = TypeVar("View", bound=Endpoint)

@@ -12,8 +12,8 @@ from tasks_app.api.endpoints import reason_of, revision_of
 from tasks_app.api.openapi import IDEMPOTENCY_KEY, Returns, operation
 from tasks_app.api.references import accepts_reference
 from tasks_app.api.task_views import ACCEPTED_RESPONSES, TaskEndpoint
-from tasks_app.domain.tasks import replays
-from tasks_app.domain.tasks.replays import ReplayCriteria
+from tasks_app.domain.tasks.controls import replays
+from tasks_app.domain.tasks.controls.replays import ReplayCriteria
 from tasks_app.errors import InvalidArgument
 from tasks_app.states import REPLAYABLE, Action, TaskState
 from tasks_app.wire.json_fields import Fields, read_string

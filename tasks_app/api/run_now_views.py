@@ -13,7 +13,7 @@ from tasks_app.api.openapi import Returns, operation
 from tasks_app.api.references import accepts_reference
 from tasks_app.api.task_views import TaskEndpoint
 from tasks_app.databases.transactions import database_now_us
-from tasks_app.domain.tasks import run_now
+from tasks_app.domain.tasks.controls import run_now
 from tasks_app.instants import format_rfc3339
 from tasks_app.states import Action
 from tasks_app.wire.json_fields import Fields

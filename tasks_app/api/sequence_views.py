@@ -11,7 +11,7 @@ from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.openapi import CURSOR, LIMIT, Returns, operation
 from tasks_app.api.schema_components.common import COUNT
 from tasks_app.domain.reports import halts
-from tasks_app.domain.tasks import reads
+from tasks_app.domain.tasks.queries import reads
 from tasks_app.instants import format_rfc3339
 from tasks_app.states import Action
 from tasks_app.wire.json_schema import described, page, ref, response_object

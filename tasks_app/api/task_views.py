@@ -39,13 +39,14 @@ from tasks_app.api.query import Query
 from tasks_app.api.references import accepts_reference
 from tasks_app.api.schema_components.common import PRIORITY, STATE
 from tasks_app.databases.transactions import database_now_us, reading, transaction_deadline
-from tasks_app.domain.tasks import reads, reconciliation, wait_reasons
 from tasks_app.domain.tasks.attempts import history
-from tasks_app.domain.tasks.reads import TaskFilter, TaskView
-from tasks_app.domain.tasks.reconciliation import Decision
+from tasks_app.domain.tasks.queries import reads, wait_reasons
+from tasks_app.domain.tasks.queries.reads import TaskFilter, TaskView
 from tasks_app.domain.tasks.submission import batches
 from tasks_app.domain.tasks.submission.gathered_submits import accept_batched
 from tasks_app.domain.tasks.submission.submission import Receipt, Submission
+from tasks_app.domain.tasks.unknown import reconciliation
+from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.domain.tasks.workflows import children, signals, steps, trees
 from tasks_app.domain.tasks.workflows.trees import Cancel, Scope
 from tasks_app.errors import InvalidArgument, NotFound, PayloadTooLarge, require_length

@@ -11,9 +11,9 @@ from tasks_app.api.cursors import tag_binding
 from tasks_app.api.documents import Document
 from tasks_app.api.endpoints import Endpoint, reason_of, revision_of
 from tasks_app.api.openapi import CURSOR, LIMIT, Parameter, Returns, operation
-from tasks_app.domain.tasks import bulk_reconciliation, incidents
-from tasks_app.domain.tasks.incidents import UnknownTask
-from tasks_app.domain.tasks.reconciliation import Decision
+from tasks_app.domain.tasks.unknown import bulk_reconciliation, incidents
+from tasks_app.domain.tasks.unknown.incidents import UnknownTask
+from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.domain.tenants import queues
 from tasks_app.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, RevisionConflict
 from tasks_app.instants import format_rfc3339

@@ -9,7 +9,7 @@ from django.test import Client
 
 from tasks_app.admin.task_actions import bulk_selection
 from tasks_app.domain.operators import bulk
-from tasks_app.domain.tasks import replays
+from tasks_app.domain.tasks.controls import replays
 from tasks_app.errors import IdempotencyConflict, InvalidArgument
 from tasks_app.models import AuditEntry, BulkOperation, BulkVerb, Task
 from tests.admin.world import BOSS, TASKS, World, task, text, url

@@ -20,7 +20,7 @@ from tasks_app.admin import json_viewer
 from tasks_app.admin.dashboard import index
 from tasks_app.admin.task_actions import resolve_actions
 from tasks_app.domain.plans.firing import fire_due
-from tasks_app.domain.tasks.reconciliation import Decision
+from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.models import Credential, ResourceKey, Step, Webhook
 from tasks_app.rules.attempt_items import StepEvent
 from tests.admin.world import START, TASKS, World, address, detail, form_of, pages, send, task, text, url

@@ -8,7 +8,7 @@ from django.test import Client
 
 from tasks_app.admin.task_actions import bulk_selection
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tasks import replays
+from tasks_app.domain.tasks.controls import replays
 from tasks_app.domain.tasks.workflows import steps
 from tasks_app.domain.tasks.workflows.inheritance import Edits, SignalCorrection
 from tasks_app.errors import FailedPrecondition, IdempotencyConflict

@@ -42,8 +42,12 @@ RETENTION_DAYS = 2
 
 # A run has one size for all of these, so that a few tasks reach the edges of batches.
 BATCH_SIZES = (
-    ("tasks_app.domain.tasks.bulk_cancellation", "TRANSACTION_TASKS_MAX", 1),  # module, constant, multiple of the size
-    ("tasks_app.domain.tasks.bulk_cancellation", "PAGE_TASKS_MAX", 2),
+    (
+        "tasks_app.domain.tasks.controls.bulk_cancellation",
+        "TRANSACTION_TASKS_MAX",
+        1,
+    ),  # module, constant, multiple of the size
+    ("tasks_app.domain.tasks.controls.bulk_cancellation", "PAGE_TASKS_MAX", 2),
     ("tasks_app.domain.tasks.workflows.trees", "BATCH_TASKS_MAX", 1),
     ("tasks_app.domain.operators.bulk", "BATCH_MAX", 2),
     ("tasks_app.domain.tasks.sweeps.selection", "BATCH", 2),
@@ -54,7 +58,7 @@ BATCH_SIZES = (
 # With the smallest batches, these time limits are always over, and otherwise never.
 TIME_LIMITS = (
     "tasks_app.api.cancel_views.WORK_SECONDS",
-    "tasks_app.domain.tasks.relayed_cancels.WORK_SECONDS",
+    "tasks_app.domain.tasks.controls.relayed_cancels.WORK_SECONDS",
 )
 # With these values, neither the machine's speed nor chance changes a run.
 STEADY_VALUES = {

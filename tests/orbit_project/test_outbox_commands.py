@@ -23,7 +23,7 @@ from orbit_sdk.contrib.django.outbox.controls import OutboxControl
 from orbit_sdk.contrib.django.tasks import OrbitTaskCanceled
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
 from tasks_app import errors
-from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.ledger.transitions import Ledger
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import Event, Namespace, Task
 from tests.support.sdk.backend import fresh_tasks, settings_of

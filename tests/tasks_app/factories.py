@@ -20,15 +20,15 @@ from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.fairness import key_settings
 from tasks_app.domain.limits.key_gates import KeySettings
-from tasks_app.domain.tasks import reconciliation
 from tasks_app.domain.tasks.attempts import attempts
 from tasks_app.domain.tasks.claims import claims
 from tasks_app.domain.tasks.claims.claims import ClaimOutcome, ClaimRequest, Offer
-from tasks_app.domain.tasks.reconciliation import Decision, Verdict
-from tasks_app.domain.tasks.rows import TaskRow
+from tasks_app.domain.tasks.records.rows import TaskRow
 from tasks_app.domain.tasks.submission import submission
 from tasks_app.domain.tasks.submission.submission import Accepted, Submission
 from tasks_app.domain.tasks.sweeps import sweeps
+from tasks_app.domain.tasks.unknown import reconciliation
+from tasks_app.domain.tasks.unknown.reconciliation import Decision, Verdict
 from tasks_app.domain.tasks.workflows import signals, steps, trees
 from tasks_app.domain.tenants import applications, credentials, queues
 from tasks_app.domain.tenants.applications import NamespaceSettings

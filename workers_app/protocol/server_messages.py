@@ -13,7 +13,7 @@ from enum import StrEnum
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Literal
 
-from tasks_app.domain.tasks.origins import origin_of
+from tasks_app.domain.tasks.records.origins import origin_of
 from tasks_app.instants import format_rfc3339
 from tasks_app.rules.attempt_items import START_REFUSALS, Answer, RecordedStep, Result
 from tasks_app.shared import celery_calls
@@ -23,9 +23,9 @@ from workers_app.protocol.client_messages import Capability
 
 if TYPE_CHECKING:
     from tasks_app.domain.tasks.claims.claims import Offer
-    from tasks_app.domain.tasks.inquiries.answering import Answered
-    from tasks_app.domain.tasks.inquiries.asking import Question
-    from tasks_app.domain.tasks.rows import TaskRow
+    from tasks_app.domain.tasks.records.rows import TaskRow
+    from tasks_app.domain.tasks.unknown.inquiries.answering import Answered
+    from tasks_app.domain.tasks.unknown.inquiries.asking import Question
 
 # Attempts that were reserved, started or renewed in one transaction share an instant. Formatting it is half the work.
 _timestamp: Final = lru_cache(maxsize=64)(format_rfc3339)

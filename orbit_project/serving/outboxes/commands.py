@@ -11,8 +11,9 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from orbit_project.serving.outboxes.schedules import apply_change
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tasks import reads, references
-from tasks_app.domain.tasks.relayed_cancels import cancel_for_relay
+from tasks_app.domain.tasks.controls.relayed_cancels import cancel_for_relay
+from tasks_app.domain.tasks.queries import reads
+from tasks_app.domain.tasks.records import references
 from tasks_app.domain.tasks.submission.outbox_requests import submission_of
 from tasks_app.domain.tasks.submission.submission import Accepted, Outcome, accept_some
 from tasks_app.domain.tasks.workflows import signals

@@ -27,8 +27,8 @@ from orbit_project.serving.outboxes.commands import LONGEST_DELAY_SECONDS, Comma
 from orbit_project.serving.outboxes.entries import KEY_INDEX, Entry, EntryTable
 from orbit_project.serving.outboxes.forms import equivalent_forms, same_call_of
 from orbit_project.serving.outboxes.wakeups import WakeUp, address_of
-from tasks_app.domain.tasks import reads
-from tasks_app.domain.tasks.standing_cancels import clock_correction
+from tasks_app.domain.tasks.cancels.standing_cancels import clock_correction
+from tasks_app.domain.tasks.queries import reads
 from tasks_app.domain.tasks.submission.outbox_requests import submission_of
 from tasks_app.domain.tasks.submission.submission import Outcome, accept_some
 from tasks_app.domain.tenants.applications import queues_by_name

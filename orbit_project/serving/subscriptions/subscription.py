@@ -13,7 +13,7 @@ from tasks_app.api.documents import event_document
 from tasks_app.api.feed_cursors import NOW, feed_cursor, feed_place
 from tasks_app.api.query import parse_query
 from tasks_app.domain.reports import statistics
-from tasks_app.domain.tasks.event_feed import Place
+from tasks_app.domain.tasks.queries.event_feed import Place
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal, authenticate
 from tasks_app.errors import InvalidArgument, NotFound, Unauthenticated

@@ -38,11 +38,11 @@ from tasks_app.admin.tenant_scope import application_ids, namespace_ids
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators import bulk
 from tasks_app.domain.operators.rights import Right
-from tasks_app.domain.tasks import standing_cancels
-from tasks_app.domain.tasks.cancel_effects import caused_by_cancel
-from tasks_app.domain.tasks.cancellation import CANCELABLE
-from tasks_app.domain.tasks.placeholders import IS_PLACEHOLDER
-from tasks_app.domain.tasks.sequences import IS_BEHIND
+from tasks_app.domain.tasks.cancels import standing_cancels
+from tasks_app.domain.tasks.cancels.cancel_effects import caused_by_cancel
+from tasks_app.domain.tasks.cancels.cancellation import CANCELABLE
+from tasks_app.domain.tasks.ordering.sequences import IS_BEHIND
+from tasks_app.domain.tasks.records.placeholders import IS_PLACEHOLDER
 from tasks_app.domain.tasks.workflows.children import FLOW_HANDLER
 from tasks_app.errors import IdempotencyConflict, OrbitError
 from tasks_app.instants import to_datetime

@@ -10,7 +10,7 @@ from tasks_app.admin.actions import ActionForm, AdminAction, AdminActions, FormD
 from tasks_app.admin.task_actions.replay_forms import CorrectSignalForm, EditAndReplayForm, ReplayForm, StepChoice
 from tasks_app.admin.task_actions.task_forms import guarded, is_dead_letter, seen_state
 from tasks_app.domain.operators.rights import Operator, Right, allowed
-from tasks_app.domain.tasks import replays
+from tasks_app.domain.tasks.controls import replays
 from tasks_app.domain.tasks.workflows.inheritance import Edits, Records, SignalCorrection
 from tasks_app.models import Task
 from tasks_app.shared.celery_calls import hides_arguments

@@ -19,7 +19,7 @@ from tasks_app.admin.task_actions.task_forms import (
     seen_state,
 )
 from tasks_app.domain.operators.rights import Operator, Right, allowed
-from tasks_app.domain.tasks.reconciliation import Decision, Verdict, correct_step, reconcile
+from tasks_app.domain.tasks.unknown.reconciliation import Decision, Verdict, correct_step, reconcile
 from tasks_app.domain.tasks.workflows.signals import signal
 from tasks_app.errors import InvalidArgument
 from tasks_app.models import Step, Task, Wait

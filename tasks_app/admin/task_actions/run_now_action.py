@@ -5,9 +5,9 @@ from django.utils.translation import gettext_lazy as _
 from tasks_app.admin.actions import AdminActions, FormData, Outcome, ReasonForm
 from tasks_app.admin.task_actions.task_forms import guarded, seen_state
 from tasks_app.domain.operators.rights import Operator, Right, allowed
-from tasks_app.domain.tasks.placeholders import is_placeholder
-from tasks_app.domain.tasks.run_now import run_now
-from tasks_app.domain.tasks.sequences import is_behind
+from tasks_app.domain.tasks.controls.run_now import run_now
+from tasks_app.domain.tasks.ordering.sequences import is_behind
+from tasks_app.domain.tasks.records.placeholders import is_placeholder
 from tasks_app.models import Task
 from tasks_app.states import Lane, TaskState
 

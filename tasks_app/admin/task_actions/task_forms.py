@@ -14,7 +14,7 @@ from unfold.widgets import UnfoldAdminTextareaWidget
 from tasks_app.admin import fields
 from tasks_app.admin.actions import FormData, StrOrPromise
 from tasks_app.domain.operators.rights import Operator
-from tasks_app.domain.tasks.reconciliation import count_corrections
+from tasks_app.domain.tasks.unknown.reconciliation import count_corrections
 from tasks_app.errors import InvalidArgument
 from tasks_app.limits import JSON_DEPTH_MAX
 from tasks_app.models import Handler, Namespace, Queue, Step, Task

@@ -8,8 +8,8 @@ from django.db.models import Exists, OuterRef
 from django.utils.translation import gettext as _
 
 from tasks_app.admin.columns import exact_time
-from tasks_app.domain.tasks.sequences import is_behind
-from tasks_app.domain.tasks.wait_reasons import Reason, Waiting
+from tasks_app.domain.tasks.ordering.sequences import is_behind
+from tasks_app.domain.tasks.queries.wait_reasons import Reason, Waiting
 from tasks_app.instants import parse_rfc3339, to_datetime
 from tasks_app.models import Attempt, Task, Wait
 from tasks_app.states import Lane, TaskState

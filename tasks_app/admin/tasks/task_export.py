@@ -18,7 +18,7 @@ from tasks_app.admin.tasks.task_filters import PayloadFilter
 from tasks_app.admin.tasks.task_search import CONTENT_MODES
 from tasks_app.domain.operators.exports import record_task_export
 from tasks_app.domain.operators.rights import Right
-from tasks_app.domain.tasks.submitted_keys import idempotency_keys
+from tasks_app.domain.tasks.records.submitted_keys import idempotency_keys
 from tasks_app.models import Handler, Queue, ResourceKey
 from tasks_app.shared.celery_calls import shown_payload
 from tasks_app.shared.tags import decode_tags

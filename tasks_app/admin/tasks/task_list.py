@@ -22,9 +22,9 @@ from tasks_app.admin.tasks.unknown_outcomes import IncidentFilter, list_details
 from tasks_app.admin.tenant_scope import has_one_namespace
 from tasks_app.databases.index_hints import PRIMARY
 from tasks_app.domain.operators.rights import Right
-from tasks_app.domain.tasks.placeholders import is_placeholder
-from tasks_app.domain.tasks.sequences import is_behind
-from tasks_app.domain.tasks.submitted_keys import idempotency_keys
+from tasks_app.domain.tasks.ordering.sequences import is_behind
+from tasks_app.domain.tasks.records.placeholders import is_placeholder
+from tasks_app.domain.tasks.records.submitted_keys import idempotency_keys
 from tasks_app.models import Task, Wait
 from tasks_app.shared import celery_calls
 from tasks_app.states import LEASED, REPLAYABLE, UNFINISHED, Lane, TaskState

@@ -29,9 +29,9 @@ from tasks_app.admin.tasks.task_summary import document_address, error_message, 
 from tasks_app.admin.tasks.timeline import Timeline, elapsed_text
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators.rights import Operator, Right
-from tasks_app.domain.tasks import wait_reasons
-from tasks_app.domain.tasks.late_attempts import reporting_workers
-from tasks_app.domain.tasks.submitted_keys import idempotency_keys
+from tasks_app.domain.tasks.ordering.late_attempts import reporting_workers
+from tasks_app.domain.tasks.queries import wait_reasons
+from tasks_app.domain.tasks.records.submitted_keys import idempotency_keys
 from tasks_app.ids import is_id
 from tasks_app.instants import to_datetime
 from tasks_app.models import Attempt, Plan, Step, Task

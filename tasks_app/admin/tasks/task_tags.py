@@ -17,7 +17,7 @@ from tasks_app.admin.paging import scan_of
 from tasks_app.admin.tasks import task_filters
 from tasks_app.admin.tenant_scope import namespace_ids
 from tasks_app.databases.dialect import Query
-from tasks_app.domain.tasks import tags
+from tasks_app.domain.tasks.records import tags
 from tasks_app.models import Namespace, Task, TaskTag
 from tasks_app.shared.tags import decode_tags
 from tasks_app.states import LEASED, UNFINISHED, TaskState

@@ -22,8 +22,8 @@ from tasks_app.admin.tasks.task_summary import (
     state_text,
     task_address,
 )
-from tasks_app.domain.tasks import run_now
-from tasks_app.domain.tasks.inquiries.status import is_being_checked
+from tasks_app.domain.tasks.controls import run_now
+from tasks_app.domain.tasks.unknown.inquiries.status import is_being_checked
 from tasks_app.domain.tasks.workflows import step_records
 from tasks_app.domain.tasks.workflows.step_records import Entry, Kind
 from tasks_app.instants import duration_text

@@ -5,9 +5,9 @@ from typing import Final
 
 from tasks_app import limits
 from tasks_app.api.schema_components.common import ANY, COUNT, PRIORITY, REASON
-from tasks_app.domain.tasks import bulk_reconciliation
-from tasks_app.domain.tasks.cancellation import CANCELABLE
-from tasks_app.domain.tasks.incidents import Cause
+from tasks_app.domain.tasks.cancels.cancellation import CANCELABLE
+from tasks_app.domain.tasks.unknown import bulk_reconciliation
+from tasks_app.domain.tasks.unknown.incidents import Cause
 from tasks_app.shared.outbox.bulk_cancels import SCOPES
 from tasks_app.shared.outbox.commands import CANCELS_MAX
 from tasks_app.wire.json_schema import (

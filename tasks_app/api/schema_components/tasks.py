@@ -5,7 +5,7 @@ from typing import Final
 
 from tasks_app import limits
 from tasks_app.api.schema_components.common import ANY, COUNT, KEY, OBJECT, POSITIVE, PRIORITY, REASON, STATE
-from tasks_app.domain.tasks.wait_reasons import Reason
+from tasks_app.domain.tasks.queries.wait_reasons import Reason
 from tasks_app.rules.submission_request import CONTINUE, HALT
 from tasks_app.shared.tags import TAGS_MAX
 from tasks_app.states import REPLAYABLE, AttemptState, EventType

@@ -33,9 +33,10 @@ from tasks_app.databases.transactions import (
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.operators.rights import Operator, Right, clean_reason, require_own_namespace
-from tasks_app.domain.tasks import bulk_reconciliation, replays, run_now
-from tasks_app.domain.tasks.reconciliation import Decision
-from tasks_app.domain.tasks.replay_order import children_first
+from tasks_app.domain.tasks.controls import replays, run_now
+from tasks_app.domain.tasks.queries.replay_order import children_first
+from tasks_app.domain.tasks.unknown import bulk_reconciliation
+from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.domain.tasks.workflows.trees import Cancel, Cancellations, Outcome, Scope, cancel_tasks
 from tasks_app.domain.tenants.credentials import Principal, operator_of
 from tasks_app.errors import (

@@ -25,7 +25,7 @@ from tasks_app.domain.audit import SYSTEM, Actor
 from tasks_app.domain.plans.definitions import PlanDefinition, stored_definition
 from tasks_app.domain.plans.plans import find_active, require_not_deleted, unfinished_task
 from tasks_app.domain.plans.schedule import BadSchedule, Due, Misfire, Overlap, due
-from tasks_app.domain.tasks.reads import TaskView
+from tasks_app.domain.tasks.queries.reads import TaskView
 from tasks_app.domain.tasks.submission.submission import Accepted, IfHeld, Submission, accept
 from tasks_app.domain.tasks.submission.unique_keys import UniqueKeyHeld
 from tasks_app.domain.tenants.credentials import Principal, operator_of

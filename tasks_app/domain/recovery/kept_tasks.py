@@ -10,11 +10,11 @@ from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.recovery.period import Fate, LostPeriod, fate_if_due
 from tasks_app.domain.tasks.attempts.finishing import expire_lease
-from tasks_app.domain.tasks.placeholders import IS_PLACEHOLDER_SQL
-from tasks_app.domain.tasks.restored import make_unknown
-from tasks_app.domain.tasks.rows import TaskRow, lock
-from tasks_app.domain.tasks.sequences import IS_BEHIND_SQL, is_behind
-from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.ledger.restored import make_unknown
+from tasks_app.domain.tasks.ledger.transitions import Ledger
+from tasks_app.domain.tasks.ordering.sequences import IS_BEHIND_SQL, is_behind
+from tasks_app.domain.tasks.records.placeholders import IS_PLACEHOLDER_SQL
+from tasks_app.domain.tasks.records.rows import TaskRow, lock
 from tasks_app.domain.tasks.workflows.steps import open_step_as_details
 from tasks_app.domain.upkeep.checks import walk
 from tasks_app.models import Step

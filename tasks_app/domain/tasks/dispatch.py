@@ -11,12 +11,12 @@ from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, is_lost, 
 from tasks_app.domain.limits.queue_limits import of_queues_query
 from tasks_app.domain.limits.quotas import RunningLimit
 from tasks_app.domain.tasks.attempts import attempts, starting
+from tasks_app.domain.tasks.attempts.fallbacks import log_fallback
 from tasks_app.domain.tasks.attempts.starting import StartBatch
 from tasks_app.domain.tasks.claims import claims
 from tasks_app.domain.tasks.claims.candidates import FirstRead, plan_first_read
 from tasks_app.domain.tasks.claims.claims import ClaimOutcome, ClaimRequest, EmptyReason
-from tasks_app.domain.tasks.fallbacks import log_fallback
-from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.ledger.transitions import Ledger
 from tasks_app.rules.attempt_items import FREES_SLOT, FinishItem, Item, Result, StartItem
 
 SHARED_SECONDS_MAX = 2.0  # the longest that the lock wait of a start or claim can delay a finish

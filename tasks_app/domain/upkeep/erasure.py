@@ -12,9 +12,9 @@ from typing import Final
 
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, database_now_us, run_transaction
-from tasks_app.domain.tasks.failure_watches import CONFIRMED
-from tasks_app.domain.tasks.reads import children_sql
-from tasks_app.domain.tasks.replays import was_undone
+from tasks_app.domain.tasks.controls.replays import was_undone
+from tasks_app.domain.tasks.ledger.failure_watches import CONFIRMED
+from tasks_app.domain.tasks.queries.reads import children_sql
 from tasks_app.domain.tasks.workflows.step_records import conceal
 from tasks_app.domain.tasks.workflows.steps import result_bytes
 from tasks_app.instants import to_datetime

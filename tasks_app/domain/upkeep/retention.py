@@ -49,8 +49,8 @@ from tasks_app.databases.work_clock import WorkClock
 from tasks_app.domain import audit
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.reports import throughput
-from tasks_app.domain.tasks.replay_order import chains, in_batches
-from tasks_app.domain.tasks.stopping import with_key_of_stopping_task
+from tasks_app.domain.tasks.ordering.stopping import with_key_of_stopping_task
+from tasks_app.domain.tasks.queries.replay_order import chains, in_batches
 from tasks_app.domain.upkeep import deleted_plans, sequences, short_history
 from tasks_app.domain.upkeep.checks import Row
 from tasks_app.domain.upkeep.retention_progress import LEASE_SECONDS, Lease, Progress

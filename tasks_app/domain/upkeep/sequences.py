@@ -5,9 +5,9 @@ from functools import partial
 from typing import Final
 
 from tasks_app.databases.transactions import Tx, reading, run_idempotent_transaction
-from tasks_app.domain.tasks import older_servers
-from tasks_app.domain.tasks.placeholders import IS_PLACEHOLDER_SQL
-from tasks_app.domain.tasks.sequences import IS_BEHIND_SQL, KEEPS_PLACE_SQL, recheck_expected
+from tasks_app.domain.tasks.ordering.sequences import IS_BEHIND_SQL, KEEPS_PLACE_SQL, recheck_expected
+from tasks_app.domain.tasks.records import older_servers
+from tasks_app.domain.tasks.records.placeholders import IS_PLACEHOLDER_SQL
 from tasks_app.domain.upkeep.checks import Finding, walk
 
 # A server before 1.9.0 ends a task without telling its sequence.

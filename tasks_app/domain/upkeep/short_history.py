@@ -13,7 +13,7 @@ from tasks_app import ids
 from tasks_app.databases import dialect
 from tasks_app.databases.index_hints import using_index, with_ids
 from tasks_app.databases.transactions import Tx, database_now_us, run_idempotent_transaction
-from tasks_app.domain.tasks.reads import children_sql
+from tasks_app.domain.tasks.queries.reads import children_sql
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import US_PER_MS
 from tasks_app.limits import MS_PER_DAY, SUCCEEDED_DAYS

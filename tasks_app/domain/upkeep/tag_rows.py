@@ -10,8 +10,8 @@ from typing import Final
 
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, reading, run_idempotent_transaction
-from tasks_app.domain.tasks import tags
-from tasks_app.domain.tasks.replay_order import in_batches
+from tasks_app.domain.tasks.queries.replay_order import in_batches
+from tasks_app.domain.tasks.records import tags
 from tasks_app.models import Task
 from tasks_app.shared.tag_index import FINAL_STATES, NOT_ENDED, UNKNOWN_HANDLER
 

@@ -3,7 +3,7 @@
 import json
 from typing import Final
 
-from tasks_app.domain.tasks.submitted_keys import idempotency_keys
+from tasks_app.domain.tasks.records.submitted_keys import idempotency_keys
 from tasks_app.ids import is_id
 from tasks_app.models import Task
 from tasks_app.shared import celery_calls

@@ -11,7 +11,7 @@ from tasks_app import ids, instants
 from tasks_app.databases.transactions import Tx, run_insert_transaction, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.operators.rights import Operator, Right, allowed, require_own_namespace
-from tasks_app.domain.tasks.event_feed import head_position
+from tasks_app.domain.tasks.queries.event_feed import head_position
 from tasks_app.domain.webhooks.deliveries import SENT_STATES, Delivery, owner_names, send
 from tasks_app.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
 from tasks_app.instants import US_PER_SECOND

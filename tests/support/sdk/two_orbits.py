@@ -19,8 +19,8 @@ from orbit_sdk.testing import InMemoryOrbit
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.tasks.attempts import attempts
 from tasks_app.domain.tasks.claims.values import Offer
-from tasks_app.domain.tasks.inquiries import answering, asking
 from tasks_app.domain.tasks.sweeps.sweeps import sweep_due
+from tasks_app.domain.tasks.unknown.inquiries import answering, asking
 from tasks_app.domain.tasks.workflows import children
 from tasks_app.instants import format_rfc3339, to_datetime
 from tasks_app.models import Inquiry

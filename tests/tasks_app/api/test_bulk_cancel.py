@@ -7,7 +7,8 @@ import pytest
 from tasks_app.api import cancel_views
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tasks import bulk_cancellation, reads
+from tasks_app.domain.tasks.controls import bulk_cancellation
+from tasks_app.domain.tasks.queries import reads
 from tasks_app.domain.tasks.workflows import children, trees
 from tasks_app.domain.tasks.workflows.trees import Cancel, Outcome, Scope, cancel_tasks
 from tasks_app.models import AuditEntry, Task

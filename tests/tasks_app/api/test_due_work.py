@@ -4,8 +4,8 @@ import pytest
 from django.utils import timezone
 
 from tasks_app.databases.transactions import database_now_us
-from tasks_app.domain.tasks import due_work
 from tasks_app.domain.tasks.attempts import attempts
+from tasks_app.domain.tasks.queries import due_work
 from tasks_app.domain.tasks.workflows import waits
 from tasks_app.domain.tasks.workflows.children import ParentWaker
 from tasks_app.models import Handler, HandlerPause

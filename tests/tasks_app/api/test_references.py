@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from orbit_sdk.version import USER_AGENT
-from tasks_app.domain.tasks import references
+from tasks_app.domain.tasks.records import references
 from tasks_app.states import TaskState
 from tests.tasks_app import factories as f
 from tests.tasks_app.api.callers import Caller

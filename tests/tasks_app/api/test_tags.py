@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from tasks_app.domain.tasks import reads
+from tasks_app.domain.tasks.queries import reads
 from tasks_app.domain.tasks.submission import submission
 from tasks_app.domain.upkeep import tag_rows
 from tasks_app.models import StandingCancel, Task, TaskTag

@@ -7,7 +7,8 @@ import pytest
 
 from tasks_app.domain.alerts import sending
 from tasks_app.domain.reports import attention
-from tasks_app.domain.tasks import event_feed, reads, replays
+from tasks_app.domain.tasks.controls import replays
+from tasks_app.domain.tasks.queries import event_feed, reads
 from tests.support.domain.query_costs import rows_by_packet
 from tests.support.domain.table_statistics import analyze_tables, discard_rows_and_statistics
 from tests.tasks_app import factories as f

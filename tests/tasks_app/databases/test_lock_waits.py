@@ -8,7 +8,7 @@ from django.db import OperationalError, connection
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.limits import resource_keys
-from tasks_app.domain.tasks import replays
+from tasks_app.domain.tasks.controls import replays
 from tasks_app.domain.tasks.submission import admission
 from tasks_app.domain.tasks.workflows import signals
 from tasks_app.errors import IdempotencyConflict, InvalidArgument

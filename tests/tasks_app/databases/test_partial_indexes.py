@@ -11,7 +11,7 @@ from django.db.models.signals import pre_migrate
 
 from orbit_sdk.contrib.django.migrations import _waits
 from tasks_app.domain.reports import statistics
-from tasks_app.domain.tasks import reads
+from tasks_app.domain.tasks.queries import reads
 from tasks_app.models import ActorKind, AuditEntry
 from tasks_app.shared import online_indexes
 from tasks_app.shared.migration_waits import WaitReporter

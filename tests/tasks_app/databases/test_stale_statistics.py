@@ -10,9 +10,9 @@ from orbit_project.serving.front import long_poll_changes
 from orbit_project.serving.front.long_polls import Wait
 from tasks_app.databases.statistics import StatisticsRefresh
 from tasks_app.databases.transactions import run_transaction
-from tasks_app.domain.tasks import event_feed, reads, wait_reasons
 from tasks_app.domain.tasks.attempts import attempts, history
 from tasks_app.domain.tasks.claims import claims
+from tasks_app.domain.tasks.queries import event_feed, reads, wait_reasons
 from tasks_app.domain.tasks.workflows import descendants, steps
 from tasks_app.domain.tasks.workflows.trees import Scope
 from tasks_app.domain.upkeep import retention

@@ -16,9 +16,9 @@ from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.alerts import channels, problems
 from tasks_app.domain.alerts.problems import Kind
 from tasks_app.domain.alerts.sending import Alerts
-from tasks_app.domain.tasks.reconciliation import Decision
-from tasks_app.domain.tasks.rows import lock_own
-from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.ledger.transitions import Ledger
+from tasks_app.domain.tasks.records.rows import lock_own
+from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.domain.upkeep import observation
 from tasks_app.models import Inquiry, Observation
 from tasks_app.rules.attempt_items import error_json

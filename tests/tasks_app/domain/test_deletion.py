@@ -12,7 +12,7 @@ from tasks_app.domain import deletion
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.plans import firing, plans, syncing
 from tasks_app.domain.reports import attention
-from tasks_app.domain.tasks import replays
+from tasks_app.domain.tasks.controls import replays
 from tasks_app.domain.tasks.submission import inserts
 from tasks_app.domain.tenants import credentials, queues
 from tasks_app.domain.upkeep import observation

@@ -15,11 +15,13 @@ from tasks_app.domain.alerts.problems import incidents_needing_person
 from tasks_app.domain.plans import firing
 from tasks_app.domain.recovery import lost_tasks, recovery
 from tasks_app.domain.recovery.detection import has_lost
-from tasks_app.domain.tasks import event_feed, references, replays
-from tasks_app.domain.tasks.inquiries import answering, asking, undeclared
-from tasks_app.domain.tasks.origins import new_origin
-from tasks_app.domain.tasks.reconciliation import Decision
+from tasks_app.domain.tasks.controls import replays
+from tasks_app.domain.tasks.queries import event_feed
+from tasks_app.domain.tasks.records import references
+from tasks_app.domain.tasks.records.origins import new_origin
 from tasks_app.domain.tasks.submission import outbox_requests, submission
+from tasks_app.domain.tasks.unknown.inquiries import answering, asking, undeclared
+from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.domain.upkeep.copies import CopyGuard
 from tasks_app.errors import FailedPrecondition, InvalidArgument
 from tasks_app.instants import format_rfc3339

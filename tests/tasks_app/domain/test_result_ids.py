@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from tasks_app.domain.tasks.references import reference_of
-from tasks_app.domain.tasks.replays import replay
+from tasks_app.domain.tasks.controls.replays import replay
+from tasks_app.domain.tasks.records.references import reference_of
 from tasks_app.domain.upkeep.erasure import erase_due
 from tasks_app.domain.webhooks.result_ids import result_id_of
 from tasks_app.models import Task

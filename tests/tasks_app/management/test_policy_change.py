@@ -7,7 +7,7 @@ import pytest
 
 from orbit_sdk.contrib.django.defining.priorities import orbit_priority
 from orbit_sdk.states import Policy
-from tasks_app.domain.tasks.replays import replay
+from tasks_app.domain.tasks.controls.replays import replay
 from tasks_app.domain.tasks.sweeps.key_rechecks import recheck_resource_keys
 from tasks_app.domain.tenants.credentials import authenticate
 from tasks_app.domain.upkeep import policy_change

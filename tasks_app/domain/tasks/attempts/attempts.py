@@ -21,8 +21,8 @@ from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.fairness.backlogs import KeyLimit
 from tasks_app.domain.tasks.attempts import finishing, releasing, renewing, starting
 from tasks_app.domain.tasks.attempts.starting import StartBatch
-from tasks_app.domain.tasks.rows import LockedTasks
-from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.ledger.transitions import Ledger
+from tasks_app.domain.tasks.records.rows import LockedTasks
 from tasks_app.rules.attempt_items import (
     FREES_SLOT,
     AttemptRef,

@@ -13,10 +13,11 @@ from django.conf import settings
 
 from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.tasks import inquiry_rows, late_attempts
-from tasks_app.domain.tasks.inquiry_rows import Declarations
-from tasks_app.domain.tasks.rows import LockedTasks, TaskRow
-from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.ledger.transitions import Ledger
+from tasks_app.domain.tasks.ordering import late_attempts
+from tasks_app.domain.tasks.records import inquiry_rows
+from tasks_app.domain.tasks.records.inquiry_rows import Declarations
+from tasks_app.domain.tasks.records.rows import LockedTasks, TaskRow
 from tasks_app.domain.tasks.workflows import steps, waits
 from tasks_app.instants import US_PER_MS, US_PER_SECOND
 from tasks_app.limits import HOLD_MS_MAX, HORIZON_MS_MAX, STRICT_PRIORITY_MIN

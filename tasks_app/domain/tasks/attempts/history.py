@@ -6,7 +6,7 @@ from typing import Final
 from django.db.models.functions import Coalesce, Length
 
 from tasks_app.databases.index_hints import with_ids
-from tasks_app.domain.tasks.rows import require_own
+from tasks_app.domain.tasks.records.rows import require_own
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.limits import KIB
 from tasks_app.models import Attempt

@@ -12,7 +12,7 @@ from operator import attrgetter
 from typing import Final
 
 from tasks_app.databases.transactions import Tx, reading, run_transaction
-from tasks_app.domain.tasks.rows import require_own
+from tasks_app.domain.tasks.records.rows import require_own
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.limits import LOG_BYTES_MAX
 

@@ -3,8 +3,8 @@
 from typing import Any
 
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.tasks.rows import LockedTasks, TaskRow
-from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.ledger.transitions import Ledger
+from tasks_app.domain.tasks.records.rows import LockedTasks, TaskRow
 from tasks_app.domain.tasks.workflows import waits
 from tasks_app.rules.attempt_items import Answer, AttemptRef, Result
 from tasks_app.states import EventType, Lane, RetryMode, Steps, TaskState

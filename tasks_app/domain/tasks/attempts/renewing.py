@@ -9,9 +9,10 @@ from django.conf import settings
 from tasks_app import ids
 from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.tasks import inquiry_rows, late_attempts
-from tasks_app.domain.tasks.rows import LockedTasks, TaskRow
-from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.ledger.transitions import Ledger
+from tasks_app.domain.tasks.ordering import late_attempts
+from tasks_app.domain.tasks.records import inquiry_rows
+from tasks_app.domain.tasks.records.rows import LockedTasks, TaskRow
 from tasks_app.instants import US_PER_MS
 from tasks_app.limits import PROGRESS_EVENTS_PER_LEASE
 from tasks_app.rules.attempt_items import Answer, AttemptRef, RenewItem, Result

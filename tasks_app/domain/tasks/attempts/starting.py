@@ -13,10 +13,11 @@ from tasks_app.domain.limits.gates import Gate
 from tasks_app.domain.limits.key_gates import KeyGate
 from tasks_app.domain.limits.queue_limits import QueueLimits
 from tasks_app.domain.limits.quotas import spend_statement
-from tasks_app.domain.tasks import inquiry_rows, restored
 from tasks_app.domain.tasks.attempts.renewing import lease_end
-from tasks_app.domain.tasks.rows import LockedTasks, TaskRow
-from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.ledger import restored
+from tasks_app.domain.tasks.ledger.transitions import Ledger
+from tasks_app.domain.tasks.records import inquiry_rows
+from tasks_app.domain.tasks.records.rows import LockedTasks, TaskRow
 from tasks_app.domain.tasks.workflows import steps
 from tasks_app.domain.tenants.credentials import Principal, principal_of, principal_query
 from tasks_app.errors import Unauthenticated

@@ -16,7 +16,7 @@ from tasks_app.domain.tasks.claims import fronts, key_candidates, lookahead, rea
 from tasks_app.domain.tasks.claims.capacity import Capacity
 from tasks_app.domain.tasks.claims.ready_index import Seek
 from tasks_app.domain.tasks.claims.values import Candidate, ClaimRequest, cap_urgent
-from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.ledger.transitions import Ledger
 from tasks_app.states import Lane
 
 _READ_AHEAD_TASKS = 32

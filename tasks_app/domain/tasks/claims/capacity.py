@@ -14,8 +14,8 @@ from tasks_app.domain.limits.queue_limits import QueueLimits
 from tasks_app.domain.tasks.claims import start_budgets
 from tasks_app.domain.tasks.claims.start_budgets import Starts
 from tasks_app.domain.tasks.claims.values import ClaimRequest, EmptyReason
-from tasks_app.domain.tasks.rows import TaskRow
-from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.ledger.transitions import Ledger
+from tasks_app.domain.tasks.records.rows import TaskRow
 from tasks_app.states import Policy
 
 # Permits are scarce if a claim could leave fewer than this: the next claim of another worker might be cut short.

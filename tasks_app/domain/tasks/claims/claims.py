@@ -22,7 +22,7 @@ from tasks_app.domain.tasks.claims import lookahead, start_budgets
 from tasks_app.domain.tasks.claims.candidates import FirstRead
 from tasks_app.domain.tasks.claims.selection import Selection
 from tasks_app.domain.tasks.claims.values import ClaimOutcome, ClaimRequest, EmptyReason, Offer
-from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.ledger.transitions import Ledger
 from tasks_app.models import Task
 from tasks_app.observability import telemetry
 

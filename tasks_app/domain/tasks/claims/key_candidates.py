@@ -22,7 +22,7 @@ from tasks_app.domain.tasks.claims.key_tasks import read_first_tasks
 from tasks_app.domain.tasks.claims.ready_index import Seek
 from tasks_app.domain.tasks.claims.shared_reads import Read
 from tasks_app.domain.tasks.claims.values import Candidate
-from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.ledger.transitions import Ledger
 from tasks_app.rules import key_choice
 from tasks_app.rules.key_choice import Contender, Key
 

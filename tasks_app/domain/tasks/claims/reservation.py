@@ -9,14 +9,14 @@ from django.conf import settings
 from tasks_app import ids
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.limits import resource_keys
-from tasks_app.domain.tasks import borrowed_keys, late_attempts
 from tasks_app.domain.tasks.attempts.starting import Grants, authorized_consumer, move_to_running
 from tasks_app.domain.tasks.claims.capacity import Capacity
 from tasks_app.domain.tasks.claims.lookahead import Line
 from tasks_app.domain.tasks.claims.suspects import Suspects, can_survive_loss
 from tasks_app.domain.tasks.claims.values import ClaimRequest, Offer
-from tasks_app.domain.tasks.rows import TASK_COLUMNS, TaskRow, from_columns
-from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.ledger.transitions import Ledger
+from tasks_app.domain.tasks.ordering import borrowed_keys, late_attempts
+from tasks_app.domain.tasks.records.rows import TASK_COLUMNS, TaskRow, from_columns
 from tasks_app.domain.tenants.credentials import Principal, principal_query
 from tasks_app.instants import US_PER_MS
 from tasks_app.rules.attempt_items import Starter

@@ -11,7 +11,7 @@ from tasks_app.domain.tasks.claims.ready_index import Seek
 from tasks_app.domain.tasks.claims.reservation import LockedCandidates, ResourcePermits
 from tasks_app.domain.tasks.claims.suspects import Suspects
 from tasks_app.domain.tasks.claims.values import Candidate, ClaimOutcome, ClaimRequest, EmptyReason, Offer
-from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.ledger.transitions import Ledger
 
 
 class Taken(Enum):

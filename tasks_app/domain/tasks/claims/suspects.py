@@ -13,8 +13,8 @@ from django.conf import settings
 
 from tasks_app.databases import dialect
 from tasks_app.domain.tasks.claims.values import Candidate
-from tasks_app.domain.tasks.rows import TASK_COLUMNS, TaskRow, from_columns, held_by_session
-from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.ledger.transitions import Ledger
+from tasks_app.domain.tasks.records.rows import TASK_COLUMNS, TaskRow, from_columns, held_by_session
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.rules.attempt_items import Claimant
 from tasks_app.states import RetryMode, TaskState

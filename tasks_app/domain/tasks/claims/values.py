@@ -6,7 +6,7 @@ from enum import Enum
 from typing import NamedTuple
 
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.tasks.rows import TaskRow
+from tasks_app.domain.tasks.records.rows import TaskRow
 from tasks_app.rules.attempt_items import Claimant, Starter
 
 

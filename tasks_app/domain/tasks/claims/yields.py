@@ -14,8 +14,8 @@ from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.limits import resource_keys
 from tasks_app.domain.tasks.claims.candidates import claimable
 from tasks_app.domain.tasks.claims.values import Candidate, ClaimRequest
-from tasks_app.domain.tasks.rows import TaskRow, lock
-from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.ledger.transitions import Ledger
+from tasks_app.domain.tasks.records.rows import TaskRow, lock
 from tasks_app.instants import US_PER_MS
 from tasks_app.limits import YIELD_JITTER_RATIO
 from tasks_app.observability import telemetry

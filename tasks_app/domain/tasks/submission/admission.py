@@ -14,11 +14,13 @@ from tasks_app import errors
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.tasks import idempotency_locks, standing_cancels, stopping
-from tasks_app.domain.tasks.cancel_effects import keys_caused_by_cancel
-from tasks_app.domain.tasks.reads import TaskView
-from tasks_app.domain.tasks.rows import TaskRow, lock
-from tasks_app.domain.tasks.standing_cancels import Order
+from tasks_app.domain.tasks.cancels import standing_cancels
+from tasks_app.domain.tasks.cancels.cancel_effects import keys_caused_by_cancel
+from tasks_app.domain.tasks.cancels.standing_cancels import Order
+from tasks_app.domain.tasks.ordering import stopping
+from tasks_app.domain.tasks.queries.reads import TaskView
+from tasks_app.domain.tasks.records import idempotency_locks
+from tasks_app.domain.tasks.records.rows import TaskRow, lock
 from tasks_app.domain.tasks.submission import duplicates, sequence_places
 from tasks_app.domain.tasks.submission.bursts import Bursts, lock_bursts
 from tasks_app.domain.tasks.submission.sequence_room import SequenceRoom

@@ -10,7 +10,7 @@ from enum import Enum
 from typing import Final, Self
 
 from tasks_app.databases.transactions import is_database_unavailable, seconds_left, transaction_deadline
-from tasks_app.domain.tasks.fallbacks import log_fallback
+from tasks_app.domain.tasks.attempts.fallbacks import log_fallback
 from tasks_app.domain.tasks.submission.sequence_places import remaining_items
 from tasks_app.domain.tasks.submission.submission import Outcome, Receipt, Submission, accept_some
 from tasks_app.domain.tenants.credentials import Principal

@@ -14,9 +14,9 @@ from tasks_app.databases import dialect
 from tasks_app.databases.dialect import insert_statement
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.tasks.rows import TaskRow
+from tasks_app.domain.tasks.ledger.transitions import Ledger
+from tasks_app.domain.tasks.records.rows import TaskRow
 from tasks_app.domain.tasks.submission.values import KeyTaken, NewTask
-from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.instants import US_PER_MS
 from tasks_app.rules.debounce import OpenBurst
 from tasks_app.rules.submission_request import SubmitRequest

@@ -8,7 +8,7 @@ from tasks_app.databases import dialect
 from tasks_app.databases.columns import RECORD_COLUMNS
 from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx, run_transaction
-from tasks_app.domain.tasks import idempotency_locks
+from tasks_app.domain.tasks.records import idempotency_locks
 from tasks_app.domain.tasks.submission.values import Receipt, Submission
 from tasks_app.domain.tenants.credentials import Principal, authorize
 from tasks_app.instants import format_rfc3339

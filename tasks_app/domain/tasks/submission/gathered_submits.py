@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from tasks_app.databases.transactions import transaction_deadline
-from tasks_app.domain.tasks.fallbacks import log_fallback
+from tasks_app.domain.tasks.attempts.fallbacks import log_fallback
 from tasks_app.domain.tasks.submission.submission import Accepted, Outcome, Submission, accept, accept_some
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import OrbitError

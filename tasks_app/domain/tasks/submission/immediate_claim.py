@@ -8,12 +8,12 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from tasks_app.databases.transactions import UNAVAILABLE_ERRORS
+from tasks_app.domain.tasks.attempts.fallbacks import log_fallback
 from tasks_app.domain.tasks.attempts.starting import Grants
 from tasks_app.domain.tasks.claims import claims, fronts
 from tasks_app.domain.tasks.claims.values import ClaimOutcome, ClaimRequest
-from tasks_app.domain.tasks.fallbacks import log_fallback
-from tasks_app.domain.tasks.rows import TaskRow
-from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.ledger.transitions import Ledger
+from tasks_app.domain.tasks.records.rows import TaskRow
 from tasks_app.observability import telemetry
 from tasks_app.states import TaskState
 

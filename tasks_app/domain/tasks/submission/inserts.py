@@ -11,17 +11,17 @@ from tasks_app.databases.columns import AUDIT_COLUMNS, EVENT_COLUMNS, TASK_INSER
 from tasks_app.databases.dialect import Query, insert_statement
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain import audit
-from tasks_app.domain.tasks import restored
-from tasks_app.domain.tasks.origins import child_origin, new_origin
-from tasks_app.domain.tasks.reads import TaskView
-from tasks_app.domain.tasks.references import reference_of
-from tasks_app.domain.tasks.rows import TaskRow, from_columns
+from tasks_app.domain.tasks.ledger import restored
+from tasks_app.domain.tasks.ledger.transitions import Ledger
+from tasks_app.domain.tasks.queries.reads import TaskView
+from tasks_app.domain.tasks.records.origins import child_origin, new_origin
+from tasks_app.domain.tasks.records.references import reference_of
+from tasks_app.domain.tasks.records.rows import TaskRow, from_columns
 from tasks_app.domain.tasks.submission import duplicates, sequence_places
 from tasks_app.domain.tasks.submission.admission import Snapshot
 from tasks_app.domain.tasks.submission.immediate_claim import ImmediateClaim
 from tasks_app.domain.tasks.submission.registry import References, require_references
 from tasks_app.domain.tasks.submission.values import NewTask
-from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import Operation

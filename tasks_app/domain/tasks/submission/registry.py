@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from tasks_app.databases.dialect import insert_statement
 from tasks_app.databases.transactions import Tx, run_transaction
-from tasks_app.domain.tasks.reads import TaskView
+from tasks_app.domain.tasks.queries.reads import TaskView
 
 Handler = tuple[str, str]  # name, version
 

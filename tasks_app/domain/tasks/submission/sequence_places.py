@@ -5,10 +5,10 @@ from dataclasses import replace
 
 from tasks_app.databases.dialect import Query, insert_statement
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.tasks import sequences
-from tasks_app.domain.tasks.placeholders import is_placeholder_request
-from tasks_app.domain.tasks.rows import TaskRow
-from tasks_app.domain.tasks.sequences import Place, SequenceRow
+from tasks_app.domain.tasks.ordering import sequences
+from tasks_app.domain.tasks.ordering.sequences import Place, SequenceRow
+from tasks_app.domain.tasks.records.placeholders import is_placeholder_request
+from tasks_app.domain.tasks.records.rows import TaskRow
 from tasks_app.domain.tasks.submission.values import NewTask, Submission
 from tasks_app.errors import Exhausted, InvalidArgument, OrbitError
 from tasks_app.instants import NEVER_AT

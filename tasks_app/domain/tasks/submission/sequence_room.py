@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.tasks.sequences import IS_BEHIND_SQL, sequence_id
+from tasks_app.domain.tasks.ordering.sequences import IS_BEHIND_SQL, sequence_id
 from tasks_app.domain.tasks.submission.values import Submission
 from tasks_app.models import Task
 from tasks_app.states import UNFINISHED, TaskState

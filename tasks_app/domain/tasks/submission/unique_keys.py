@@ -13,11 +13,12 @@ from tasks_app import ids
 from tasks_app.databases import dialect
 from tasks_app.databases.dialect import Query, insert_statement
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.tasks import borrowed_keys, rows, sequences
-from tasks_app.domain.tasks.borrowed_keys import loan_id
-from tasks_app.domain.tasks.placeholders import is_placeholder_request
-from tasks_app.domain.tasks.references import reference_of
-from tasks_app.domain.tasks.stopping import with_key_of_stopping_task
+from tasks_app.domain.tasks.ordering import borrowed_keys, sequences
+from tasks_app.domain.tasks.ordering.borrowed_keys import loan_id
+from tasks_app.domain.tasks.ordering.stopping import with_key_of_stopping_task
+from tasks_app.domain.tasks.records import rows
+from tasks_app.domain.tasks.records.placeholders import is_placeholder_request
+from tasks_app.domain.tasks.records.references import reference_of
 from tasks_app.domain.tasks.submission import duplicates
 from tasks_app.domain.tasks.submission.values import IfHeld, Receipt, Submission
 from tasks_app.errors import FailedPrecondition

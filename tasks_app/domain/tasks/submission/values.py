@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.tasks.reads import TaskView
-from tasks_app.domain.tasks.standing_cancels import Order
+from tasks_app.domain.tasks.cancels.standing_cancels import Order
+from tasks_app.domain.tasks.queries.reads import TaskView
 from tasks_app.errors import OrbitError
 from tasks_app.models import Operation
 from tasks_app.rules.submission_request import SubmitRequest

@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 
 from tasks_app.databases import crash_points
-from tasks_app.domain.tasks.fallbacks import log_fallback
+from tasks_app.domain.tasks.attempts.fallbacks import log_fallback
 from tasks_app.domain.tasks.sweeps.selection import BatchSelector, DueTask
 from tasks_app.runtime.failure_backoff import is_lock_error, may_be_caused_by_a_row, short_lock_timeout
 

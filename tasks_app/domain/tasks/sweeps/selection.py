@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from tasks_app.databases.transactions import Tx, reading
-from tasks_app.domain.tasks.wake_index import after_bookmark, due_by_application
+from tasks_app.domain.tasks.records.wake_index import after_bookmark, due_by_application
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import Application
 from tasks_app.runtime.failure_backoff import FailureBackoff

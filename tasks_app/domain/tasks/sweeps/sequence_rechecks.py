@@ -6,10 +6,10 @@ It also releases the place of an ended head once its worker no longer reports th
 from functools import partial
 
 from tasks_app.databases.transactions import Tx, reading, run_transaction
-from tasks_app.domain.tasks import rows
-from tasks_app.domain.tasks.sequences import KEEPS_PLACE_SQL, recheck_expected
+from tasks_app.domain.tasks.ledger.transitions import Ledger
+from tasks_app.domain.tasks.ordering.sequences import KEEPS_PLACE_SQL, recheck_expected
+from tasks_app.domain.tasks.records import rows
 from tasks_app.domain.tasks.sweeps.key_rechecks import RECHECK_BATCH
-from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.models import TaskSequence
 from tasks_app.runtime.failure_backoff import FailureBackoff, short_lock_timeout
 

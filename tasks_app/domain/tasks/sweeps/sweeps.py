@@ -9,14 +9,16 @@ from dataclasses import dataclass, field
 
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, run_transaction
-from tasks_app.domain.tasks import restored, stopping, wake_index
 from tasks_app.domain.tasks.attempts.finishing import expire_lease
-from tasks_app.domain.tasks.inquiry_rows import Declarations
-from tasks_app.domain.tasks.placeholders import is_placeholder
-from tasks_app.domain.tasks.rows import TaskRow, lock
+from tasks_app.domain.tasks.ledger import restored
+from tasks_app.domain.tasks.ledger.transitions import Ledger
+from tasks_app.domain.tasks.ordering import stopping
+from tasks_app.domain.tasks.records import wake_index
+from tasks_app.domain.tasks.records.inquiry_rows import Declarations
+from tasks_app.domain.tasks.records.placeholders import is_placeholder
+from tasks_app.domain.tasks.records.rows import TaskRow, lock
 from tasks_app.domain.tasks.sweeps.failures import run_isolating_failures
 from tasks_app.domain.tasks.sweeps.selection import LOOKAHEAD_US, BatchSelector, DueTask
-from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tasks.workflows import waits
 from tasks_app.runtime.hints import HintKind
 from tasks_app.runtime.overload import UNLOADED, Load

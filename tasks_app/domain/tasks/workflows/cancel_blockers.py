@@ -3,9 +3,9 @@
 from collections.abc import Collection, Sequence
 from typing import Final
 
-from tasks_app.domain.tasks import sequences
-from tasks_app.domain.tasks.rows import TaskRow
-from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.ledger.transitions import Ledger
+from tasks_app.domain.tasks.ordering import sequences
+from tasks_app.domain.tasks.records.rows import TaskRow
 from tasks_app.domain.tasks.workflows import waits
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import Child

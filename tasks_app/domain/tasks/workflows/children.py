@@ -14,8 +14,8 @@ from functools import partial
 from tasks_app.databases import crash_points, dialect
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, reading, run_transaction
-from tasks_app.domain.tasks.rows import lock
-from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.ledger.transitions import Ledger
+from tasks_app.domain.tasks.records.rows import lock
 from tasks_app.domain.tasks.workflows import waits
 from tasks_app.models import Task
 from tasks_app.runtime.hints import Hint, HintKind, subscribe

@@ -5,8 +5,8 @@ from typing import Final, NamedTuple
 
 from tasks_app.databases import dialect
 from tasks_app.databases.transactions import reading
-from tasks_app.domain.tasks import reads
-from tasks_app.domain.tasks.cancellation import CANCELABLE
+from tasks_app.domain.tasks.cancels.cancellation import CANCELABLE
+from tasks_app.domain.tasks.queries import reads
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.shared.child_counts import count_children
 from tasks_app.states import TaskState

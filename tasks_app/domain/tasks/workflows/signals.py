@@ -7,9 +7,9 @@ from tasks_app import ids
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, run_insert_transaction, run_transaction
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.tasks import idempotency_locks
-from tasks_app.domain.tasks.rows import TaskRow, lock_own, wrong_state
-from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.ledger.transitions import Ledger
+from tasks_app.domain.tasks.records import idempotency_locks
+from tasks_app.domain.tasks.records.rows import TaskRow, lock_own, wrong_state
 from tasks_app.domain.tasks.workflows import steps, waits
 from tasks_app.domain.tenants.credentials import Principal, authorize
 from tasks_app.errors import AlreadyExists, FailedPrecondition, IdempotencyConflict, limit_reached

@@ -20,9 +20,10 @@ from typing import Any
 from tasks_app import ids
 from tasks_app.databases import crash_points, dialect
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
-from tasks_app.domain.tasks import inquiry_rows, restored
-from tasks_app.domain.tasks.rows import LockedTasks, TaskRow, require_own
-from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.ledger import restored
+from tasks_app.domain.tasks.ledger.transitions import Ledger
+from tasks_app.domain.tasks.records import inquiry_rows
+from tasks_app.domain.tasks.records.rows import LockedTasks, TaskRow, require_own
 from tasks_app.domain.tasks.workflows.step_records import Kind, conceal, decode
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import format_rfc3339

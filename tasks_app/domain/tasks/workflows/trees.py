@@ -17,13 +17,13 @@ from tasks_app.databases import dialect
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, reading, run_idempotent_transaction
 from tasks_app.domain.audit import SYSTEM, Actor
-from tasks_app.domain.tasks.cancellation import CANCELABLE, add_cancel, require_cancelable
-from tasks_app.domain.tasks.inquiry_rows import is_being_canceled
-from tasks_app.domain.tasks.reads import children_sql
-from tasks_app.domain.tasks.replay_order import in_batches
-from tasks_app.domain.tasks.rows import TaskRow, lock, require_visible
-from tasks_app.domain.tasks.standing_cancels import Criteria, Order
-from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.cancels.cancellation import CANCELABLE, add_cancel, require_cancelable
+from tasks_app.domain.tasks.cancels.standing_cancels import Criteria, Order
+from tasks_app.domain.tasks.ledger.transitions import Ledger
+from tasks_app.domain.tasks.queries.reads import children_sql
+from tasks_app.domain.tasks.queries.replay_order import in_batches
+from tasks_app.domain.tasks.records.inquiry_rows import is_being_canceled
+from tasks_app.domain.tasks.records.rows import TaskRow, lock, require_visible
 from tasks_app.domain.tasks.workflows.cancel_blockers import defer_blockers
 from tasks_app.domain.tasks.workflows.children import flows_among
 from tasks_app.domain.tenants.credentials import Principal, outside_scope

@@ -11,8 +11,8 @@ from typing import Any, Final
 from tasks_app import models
 from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.tasks.rows import TaskRow
-from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.ledger.transitions import Ledger
+from tasks_app.domain.tasks.records.rows import TaskRow
 from tasks_app.instants import NEVER_AT, US_PER_MS, format_rfc3339
 from tasks_app.limits import SIGNAL_PREFIX
 from tasks_app.observability import telemetry

@@ -16,7 +16,7 @@ from hypothesis.stateful import (
 )
 
 from tasks_app.domain.tasks.claims.claims import Offer
-from tasks_app.domain.tasks.reconciliation import Decision
+from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.rules.endings import Report
 from tasks_app.states import TaskState
 from tests.support.fixtures import empty_tables

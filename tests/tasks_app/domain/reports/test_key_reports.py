@@ -4,8 +4,8 @@ import pytest
 
 from tasks_app.domain.reports import keys, statistics
 from tasks_app.domain.reports.keys import KeyReport
-from tasks_app.domain.tasks import reads
-from tasks_app.domain.tasks.reads import TaskFilter
+from tasks_app.domain.tasks.queries import reads
+from tasks_app.domain.tasks.queries.reads import TaskFilter
 from tasks_app.models import FairnessKey, Queue
 from tasks_app.states import TaskState
 from tests.support.domain.query_costs import assert_not_more, work_of

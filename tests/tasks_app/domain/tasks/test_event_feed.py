@@ -10,8 +10,15 @@ from hypothesis import strategies as st
 from tasks_app import ids
 from tasks_app.databases.columns import EVENT_COLUMNS
 from tasks_app.databases.transactions import Tx, run_transaction
-from tasks_app.domain.tasks import event_feed
-from tasks_app.domain.tasks.event_feed import _Unsequenced, has_new_events, head_position, in_order, read_feed, sequence
+from tasks_app.domain.tasks.queries import event_feed
+from tasks_app.domain.tasks.queries.event_feed import (
+    _Unsequenced,
+    has_new_events,
+    head_position,
+    in_order,
+    read_feed,
+    sequence,
+)
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import Event
 from tests.support.domain.query_costs import plan_of, statements

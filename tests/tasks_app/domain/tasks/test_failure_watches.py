@@ -4,8 +4,8 @@ import pytest
 
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tasks import replays
-from tasks_app.domain.tasks.failure_watches import confirm, watch
+from tasks_app.domain.tasks.controls import replays
+from tasks_app.domain.tasks.ledger.failure_watches import confirm, watch
 from tasks_app.domain.upkeep import retention
 from tasks_app.domain.upkeep.erasure import erase_due
 from tasks_app.ids import new_id

@@ -13,12 +13,12 @@ from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks.attempts import attempts
 from tasks_app.domain.tasks.claims.claims import Offer
-from tasks_app.domain.tasks.inquiries import answering, asking, late_results
-from tasks_app.domain.tasks.inquiries.status import needs_person
-from tasks_app.domain.tasks.inquiry_rows import open_inquiry
-from tasks_app.domain.tasks.reconciliation import Decision
-from tasks_app.domain.tasks.rows import lock_own
-from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tasks.ledger.transitions import Ledger
+from tasks_app.domain.tasks.records.inquiry_rows import open_inquiry
+from tasks_app.domain.tasks.records.rows import lock_own
+from tasks_app.domain.tasks.unknown.inquiries import answering, asking, late_results
+from tasks_app.domain.tasks.unknown.inquiries.status import needs_person
+from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.domain.tasks.workflows import steps
 from tasks_app.domain.tasks.workflows.trees import Cancel, Outcome, Scope, cancel_tasks
 from tasks_app.errors import FailedPrecondition, Unauthenticated

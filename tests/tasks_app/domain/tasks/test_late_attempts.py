@@ -4,10 +4,10 @@ from collections.abc import Callable
 
 import pytest
 
-from tasks_app.domain.tasks import replays
 from tasks_app.domain.tasks.claims.values import Offer
-from tasks_app.domain.tasks.late_attempts import reporting_workers
-from tasks_app.domain.tasks.reconciliation import Decision
+from tasks_app.domain.tasks.controls import replays
+from tasks_app.domain.tasks.ordering.late_attempts import reporting_workers
+from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.models import Attempt, Task
 from tasks_app.rules.endings import Report
 from tests.tasks_app import factories as f

@@ -9,9 +9,9 @@ from orbit_project.serving import idle_poll
 from tasks_app import ids
 from tasks_app.databases import bookmarks as time_bookmarks
 from tasks_app.databases.bookmarks import bookmarks
-from tasks_app.domain.tasks import event_feed
 from tasks_app.domain.tasks.claims import fronts
 from tasks_app.domain.tasks.claims.candidates import queues_with_work
+from tasks_app.domain.tasks.queries import event_feed
 from tasks_app.models import Event
 from tasks_app.runtime import hints
 from tasks_app.shared.bookmarks import Bookmarks

@@ -9,8 +9,9 @@ from lifecycle_app.domain import ownership
 from orbit_project.serving.idle_poll import idle_loops
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tasks import failure_watches, replays
-from tasks_app.domain.tasks.failure_watches import confirm
+from tasks_app.domain.tasks.controls import replays
+from tasks_app.domain.tasks.ledger import failure_watches
+from tasks_app.domain.tasks.ledger.failure_watches import confirm
 from tasks_app.domain.tasks.sweeps.sequence_rechecks import recheck_sequences
 from tasks_app.domain.upkeep.erasure import erase_due
 from tasks_app.domain.upkeep.sequences import catch_up_with_older_servers

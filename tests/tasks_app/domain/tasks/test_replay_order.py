@@ -3,7 +3,7 @@
 import pytest
 
 from tasks_app.domain.operators import bulk
-from tasks_app.domain.tasks import replays
+from tasks_app.domain.tasks.controls import replays
 from tasks_app.models import BulkVerb, Child, Task
 from tasks_app.states import TaskState
 from tests.admin.world import BOSS

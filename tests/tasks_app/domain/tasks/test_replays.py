@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from tasks_app.domain.audit import SYSTEM, Actor
-from tasks_app.domain.tasks import replays
-from tasks_app.domain.tasks.reconciliation import Decision
-from tasks_app.domain.tasks.replays import ReplayCriteria, ReplayedItem
+from tasks_app.domain.tasks.controls import replays
+from tasks_app.domain.tasks.controls.replays import ReplayCriteria, ReplayedItem
+from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.domain.tenants.credentials import operator_of
 from tasks_app.errors import (
     AlreadyExists,

@@ -3,10 +3,11 @@
 import pytest
 from django.conf import settings
 
-from tasks_app.domain.tasks import failure_watches, wait_reasons
-from tasks_app.domain.tasks.late_attempts import reporting_workers
-from tasks_app.domain.tasks.reconciliation import Decision
+from tasks_app.domain.tasks.ledger import failure_watches
+from tasks_app.domain.tasks.ordering.late_attempts import reporting_workers
+from tasks_app.domain.tasks.queries import wait_reasons
 from tasks_app.domain.tasks.sweeps.sequence_rechecks import recheck_sequences
+from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.models import Attempt, Task, TaskSequence
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.endings import Report

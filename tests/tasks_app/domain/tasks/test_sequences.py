@@ -8,7 +8,7 @@ from orbit_project.serving.idle_poll import idle_loops
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.deletion import delete_queue
 from tasks_app.domain.plans import firing
-from tasks_app.domain.tasks import run_now
+from tasks_app.domain.tasks.controls import run_now
 from tasks_app.domain.tasks.dispatch import run_cycle
 from tasks_app.domain.tasks.submission import batches, submission
 from tasks_app.domain.tasks.sweeps.sequence_rechecks import recheck_sequences

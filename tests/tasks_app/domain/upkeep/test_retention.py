@@ -16,10 +16,10 @@ from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import SYSTEM, Actor
 from tasks_app.domain.plans import firing, plans
-from tasks_app.domain.tasks import replays
-from tasks_app.domain.tasks.event_feed import read_feed
-from tasks_app.domain.tasks.reconciliation import Decision
-from tasks_app.domain.tasks.replays import dismiss
+from tasks_app.domain.tasks.controls import replays
+from tasks_app.domain.tasks.controls.replays import dismiss
+from tasks_app.domain.tasks.queries.event_feed import read_feed
+from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.domain.upkeep import checks, retention, row_checks
 from tasks_app.domain.upkeep.retention import Retention, next_batch_size
 from tasks_app.models import ActorKind, AuditEntry, Operation

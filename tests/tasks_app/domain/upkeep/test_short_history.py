@@ -10,10 +10,10 @@ from tasks_app import ids
 from tasks_app.domain import audit
 from tasks_app.domain.recovery import lost_tasks
 from tasks_app.domain.recovery.detection import has_lost
-from tasks_app.domain.tasks import replays
-from tasks_app.domain.tasks.event_feed import read_feed
-from tasks_app.domain.tasks.reconciliation import Decision
+from tasks_app.domain.tasks.controls import replays
+from tasks_app.domain.tasks.queries.event_feed import read_feed
 from tasks_app.domain.tasks.submission.submission import accept_some
+from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.domain.upkeep import checks, retention, row_checks, short_history
 from tasks_app.models import AuditEntry
 from tasks_app.rules.endings import Report

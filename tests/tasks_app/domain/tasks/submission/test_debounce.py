@@ -6,7 +6,7 @@ from django.test.utils import CaptureQueriesContext
 
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import run_transaction
-from tasks_app.domain.tasks import replays
+from tasks_app.domain.tasks.controls import replays
 from tasks_app.domain.tasks.submission import submission
 from tasks_app.domain.tasks.workflows import descendants
 from tasks_app.domain.tasks.workflows.children import ParentWaker

@@ -8,7 +8,7 @@ import pytest
 
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.plans.firing import trigger
-from tasks_app.domain.tasks import replays
+from tasks_app.domain.tasks.controls import replays
 from tasks_app.domain.tasks.submission import batches
 from tasks_app.errors import IdempotencyConflict
 from tasks_app.states import TaskState

@@ -8,12 +8,15 @@ import pytest
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.plans import firing
-from tasks_app.domain.tasks import reads, references, replays, standing_cancels
-from tasks_app.domain.tasks.inquiry_rows import open_inquiry
-from tasks_app.domain.tasks.reconciliation import Decision
+from tasks_app.domain.tasks.cancels import standing_cancels
+from tasks_app.domain.tasks.controls import replays
+from tasks_app.domain.tasks.queries import reads
+from tasks_app.domain.tasks.records import references
+from tasks_app.domain.tasks.records.inquiry_rows import open_inquiry
 from tasks_app.domain.tasks.submission import submission
 from tasks_app.domain.tasks.submission.unique_keys import UniqueKeyHeld
 from tasks_app.domain.tasks.sweeps.sweeps import sweep_due
+from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.errors import AlreadyExists, IdempotencyConflict, PermissionDenied, QueueFull
 from tasks_app.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
 from tasks_app.models import PlanFiring, Task

@@ -9,11 +9,12 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tasks import reads, replays, wait_reasons
 from tasks_app.domain.tasks.attempts import attempts
 from tasks_app.domain.tasks.claims.claims import Offer
-from tasks_app.domain.tasks.reads import TaskFilter
-from tasks_app.domain.tasks.reconciliation import Decision
+from tasks_app.domain.tasks.controls import replays
+from tasks_app.domain.tasks.queries import reads, wait_reasons
+from tasks_app.domain.tasks.queries.reads import TaskFilter
+from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.domain.tasks.workflows import children
 from tasks_app.domain.tasks.workflows.children import ParentWaker
 from tasks_app.domain.tasks.workflows.trees import Cancel, Scope, cancel_task

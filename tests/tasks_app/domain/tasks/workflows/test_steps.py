@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from tasks_app.domain.tasks import replays
 from tasks_app.domain.tasks.claims.claims import Offer
-from tasks_app.domain.tasks.reconciliation import Decision
+from tasks_app.domain.tasks.controls import replays
+from tasks_app.domain.tasks.unknown.reconciliation import Decision
 from tasks_app.domain.tasks.workflows import steps
 from tasks_app.errors import FailedPrecondition
 from tasks_app.limits import KIB

@@ -1,0 +1,1 @@
+"""The building blocks of every cancel. `controls/` and `workflows/trees.py` combine them into operations."""

@@ -1,0 +1,42 @@
+"""Cancels one locked task, or asks the worker that runs it to stop. `workflows/trees.py` decides which, and when."""
+
+from typing import Any, Final
+
+from tasks_app.domain.audit import Actor
+from tasks_app.domain.tasks.ledger.transitions import Ledger
+from tasks_app.domain.tasks.records.inquiry_rows import is_being_canceled
+from tasks_app.domain.tasks.records.rows import TaskRow, require_revision, wrong_state
+from tasks_app.runtime.hints import HintKind
+from tasks_app.states import UNFINISHED, EventType, TaskState
+
+CANCELABLE: Final = UNFINISHED - {TaskState.UNKNOWN}
+
+
+def require_cancelable(row: TaskRow, revision: int | None) -> None:
+    """Raises FailedPrecondition if the task is UNKNOWN or has ended, and RevisionConflict. A repeated cancel passes."""
+    was_asked_to_stop = row.state is TaskState.RUNNING and row.cancel_requested_at is not None
+    if row.state is TaskState.CANCELED or was_asked_to_stop or is_being_canceled(row):
+        return
+    if row.state is TaskState.UNKNOWN:
+        raise wrong_state(row, "cannot be canceled", "a task that is UNKNOWN cannot be canceled; reconcile it instead")
+    if row.state not in CANCELABLE:
+        raise wrong_state(row, "cannot be canceled", f"a task that is {row.state.value} cannot be canceled")
+    if revision is not None:
+        require_revision(row, revision)
+
+
+def add_cancel(
+    ledger: Ledger, row: TaskRow, *, reason: str | None, actor: Actor, request_data: dict[str, Any] | None = None
+) -> None:
+    """Cancels a cancelable task with the ledger's next flush. `request_data` is added to a running task's event."""
+    revision = row.revision
+    data = {"reason": reason} if reason else None
+    if row.state is TaskState.RUNNING:
+        ledger.notify_holder(row, HintKind.CANCEL_REQUESTED, "REQUESTED")
+        if request_data:
+            data = (data or {}) | request_data
+        ledger.note(row, event=EventType.CANCEL_REQUESTED, data=data, changes={"cancel_requested_at": ledger.tx.now_us})
+    else:
+        ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "CANCELED")
+        ledger.move(row, TaskState.CANCELED, event=EventType.CANCELED, data=data)
+    ledger.write_audit(actor, "task.cancel", row, revision=revision, reason=reason)

@@ -1,0 +1,136 @@
+"""Applies a bulk cancel to the tasks that were enqueued before it, but reach Orbit after it.
+
+Orbit cannot search a project's outbox. It stores the filter instead, and relays say when each task was enqueued. A task
+that matches is accepted and canceled in one transaction, so it has a result and its idempotency key is taken.
+"""
+
+import json
+import time
+from collections.abc import Sequence
+from functools import lru_cache
+from typing import Final, NamedTuple, Self
+
+from tasks_app import ids
+from tasks_app.databases.dialect import Query
+from tasks_app.databases.transactions import Tx, database_now_us, run_idempotent_transaction
+from tasks_app.domain.audit import Actor
+from tasks_app.domain.tasks.queries.reads import TaskView
+from tasks_app.instants import US_PER_SECOND, to_datetime
+from tasks_app.models import ActorKind, StandingCancel
+
+TRANSIT_US_MAX: Final = US_PER_SECOND
+_CLOCK_READ_EVERY_US: Final = 10 * US_PER_SECOND
+
+
+class Criteria(NamedTuple):
+    """What an arriving task must match. None matches everything. It is stored by these names."""
+
+    queue_ids: Sequence[str] | None = None
+    states: Sequence[str] | None = None
+    handler: str | None = None
+    handler_label: str | None = None  # a name or NAME@VERSION, as in the admin site
+    priorities: Sequence[int] | None = None
+    resource_key: str | None = None
+    fairness_key: str | None = None
+    enqueued_from: int | None = None
+    tag: str | None = None
+
+    def matches(self, task: TaskView) -> bool:
+        """Whether the task matches, apart from its state and its time."""
+        return (
+            (self.queue_ids is None or task.queue_id in self.queue_ids)
+            and self.handler in (None, task.handler)
+            and self.handler_label in (None, task.handler, f"{task.handler}@{task.handler_version}")
+            and (self.priorities is None or task.priority in self.priorities)
+            and self.resource_key in (None, task.resource_key)
+            and self.fairness_key in (None, task.fairness_key)
+            and self.tag in (None, *task.tags)
+        )
+
+    def encode(self) -> str:
+        """Returns the stored form, in which a tag forms a pair with the fairness key.
+
+        Servers before 1.9.0 fail on an unknown name. For them the pair matches no task, and they accept no tagged one.
+        """
+        members = self._asdict()
+        if members.pop("tag") is not None:
+            members["fairness_key"] = [self.fairness_key, self.tag]
+        return json.dumps(members)
+
+    @classmethod
+    def decode(cls, text: str) -> Self:
+        members = json.loads(text)
+        if isinstance(members.get("fairness_key"), list):
+            members["fairness_key"], members["tag"] = members["fairness_key"]
+        return cls(**members)
+
+
+class Order(NamedTuple):
+    """One stored bulk cancel."""
+
+    enqueued_before: int
+    criteria: Criteria
+    actor: Actor
+    reason: str | None
+
+    @classmethod
+    def from_row(cls, enqueued_before: int, criteria: str, actor_kind: str, actor: str, reason: str | None) -> Self:
+        return cls(enqueued_before, Criteria.decode(criteria), Actor(ActorKind(actor_kind), actor), reason)
+
+    def covers(self, task: TaskView, enqueued_at: int) -> bool:
+        wanted = self.criteria
+        is_in_period = (wanted.enqueued_from or 0) <= enqueued_at < self.enqueued_before
+        return is_in_period and (wanted.states is None or task.state in wanted.states) and wanted.matches(task)
+
+
+def store(namespace_ids: Sequence[str], order: Order) -> None:
+    """The caller has checked the actor's permission. Storing an order twice has no further effect."""
+
+    def run(tx: Tx) -> None:
+        StandingCancel.objects.bulk_create(
+            StandingCancel(
+                cancel_id=ids.new_id(tx.now_us),
+                namespace_id=namespace_id,
+                enqueued_before=to_datetime(order.enqueued_before),
+                criteria=order.criteria.encode(),
+                actor_kind=order.actor.kind,
+                actor=order.actor.name,
+                reason=order.reason,
+            )
+            for namespace_id in namespace_ids
+        )
+
+    run_idempotent_transaction(run)
+
+
+def query(namespace_id: str, enqueued_at: int) -> Query:
+    """Selects the arguments of `Order.from_row` for the orders that can cover a task enqueued at this time or later."""
+    return (
+        "SELECT enqueued_before, criteria, actor_kind, actor, reason FROM orbit_standing_cancel"
+        " WHERE namespace_id = %s AND enqueued_before > %s ORDER BY enqueued_before",
+        [namespace_id, enqueued_at],
+    )
+
+
+def exists(namespace_id: str, enqueued_at: int | None) -> Query:
+    """An expression for whether `query` finds an order. None covers a task that was not in an outbox."""
+    if enqueued_at is None:
+        return "FALSE", ()
+    sql, params = query(namespace_id, enqueued_at)
+    return f"EXISTS ({sql})", params
+
+
+def clock_correction(sent_at: int) -> int:
+    """What to add to a sender's times to get the database's. A small difference is the request's time in transit."""
+    monotonic_us = time.monotonic_ns() // 1000
+    estimated_now = monotonic_us + _clock_offset_us(monotonic_us // _CLOCK_READ_EVERY_US)
+    if abs(estimated_now - sent_at) <= TRANSIT_US_MAX:
+        return 0
+    difference = database_now_us() - sent_at
+    return difference if abs(difference) > TRANSIT_US_MAX else 0
+
+
+@lru_cache(maxsize=1)
+def _clock_offset_us(_period: int) -> int:
+    """How far the database's clock is ahead of the monotonic one. It is read once in each period."""
+    return database_now_us() - time.monotonic_ns() // 1000

@@ -1,0 +1,1 @@
+"""The operations with which clients and operators cancel, replay or hasten existing tasks."""

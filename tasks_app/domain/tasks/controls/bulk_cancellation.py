@@ -1,0 +1,181 @@
+"""Cancels the tasks that match a filter, page by page. Every function here is safe to repeat."""
+
+import json
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Final, NamedTuple, Self
+
+from django.db.models import Exists, OuterRef, Q
+
+from tasks_app import ids
+from tasks_app.databases.index_hints import PRIMARY, using_index
+from tasks_app.databases.transactions import database_now_us
+from tasks_app.domain.tasks.cancels import standing_cancels
+from tasks_app.domain.tasks.cancels.cancel_effects import caused_by_cancel
+from tasks_app.domain.tasks.cancels.cancellation import CANCELABLE
+from tasks_app.domain.tasks.queries import reads
+from tasks_app.domain.tasks.queries.reads import TaskFilter
+from tasks_app.domain.tasks.queries.replay_order import in_batches
+from tasks_app.domain.tasks.workflows import trees
+from tasks_app.domain.tasks.workflows.trees import Cancel, Cancellations, Outcome, Scope
+from tasks_app.domain.tenants import queues
+from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.instants import NEVER_AT
+from tasks_app.models import Child, Event, Task
+from tasks_app.states import EventType, TaskState
+
+PAGE_TASKS_MAX: Final = 500
+COUNTED_TASKS_MAX: Final = 5000  # per page of a dry run
+TRANSACTION_TASKS_MAX: Final = 50
+_SEPARATOR: Final = "~"
+_MATCHES_AGAIN: Final = (Outcome.DEFERRED, Outcome.UNFINISHED, Outcome.REFUSED)
+_OWN_ENDINGS: Final = (EventType.SUCCEEDED, EventType.FAILED, EventType.EXPIRED, EventType.UNKNOWN)
+
+
+class Position(NamedTuple):
+    """Where to continue. A cursor has these values."""
+
+    after: str | None = None
+    deferred_since: int | None = None  # since when a second pass is needed
+    is_second_pass: bool = False
+    deferred_after: str | None = None  # where the second pass begins
+
+    def encode(self, wanted: TaskFilter) -> str | None:
+        """Returns the position for a cursor.
+
+        Servers before 1.10.0 make one pass, and compare this text with task IDs. It therefore begins with an ID that
+        precedes every task that is left.
+        """
+        if self.deferred_since is None:
+            return self.after
+        before_all = ("0" if wanted.parent_task_id is None else "f") * 32  # Children come newest first.
+        done_until = self.after if self.is_second_pass else self.deferred_after
+        return f"{done_until or before_all}{_SEPARATOR}{json.dumps(self)}"
+
+    @classmethod
+    def decode(cls, text: str | None) -> Self:
+        _, separator, values = (text or "").partition(_SEPARATOR)
+        return cls(*json.loads(values)) if separator else cls(text)
+
+
+def count_page(principal: Principal, wanted: TaskFilter, start: Position) -> tuple[int, Position | None]:
+    """Counts the next cancelable tasks that match. Returns the count and the position to continue from, or None."""
+    task_ids, after = reads.matching_ids(principal, _cancelable(wanted), limit=COUNTED_TASKS_MAX, after=start.after)
+    return len(task_ids), None if after is None else Position(after)
+
+
+def cancel_page(
+    principal: Principal, wanted: TaskFilter, cancel: Cancel, start: Position, *, is_over: Callable[[], bool]
+) -> tuple[Cancellations, Position | None]:
+    """Cancels the next tasks that match. Returns the results and the position to continue from, or None at the end.
+
+    The oldest go first, because they are closest to starting. A task that the first pass leaves alone still matches in
+    the second, and has its result then. Raises NotFound or PermissionDenied for the queue of the filter.
+    """
+    began_at = database_now_us()
+    cancel = replace(cancel, is_final=start.is_second_pass)
+    done, rest = _cancel_next(principal, _cancelable(wanted), cancel, start, is_over)
+    if start.is_second_pass:
+        for task_id in done.task_ids(Outcome.UNFINISHED):
+            del done.outcomes[task_id]
+        if rest is None and start.deferred_since is not None:
+            done.descendants += _cancel_orphans(principal, wanted, cancel, ended_since=start.deferred_since)
+        return done, rest
+
+    postponed = [task_id for task_id, outcome in done.outcomes.items() if outcome in _MATCHES_AGAIN]
+    for task_id in postponed:
+        del done.outcomes[task_id]
+    # A tree also covers the children of a task that starts and ends before the first pass reaches it.
+    needs_second_pass = bool(postponed) or cancel.covers_tree
+    deferred_since = start.deferred_since or (began_at if needs_second_pass else None)
+    deferred_after = start.after if start.deferred_since is None else start.deferred_after
+    if rest is not None:
+        return done, Position(rest.after, deferred_since, deferred_after=deferred_after)
+    if deferred_since is None:
+        return done, None
+    second_pass = Position(deferred_after, deferred_since, is_second_pass=True)
+    if start != Position() or is_over():
+        return done, second_pass
+    second, rest = cancel_page(principal, wanted, cancel, second_pass, is_over=is_over)  # One page takes one request.
+    done.update(second)
+    return done, rest
+
+
+def _cancel_next(
+    principal: Principal, wanted: TaskFilter, cancel: Cancel, start: Position, is_over: Callable[[], bool]
+) -> tuple[Cancellations, Position | None]:
+    """Continues one pass until `is_over()`, or for a page. It always makes some progress."""
+    task_ids, after = reads.matching_ids(principal, wanted, limit=PAGE_TASKS_MAX, after=start.after)
+    cancel = replace(cancel, stops_running=TaskState.RUNNING in wanted.states, is_resumable=True)
+    spared: set[str] = set()
+    if wanted.parent_task_id is None:
+        spared = caused_by_cancel([principal.namespace_id], _criteria(principal, wanted), task_ids)
+    done = Cancellations()
+    for batch in in_batches(task_ids, TRANSACTION_TASKS_MAX):
+        done.outcomes |= dict.fromkeys(
+            spared.intersection(batch), Outcome.SKIPPED if cancel.is_final else Outcome.DEFERRED
+        )
+        cancels = {task_id: cancel for task_id in batch if task_id not in spared}
+        done.update(trees.cancel_tasks(principal, cancels, is_over=is_over))
+        if is_over():
+            break
+    handled = done.leading(task_ids)
+    if len(handled) == len(task_ids):
+        return done, None if after is None else start._replace(after=after)
+    for task_id in task_ids[len(handled) :]:
+        if done.outcomes.get(task_id) not in (None, Outcome.CANCELED):  # It will match again, and is counted then.
+            done.outcomes[task_id] = Outcome.UNFINISHED
+    return done, start._replace(after=handled[-1] if handled else start.after)
+
+
+def _cancel_orphans(principal: Principal, wanted: TaskFilter, cancel: Cancel, *, ended_since: int) -> int:
+    """Cancels the descendants of matching tasks that ended or became UNKNOWN before the second pass reached them."""
+    if cancel.scope is Scope.TASK or (wanted.states and TaskState.RUNNING not in wanted.states):
+        return 0
+    is_parent = Exists(Child.objects.filter(parent_id=OuterRef("task_id")))
+    was_asked_to_stop = Exists(Task.objects.filter(pk=OuterRef("task_id"), cancel_requested_at__isnull=False))
+    is_ending = Q(type__in=_OWN_ENDINGS) | Q(was_asked_to_stop, type=EventType.CANCELED)
+    endings = using_index(Event.objects.filter(is_ending, is_parent, pk__gte=ids.id_floor(ended_since)), PRIMARY)
+    ended = endings.values_list("task_id", "namespace_id")
+    parent_ids = sorted({task_id for task_id, namespace_id in ended if namespace_id == principal.namespace_id})
+    criteria, count = _criteria(principal, wanted), 0
+    for batch in in_batches(parent_ids):
+        selected = [
+            task.task_id
+            for task in reads.summaries(batch)
+            if criteria.matches(task)
+            and (wanted.created_from or 0) <= task.created_at < (wanted.created_to or NEVER_AT)
+            and wanted.parent_task_id in (None, task.parent_task_id)
+        ]
+        spared = caused_by_cancel([principal.namespace_id], criteria, selected)
+        cancels = {task_id: replace(cancel, spares_root=True) for task_id in selected if task_id not in spared}
+        count += trees.cancel_tasks(principal, cancels).descendants
+    return count
+
+
+def cancel_on_arrival(principal: Principal, wanted: TaskFilter, cancel: Cancel, *, before: int) -> None:
+    """Covers the matching tasks that were written to an outbox before a time. Raises what `cancel_page` raises."""
+    if wanted.parent_task_id is not None:  # Children do not pass through an outbox.
+        return
+    if wanted.queue_id is not None:
+        queues.get(principal, wanted.queue_id)
+    order = standing_cancels.Order(before, _criteria(principal, wanted), cancel.actor, cancel.reason)
+    standing_cancels.store([principal.namespace_id], order)
+
+
+def _criteria(principal: Principal, wanted: TaskFilter) -> standing_cancels.Criteria:
+    scope = None if principal.queue_scope is None else sorted(principal.queue_scope)
+    return standing_cancels.Criteria(
+        queue_ids=scope if wanted.queue_id is None else [wanted.queue_id],
+        states=wanted.states or None,
+        handler=wanted.handler,
+        priorities=None if wanted.priority is None else [wanted.priority],
+        resource_key=wanted.resource_key,
+        fairness_key=wanted.fairness_key,
+        enqueued_from=wanted.created_from,
+        tag=wanted.tag,
+    )
+
+
+def _cancelable(wanted: TaskFilter) -> TaskFilter:
+    return replace(wanted, states=wanted.states or sorted(CANCELABLE))

@@ -1,0 +1,460 @@
+"""Replays and dismisses tasks that ended without success.
+
+A replay submits a new task. In the same transaction, the original gets `replayed_as` and is removed from the dead
+letters. The original's row is locked first, so a task can be replayed only once.
+"""
+
+import hashlib
+import json
+from collections.abc import Callable
+from dataclasses import asdict, dataclass
+from datetime import timedelta
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from tasks_app import errors, ids
+from tasks_app.databases import crash_points
+from tasks_app.databases.index_hints import using_index, with_ids
+from tasks_app.databases.transactions import (
+    CommitOutcomeUnknown,
+    Tx,
+    is_database_unavailable,
+    reading,
+    run_idempotent_transaction,
+    run_insert_transaction,
+    run_transaction,
+)
+from tasks_app.domain import audit
+from tasks_app.domain.audit import Actor
+from tasks_app.domain.tasks.cancels.cancellation import add_cancel
+from tasks_app.domain.tasks.ledger import restored
+from tasks_app.domain.tasks.ledger.failure_watches import UNDONE_REPLAY
+from tasks_app.domain.tasks.ledger.transitions import Ledger
+from tasks_app.domain.tasks.ordering import sequences
+from tasks_app.domain.tasks.queries.reads import TaskView
+from tasks_app.domain.tasks.queries.replay_order import children_first, in_batches
+from tasks_app.domain.tasks.records import idempotency_locks
+from tasks_app.domain.tasks.records.origins import origin_of
+from tasks_app.domain.tasks.records.rows import TaskRow, lock, lock_own, require_revision, wrong_state
+from tasks_app.domain.tasks.records.tags import with_tag
+from tasks_app.domain.tasks.submission.batches import NOT_ATTEMPTED, ItemResult
+from tasks_app.domain.tasks.submission.duplicates import find_receipt
+from tasks_app.domain.tasks.submission.registry import handler_refs
+from tasks_app.domain.tasks.submission.submission import IfHeld, Receipt, Submission, accept
+from tasks_app.domain.tasks.workflows import waits
+from tasks_app.domain.tasks.workflows.inheritance import NO_EDITS, Edits, copy_to_replay, replay_steps_status
+from tasks_app.domain.tenants import queues
+from tasks_app.domain.tenants.credentials import Principal, authorize
+from tasks_app.errors import OrbitError
+from tasks_app.limits import (
+    PLACEHOLDER_DELAY_MS,
+    PLACEHOLDER_EXPIRES_IN_MS,
+    REPLAY_LIMIT_MAX,
+    REPLAY_LIMIT_MIN,
+    RETRY_ATTEMPTS_MAX,
+)
+from tasks_app.models import Child, Failure, Handler, IdempotencyRecord, Operation, Task, Wait
+from tasks_app.observability import telemetry
+from tasks_app.rules.retries import NEVER, RetryPolicy, mode_of
+from tasks_app.rules.submission_request import CONTINUE, SubmitRequest, priority_range, unique_key_after_edit
+from tasks_app.shared.messages import NO_SUCH_TASK
+from tasks_app.shared.tags import decode_tags
+from tasks_app.states import FINAL_STATES, NOT_STARTED, REPLAYABLE, Action, EventType, RetryMode, Steps, TaskState
+
+_REPLAY_DIGEST_PREFIX: Final = b"orbit replay 1\n"  # must change if the canonical form changes
+_REPLAY_MANY_DIGEST_PREFIX: Final = b"orbit replay many 1\n"
+_FAMILIES_PER_READ: Final = 25  # Each can have thousands of children, and one of them may fill the selection.
+
+
+def replay(
+    principal: Principal,
+    source_id: str,
+    *,
+    key: str,
+    priority: int | None = None,
+    delay_ms: int | None = None,
+    steps: bool = True,
+    edits: Edits = NO_EDITS,
+    revision: int | None = None,
+    reason: str | None = None,
+    traceparent: str | None = None,
+    actor: Actor | None = None,
+    operation: Operation = Operation.TASK_REPLAY,
+) -> Receipt:
+    """Resubmits a FAILED, EXPIRED or CANCELED task. By default it keeps its payload, priority, steps and signals.
+
+    Raises the errors of a submission, NotFound, FailedPrecondition (wrong state, or its unique key is held) and
+    AlreadyExists (already replayed with another key; `details` identifies the new task). With `revision`, it also
+    raises RevisionConflict.
+    """
+    if edits.signal is not None and not steps:
+        raise errors.InvalidArgument.field("signal", "cannot be corrected in a replay that discards all steps")
+    content: dict[str, Any] = {"task_id": source_id, "priority": priority, "delay_ms": delay_ms or None}
+    if not steps:
+        content["steps"] = False
+    if edits != NO_EDITS:
+        content["edits"] = asdict(edits)
+    digest = _digest(_REPLAY_DIGEST_PREFIX, content)
+    author = actor or principal.actor
+    changes = edits.for_audit() | ({} if steps else {"steps_discarded": "all"})
+
+    def earlier_receipt(otherwise: OrbitError) -> Receipt:
+        receipt = find_receipt(principal, operation=operation, action=Action.TASKS_REPLAY, key=key, digest=digest)
+        if receipt is None:
+            raise otherwise
+        return receipt
+
+    own = Task.objects.filter(task_id=source_id, namespace_id=principal.namespace_id)
+    source = own.select_related("handler", "resource").first()
+    if source is None:
+        return earlier_receipt(otherwise=errors.NotFound(NO_SUCH_TASK))  # it may have been pruned since
+    if priority is None:  # The task may have ended under another policy.
+        priority = max(source.priority, priority_range(principal.policy)[0])
+    request = _replay_request(source, priority, delay_ms, edits.payload)
+    steps_status = replay_steps_status(source_id, edits) if steps else Steps.NONE
+    handler_ref = None
+    if steps_status is Steps.RECORDED:
+        handler = (request.handler, request.handler_version)
+        handler_ref = handler_refs(principal.namespace_id, [handler], with_steps=True)[handler]
+
+    def inherit(tx: Tx, task: TaskView) -> None:
+        if steps_status:
+            copy_to_replay(tx, source_id, task.task_id, steps_status, edits, author)
+        _inherit_parent(tx, source_id, task.task_id)
+
+    submission = Submission(
+        key=key,
+        request=request,
+        digest=digest,
+        actor=actor,
+        reason=reason,
+        operation=operation,
+        action=Action.TASKS_REPLAY,
+        replayed_from=source_id,
+        replayed_parent_id=source.parent_task_id,
+        replayed_tags=decode_tags(source.tags),
+        origin=origin_of(source_id, source.origin),
+        traceparent=traceparent,
+        before_insert=lambda tx, task: _mark_replayed(tx, principal, source, task, revision, author, reason, changes),
+        after_insert=inherit,
+        handler_ref=handler_ref,
+        fencing_token=restored.token_of_replay(source),
+        if_held=IfHeld.REFUSE,
+        resumes_sequence=sequences.halts(source),
+    )
+    try:
+        return accept(principal, submission).receipt
+    except errors.AlreadyExists as error:
+        return earlier_receipt(otherwise=error)  # the same key may have replayed it while we waited for the row
+
+
+def _replay_request(task: Task, priority: int, delay_ms: int | None, payload: str | None) -> SubmitRequest:
+    retry = NEVER
+    if (mode := mode_of(task.retry_mode, task.retry_on_request)) != RetryMode.NEVER:
+        with reading() as tx:
+            added_by_waits = waits.count(tx, task.task_id)
+        attempts = max(task.max_attempts - added_by_waits, 1)  # A task that is still running may have waited again.
+        attempts = min(attempts, RETRY_ATTEMPTS_MAX)  # An operator's RETRY may have raised it past the limit.
+        retry = RetryPolicy(mode, attempts, task.initial_backoff_ms, task.max_backoff_ms, task.multiplier)
+    unique_key = task.unique_key if payload is None else unique_key_after_edit(task.unique_key, task.payload, payload)
+    return SubmitRequest(
+        queue_id=task.queue_id,
+        handler=task.handler.handler,
+        handler_version=task.handler.handler_version,
+        payload_version=task.payload_version,
+        payload=task.payload if payload is None else payload,
+        priority=priority,
+        delay_ms=delay_ms,
+        expires_in_ms=_expires_in_ms(task),
+        attempt_timeout_ms=task.attempt_timeout_ms,
+        retry=retry,
+        resource_key=None if task.resource is None else task.resource.resource_key,
+        fairness_key=task.fairness_key,
+        unique_key=unique_key,
+        sequence_key=task.sequence_key,
+        sequence_on_failure=CONTINUE if task.sequence_continues else None,
+        sensitive=bool(task.is_sensitive),
+    )
+
+
+def _expires_in_ms(task: Task) -> int | None:
+    """Returns the period from a task's call to its deadline. A placeholder's deadline is not the caller's."""
+    if task.deadline_at is None:
+        return None
+    millisecond = timedelta(milliseconds=1)
+    delay_ms = (task.available_at - task.created_at) // millisecond
+    expires_in_ms = task.expires_in_ms or (task.deadline_at - task.created_at) // millisecond
+    is_placeholder = (delay_ms, expires_in_ms) == (PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS)
+    return None if is_placeholder else expires_in_ms
+
+
+def _lock_with_parent(tx: Tx, task_id: str) -> dict[str, TaskRow]:
+    return lock(tx, [task_id, *Child.objects.filter(child_id=task_id).values_list("parent_id", flat=True)])
+
+
+def _mark_replayed(
+    tx: Tx,
+    principal: Principal,
+    source: Task,
+    task: TaskView,
+    revision: int | None,
+    actor: Actor,
+    reason: str | None,
+    changes: dict[str, Any],
+) -> None:
+    """`source` is the task as it was before its steps were read, without a lock."""
+    family = _lock_with_parent(tx, source.task_id)
+    row = family.get(source.task_id)
+    if row is None:
+        raise errors.NotFound(NO_SUCH_TASK)
+    if row.replayed_as is not None:
+        message = "the task was already replayed"
+        raise errors.AlreadyExists.about("task_id", "was already replayed", message, task_id=row.replayed_as)
+    if row.state not in REPLAYABLE:
+        message = f"a task that is {row.state.value} cannot be replayed"
+        if row.state is TaskState.UNKNOWN:
+            message = "a task that is UNKNOWN cannot be replayed; reconcile it first"
+        raise wrong_state(row, "must be FAILED, EXPIRED or CANCELED", message)
+    if revision is not None:
+        require_revision(row, revision)
+    if source.state not in REPLAYABLE:
+        # It may have completed a once-only step since, which the replay would not inherit.
+        message = "the task ended during this request: replay it again"
+        raise errors.FailedPrecondition.about("task_id", "was still unfinished", message)
+    if was_undone(source):
+        message = "the task is a replay that was undone: replay the original task instead"
+        raise errors.FailedPrecondition.about("task_id", "was undone", message, task_id=source.replayed_from)
+    if row.is_sensitive and not Task.objects.filter(task_id=row.task_id, erased_at=None).exists():
+        message = "the task cannot be replayed, because its sensitive payload was erased"
+        raise errors.FailedPrecondition.about("task_id", "was erased", message)
+    # The replay becomes a child of an unfinished parent, which then waits for it.
+    if any(one.state not in FINAL_STATES and not principal.in_scope(one.queue_id) for one in family.values()):
+        message = "the task has an unfinished parent in a queue outside the credential's scope"
+        raise errors.PermissionDenied.about("task_id", "has a parent outside the credential's scope", message)
+    ledger = Ledger(tx)
+    data = {"replayed_as": task.task_id}
+    ledger.note(row, event=EventType.REPLAYED, data=data, changes=data)
+    ledger.write_audit(actor, "task.replayed", row, revision=row.revision - 1, reason=reason, data=data | changes)
+    ledger.flush()
+
+
+def was_undone(task: Task) -> bool:
+    """Whether `undo` canceled this task. Replaying both it and its original would do their work twice."""
+    if task.replayed_from is None or task.state != TaskState.CANCELED:
+        return False
+    return Task.objects.filter(task_id=task.replayed_from).exclude(replayed_as=task.task_id).exists()
+
+
+def _inherit_parent(tx: Tx, source_id: str, task_id: str) -> None:
+    """Makes a replay a child of the original task's parent, if the parent is unfinished."""
+    for parent in _lock_with_parent(tx, source_id).values():
+        if parent.task_id != source_id and parent.state not in FINAL_STATES:
+            Task.objects.filter(task_id=task_id).update(parent_task_id=parent.task_id)
+            Child.objects.create(child_id=task_id, parent_id=parent.task_id)
+            # A parent that waits for its children watches the newest one.
+            Wait.objects.filter(task_id=parent.task_id, child_id__lt=task_id).update(child_id=task_id)
+
+
+def undo(principal: Principal, source_id: str, *, actor: Actor) -> None:
+    """Undoes a replay that has not started: cancels the new task, so that the original can be replayed again.
+
+    Raises PermissionDenied, and FailedPrecondition if the task was not replayed or the new task has started.
+    """
+
+    def run(tx: Tx) -> None:
+        new_id = Task.objects.filter(task_id=source_id).values_list("replayed_as", flat=True).first()
+        rows = {} if new_id is None else lock(tx, [source_id, new_id])
+        source, new = rows.get(source_id), rows.get(new_id or "")
+        if source is None or new is None or source.namespace_id != principal.namespace_id:
+            raise errors.FailedPrecondition("the task was not replayed")
+        principal.require_queue(source.queue_id)
+        # A task that waits between attempts has started. Replaying the original again would repeat its steps.
+        if source.replayed_as != new.task_id or new.state not in NOT_STARTED or new.attempts:
+            message = "the new task has started: cancel it instead"
+            raise errors.FailedPrecondition.about("task_id", "has started", message, task_id=new.task_id)
+        if Child.objects.filter(child_id=new.task_id).exists():
+            raise errors.FailedPrecondition("a parent task is waiting for the new task: cancel it instead")
+        if source.sequence_key is not None and sequences.halts(Task.objects.get(pk=source_id)):
+            sequences.lock(tx, [sequences.sequence_id(source.namespace_id, source.sequence_key)])
+            sequences.hand_over(tx, new.task_id, source_id)
+        ledger = Ledger(tx)
+        add_cancel(ledger, new, reason=UNDONE_REPLAY, actor=actor)
+        ledger.flush()
+        Failure.objects.filter(pk=new.task_id).delete()  # The original's failure stands, and has been reported.
+        ledger.note(source, event=EventType.REPLAYED, data={"replayed_as": None}, changes={"replayed_as": None})
+        ledger.flush()
+
+    run_transaction(run)
+
+
+def dismiss(principal: Principal, task_id: str, *, revision: int, reason: str, actor: Actor) -> None:
+    """Takes a FAILED task out of the dead letters. Idempotent.
+
+    Raises NotFound, PermissionDenied, FailedPrecondition (not FAILED, or replayed; checked first) and RevisionConflict.
+    """
+
+    def run(tx: Tx) -> None:
+        row = lock_own(tx, principal, task_id)
+        if row.state is not TaskState.FAILED:
+            message = f"only a FAILED task can be dismissed; this one is {row.state.value}"
+            raise wrong_state(row, "must be FAILED", message)
+        if row.replayed_as is not None:
+            message = "the task was replayed, so it is no longer a dead letter"
+            raise errors.FailedPrecondition.about("task_id", "was replayed", message, task_id=row.replayed_as)
+        if Task.objects.filter(task_id=task_id, dismissed_at=None).exists():
+            require_revision(row, revision)
+            ledger = Ledger(tx)
+            ledger.note(row, event=EventType.DISMISSED, data={"reason": reason}, changes={"dismissed_at": tx.now_us})
+            ledger.sequences.note_end(row, leaves=True)
+            ledger.write_audit(actor, "task.dismiss", row, revision=revision, reason=reason)
+            ledger.flush()
+
+    run_idempotent_transaction(run)
+
+
+# -- many tasks
+
+
+@dataclass(frozen=True, slots=True)
+class ReplayCriteria:
+    """Selects the oldest `limit` tasks of a queue by state, handler (any version) and tag. None matches any.
+
+    Replayed, dismissed and superseded tasks are excluded. If `priority` is None, each task keeps its own.
+    """
+
+    queue_id: str
+    states: frozenset[TaskState] = frozenset({TaskState.FAILED})
+    handler: str | None = None
+    limit: int = REPLAY_LIMIT_MAX
+    priority: int | None = None
+    tag: str | None = None
+
+
+class ReplayedItem(NamedTuple):
+    source_task_id: str
+    result: ItemResult
+
+
+def replay_many(
+    principal: Principal, criteria: ReplayCriteria, *, key: str, is_over: Callable[[], bool], actor: Actor | None = None
+) -> list[ReplayedItem]:
+    """Replays a selection, children first and one transaction per task, until `is_over()` returns True.
+
+    The selection is stored with the idempotency key before the first replay. Repeating the key covers the same tasks,
+    returns the same receipts, and retries the tasks that were rejected or not reached. Raises InvalidArgument,
+    NotFound, PermissionDenied, IdempotencyConflict and Unavailable, all before any replay.
+    """
+    sources = _frozen_selection(principal, criteria, key, actor or principal.actor)
+    replay_item = partial(replay, principal, priority=criteria.priority, actor=actor, operation=Operation.TASKS_REPLAY)
+    results = dict.fromkeys(sources, NOT_ATTEMPTED)
+    for source_id in sources:
+        if is_over():
+            break
+        # Callers' keys cannot contain a space, so an item's key never collides with one of them.
+        item_key = f"{hashlib.sha256(key.encode()).hexdigest()} {source_id}"
+        outcome: Receipt | OrbitError
+        try:
+            outcome = replay_item(source_id, key=item_key)
+        except OrbitError as error:
+            outcome = error
+        except Exception as error:  # the items committed before this one must still be reported
+            telemetry.batch_item_failed(error, is_outage=is_database_unavailable(error))
+            outcome = errors.Unavailable()
+        results[source_id] = ItemResult.of(outcome)
+        if results[source_id].ends_batch:
+            break
+    return [ReplayedItem(*item) for item in results.items()]
+
+
+def _frozen_selection(principal: Principal, criteria: ReplayCriteria, key: str, actor: Actor) -> list[str]:
+    """Returns the tasks stored for the idempotency key. The first use of the key selects and stores them."""
+    namespace_id, operation, states = principal.namespace_id, Operation.TASKS_REPLAY.value, sorted(criteria.states)
+    identity = {"namespace_id": namespace_id, "operation": operation, "idempotency_key": key}
+    content = {**asdict(criteria), "states": states}
+    if criteria.tag is None:
+        del content["tag"]  # so that stored digests still match
+    digest = _digest(_REPLAY_MANY_DIGEST_PREFIX, content)
+
+    def run(tx: Tx) -> list[str]:
+        caller = authorize(tx, principal, Action.TASKS_REPLAY)
+        idempotency_locks.acquire(tx, namespace_id, Operation.TASKS_REPLAY, key)
+        record = IdempotencyRecord.objects.select_for_update().filter(**identity).first()
+        if record is not None and bytes(record.digest) == digest:
+            caller.require_queue(criteria.queue_id)
+            return list(json.loads(record.selection or ""))
+        _require_valid(caller, criteria)
+        if record is not None:
+            raise errors.IdempotencyConflict.about("idempotency_key", "was already used with different content")
+        selection = _with_children(tx, _select(caller, criteria), criteria)
+        stored = {"digest": digest, "selection": json.dumps(selection), "created_at": tx.now_us}
+        IdempotencyRecord.objects.create(record_id=ids.new_id(tx.now_us), **identity, **stored)
+        data = {"selected": len(selection), "states": states, "handler": criteria.handler, "limit": criteria.limit}
+        if criteria.tag is not None:
+            data["tag"] = criteria.tag
+        audit.write(tx, actor, operation, "queue", criteria.queue_id, namespace_id=namespace_id, data=data)
+        crash_points.point("replay_many.before_commit")
+        return selection
+
+    try:
+        selection = run_insert_transaction(
+            run, unique="idempotency_key_unique", on_unknown=lambda: run_transaction(run)
+        )
+    except CommitOutcomeUnknown as error:
+        raise errors.Unavailable() from error
+    crash_points.point("replay_many.frozen")
+    return selection
+
+
+def _require_valid(principal: Principal, criteria: ReplayCriteria) -> None:
+    errors.require_range("limit", criteria.limit, REPLAY_LIMIT_MIN, REPLAY_LIMIT_MAX)
+    if not criteria.states or not criteria.states <= REPLAYABLE:
+        allowed = sorted(state.value for state in REPLAYABLE)
+        raise errors.InvalidArgument.field("states", "must contain only CANCELED, EXPIRED and FAILED", allowed=allowed)
+    errors.require_range("priority", criteria.priority, *priority_range(principal.policy))
+    queues.get(principal, criteria.queue_id)
+
+
+def _select(principal: Principal, criteria: ReplayCriteria) -> list[str]:
+    """Selects tasks oldest first. Ids begin with the acceptance time."""
+    wanted = Task.objects.filter(
+        namespace_id=principal.namespace_id, queue_id=criteria.queue_id, replayed_as=None, dismissed_at=None
+    )
+    if criteria.states == {TaskState.FAILED}:
+        wanted = using_index(wanted.filter(attention="DEAD"), "task_needing_attention")  # the same rows, in order
+    else:
+        wanted = wanted.filter(state__in=sorted(criteria.states), superseded_by=None)
+    if criteria.handler is not None:
+        handlers = Handler.objects.filter(namespace_id=principal.namespace_id, handler=criteria.handler)
+        wanted = wanted.filter(handler__in=list(handlers))
+    wanted = wanted.filter(with_tag(principal.namespace_id, criteria.tag, criteria.states))
+    return list(wanted.order_by("task_id").values_list("task_id", flat=True)[: criteria.limit])
+
+
+def _with_children(tx: Tx, oldest: list[str], criteria: ReplayCriteria) -> list[str]:
+    """Puts matching descendants before their parents. The limit applies afterwards, so it cuts off parents first."""
+    selection: dict[str, None] = {}
+    for parents in in_batches(oldest, _FAMILIES_PER_READ):
+        for batch in in_batches(children_first(tx, parents)):
+            matching = {*oldest, *_matching(set(batch).difference(oldest), criteria)}
+            selection |= dict.fromkeys(task_id for task_id in batch if task_id in matching)
+            if len(selection) >= criteria.limit:
+                return list(selection)[: criteria.limit]
+    return list(selection)
+
+
+def _matching(task_ids: set[str], criteria: ReplayCriteria) -> list[str]:
+    """The queue and the state are compared here, so that the database cannot prefer their index to the primary key."""
+    open_tasks = with_ids(Task, task_ids).filter(replayed_as=None, dismissed_at=None, superseded_by=None)
+    rows = open_tasks.values_list("task_id", "queue_id", "state", "handler__handler", "tags")
+    return [
+        task_id
+        for task_id, queue_id, state, handler, tags in rows
+        if queue_id == criteria.queue_id
+        and TaskState(state) in criteria.states
+        and criteria.handler in (None, handler)
+        and criteria.tag in (None, *decode_tags(tags))
+    ]
+
+
+def _digest(prefix: bytes, content: dict[str, Any]) -> bytes:
+    return hashlib.sha256(prefix + json.dumps(content, sort_keys=True).encode("ascii")).digest()

@@ -1,0 +1,127 @@
+"""Makes delayed and retrying tasks due at an operator's request.
+
+Only `available_at` changes. The sweep and the claim then treat the task like any other that has become due, so every
+pause and limit applies. Becoming due has no event and keeps the revision. The audit log records the request.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from tasks_app.databases.dialect import Query
+from tasks_app.databases.index_hints import with_ids
+from tasks_app.databases.transactions import Tx, run_idempotent_transaction
+from tasks_app.domain.audit import Actor
+from tasks_app.domain.tasks.ledger.transitions import Ledger
+from tasks_app.domain.tasks.ordering import sequences
+from tasks_app.domain.tasks.queries import reads
+from tasks_app.domain.tasks.records import rows
+from tasks_app.domain.tasks.records.placeholders import IS_PLACEHOLDER_SQL, is_placeholder
+from tasks_app.domain.tasks.workflows import waits
+from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.errors import FailedPrecondition, RevisionConflict
+from tasks_app.instants import format_rfc3339, from_datetime, to_datetime
+from tasks_app.models import Task
+from tasks_app.states import NOT_STARTED, Lane, TaskState
+
+AUDIT_ACTION: Final = "task.run_now"
+PAGE_TASKS_MAX: Final = 200
+_CHANGED: Final = "the task has run or changed since it was selected"
+_WORKFLOW_WAIT: Final = "the task's own code waits for a time, a signal or child tasks, and would only wait again"
+_CANCELED: Final = "the task was canceled before it left the outbox, and will not run"
+_HELD_BACK: Final = "the task is already due, but is held back, for example by a rate limit"
+
+
+def run_now(principal: Principal, task_id: str, *, revision: int, reason: str | None, actor: Actor) -> None:
+    """Does nothing if the task is due. Raises NotFound, PermissionDenied, FailedPrecondition and RevisionConflict."""
+
+    def run(tx: Tx) -> None:
+        ledger = Ledger(tx)
+        _make_due(ledger, rows.lock_own(tx, principal, task_id), revision, reason, actor)
+        ledger.flush()
+
+    run_idempotent_transaction(run)
+
+
+def run_many_now(
+    principal: Principal, revisions: Mapping[str, int], *, reason: str | None, actor: Actor
+) -> dict[str, str | None]:
+    """Handles the tasks in one transaction. Returns, by task ID, None or why the task was skipped."""
+
+    def run(tx: Tx) -> dict[str, str | None]:
+        refusals: dict[str, str | None] = dict.fromkeys(revisions, _CHANGED)
+        ledger = Ledger(tx)
+        for task_id, row in rows.lock(tx, revisions).items():
+            if row.namespace_id == principal.namespace_id and principal.in_scope(row.queue_id):
+                try:
+                    _make_due(ledger, row, revisions[task_id], reason, actor)
+                    refusals[task_id] = None
+                except RevisionConflict:
+                    refusals[task_id] = _CHANGED
+                except FailedPrecondition as refusal:
+                    refusals[task_id] = refusal.message
+        ledger.flush()
+        return refusals
+
+    return run_idempotent_transaction(run) if revisions else {}
+
+
+def _make_due(ledger: Ledger, row: rows.TaskRow, revision: int, reason: str | None, actor: Actor) -> None:
+    now_us = ledger.tx.now_us
+    if row.state not in NOT_STARTED:
+        message = f"only a delayed or retrying task can be run now; this one is {row.state.value}"
+        raise rows.wrong_state(row, "cannot be run now", message)
+    if is_placeholder(row):
+        raise rows.wrong_state(row, "cannot be run now", _CANCELED)
+    if sequences.is_behind(row):
+        raise rows.wrong_state(row, "cannot be run now", sequences.BEHIND_MESSAGE)
+    rows.require_revision(row, revision)  # A task that has failed again keeps its new backoff.
+    if row.state is not TaskState.SCHEDULED or row.available_at <= now_us:
+        return
+    if row.attempts and (wait := waits.current(row)) is not None:
+        is_held_back = wait.until is not None and from_datetime(wait.until) <= now_us
+        raise rows.wrong_state(row, "cannot be run now", _HELD_BACK if is_held_back else _WORKFLOW_WAIT)
+    data = {"attempt": row.attempts + 1, "was_due_at": format_rfc3339(row.available_at)}
+    ledger.note(row, changes={"available_at": now_us})
+    ledger.write_audit(actor, AUDIT_ACTION, row, revision=revision, reason=reason, data=data)
+
+
+@dataclass(frozen=True, slots=True)
+class Criteria:
+    """Selects retrying tasks. With `delayed`, it also selects those that wait for their first attempt."""
+
+    queue_id: str | None
+    handler: str | None
+    fairness_key: str | None
+    error_code: str | None
+    delayed: bool
+    tag: str | None = None
+
+
+def select_page(
+    principal: Principal, criteria: Criteria, *, as_of: int, after: str | None
+) -> tuple[dict[str, int], str | None]:
+    """Returns the revisions of the next matches that are unchanged since `as_of`, and where to continue, if anywhere.
+
+    Raises NotFound or PermissionDenied for the queue.
+    """
+    wanted = reads.TaskFilter(
+        queue_id=criteria.queue_id,
+        states=[TaskState.SCHEDULED],
+        handler=criteria.handler,
+        fairness_key=criteria.fairness_key,
+        tag=criteria.tag,
+        created_to=as_of + 1,
+    )
+    conditions: list[Query] = [
+        ("(t.lane = %s OR t.attempts = 0)" if criteria.delayed else "t.lane = %s", [Lane.BACK_OFF.value]),
+        ("t.available_at > %s", [as_of]),
+        (f"NOT {IS_PLACEHOLDER_SQL} AND NOT {sequences.IS_BEHIND_SQL}", []),
+    ]
+    if criteria.error_code is not None:
+        conditions.append(("t.error_code = %s", [criteria.error_code]))
+    task_ids, position = reads.matching_ids(principal, wanted, limit=PAGE_TASKS_MAX, after=after, also=conditions)
+    if not task_ids:
+        return {}, position
+    unchanged = with_ids(Task, task_ids).filter(updated_at__lte=to_datetime(as_of))
+    return dict(unchanged.values_list("task_id", "revision")), position

@@ -1,0 +1,482 @@
+"""Changes the state of a task. No other module does.
+
+Callers decide on the new state and call `Ledger.move`. The ledger collects the updates, events, attempts, permits and
+counters of all tasks in the transaction, and writes them in the documented lock order:
+
+    tasks (locked by the operation) -> sequences -> [inserts] -> resource keys -> queues -> parts -> applications
+
+The rows of fairness keys are protected by the lock on their queue's row. Changes to their order may be deferred.
+
+One statement updates all tasks, guarded by id, expected state and fencing token. If it matches fewer rows than were
+locked, the whole transaction is rolled back.
+"""
+
+import json
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+from django.conf import settings
+
+from tasks_app import ids, states
+from tasks_app.databases import dialect
+from tasks_app.databases.columns import ATTEMPT_COLUMNS, AUDIT_COLUMNS, EVENT_COLUMNS, EventRow
+from tasks_app.databases.dialect import Query, insert_statement
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain import audit
+from tasks_app.domain.audit import Actor
+from tasks_app.domain.fairness import backlogs, deferred, ended_attempts
+from tasks_app.domain.fairness.changes import Group, KeyChanges
+from tasks_app.domain.limits import count_parts, resource_keys
+from tasks_app.domain.limits.holds import Holds
+from tasks_app.domain.limits.quotas import counter_statements
+from tasks_app.domain.tasks.ledger import failure_watches
+from tasks_app.domain.tasks.ordering import sequences
+from tasks_app.domain.tasks.records import inquiry_rows, tags
+from tasks_app.domain.tasks.records.rows import TaskRow
+from tasks_app.observability import tallies, telemetry
+from tasks_app.rules.attempt_items import UNDECLARED, Declaration, Starter
+from tasks_app.runtime.announcements import announcer
+from tasks_app.runtime.hints import Hint, HintKind, publish
+from tasks_app.states import FINAL_STATES, HOLDS_RESOURCE_KEY, LEASED, AttemptState, EventType, Lane, TaskState
+
+_NO_HOLDER: dict[str, Any] = {"attempt_id": None, "session_id": None, "lease_until": None, "started_at": None}
+
+
+class IllegalMove(Exception):
+    """A transition that the table of states does not allow. It is a bug in the caller, never a bad request."""
+
+
+class StaleGuard(Exception):
+    """A guarded update matched fewer rows than were locked. The transaction is rolled back."""
+
+
+class _TaskUpdate(NamedTuple):
+    """The state and token that a task's row has now, and the columns to write to it."""
+
+    state: TaskState
+    fencing_token: int
+    columns: dict[str, Any]
+
+
+class Ledger:
+    """Collects the changes of one transaction, and writes them in `flush`."""
+
+    def __init__(self, tx: Tx, *, checks_limits: bool = True) -> None:
+        self.tx = tx
+        self.retry_priorities: dict[str, str | None] = {}  # by queue, as far as they have been read
+        self._checks_limits = checks_limits
+        self._queues: dict[str, tuple[int, int]] = {}  # change of unfinished and of running tasks
+        self._applications: dict[str, tuple[int, int]] = {}
+        # (application, namespace, queue, resource key) -> permits
+        self._freed: Counter[tuple[str, str, str, int | None]] = Counter()
+        self.keys = KeyChanges()
+        self.holds = Holds()
+        self._keyless_running: Counter[str] = Counter()  # by queue: the change that the task rows do not show yet
+        self._reset()
+
+    def _reset(self) -> None:
+        self._updates: dict[str, _TaskUpdate] = {}  # by task
+        self._attempts: dict[tuple[str, ...], dict[str, dict[str, Any]]] = defaultdict(dict)  # names -> id -> values
+        self._statements: list[Query] = []
+        self._audit_entries: list[Sequence[Any]] = []
+        self._events: list[EventRow] = []
+        self._begun: dict[str | None, Sequence[Any]] = {}  # by attempt
+        self._resources = resource_keys.Changes()
+        self.sequences = sequences.Changes()
+        self._hints: list[Hint] = []
+        self._ended: list[TaskState] = []
+        self._failed: list[str] = []
+        self._tag_rows: dict[str, dict[str, Any]] = {}  # the new columns, by task
+        self._counted: list[tuple[EventType, str, int, int | None]] = []
+
+    def move(
+        self,
+        task: TaskRow,
+        to: TaskState,
+        *,
+        event: EventType | None = None,
+        data: dict[str, Any] | None = None,
+        changes: dict[str, Any] | None = None,
+        is_lost: bool = False,
+    ) -> None:
+        """Moves a locked task to `to`, with further column `changes`, and updates `task` to match.
+
+        Permits, counters, lease columns, lane and revision follow from the two states and the event.
+
+        A task whose atomic work may have committed cannot end unsuccessfully. It becomes UNKNOWN instead, and an
+        inquiry decides between SUCCEEDED and `to`. `is_lost` means that the running attempt ends without an outcome.
+        """
+        before = task.state
+        if to not in states.TRANSITIONS[before]:
+            raise IllegalMove(f"{before} -> {to}")
+        if before is TaskState.UNKNOWN:
+            self.also(*inquiry_rows.close_statement(task.task_id))
+        elif to in states.REPLAYABLE and (kind := inquiry_rows.kind_before_ending(task, is_being_lost=is_lost)):
+            inquiry_rows.open_inquiry(self.tx, task, kind, ending=to)
+            data = {**(data or {}), "ending": to.value}
+            to, event = TaskState.UNKNOWN, EventType.UNKNOWN
+        columns: dict[str, Any] = {"state": to.value, **(changes or {})}
+        if before is TaskState.UNKNOWN and to is not TaskState.CANCELED:
+            columns["superseded_by"] = None  # A deferred cancellation has not taken place.
+        if before in LEASED and to not in LEASED:
+            columns |= _NO_HOLDER
+        if to is TaskState.READY:
+            columns.setdefault("lane", (Lane.OPEN if task.resource_ref is None else Lane.HELD).value)
+        elif before is TaskState.READY:
+            columns |= {"lane": Lane.OPEN.value, "visible_at": None}
+        elif TaskState.SCHEDULED in (before, to):  # scheduled again: a retry, unless the caller names another lane
+            columns.setdefault("lane", (Lane.BACK_OFF if to is TaskState.SCHEDULED else Lane.OPEN).value)
+        if to in FINAL_STATES:
+            columns["finished_at"] = self.tx.now_us
+            self.sequences.note_end(task, leaves=to is not TaskState.FAILED or bool(task.sequence_continues))
+            if task.tags is not None:
+                self._tag_rows[task.task_id] = {"final_state": to.value, "handler_ref": task.handler_ref}
+            if task.parent_task_id is not None:
+                self.hint(Hint(HintKind.CHILD_ENDED, namespace_id=task.namespace_id, task_id=task.parent_task_id))
+        if to in FINAL_STATES or to is TaskState.UNKNOWN:
+            self._ended.append(to)
+        if to in states.REPLAYABLE and not columns.get("superseded_by"):
+            self._failed.append(task.task_id)
+        self._write(task, columns, event, data)
+        self._count(task, before, to)
+        self._note_fairness_key(task, before, to)
+        task.state = to
+
+    def note(
+        self,
+        task: TaskRow,
+        *,
+        event: EventType | None = None,
+        data: dict[str, Any] | None = None,
+        changes: dict[str, Any] | None = None,
+    ) -> None:
+        """Changes other columns of a locked task and keeps its state (a cancel request, a dismissal, a new lease)."""
+        self._write(task, dict(changes or {}), event, data)
+
+    def add(self, task: TaskRow) -> None:
+        """Counts a task that this transaction inserts. `flush` checks the quotas and assigns its lane."""
+        self._add_to_counters(task, unfinished=1, running=0)
+        if task.state is TaskState.READY and task.resource_ref is not None:
+            self._resources.note(task.resource_ref, held=0, group=(task.queue_id, task.handler_ref))
+        if task.fairness_key is not None:
+            self.keys.note_new_task(task.queue_id)
+        if task.state is TaskState.READY:
+            self._note_if_claimable(task)
+
+    def postpone(self, task: TaskRow, *, until: int) -> None:
+        """Hides a READY task from claims. A sweep calls `requeue_yielded` when the time is over."""
+        if task.state is not TaskState.READY:
+            raise IllegalMove(f"{task.state} cannot be postponed")
+        self.note(task, changes={"lane": Lane.YIELDED.value, "visible_at": until})
+        if task.resource_ref is not None:
+            self._resources.note(task.resource_ref, held=0, group=(task.queue_id, task.handler_ref))
+        if task.fairness_key is not None:
+            self.keys.of(task.queue_id, task.fairness_key).may_be_empty = True
+
+    def requeue_yielded(self, task: TaskRow) -> None:
+        """Makes a yielded task claimable again, at its old place in the queue."""
+        if task.state is not TaskState.READY or task.lane != Lane.YIELDED:
+            raise IllegalMove(f"{task.state} in lane {task.lane} is not yielded")
+        lane = Lane.OPEN if task.resource_ref is None else Lane.HELD
+        self.note(task, changes={"lane": lane.value, "visible_at": None})
+        if task.resource_ref is not None:
+            self._resources.note(task.resource_ref, held=0, group=(task.queue_id, task.handler_ref))
+        self._note_if_claimable(task)
+        self._hint_about(task, HintKind.WORK_ADDED, handler_ref=task.handler_ref, priority=task.priority)
+
+    def count_retry(self, task: TaskRow) -> None:
+        """Counts a retry that has no event of its own."""
+        self._counted.append((EventType.RETRY_SCHEDULED, task.queue_id, task.handler_ref, None))
+
+    def also(self, sql: str, params: Sequence[Any]) -> None:
+        """Adds a statement that runs after the updates of the tasks."""
+        self._statements.append((sql, params))
+
+    def write_audit(self, actor: Actor, action: str, row: TaskRow, *, revision: int | None = None, **more: Any) -> None:
+        """Adds an audit entry, after `note` or `move`. `revision` is the earlier one; `more` goes to `audit.entry`."""
+        if revision is not None:
+            more |= {"revision_before": revision, "revision_after": row.revision}
+        entry = audit.entry(self.tx, actor, action, "task", row.task_id, namespace_id=row.namespace_id, **more)
+        self._audit_entries.append(entry)
+
+    def begin_attempt(self, task: TaskRow, starter: Starter) -> None:
+        """Records the attempt of a task that was just moved to RUNNING."""
+        attempt = (task.attempt_id, task.task_id, task.attempts, task.fencing_token)
+        worker = (starter.session_id, starter.worker_name, settings.ORBIT.node_id)
+        declared = starter.declarations.get(task.handler_ref, UNDECLARED)
+        self._begun[task.attempt_id] = (*attempt, *worker, AttemptState.RUNNING.value, self.tx.now_us, *declared)
+
+    def end_attempt(
+        self, attempt_id: str, state: AttemptState, *, report_digest: bytes | None = None, error: str | None = None
+    ) -> None:
+        self.note_attempt(
+            attempt_id, state=state.value, report_digest=report_digest, error=error, finished_at=self.tx.now_us
+        )
+
+    def note_attempt(self, attempt_id: str, **columns: Any) -> None:
+        """Changes columns of a RUNNING attempt."""
+        self._attempts[tuple(columns)][attempt_id] = columns
+
+    def hint(self, hint: Hint) -> None:
+        self._hints.append(hint)
+
+    def notify_holder(self, task: TaskRow, kind: HintKind, reason: str) -> None:
+        """Adds a hint for the session that holds the task, if any. Call it before the move that clears the holder."""
+        if task.session_id is not None:
+            self._hint_about(task, kind, session_id=task.session_id, attempt_id=task.attempt_id, detail=reason)
+
+    def running_change(self, queue_or_application_id: str) -> int:
+        """Returns the change that this transaction has made to the running count of a queue or an application."""
+        counters = self._queues if queue_or_application_id in self._queues else self._applications
+        _unfinished, running = counters.get(queue_or_application_id, (0, 0))
+        return running
+
+    def keyless_running_change(self, queue_id: str) -> int:
+        """Returns the unwritten change in the number of a queue's reserved and running tasks without a fairness key."""
+        return self._keyless_running[queue_id]
+
+    @property
+    def changed_queues(self) -> set[str]:
+        """The queues whose rows the last flush may lock."""
+        return {*self._queues, *self.keys.queues}
+
+    @property
+    def makes_tasks_claimable(self) -> bool:
+        """Whether the next flush requeues a task, or may wake the next one of a resource key or sequence."""
+        return bool(self._resources or self.sequences) or any(hint.kind is HintKind.WORK_ADDED for hint in self._hints)
+
+    def flush(self, *, is_last: bool = True) -> None:
+        """Writes everything collected so far. Raises StaleGuard, or RunningLimit from the counters and keys.
+
+        The counters and fairness keys wait for the transaction's last flush: they come last in the lock order.
+        """
+        if self.sequences:
+            self._advance_sequences()
+        if self._audit_entries:
+            self.also(*insert_statement("orbit_audit_entry", AUDIT_COLUMNS, self._audit_entries))
+        update = [_update_tasks(self.tx, self._updates)] if self._updates else []
+        self._run([*update, *self._statements, *self._history_writes()], is_last=is_last)
+        self.keys.note_tasks_written()
+        self._keyless_running.clear()
+        if is_last:
+            # Send no hint for a permit that this transaction took again: the woken claim would find nothing.
+            self._hints += [_permit_freed(*permit) for permit, count in self._freed.items() if count > 0]
+            self._freed.clear()
+            self._queues.clear()
+            self._applications.clear()
+            self.keys = KeyChanges()
+            self.holds = Holds()
+        self.tx.after_commit(partial(_announce, self._hints, self._ended, self._counted))
+        if self._events:
+            adds_work = any(hint.kind is HintKind.WORK_ADDED for hint in self._hints)
+            self.tx.after_commit(partial(announcer.announce, adds_work=adds_work))
+        self._reset()
+
+    def _advance_sequences(self) -> None:
+        turns, writes = sequences.advance(self.tx, self.sequences)
+        self._statements += writes
+        for task, available_at, is_ready in turns:
+            if is_ready:
+                self.move(task, TaskState.READY, changes={"available_at": available_at})
+            else:
+                self.note(task, changes={"available_at": available_at})
+
+    def _history_writes(self) -> list[Query]:
+        """Returns the statements that write the attempts, the events, the watched failures and the tags' rows."""
+        writes: list[Query] = []
+        if self._begun:
+            columns = (*ATTEMPT_COLUMNS, *Declaration._fields)
+            writes.append(insert_statement("orbit_attempt", columns, list(self._begun.values())))
+        writes += [_update_attempts(self.tx, rows) for rows in self._attempts.values()]
+        if self._events:
+            writes.append(insert_statement("orbit_event", EVENT_COLUMNS, self._events))
+        if self._failed:
+            writes.append(failure_watches.record_statement(self.tx, self._failed))
+        if self._tag_rows:
+            writes.append(tags.update_statement(self.tx, self._tag_rows))
+        attempt_ids = [*self._begun, *(attempt_id for rows in self._attempts.values() for attempt_id in rows)]
+        writes_a_row_twice = len(set(attempt_ids)) < len(attempt_ids)
+        return writes if writes_a_row_twice else self.tx.dialect.combine_writes(writes)
+
+    def _run(self, writes: list[Query], *, is_last: bool) -> None:
+        """Runs the writes, which begin with the guarded update, and then updates the keys and the counters.
+
+        This is one round trip. Keys can take more, because they are read after the tasks have moved, under their lock.
+        """
+        queues, applications = (self._queues, self._applications) if is_last else ({}, {})
+        fairness = self.keys if is_last else KeyChanges()
+        if self._resources:
+            self._check_guards(self.tx.script(writes))
+            self.keys.note_opened(resource_keys.settle(self.tx, self._resources))
+            writes = []
+        if is_last and self.holds:
+            self.holds.write(self.tx, lock=self.changed_queues)
+        parts = count_parts.writer.parts_in(queues)
+        counters, check_counters = counter_statements(queues, applications, parts, checks_limits=self._checks_limits)
+        if not fairness:
+            row_counts = self.tx.script([*writes, *counters])
+        elif deferred.is_possible(self.tx, fairness, parts):
+            row_counts = deferred.apply(self.tx, fairness, after=[*writes, *counters])
+        elif fairness.only_free_slots and all(map(self.running_change, fairness.queues)) and not parts:
+            # The counters go first, because they lock the same queues. That usually saves the second round trip.
+            row_counts = ended_attempts.apply(self.tx, fairness, after=[*writes, *counters])
+        else:
+            row_counts, key_writes = backlogs.settle(self.tx, fairness, task_writes=writes, also_lock=queues)
+            row_counts += self.tx.script([*key_writes, *counters])
+        if writes:
+            self._check_guards(row_counts)
+        check_counters(row_counts[len(row_counts) - len(counters) :])
+
+    def _check_guards(self, row_counts: list[int]) -> None:
+        if self._updates and row_counts[0] != len(self._updates):
+            raise StaleGuard(f"the guarded update matched {row_counts[0]} rows, {len(self._updates)} were locked")
+
+    def _write(
+        self, task: TaskRow, columns: dict[str, Any], event: EventType | None, data: dict[str, Any] | None
+    ) -> None:
+        if event is not None:
+            now_us = self.tx.now_us
+            is_undone_start = event is EventType.RETRY_SCHEDULED and columns.get("attempts") == task.attempts - 1
+            # `attempt_start.move_to_running` counts a start, with the time waited.
+            if event is not EventType.STARTED and not is_undone_start:
+                # An attempt that ends clears `started_at`. If its lease has expired, its run time is not known.
+                started_at = task.started_at if "started_at" in columns and task.has_lease(now_us) else None
+                ran_us = None if started_at is None else now_us - started_at
+                self._counted.append((event, task.queue_id, task.handler_ref, ran_us))
+            if event not in states.EVENTS_WITHOUT_REVISION:
+                columns["revision"] = task.revision + 1
+                columns["updated_at"] = now_us
+            row = EventRow(
+                event_id=ids.new_id(now_us),
+                namespace_id=task.namespace_id,
+                task_id=task.task_id,
+                queue_id=task.queue_id,
+                type=event.value,
+                revision=columns.get("revision", task.revision),
+                state=columns.get("state", task.state.value),
+                created_at=now_us,
+                data=json.dumps(data, ensure_ascii=False, separators=(",", ":")) if data else None,
+            )
+            self._events.append(row)
+            self._hint_about(task, HintKind.TASK_CHANGED, detail=row.state)
+            if task.is_sensitive and row.state in FINAL_STATES:
+                self.also("UPDATE orbit_erasure SET due_at = %s WHERE task_id = %s", [now_us, task.task_id])
+        if columns:
+            self._add_update(task, columns)
+        for name, value in columns.items():
+            if name != "state" and hasattr(task, name):
+                setattr(task, name, value)
+
+    def _add_update(self, task: TaskRow, columns: dict[str, Any]) -> None:
+        """Merges the changes of one task. The database guards the first, and this method the later ones."""
+        update = self._updates.setdefault(task.task_id, _TaskUpdate(task.state, task.fencing_token, {}))
+        expected = update.columns.get("state", update.state), update.columns.get("fencing_token", update.fencing_token)
+        if (task.state, task.fencing_token) != expected:
+            raise StaleGuard(f"task {task.task_id} was changed through another copy of its row")
+        update.columns.update(columns)
+        if task.sequence_key is not None:
+            self.sequences.tasks[task.task_id] = task
+
+    def _count(self, task: TaskRow, before: TaskState, to: TaskState) -> None:
+        unfinished = -1 if to in FINAL_STATES else 0
+        running = (to in LEASED) - (before in LEASED)
+        if unfinished or running:
+            self._add_to_counters(task, unfinished=unfinished, running=running)
+        if task.resource_ref is not None:
+            held = (to in HOLDS_RESOURCE_KEY) - (before in HOLDS_RESOURCE_KEY)
+            group = (task.queue_id, task.handler_ref) if TaskState.READY in (before, to) else None
+            self._resources.note(task.resource_ref, held=held, group=group)
+            if to is TaskState.UNKNOWN:
+                self._resources.forced[task.resource_ref] += held
+        permit = (task.application_id, task.namespace_id, task.queue_id, task.resource_ref)
+        if running:
+            self._freed[permit] -= running
+        elif unfinished and (hint := _permit_freed(*permit)) not in self._hints[-1:]:
+            self._hints.append(hint)
+        if to is TaskState.READY:
+            self._hint_about(task, HintKind.WORK_ADDED, handler_ref=task.handler_ref, priority=task.priority)
+
+    def _add_to_counters(self, task: TaskRow, *, unfinished: int, running: int) -> None:
+        for counters, owner_id in ((self._queues, task.queue_id), (self._applications, task.application_id)):
+            unfinished_so_far, running_so_far = counters.get(owner_id, (0, 0))
+            counters[owner_id] = unfinished_so_far + unfinished, running_so_far + running
+
+    def _note_fairness_key(self, task: TaskRow, before: TaskState, to: TaskState) -> None:
+        running = (to in LEASED) - (before in LEASED)
+        if task.fairness_key is None:
+            self._keyless_running[task.queue_id] += running
+            return
+        if running or before is TaskState.READY:
+            change = self.keys.of(task.queue_id, task.fairness_key)
+            change.slots += running
+            change.may_be_empty |= before is TaskState.READY
+        if running > 0:
+            self.keys.note_claim(task.queue_id, task.fairness_key, is_started=to is TaskState.RUNNING)
+        if to is TaskState.READY:
+            self._note_if_claimable(task)
+
+    def _note_if_claimable(self, task: TaskRow) -> None:
+        """Adds a READY task to its fairness key's backlog. `resource_keys.settle` reports those with a resource key."""
+        if task.fairness_key is not None and task.lane == Lane.OPEN:
+            self.keys.note_claimable(task.queue_id, task.fairness_key, Group(task.lane, task.handler_ref, task.tier))
+
+    def _hint_about(self, task: TaskRow, kind: HintKind, **more: Any) -> None:
+        self.hint(Hint(kind, namespace_id=task.namespace_id, queue_id=task.queue_id, task_id=task.task_id, **more))
+
+
+def _announce(hints: list[Hint], ended: list[TaskState], counted: list[tuple[EventType, str, int, int | None]]) -> None:
+    publish(*hints)
+    for state in ended:
+        telemetry.ENDED.labels(state=state).inc()
+    for event in counted:
+        tallies.count(*event)
+        if event[0] is EventType.RETRY_SCHEDULED:
+            telemetry.RETRIES.inc()
+
+
+def _permit_freed(application_id: str, namespace_id: str, queue_id: str, resource_ref: int | None) -> Hint:
+    has_key = resource_ref is not None
+    return Hint(HintKind.PERMIT_FREED, application_id, namespace_id, queue_id, resource_key=has_key)
+
+
+def _update_tasks(tx: Tx, updates: Mapping[str, _TaskUpdate]) -> Query:
+    task_ids = sorted(updates)
+    by_state: dict[TaskState, dict[str, dict[str, Any]]] = defaultdict(dict)
+    for task_id in task_ids:
+        by_state[updates[task_id].state][task_id] = updates[task_id].columns
+    names = {name for update in updates.values() for name in update.columns}
+    # `state` is assigned last: MySQL reads columns as already assigned, from left to right.
+    values = {name: _value_by_state(name, by_state) for name in sorted(names, key=lambda name: (name == "state", name))}
+    changes = ", ".join(f"{name} = {value}" for name, (value, _) in values.items())
+    change_params = [param for _, params in values.values() for param in params]
+    state, state_params = dialect.value_by_id("task_id", task_ids, [updates[one].state.value for one in task_ids])
+    token, token_params = dialect.value_by_id("task_id", task_ids, [updates[one].fencing_token for one in task_ids])
+    sql = (
+        f"UPDATE orbit_task{tx.dialect.force_primary_key()} SET {changes}"
+        f" WHERE task_id IN ({dialect.placeholders(task_ids)}) AND state = {state} AND fencing_token = {token}"
+    )
+    return sql, [*change_params, *task_ids, *state_params, *token_params]
+
+
+def _value_by_state(name: str, by_state: Mapping[TaskState, Mapping[str, dict[str, Any]]]) -> Query:
+    """Builds a column's new value. Tasks that leave the same state mostly get the same one, which is then sent once."""
+    arms: dict[TaskState, Query] = {}
+    for state, tasks in by_state.items():
+        values = {task_id: columns[name] for task_id, columns in tasks.items() if name in columns}
+        if len(values) == len(tasks):
+            arms[state] = dialect.value_by_id("task_id", list(values), list(values.values()))
+        elif values:
+            arms[state] = dialect.case_by_id("task_id", list(values.items()), otherwise=name)
+    if len(by_state) == 1:
+        return next(iter(arms.values()))
+    cases = " ".join(f"WHEN '{state.value}' THEN {value}" for state, (value, _) in arms.items())
+    return f"CASE state {cases} ELSE {name} END", [param for _, params in arms.values() for param in params]
+
+
+def _update_attempts(tx: Tx, rows: Mapping[str, dict[str, Any]]) -> Query:
+    attempt_ids = sorted(rows)
+    columns = [rows[attempt_id] for attempt_id in attempt_ids]
+    sql, params = tx.dialect.update_by_id("orbit_attempt", "attempt_id", attempt_ids, columns)
+    return f"{sql} AND state = %s", [*params, AttemptState.RUNNING.value]

@@ -1,0 +1,155 @@
+"""Follows attempts that still run after their lease has expired, so that their work never runs twice at once.
+
+The worker keeps renewing such an attempt, and sends `finish` when it has ended. Most attempts must stop at once. A
+Celery task that nothing would repeat or reconcile may continue (docs/internals/decisions/inquiries.md). A task in a
+sequence keeps its place meanwhile (docs/internals/decisions/sequences.md).
+"""
+
+from collections.abc import Collection, Mapping, Sequence
+from datetime import timedelta
+
+from django.conf import settings
+from django.db.models import F
+
+from tasks_app.databases.dialect import Query
+from tasks_app.databases.index_hints import with_ids
+from tasks_app.databases.transactions import Tx, database_now_us
+from tasks_app.domain.limits import key_gates, queue_limits
+from tasks_app.domain.tasks.records.rows import TaskRow
+from tasks_app.instants import US_PER_MS, to_datetime
+from tasks_app.models import Attempt, Handler
+from tasks_app.rules.attempt_items import AttemptRef
+from tasks_app.shared import celery_calls
+from tasks_app.states import WAITING, AttemptState, RetryMode, TaskState
+
+_LARGE_COLUMNS = ("result", "error", "late_report")
+_TASKS_PER_READ = 1000
+
+
+def note_renewals(tx: Tx, rows: Mapping[str, TaskRow], refused: Sequence[AttemptRef]) -> set[str]:
+    """Records that these attempts of locked tasks still run. Returns the IDs of those that may continue."""
+    newest = {
+        held.attempt_id: row
+        for held in refused
+        if (row := rows.get(held.task_id)) is not None
+        and (row.namespace_id, row.fencing_token) == (held.namespace_id, held.fencing_token)
+        and (row.retry_mode != RetryMode.SAFE or row.state is TaskState.UNKNOWN or row.sequence_key is not None)
+    }
+    if not newest:
+        return set()
+    running = [
+        attempt
+        for attempt in with_ids(Attempt, newest).defer(*_LARGE_COLUMNS)
+        if attempt.fencing_token == newest[attempt.pk].fencing_token and not _has_ended(attempt)
+    ]
+    if not running:
+        return set()
+    lease_end = tx.now_us + settings.ORBIT.lease_ms * US_PER_MS
+    Attempt.objects.filter(pk__in=[attempt.pk for attempt in running]).update(runs_until=lease_end)
+    plain = _plain_celery_tasks([newest[attempt.pk] for attempt in running if not _is_declared(attempt)])
+    not_repeated = [row for row in plain if row.state not in WAITING and row.replayed_as is None]
+    allowed = _without_max_running(tx, not_repeated)
+    return {attempt.pk for attempt in running if attempt.task_id in allowed}
+
+
+def ended_statement(attempt_id: str) -> Query:
+    """Records that an attempt has ended without an outcome. A renewal that was delayed cannot undo this."""
+    return "UPDATE orbit_attempt SET runs_until = started_at WHERE attempt_id = %s", [attempt_id]
+
+
+def waiting_for_earlier_run(tx: Tx, tasks: Sequence[TaskRow]) -> set[str]:
+    """Returns the IDs of the tasks whose last attempt, or that of the task that they replay, may still be running.
+
+    This applies to Celery tasks, and to the tasks of sequences.
+    """
+    repeated = [task for task in tasks if task.losses or task.replayed_from]
+    in_sequences = [task for task in repeated if task.sequence_key is not None]
+    return _with_unfinished_celery_run(tx, _plain_celery_tasks(repeated)) | with_reported_run(tx, in_sequences)
+
+
+def with_reported_run(tx: Tx, tasks: Collection[TaskRow]) -> set[str]:
+    """Returns the IDs of the tasks whose lost last attempt, or that of the task that they replay, is still reported."""
+    successors = _by_last_run([task for task in tasks if task.losses or task.replayed_from])
+    reported = [attempt for attempt in _last_if_lost(successors) if is_still_reported(attempt, tx.now_us)]
+    return {successors[attempt.task_id].task_id for attempt in reported}
+
+
+def _by_last_run(tasks: Sequence[TaskRow]) -> dict[str, TaskRow]:
+    """Maps each task's ID to the task. A replay that has not started is listed under the ID of its original."""
+    return {(task.replayed_from if not task.attempts else None) or task.task_id: task for task in tasks}
+
+
+def _with_unfinished_celery_run(tx: Tx, tasks: Sequence[TaskRow]) -> set[str]:
+    """After an outage, a decision can come before the worker has reconnected. So a silent one gets one more lease."""
+    if not tasks:
+        return set()
+    successors = _by_last_run(tasks)
+    now, lease = to_datetime(tx.now_us), timedelta(milliseconds=settings.ORBIT.lease_ms)
+    return {
+        successors[attempt.task_id].task_id
+        for attempt in _last_if_lost(successors)
+        if not _has_ended(attempt)
+        and not _is_declared(attempt)
+        and now < (attempt.runs_until or (attempt.finished_at or now) + lease)
+    }
+
+
+def reporting_workers(task_ids: Collection[str]) -> dict[str, str]:
+    """Returns the name of the worker for each of the tasks whose last attempt still runs after it was told to stop."""
+    unreported = _last_in(task_ids, [AttemptState.LOST, AttemptState.RUNNING])
+    renewed = [attempt for attempt in unreported if attempt.runs_until is not None]
+    now_us = database_now_us() if renewed else 0
+    return {attempt.task_id: attempt.worker_name for attempt in renewed if is_still_reported(attempt, now_us)}
+
+
+def is_still_reported(attempt: Attempt, now_us: int) -> bool:
+    """Whether the worker has renewed the attempt in vain within the last lease period, and not finished it since."""
+    return attempt.runs_until is not None and attempt.runs_until > to_datetime(now_us) and not _has_ended(attempt)
+
+
+def _last_if_lost(task_ids: Collection[str]) -> list[Attempt]:
+    return _last_in(task_ids, [AttemptState.LOST])
+
+
+def _last_in(task_ids: Collection[str], states: Sequence[AttemptState]) -> list[Attempt]:
+    """Returns the last attempts of the tasks, as far as they are in one of the states."""
+    last = Attempt.objects.filter(number=F("task__attempts"), state__in=states).defer(*_LARGE_COLUMNS)
+    ordered = list(task_ids)
+    batches = (ordered[start : start + _TASKS_PER_READ] for start in range(0, len(ordered), _TASKS_PER_READ))
+    return [attempt for batch in batches for attempt in last.filter(task_id__in=batch)]
+
+
+def _has_ended(attempt: Attempt) -> bool:
+    has_report = attempt.report_digest is not None or attempt.late_report_at is not None
+    return has_report or attempt.runs_until == attempt.started_at
+
+
+def _is_declared(attempt: Attempt) -> bool:
+    return attempt.is_atomic or attempt.reconcile_after_ms is not None
+
+
+def _plain_celery_tasks(tasks: Sequence[TaskRow]) -> list[TaskRow]:
+    """Returns the Celery tasks that Orbit does not repeat after a lost lease."""
+    unsafe = [task for task in tasks if task.retry_mode != RetryMode.SAFE]
+    if not unsafe:
+        return []
+    handlers = Handler.objects.filter(pk__in={task.handler_ref for task in unsafe})
+    of_celery = set(handlers.filter(handler_version=celery_calls.VERSION).values_list("pk", flat=True))
+    return [task for task in unsafe if task.handler_ref in of_celery]
+
+
+def _without_max_running(tx: Tx, tasks: Sequence[TaskRow]) -> set[str]:
+    """Returns the IDs of the tasks to which no `max_running` applies. One may have been set since their offers."""
+    if not tasks:
+        return set()
+    query = queue_limits.of_tasks_query(tx, [task.task_id for task in tasks])
+    found: set[str] = set()
+    for queue_id, limits in queue_limits.by_queue(tx, tx.rows(*query)).items():
+        if limits.queue.max_running is not None or limits.application.max_running is not None:
+            continue
+        in_queue = [task for task in tasks if task.queue_id == queue_id]
+        keys = {task.fairness_key for task in in_queue if task.fairness_key is not None}
+        gates = key_gates.read(tx, queue_id, keys) if keys and limits.has_key_limits else {}
+        capped = {key for key, gate in gates.items() if gate.max_running is not None}
+        found.update(task.task_id for task in in_queue if task.fairness_key not in capped)
+    return found

@@ -1,0 +1,205 @@
+"""Moves sequences forward when their tasks end (docs/internals/decisions/sequences.md).
+
+Every task behind the head of its sequence is SCHEDULED for `NEVER_AT`. Places change only while the sequence's row is
+locked, so a task that is accepted while the head ends is not missed. `submission/sequence_places.py` adds them.
+"""
+
+import hashlib
+import threading
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, fields
+from typing import Final, NamedTuple
+
+from django.db.models import Q
+
+from tasks_app.databases.dialect import Query, placeholders
+from tasks_app.databases.index_hints import with_ids
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain.tasks.ordering import late_attempts, stopping
+from tasks_app.domain.tasks.records import rows
+from tasks_app.domain.tasks.records.rows import TaskRow
+from tasks_app.instants import NEVER_AT, from_datetime, to_datetime
+from tasks_app.models import SequencePlace, Task
+from tasks_app.rules.restores import may_have_run
+from tasks_app.states import FINAL_STATES, TaskState
+
+BEHIND_MESSAGE: Final = "the task waits for an earlier task of its sequence"
+# Only a sequence leaves a task that has never started without a time.
+IS_BEHIND: Final = Q(attempts=0, available_at=to_datetime(NEVER_AT), finished_at=None)
+# Conditions on the task `t`. They are never NULL, even if an outer join finds no task.
+IS_BEHIND_SQL: Final = f"COALESCE(t.attempts = 0 AND t.available_at = {NEVER_AT} AND t.finished_at IS NULL, FALSE)"
+KEEPS_PLACE_SQL: Final = (
+    "(t.task_id IS NOT NULL AND (t.finished_at IS NULL OR (t.attention IS NOT NULL AND t.sequence_continues IS NULL)))"
+)
+
+recheck_expected: Final = threading.Event()  # set once this process has left a sequence to a recheck
+
+
+@dataclass(slots=True)
+class SequenceRow:
+    sequence_id: str
+    head_id: str
+    head_position: int
+    last_position: int
+    halted_at: int | None
+    recheck_at: int | None
+
+
+_COLUMNS: Final = [field.name for field in fields(SequenceRow)]
+
+
+class Place(NamedTuple):
+    task_id: str
+    sequence_id: str
+    position: int
+    due_at: int | None
+
+
+class Turn(NamedTuple):
+    """A locked task that has become the head. Unless it `is_ready`, a sweep handles it at `available_at`."""
+
+    task: TaskRow
+    available_at: int
+    is_ready: bool
+
+
+class Changes:
+    """The changes to sequences that a ledger has yet to write."""
+
+    def __init__(self) -> None:
+        self.sequence_ids: set[str] = set()  # whose heads may have changed or failed
+        self.leaving: set[str] = set()  # the tasks that give up their places
+        self.rechecked: set[str] = set()  # the sequences whose `recheck_at` is being served
+        self.tasks: dict[str, TaskRow] = {}  # locked; their stored rows may be out of date
+
+    def __bool__(self) -> bool:
+        return bool(self.sequence_ids)
+
+    def note_end(self, task: TaskRow, *, leaves: bool) -> None:
+        if task.sequence_key is not None:
+            self.sequence_ids.add(sequence_id(task.namespace_id, task.sequence_key))
+            if leaves:
+                self.leaving.add(task.task_id)
+
+
+def advance(tx: Tx, changes: Changes) -> tuple[list[Turn], list[Query]]:
+    """Deletes the places that were given up. Returns the tasks to wake, and the writes that record the new heads."""
+    locked = lock(tx, changes.sequence_ids)
+    if not locked:
+        return [], []
+    still_running = _still_running_heads(tx, locked.values(), changes)
+    first = _first_remaining(tx, locked.values(), changes.leaving - still_running)
+    changed = [place for place in first if _needs_update(locked[place.sequence_id], place, changes)]
+    # Tasks come before sequences in the lock order, so a locked one is left to a recheck.
+    tasks = rows.lock(tx, {one.task_id for one in changed} - changes.tasks.keys(), skip_locked=True) | changes.tasks
+    for place in changed:
+        sequence, head = locked[place.sequence_id], tasks.get(place.task_id)
+        sequence.head_id, sequence.head_position = place.task_id, place.position
+        if place.task_id in still_running:
+            sequence.recheck_at, sequence.halted_at = tx.now_us + stopping.RECHECK_US, None
+            continue
+        sequence.recheck_at = tx.now_us if head is None else None
+        is_halted = head is not None and head.state is TaskState.FAILED
+        sequence.halted_at = (sequence.halted_at or tx.now_us) if is_halted else None
+    writes = [update_statement(tx, [locked[place.sequence_id] for place in changed])] if changed else []
+    if empty := locked.keys() - {place.sequence_id for place in first}:
+        writes.append(tx.dialect.delete_by_id("orbit_sequence", "sequence_id", empty))
+    heads = [(tasks[place.task_id], place.due_at) for place in changed if place.task_id in tasks]
+    if still_running or len(heads) < len(changed):
+        tx.after_commit(recheck_expected.set)
+    return _turns(tx, [(task, due_at) for task, due_at in heads if is_behind(task)]), writes
+
+
+def _still_running_heads(tx: Tx, sequences: Collection[SequenceRow], changes: Changes) -> set[str]:
+    """Returns the heads that keep their places although they have ended, because a worker still reports their code."""
+    leaving = changes.leaving & changes.tasks.keys() & {sequence.head_id for sequence in sequences}
+    return late_attempts.with_reported_run(tx, [changes.tasks[task_id] for task_id in leaving])
+
+
+def _needs_update(sequence: SequenceRow, first: Place, changes: Changes) -> bool:
+    is_new_head = first.task_id != sequence.head_id
+    return is_new_head or first.task_id in changes.tasks or sequence.sequence_id in changes.rechecked
+
+
+def _first_remaining(tx: Tx, sequences: Collection[SequenceRow], leaving: Collection[str]) -> list[Place]:
+    """Deletes the places of `leaving`, and returns each sequence's first place. The seek starts after deleted rows."""
+    select = (
+        f"SELECT {', '.join(Place._fields)} FROM orbit_sequence_place{tx.dialect.force_index('place_in_sequence')}"
+        " WHERE sequence_id = {sequence} AND position >= {start} ORDER BY position LIMIT 1"
+    )
+    starts = [(one.sequence_id, one.head_position) for one in sequences]
+    deletes = [tx.dialect.delete_by_id("orbit_sequence_place", "task_id", leaving)] if leaving else []
+    _, (found,) = tx.script_then_queries(deletes, [tx.dialect.for_each(select, ("sequence", "start"), starts)])
+    return [Place._make(row) for row in found]
+
+
+def _turns(tx: Tx, heads: Sequence[tuple[TaskRow, int | None]]) -> list[Turn]:
+    """Decides when each head is due, given the end of its own delay. Sweeps have the rules for the unusual cases."""
+    must_wait = stopping.with_key_of_stopping_task(tx, [task.task_id for task, due_at in heads if due_at is not None])
+    turns = []
+    for task, due_at in heads:
+        now_us = max(tx.now_us, task.created_at)  # It may have been accepted after we read the clock.
+        available_at = max(now_us, due_at or 0)
+        needs_sweep = task.task_id in must_wait or task.is_past_deadline(now_us) or may_have_run(task.fencing_token)
+        is_ready = task.state is TaskState.SCHEDULED and available_at == now_us and not needs_sweep
+        turns.append(Turn(task, available_at, is_ready))
+    return turns
+
+
+def sequence_id(namespace_id: str, key: str) -> str:
+    """Returns the ID of a sequence. It is stored, so the format must never change."""
+    return hashlib.sha256(f"{namespace_id} {key}".encode()).hexdigest()[:32]
+
+
+def is_behind(task: Task | TaskRow) -> bool:
+    """Whether the task waits for an earlier task of its sequence."""
+    available_at = task.available_at if isinstance(task.available_at, int) else from_datetime(task.available_at)
+    return available_at == NEVER_AT and not task.attempts and task.state not in FINAL_STATES
+
+
+def with_followers(tx: Tx, tasks: Collection[TaskRow]) -> set[str]:
+    """Returns the IDs of those tasks whose sequence a later task has joined."""
+    task_ids = sorted(task.task_id for task in tasks if task.sequence_key is not None)
+    if not task_ids:
+        return set()
+    last_position = "SELECT s.last_position FROM orbit_sequence s WHERE s.sequence_id = p.sequence_id"
+    found = tx.rows(
+        f"SELECT p.task_id FROM orbit_sequence_place p{tx.dialect.force_primary_key()}"
+        f" WHERE p.task_id IN ({placeholders(task_ids)}) AND p.position < ({last_position})",
+        task_ids,
+    )
+    return {task_id for (task_id,) in found}
+
+
+def delay_turns(tasks: Collection[TaskRow], until: int) -> None:
+    """Keeps the locked tasks that wait in a sequence from starting before a time, even if their turn comes."""
+    places = with_ids(SequencePlace, [task.task_id for task in tasks if is_behind(task)])
+    due_at = to_datetime(until)
+    places.filter(Q(due_at=None) | Q(due_at__lt=due_at)).update(due_at=due_at)
+
+
+def halts(task: Task) -> bool:
+    """Whether this failed task keeps its place for as long as it has no replay."""
+    is_dead = task.state == TaskState.FAILED and task.dismissed_at is None
+    return task.sequence_key is not None and is_dead and not task.sequence_continues
+
+
+def lock(tx: Tx, sequence_ids: Collection[str], *, after: Sequence[Query] = ()) -> dict[str, SequenceRow]:
+    """Runs the statements `after`, and then locks those of the sequences that exist, in the order of their IDs."""
+    select = (
+        f"SELECT {', '.join(_COLUMNS)} FROM orbit_sequence{tx.dialect.force_primary_key()}"
+        f" WHERE sequence_id IN ({placeholders(sequence_ids)}) ORDER BY sequence_id{tx.dialect.for_update()}"
+    )
+    _, (found,) = tx.script_then_queries(after, [(select, sorted(sequence_ids))])
+    return {row[0]: SequenceRow(*row) for row in found}
+
+
+def update_statement(tx: Tx, sequences: Collection[SequenceRow]) -> Query:
+    values = [{name: getattr(one, name) for name in _COLUMNS[1:]} for one in sequences]
+    return tx.dialect.update_by_id("orbit_sequence", "sequence_id", [one.sequence_id for one in sequences], values)
+
+
+def hand_over(tx: Tx, from_id: str, to_id: str, due_at: int | None = None) -> bool:
+    """Gives one task's place in a locked sequence to another. Returns False if it has none."""
+    sql = "UPDATE orbit_sequence_place SET task_id = %s, due_at = %s WHERE task_id = %s"
+    return tx.execute(sql, [to_id, due_at, from_id]) > 0

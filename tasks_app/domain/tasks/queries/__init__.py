@@ -1,0 +1,1 @@
+"""Answers questions about tasks and their events for the API, the admin site and workers."""

@@ -1,0 +1,256 @@
+"""Reads the events of a task, and the event feed of a namespace, which is ordered so that readers miss nothing.
+
+An event gets its position after it is committed. The next reader of the feed assigns it while locking the namespace's
+`EventHead`. Readers continue after the last position they saw, so an event that commits late gets a later position and
+is still read, however long its transaction was open (docs/internals/decisions/event-feed.md).
+
+A reader that wants only the events `since` some time leaves the older ones without a position, for whoever wants them.
+"""
+
+from collections import defaultdict, deque
+from collections.abc import Iterable, Sequence
+from functools import partial
+from typing import Final, NamedTuple
+
+from django.db.models import Min, Q
+
+from tasks_app import ids
+from tasks_app.databases import crash_points, dialect
+from tasks_app.databases.bookmarks import bookmarks, start_time
+from tasks_app.databases.index_hints import PRIMARY, using_index
+from tasks_app.databases.transactions import TRANSACTION_SECONDS_MAX, Tx, database_now_us, reading, run_transaction
+from tasks_app.domain.tasks.records.rows import require_own
+from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.instants import US_PER_SECOND, to_datetime
+from tasks_app.models import Event, EventHead
+
+SEQUENCE_BATCH: Final = 1000  # events that get their position in one transaction
+ROUNDS_MAX: Final = 20  # the most batches that one read scans for a credential that can see few of the events
+_STATEMENT_ROWS: Final = 100  # rows per UPDATE; a CASE expression is searched linearly
+_BACKWARD_READS: Final = (32, 2_000, 32_000)  # index entries; each read is tried if the previous one was too short
+_COMMIT_LAG_US: Final = 2 * int(TRANSACTION_SECONDS_MAX) * US_PER_SECOND  # from an event's time to its commit
+_ID_LEAD_US: Final = 2 * US_PER_SECOND  # by which the time in an ID can be ahead
+_POSITION_MAX: Final = 2**63 - 1
+
+
+class Place(NamedTuple):
+    """Where a reader continues. An old event can get a later position, so a reader that skipped it also has a time."""
+
+    position: int
+    since: int = 0
+
+
+class FeedPage(NamedTuple):
+    events: Sequence[Event]
+    next_position: int  # where to continue, also at the end of the feed
+
+
+def of_task(principal: Principal, task_id: str, *, limit: int, after: str | None) -> tuple[list[Event], str | None]:
+    """Up to `limit` events of a task, oldest first, and the event id to continue after (None at the end)."""
+    require_own(principal, task_id)
+    events = list(Event.objects.filter(task_id=task_id, event_id__gt=after or "").order_by("event_id")[: limit + 1])
+    return events[:limit], events[limit - 1].event_id if len(events) > limit else None
+
+
+def read_feed(principal: Principal, *, after: int, limit: int, since: int = 0) -> FeedPage:
+    """Returns up to `limit` events after position `after` that the credential may see, and none from before `since`.
+
+    Positions are assigned only if the events that already have one do not fill the page, so a lagging reader takes no
+    locks. An empty page means the end of the feed, unless the credential sees fewer than one event in `SEQUENCE_BATCH *
+    ROUNDS_MAX`. In that case the client continues from `next_position`.
+    """
+    page = _page(principal, Place(after, since), limit)
+    for _ in range(ROUNDS_MAX):
+        if len(page.events) == limit or not sequence(principal.namespace_id, since):
+            break
+        page = _page(principal, Place(after, since), limit)
+    return page
+
+
+def _page(principal: Principal, place: Place, limit: int) -> FeedPage:
+    wanted = Event.objects.filter(namespace_id=principal.namespace_id, position__gt=place.position)
+    if place.since:
+        wanted = wanted.filter(created_at__gte=to_datetime(place.since))
+    if principal.queue_scope is not None:
+        wanted = wanted.filter(queue_id__in=sorted(principal.queue_scope))
+    # Read the head first, so that an event that gets its position between the two reads is not skipped.
+    head = head_position(principal.namespace_id)
+    events = list(using_index(wanted, "event_position_unique").order_by("position")[:limit])
+    last = max((event.position or 0 for event in events), default=0)
+    return FeedPage(events, last if len(events) == limit else max(head, place.position, last))
+
+
+def start_after(principal: Principal, event_id: str) -> int:
+    """Returns a position from which all events after the given one are read. Some events may be repeated.
+
+    An event without a position will get one after the head. After a pruned one, the feed starts again.
+    """
+    head = head_position(principal.namespace_id)
+    found = Event.objects.filter(event_id=event_id, namespace_id=principal.namespace_id).first()
+    if found is None:
+        return 0
+    position = head if found.position is None else found.position
+    # A reader that skipped this event may have numbered later ones first.
+    later = using_index(Event.objects.filter(event_id__gt=event_id), PRIMARY)
+    first = later.aggregate(first=Min("position", filter=Q(namespace_id=principal.namespace_id)))["first"]
+    return position if first is None else min(position, int(first) - 1)
+
+
+def start_now(namespace_id: str) -> Place:
+    """Returns the place from which a reader gets every event that commits from now on.
+
+    Time alone cannot tell a recent event from one that has yet to commit, so the recent ones get their positions first.
+    """
+    since = committed_until()
+    for _ in range(ROUNDS_MAX):
+        if sequence(namespace_id, since) < SEQUENCE_BATCH:
+            break
+    with reading() as tx:
+        oldest = _unsequenced_ids(tx, namespace_id, 1)
+    has_history = bool(oldest) and oldest[0] < ids.id_floor(since + _ID_LEAD_US)
+    return Place(head_position(namespace_id), since if has_history else 0)
+
+
+def start_before_end(namespace_id: str, count: int) -> Place:
+    """Returns a place from which a reader gets at least the last `count` events, and all later ones."""
+    # The position is read first, so an event that gets its own between the two reads comes after it.
+    numbered = using_index(Event.objects.filter(namespace_id=namespace_id, position__gt=0), "event_position_unique")
+    position = numbered.order_by("-position").values_list("position", flat=True)[count : count + 1].first() or 0
+    with reading() as tx:
+        skipped = tx.row(f"{_newest_sql(tx, 1)} OFFSET {count}", [namespace_id])
+    if skipped is None:
+        return Place(position)
+    return Place(position, min(ids.time_of(skipped[0]) - _ID_LEAD_US, committed_until()))
+
+
+def committed_until() -> int:
+    """Returns a time such that no transaction can still commit an earlier event."""
+    return database_now_us() - _COMMIT_LAG_US
+
+
+def head_position(namespace_id: str) -> int:
+    """The last position that was assigned."""
+    return EventHead.objects.filter(namespace_id=namespace_id).values_list("position", flat=True).first() or 0
+
+
+def has_new_events(namespace_id: str, *, after: int, since: int = 0) -> bool:
+    """Whether a reader that has seen the feed up to `after` would find more. Takes no lock."""
+    with reading() as tx:
+        head = "SELECT position FROM orbit_event_head WHERE namespace_id = %s"
+        if since and not tx.dialect.seeks_among_nulls:
+            unsequenced = _newest_sql(tx, 1)
+        else:
+            unsequenced = _unsequenced_sql(tx, "event_id", _unsequenced_start(namespace_id, since), 1)
+        ((position, unsequenced_id),) = tx.rows(f"SELECT ({head}), ({unsequenced})", [namespace_id, namespace_id])
+    return (position or 0) > after or (unsequenced_id is not None and unsequenced_id >= ids.id_floor(since))
+
+
+def sequence(namespace_id: str, since: int = 0) -> int:
+    """Assigns positions to a batch of committed events from `since` on that have none. Returns how many."""
+    if not has_new_events(namespace_id, after=_POSITION_MAX, since=since):
+        return 0
+    # After an unknown commit, the caller reads and calls again, which continues after any assigned positions.
+    return run_transaction(lambda tx: _sequence_in(tx, namespace_id, since), on_unknown=lambda: SEQUENCE_BATCH)
+
+
+class _Unsequenced(NamedTuple):
+    created_at: int
+    event_id: str
+    task_id: str
+    revision: int
+
+
+def _sequence_in(tx: Tx, namespace_id: str, since: int) -> int:
+    # Locked until COMMIT, so later positions are assigned only after these are visible to readers.
+    head = EventHead.objects.select_for_update().get(namespace_id=namespace_id)
+    placed = in_order(_unsequenced(tx, namespace_id, SEQUENCE_BATCH, since))
+    if not placed:
+        return 0
+    positions = [(event.event_id, head.position + number) for number, event in enumerate(placed, start=1)]
+    table = f"orbit_event{tx.dialect.force_primary_key()}"
+    updates = []
+    for first in range(0, len(positions), _STATEMENT_ROWS):
+        some = positions[first : first + _STATEMENT_ROWS]
+        case, params = dialect.case_by_id("event_id", some)
+        where = f"event_id IN ({dialect.placeholders(some)}) AND position IS NULL"
+        updates.append((f"UPDATE {table} SET position = {case} WHERE {where}", [*params, *dict(some)]))
+    tx.script(updates)  # an event that retention deleted meanwhile leaves a gap, which is harmless
+    EventHead.objects.filter(namespace_id=namespace_id).update(position=head.position + len(positions))
+    crash_points.point("event_feed.before_commit")
+    return len(positions)
+
+
+def _unsequenced_ids(tx: Tx, namespace_id: str, limit: int, since: int = 0) -> list[str]:
+    """Returns the oldest events without a position. In another order, a task's later revision could come first."""
+    if since and not tx.dialect.seeks_among_nulls:
+        recent = _all_unsequenced_since(tx, namespace_id, since)
+        if recent is not None:
+            return recent[:limit]
+    start_us = _unsequenced_start(namespace_id, since)
+    return [event_id for (event_id,) in tx.rows(_unsequenced_sql(tx, "event_id", start_us, limit), [namespace_id])]
+
+
+def _all_unsequenced_since(tx: Tx, namespace_id: str, since: int) -> list[str] | None:
+    """Reads the index backwards as far as `since`, so that it passes no older entries. Returns None if that is far."""
+    first_id = ids.id_floor(since)
+    for count in _BACKWARD_READS:
+        newest = tx.rows(_newest_sql(tx, count), [namespace_id])
+        recent = sorted(event_id for (event_id,) in newest if event_id >= first_id)
+        if len(recent) < count:
+            return recent
+    return None
+
+
+def _unsequenced_start(namespace_id: str, since: int) -> int | None:
+    first_time = partial(_first_unsequenced_time, namespace_id, since)
+    return max(start_time(("event_unsequenced", namespace_id, since), first_time) or 0, since) or None
+
+
+def _first_unsequenced_time(namespace_id: str, since: int, tx: Tx, start_us: int) -> int | None:
+    row = tx.row(_unsequenced_sql(tx, "created_at", max(start_us, since), 1), [namespace_id])
+    return None if row is None else int(row[0])
+
+
+def _newest_sql(tx: Tx, limit: int) -> str:
+    index = tx.dialect.force_unique_index("event_position_unique")
+    newest_first = tx.dialect.newest_nulls_first("position", "event_id")
+    return f"SELECT event_id FROM orbit_event{index} WHERE namespace_id = %s AND {newest_first} LIMIT {limit}"
+
+
+def _unsequenced_sql(tx: Tx, column: str, start_us: int | None, limit: int) -> str:
+    index = tx.dialect.force_unique_index("event_position_unique")
+    start = "" if start_us is None else f" AND event_id >= '{ids.id_floor(start_us)}'"
+    order = tx.dialect.oldest_first("event_id")
+    where = f"namespace_id = %s AND position IS NULL{start}"
+    return f"SELECT {column} FROM orbit_event{index} WHERE {where}{order} LIMIT {limit}"
+
+
+def _unsequenced(tx: Tx, namespace_id: str, limit: int, since: int = 0) -> set[_Unsequenced]:
+    """A batch of events without a position, plus all others of the same tasks, so that the order of one task's
+    events does not depend on where the batch ends."""
+    may_skip_events = since or bookmarks.has_old_snapshot  # A task's earlier event can then be before the start.
+    event_ids = _unsequenced_ids(tx, namespace_id, limit, since)
+    if not event_ids:
+        return set()
+    select = "SELECT created_at, event_id, task_id, revision FROM orbit_event"
+    by_id, by_task = tx.dialect.force_primary_key(), tx.dialect.force_index("event_of_task")
+    of_batch = f"event_id IN ({dialect.placeholders(event_ids)})"
+    rows = tx.rows(f"{select}{by_id} WHERE position IS NULL AND {of_batch}", event_ids)
+    task_ids = sorted({task_id for _, _, task_id, _ in rows})
+    of_tasks = f"task_id IN ({dialect.placeholders(task_ids)}) AND event_id >= %s"
+    first_id = "" if may_skip_events else min(event_ids)
+    rows += tx.rows(f"{select}{by_task} WHERE position IS NULL AND {of_tasks}", [*task_ids, first_id])
+    return {_Unsequenced(*row) for row in rows}
+
+
+def in_order(events: Iterable[_Unsequenced]) -> list[_Unsequenced]:
+    """Sorts events by time, and the events of each task by revision.
+
+    A transaction may read the clock before it waits for a lock, so the later of two changes to a task can have the
+    earlier time. Such events are swapped with each other.
+    """
+    by_time = sorted(events)
+    by_task: dict[str, deque[_Unsequenced]] = defaultdict(deque)
+    for event in sorted(by_time, key=lambda event: event.revision):
+        by_task[event.task_id].append(event)
+    return [by_task[event.task_id].popleft() for event in by_time]

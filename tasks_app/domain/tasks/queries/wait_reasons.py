@@ -1,0 +1,284 @@
+"""Explains why a task is waiting: the first claim condition that is not met, and when or how it will be met.
+
+The rows are read separately and without locks, so the result may be out of date. Use it only for display.
+"""
+
+import json
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum
+from typing import Any, Final
+
+from django.db.models import Count, Q, Subquery
+
+from tasks_app.databases.index_hints import using_index
+from tasks_app.databases.transactions import Tx, database_now_us, reading
+from tasks_app.domain.limits import key_gates, paused_handlers
+from tasks_app.domain.limits.gates import Gate
+from tasks_app.domain.limits.key_gates import KeyHold
+from tasks_app.domain.tasks.ordering import sequences
+from tasks_app.domain.tenants.applications import budget_of
+from tasks_app.domain.tenants.handlers import pause_of
+from tasks_app.instants import format_rfc3339, from_datetime, to_datetime
+from tasks_app.models import Application, Attempt, Child, Queue, Task, TaskSequence, Wait
+from tasks_app.states import HOLDS_RESOURCE_KEY, LEASED, WAITING, Lane, Steps, TaskState
+
+AHEAD_MAX: Final = 1000  # tasks ahead are counted up to this number
+HOLDERS_MAX: Final = 10
+_HEAD_COLUMNS: Final = ("state", "dismissed_at", "sequence_key", "sequence_continues")
+
+
+class Reason(Enum):
+    """The reasons for waiting, in the order in which they are checked."""
+
+    SEQUENCE = "SEQUENCE"
+    WAITS = "WAITS"
+    SNOOZED = "SNOOZED"
+    NOT_DUE = "NOT_DUE"
+    YIELD_DELAY = "YIELD_DELAY"
+    QUEUE_PAUSED = "QUEUE_PAUSED"
+    HANDLER_PAUSED = "HANDLER_PAUSED"
+    KEY_PAUSED = "KEY_PAUSED"
+    QUEUE_HELD = "QUEUE_HELD"
+    KEY_HELD = "KEY_HELD"
+    NO_COMPATIBLE_WORKER = "NO_COMPATIBLE_WORKER"
+    KEY_LIMIT = "KEY_LIMIT"
+    KEY_START_RATE = "KEY_START_RATE"
+    APPLICATION_LIMIT = "APPLICATION_LIMIT"
+    QUEUE_LIMIT = "QUEUE_LIMIT"
+    RESOURCE_KEY = "RESOURCE_KEY"
+    START_RATE = "START_RATE"
+    NO_FREE_WORKER = "NO_FREE_WORKER"
+    BEHIND_OTHERS = "BEHIND_OTHERS"
+
+
+@dataclass(frozen=True, slots=True)
+class Waiting:
+    """A reason and its details. Keys of `detail` that end in `_at` are times in microseconds."""
+
+    reason: Reason
+    detail: Mapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Worker:
+    """A connected worker session that takes offers."""
+
+    session_id: str
+    queue_ids: frozenset[str]
+    handlers: frozenset[tuple[str, str]]
+    resource_keys: bool
+    capacity: int
+    normal_reserved_slots: int = 0
+    steps: bool = False
+
+
+# Returns the connected workers of the given namespaces; set by `workers_app`. Without it no reason mentions workers.
+_workers_of: Callable[..., Sequence[Worker]] | None = None
+
+
+def register_worker_lookup(lookup: Callable[..., Sequence[Worker]]) -> None:
+    """Registers the function that returns the workers of the given namespaces, on all nodes."""
+    global _workers_of
+    _workers_of = lookup
+
+
+def workers_per_queue(*namespace_ids: str) -> Counter[str]:
+    """Counts the connected workers that take tasks from each queue of the namespaces."""
+    workers = () if _workers_of is None else _workers_of(*namespace_ids)
+    return Counter(queue_id for worker in workers for queue_id in worker.queue_ids)
+
+
+def has_worker(namespace_id: str, queue_id: str) -> bool:
+    """Whether a connected worker takes tasks from the queue."""
+    return queue_id in workers_per_queue(namespace_id)
+
+
+def explain(task_id: str) -> Waiting | None:
+    """Returns why the task is waiting, or None if it is not. The caller must have checked permissions."""
+    related = ("handler", "queue", "namespace", "application", "resource", "wait")
+    waiting = Task.objects.filter(task_id=task_id, state__in=sorted(WAITING))
+    task = waiting.select_related(*related).defer("payload", "error").first()
+    if task is None:
+        return None
+    if task.sequence_key is not None and sequences.is_behind(task):
+        return _by_sequence(task.namespace_id, task.sequence_key)
+    now_us = database_now_us()
+    now = to_datetime(now_us)
+    if task.available_at > now:
+        wait = None if task.lane == Lane.BACK_OFF else getattr(task, "wait", None)
+        if wait is not None and wait.attempt == task.attempts and task.state == TaskState.SCHEDULED:
+            return Waiting(Reason.WAITS, _waits_for(task, wait))
+        return Waiting(
+            Reason.SNOOZED if _is_snoozed(task) else Reason.NOT_DUE, {"available_at": from_datetime(task.available_at)}
+        )
+    if task.lane == Lane.YIELDED and task.visible_at is not None and task.visible_at > now:
+        return Waiting(Reason.YIELD_DELAY, {"visible_at": from_datetime(task.visible_at), "yields": task.yields})
+    if task.queue.paused:
+        return Waiting(Reason.QUEUE_PAUSED, {"pause_reason": task.queue.pause_reason})
+    if (pause := pause_of(task.handler)) is not None:
+        return Waiting(Reason.HANDLER_PAUSED, {"handler": pause.handler, "pause_reason": pause.reason})
+    by_key = _by_fairness_key(task, now_us)
+    if by_key is not None and by_key.reason is Reason.KEY_PAUSED:
+        return by_key
+    if (held_until := task.queue.held_until) is not None and held_until > now:
+        return Waiting(Reason.QUEUE_HELD, {"next_at": from_datetime(held_until)})
+    if by_key is not None and by_key.reason is Reason.KEY_HELD:
+        return by_key
+    workers = None if _workers_of is None else [one for one in _workers_of(task.namespace_id) if _can_run(one, task)]
+    if workers == []:
+        detail = {"handler": task.handler.handler, "handler_version": task.handler.handler_version}
+        if task.resource is not None:
+            detail["resource_key"] = task.resource.resource_key
+        if task.steps >= Steps.RECORDED:
+            detail["steps"] = "recorded"
+        return Waiting(Reason.NO_COMPATIBLE_WORKER, detail)
+    if (found := by_key or _by_permits(task, now_us)) is not None:
+        return found
+    if workers and not _has_free_slot(task, workers):
+        capacity = sum(worker.capacity for worker in workers)
+        return Waiting(Reason.NO_FREE_WORKER, {"workers": len(workers), "capacity": capacity})
+    with reading() as tx:
+        ahead = _ahead(tx, task)
+    place: dict[str, Any] = {"ahead": min(ahead, AHEAD_MAX), "more": ahead > AHEAD_MAX}
+    if task.queue.has_fairness_keys:
+        place["scope"] = "key"
+    if task.fairness_key is not None:
+        place["fairness_key"] = task.fairness_key
+    return Waiting(Reason.BEHIND_OTHERS, place)
+
+
+def _by_sequence(namespace_id: str, key: str) -> Waiting | None:
+    sequence = TaskSequence.objects.filter(pk=sequences.sequence_id(namespace_id, key))
+    head = Task.objects.filter(pk=Subquery(sequence.values("head_id")[:1])).only(*_HEAD_COLUMNS).first()
+    if head is None:
+        return None
+    detail = {"sequence_key": key, "head_task_id": head.pk, "head_state": head.state, "halted": sequences.halts(head)}
+    return Waiting(Reason.SEQUENCE, detail)
+
+
+def _is_snoozed(task: Task) -> bool:
+    snooze = Attempt.objects.filter(task=task, number=task.attempts, snoozed_until__isnull=False)
+    return hasattr(task, "wait") and snooze.exists()
+
+
+def _waits_for(task: Task, wait: Wait) -> dict[str, Any]:
+    detail: dict[str, Any] = {}
+    if wait.until is not None:
+        detail["until"] = format_rfc3339(max(wait.until, task.available_at))  # It may be held back.
+    if signals := json.loads(wait.signals):
+        detail["signals"] = signals
+    if wait.child_id is not None:
+        children = Child.objects.filter(parent_id=wait.task_id).values("child_id")
+        left = Task.objects.filter(task_id__in=children, finished_at=None)
+        detail["children_left"] = left.count()
+        # These children need an operator's decision, which also blocks the parent.
+        unknown = left.filter(state=TaskState.UNKNOWN).order_by("task_id").values_list("task_id", flat=True)
+        if unknown_children := list(unknown[:HOLDERS_MAX]):
+            detail["unknown_children"] = unknown_children
+    return detail
+
+
+def _by_fairness_key(task: Task, now_us: int) -> Waiting | None:
+    key = task.fairness_key
+    if key is None:
+        return None
+    with reading() as tx:
+        gate = key_gates.read(tx, task.queue_id, [key])[key]
+    match gate.hold(now_us):
+        case KeyHold.PAUSED:
+            return Waiting(Reason.KEY_PAUSED, {"fairness_key": key})
+        case KeyHold.HELD:
+            return Waiting(Reason.KEY_HELD, {"fairness_key": key, "next_at": gate.held_until})
+        case KeyHold.LIMIT:
+            detail = {"fairness_key": key, "running": gate.running, "max_running": gate.max_running}
+            return Waiting(Reason.KEY_LIMIT, detail)
+        case KeyHold.START_RATE if gate.budget is not None:
+            # If reserved tasks will use the whole bucket, it begins to refill when they start: now at the earliest.
+            next_at = gate.next_start_at(now_us) or now_us + gate.budget.per_us // gate.budget.starts
+            return Waiting(Reason.KEY_START_RATE, {"fairness_key": key, "next_at": next_at})
+    return None
+
+
+def _by_permits(task: Task, now_us: int) -> Waiting | None:
+    application, queue = _gate_of(task.application), _gate_of(task.queue)
+    for reason, gate in ((Reason.APPLICATION_LIMIT, application), (Reason.QUEUE_LIMIT, queue)):
+        if gate.is_full:
+            return Waiting(reason, {"running": gate.running, "max_running": gate.max_running})
+    key, limit = task.resource, task.namespace.resource_limit
+    if key is not None and key.held >= limit:
+        holders = Task.objects.filter(resource=key, state__in=sorted(HOLDS_RESOURCE_KEY)).order_by("task_id")
+        named = list(holders.values_list("task_id", flat=True)[:HOLDERS_MAX])
+        return Waiting(Reason.RESOURCE_KEY, {"resource_key": key.resource_key, "limit": limit, "holders": named})
+    for scope, gate in (("application", application), ("queue", queue)):
+        if gate.budget is not None and gate.budget.left(now_us) < 1:
+            return Waiting(Reason.START_RATE, {"scope": scope, "next_at": gate.budget.next_at(now_us)})
+    return None
+
+
+def _gate_of(row: Application | Queue) -> Gate:
+    return Gate(row.max_running, row.running, budget_of(row))
+
+
+def _can_run(worker: Worker, task: Task) -> bool:
+    return (
+        task.queue_id in worker.queue_ids
+        and (task.handler.handler, task.handler.handler_version) in worker.handlers
+        and (worker.resource_keys or task.resource is None)
+        and (worker.steps or task.steps < Steps.RECORDED)
+    )
+
+
+def _has_free_slot(task: Task, workers: Sequence[Worker]) -> bool:
+    queue_ids = sorted({queue_id for worker in workers for queue_id in worker.queue_ids})
+    leased = using_index(Task.objects.filter(queue_id__in=queue_ids, state__in=sorted(LEASED)), "task_to_claim")
+    counts = leased.values_list("session_id").annotate(total=Count("*"), urgent=Count("pk", filter=Q(priority__gt=0)))
+    held = {session_id: (total, urgent) for session_id, total, urgent in counts}
+    for worker in workers:
+        total, urgent = held.get(worker.session_id, (0, 0))
+        if total < worker.capacity and (task.priority <= 0 or urgent < worker.capacity - worker.normal_reserved_slots):
+            return True
+    return False
+
+
+def _ahead(tx: Tx, task: Task) -> int:
+    """The number of READY tasks ahead in the queue, counted up to `AHEAD_MAX + 1` with one index seek a handler.
+
+    Fairness keys take turns, so only tasks with the same key, or also without one, are ahead.
+    """
+    index, same_key, keys = "task_to_claim", "", []
+    if task.fairness_key is not None:
+        index, same_key, keys = "task_of_fairness_key", " AND fairness_key = %s", [task.fairness_key]
+    elif task.queue.has_fairness_keys:
+        index, same_key = "task_of_fairness_key", " AND fairness_key IS NULL"
+    key_order = tx.dialect.null_order("fairness_key") if same_key else ""
+    hint = tx.dialect.force_index(index)
+    in_lane = f"orbit_task{hint} WHERE queue_id = %s AND state = %s{same_key} AND lane = %s"
+    before = (
+        "(tier < %s OR (tier = %s AND (dispatch_at < %s OR (dispatch_at = %s"
+        " AND (available_at < %s OR (available_at = %s AND task_id < %s))))))"
+    )
+    dispatch_at, available_at = from_datetime(task.dispatch_at), from_datetime(task.available_at)
+    place = [task.tier, task.tier, dispatch_at, dispatch_at, available_at, available_at, task.task_id]
+    total, paused = 0, paused_handlers.in_queue(tx, task.queue_id)
+    for lane in (Lane.OPEN, Lane.KEYED):
+        prefix = [task.queue_id, TaskState.READY.value, *keys, lane.value]
+        handler_ref = 0
+        while total <= AHEAD_MAX:
+            row = tx.row(
+                f"SELECT handler_ref FROM {in_lane} AND handler_ref > %s ORDER BY {key_order}handler_ref LIMIT 1",
+                [*prefix, handler_ref],
+            )
+            if row is None:
+                break
+            (handler_ref,) = row
+            if handler_ref in paused:
+                continue
+            ((count,),) = tx.rows(
+                f"SELECT COUNT(*) FROM (SELECT 1 FROM {in_lane}"
+                f" AND handler_ref = %s AND {before} LIMIT {AHEAD_MAX + 1 - total}) ahead",
+                [*prefix, handler_ref, *place],
+            )
+            total += int(count)
+    return total

@@ -1,0 +1,129 @@
+"""Opens, delays and closes the inquiry of a locked task. `inquiries/` asks the workers and applies their answers."""
+
+from collections.abc import Collection
+from functools import cached_property
+
+from django.conf import settings
+
+from tasks_app.databases.dialect import Query, placeholders
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain.tasks.records.rows import TaskRow
+from tasks_app.instants import US_PER_MS
+from tasks_app.models import Attempt, Inquiry, Step
+from tasks_app.rules.attempt_items import UNDECLARED, AttemptRef, Declaration, Starter
+from tasks_app.rules.restores import may_have_run
+from tasks_app.states import AttemptState, InquiryKind, RetryMode, Steps, StepState, TaskState
+
+
+def open_inquiry(
+    tx: Tx,
+    row: TaskRow,
+    kind: InquiryKind,
+    *,
+    after_ms: int = 0,
+    step: str | None = None,
+    ending: TaskState | None = None,
+) -> None:
+    """Opens an inquiry that is due at once. It replaces an earlier one, but keeps the count of retries."""
+    columns = {
+        "queue_id": row.queue_id,
+        "handler_ref": row.handler_ref,
+        "kind": kind.value,
+        "step": step,
+        "ending": None if ending is None else ending.value,
+        "after_ms": after_ms,
+        "asks": 0,
+        "runs_until": tx.now_us + settings.ORBIT.lease_ms * US_PER_MS // 2,  # Its worker's next renewal comes earlier.
+        **dict.fromkeys(("opened_at", "heard_at", "due_at"), tx.now_us),
+        **dict.fromkeys(("asked_at", "finding", "message", "answered_at")),
+    }
+    if not Inquiry.objects.filter(pk=row.task_id).update(**columns):
+        Inquiry.objects.create(task_id=row.task_id, **columns)
+
+
+class Declarations:
+    """What the workers of locked RUNNING tasks declared for their handlers. The first use reads them all."""
+
+    def __init__(self, tx: Tx, rows: Collection[TaskRow]) -> None:
+        self._tx = tx
+        self._rows = rows
+
+    def of(self, row: TaskRow) -> Declaration:
+        """A handler's declaration does not apply while a step is open."""
+        return UNDECLARED if row.steps == Steps.OPEN else self._by_attempt.get(row.attempt_id, UNDECLARED)
+
+    @cached_property
+    def _by_attempt(self) -> dict[str | None, Declaration]:
+        attempt_ids = [row.attempt_id for row in self._rows if row.state is TaskState.RUNNING]
+        found = self._tx.rows(
+            f"SELECT attempt_id, is_atomic, reconcile_after_ms FROM orbit_attempt{self._tx.dialect.force_primary_key()}"
+            f" WHERE attempt_id IN ({placeholders(attempt_ids)})",
+            attempt_ids,
+        )
+        return {attempt_id: Declaration(bool(is_atomic), after_ms) for attempt_id, is_atomic, after_ms in found}
+
+
+def is_needed_before_start(row: TaskRow, starter: Starter) -> bool:
+    """Whether a recovery took the task for safe to repeat, although its handler has a reconcile function.
+
+    A raised fencing token is the time of the recovery, so an inquiry that was opened later has covered it.
+    """
+    if (
+        not may_have_run(row.fencing_token)
+        or row.retry_mode != RetryMode.SAFE
+        or not starter.reconciles(row.handler_ref)
+    ):
+        return False
+    return not Inquiry.objects.filter(pk=row.task_id, opened_at__gte=row.fencing_token).exists()
+
+
+def open_if_declared(tx: Tx, row: TaskRow, declared: Declaration) -> None:
+    """Opens an inquiry about a task that becomes UNKNOWN, if its attempt or its open step asked for one."""
+    if declared.reconcile_after_ms is not None:
+        open_inquiry(tx, row, InquiryKind.TASK, after_ms=declared.reconcile_after_ms)
+    elif row.steps == Steps.OPEN:
+        step = Step.objects.filter(task_id=row.task_id, state=StepState.OPEN).order_by("number").first()
+        if step is not None and step.reconcile_after_ms is not None:
+            open_inquiry(tx, row, InquiryKind.STEP, after_ms=step.reconcile_after_ms, step=step.name)
+
+
+def kind_before_ending(row: TaskRow, *, is_being_lost: bool) -> InquiryKind | None:
+    """The inquiry that must precede an unsuccessful ending, if the task's atomic work may have committed."""
+    if _may_have_committed(row, is_being_lost=is_being_lost):
+        return InquiryKind.ATOMIC
+    if not may_have_run(row.fencing_token) or row.steps >= Steps.RECORDED:
+        return None
+    # A restore may have erased attempts. Only a later one, or else a worker, shows whether the handler is atomic.
+    last = Attempt.objects.filter(task_id=row.task_id, number=row.attempts).first()
+    if last is not None and last.is_atomic:
+        return InquiryKind.ATOMIC
+    return None if last is not None and may_have_run(last.fencing_token) else InquiryKind.RESTORED
+
+
+def _may_have_committed(row: TaskRow, *, is_being_lost: bool) -> bool:
+    """Whether an atomic attempt ended without a certain outcome. With `is_being_lost`, the running attempt counts."""
+    # `losses` does not tell, because a wait resets it and a worker's orderly stop does not add to it.
+    ended_attempts = row.attempts - (row.state is TaskState.RUNNING)
+    if not (is_being_lost or ended_attempts):
+        return False
+    doubtful = [AttemptState.LOST, AttemptState.UNKNOWN, *([AttemptState.RUNNING] if is_being_lost else [])]
+    return Attempt.objects.filter(task_id=row.task_id, is_atomic=True, state__in=doubtful).exists()
+
+
+def is_being_canceled(row: TaskRow) -> bool:
+    """Whether the task is UNKNOWN only until a worker confirms that it can be canceled."""
+    if row.state is not TaskState.UNKNOWN:
+        return False
+    return Inquiry.objects.filter(pk=row.task_id, ending=TaskState.CANCELED, due_at__isnull=False).exists()
+
+
+def restart_wait(tx: Tx, row: TaskRow | None, held: AttemptRef, *, is_running: bool = False) -> None:
+    """Records a message from an ended attempt of an UNKNOWN task. Its request may have been sent just now."""
+    if row is not None and row.state is TaskState.UNKNOWN and row.namespace_id == held.namespace_id:
+        running = {"runs_until": tx.now_us + settings.ORBIT.lease_ms * US_PER_MS} if is_running else {}
+        Inquiry.objects.filter(pk=row.task_id).update(heard_at=tx.now_us, **running)
+
+
+def close_statement(task_id: str) -> Query:
+    """After this statement, no worker is asked about the task and no answer counts."""
+    return "UPDATE orbit_inquiry SET due_at = NULL, asked_at = NULL WHERE task_id = %s", [task_id]

@@ -1,0 +1,39 @@
+"""Identifies a task's work independently of its id, so that a worker can recognize work that it has committed.
+
+An origin is `<digest>:<seconds>`. The digest comes from the idempotency key, so a task that is submitted again after a
+restore has the same one. A key can be reused once its receipt is pruned: the time of acceptance tells such uses apart.
+A replay inherits the whole origin.
+"""
+
+import hashlib
+import json
+from typing import TYPE_CHECKING
+
+from tasks_app.instants import US_PER_SECOND
+
+if TYPE_CHECKING:
+    from tasks_app.domain.tasks.records.rows import TaskRow
+
+
+def origin_of(task_id: str, stored: str | None) -> str:
+    """The origin of an existing task. One that was stored without an origin is identified by its id."""
+    return stored or f"{task_id}:0"
+
+
+def new_origin(namespace_id: str, operation: str, key: str, now_us: int) -> str:
+    return f"{_digest(namespace_id, operation, key)}:{now_us // US_PER_SECOND}"
+
+
+def child_origin(parent: "TaskRow", key: str, handler: str, payload: str) -> str | None:
+    """The origin of a child whose key contains its parent's id, which a restore can change. None for other children.
+
+    Such a key may only number the child, so the content counts too. The children of a replay are new work.
+    """
+    if parent.origin is None or parent.replayed_from is not None or parent.task_id not in key:
+        return None
+    digest, _, seconds = parent.origin.partition(":")
+    return f"{_digest(digest, handler, payload, *key.split(parent.task_id))}:{seconds}"
+
+
+def _digest(*parts: str) -> str:
+    return hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:32]

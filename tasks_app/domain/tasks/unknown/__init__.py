@@ -1,0 +1,1 @@
+"""Resolves tasks whose outcome is UNKNOWN, by asking a worker or by an operator's decision."""

@@ -1,0 +1,71 @@
+"""Applies one decision to the UNKNOWN tasks of a selection, which the operator has not looked at one by one."""
+
+import json
+from functools import partial
+from typing import Final
+
+from tasks_app.domain.audit import Actor
+from tasks_app.domain.tasks.unknown.reconciliation import Decision, Verdict, reconcile
+from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.errors import FailedPrecondition, RevisionConflict, first_or_not_found
+from tasks_app.models import Attempt, AuditEntry, Task
+from tasks_app.rules.endings import Report
+from tasks_app.shared.messages import NO_SUCH_TASK
+from tasks_app.states import Steps
+
+REQUEST_TASKS_MAX: Final = 200
+DECISIONS: Final = (Decision.SUCCEEDED, Decision.FAILED, Decision.RETRY)  # CONTINUE needs the result of each step
+CHANGED: Final = "the task changed after it was selected"
+HAS_OPEN_STEP: Final = "the task has an open step, and its remaining steps would not run; resolve it individually"
+REPORTED_SUCCESS: Final = "its worker reported success after the lease expired; resolve the task individually"
+WAS_CANCELED: Final = "cancellation was requested for the task; to run it again, resolve it individually"
+
+
+def resolve(
+    principal: Principal, task_id: str, decision: Decision, *, revision: int, reason: str, actor: Actor
+) -> None:
+    """Resolves one task of a selection. Idempotent, so that an interrupted run can be repeated.
+
+    Raises NotFound, PermissionDenied, FailedPrecondition and RevisionConflict.
+    """
+    own = Task.objects.filter(task_id=task_id, namespace_id=principal.namespace_id)
+    task = first_or_not_found(own.defer("payload", "result", "error"), NO_SUCH_TASK)
+    principal.require_queue(task.queue_id)
+    if task.revision == revision:
+        check = partial(_require_suitable, task, decision)  # It needs the lock: a late report keeps the revision.
+        try:
+            reconcile(principal, task_id, Verdict(decision, reason), revision=revision, actor=actor, check=check)
+        except (FailedPrecondition, RevisionConflict):
+            if own.filter(revision=revision).exists():
+                raise
+        else:
+            return
+    if not _is_repeat(task_id, decision, revision=revision, reason=reason, actor=actor):
+        raise RevisionConflict(CHANGED)
+
+
+def _require_suitable(task: Task, decision: Decision) -> None:
+    """Refuses a decision that would do more to this task than to the rest of the selection."""
+    if task.steps == Steps.OPEN:
+        if decision is Decision.SUCCEEDED:
+            raise FailedPrecondition(HAS_OPEN_STEP)
+    elif decision is Decision.RETRY and task.cancel_requested_at is not None:
+        raise FailedPrecondition(WAS_CANCELED)
+    if decision is not Decision.SUCCEEDED and _has_reported_success(task):
+        raise FailedPrecondition(REPORTED_SUCCESS)
+
+
+def _has_reported_success(task: Task) -> bool:
+    """A worker that does not ask for late results leaves its report as evidence, which only the task's page shows."""
+    reports = Attempt.objects.filter(task_id=task.task_id, number=task.attempts).values_list("late_report", flat=True)
+    return any(json.loads(report, parse_int=str)["outcome"] == Report.SUCCEEDED.value for report in reports if report)
+
+
+def _is_repeat(task_id: str, decision: Decision, *, revision: int, reason: str, actor: Actor) -> bool:
+    """Whether the actor has made this decision about this revision already, in any request."""
+    entries = AuditEntry.objects.filter(object_id=task_id, action="task.reconcile", revision_before=revision)
+    ours = (actor.kind, actor.name, reason, decision.value)
+    return any(
+        (entry.actor_kind, entry.actor, entry.reason, json.loads(entry.data or "")["decision"]) == ours
+        for entry in entries
+    )

@@ -1,0 +1,102 @@
+"""Finds the inquiries that are due, and leases them to workers."""
+
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+
+from django.db.models import Q, QuerySet
+
+from tasks_app.databases.index_hints import using_index
+from tasks_app.databases.transactions import Tx, run_transaction
+from tasks_app.domain.tasks.claims.values import Offer
+from tasks_app.domain.tasks.records.inquiry_rows import close_statement
+from tasks_app.domain.tasks.records.rows import TaskRow, lock
+from tasks_app.domain.tenants.credentials import reload_principal
+from tasks_app.instants import to_datetime
+from tasks_app.limits import INQUIRY_LEASE_SECONDS, INQUIRY_SECONDS_MAX
+from tasks_app.models import Attempt, Inquiry, Step, Task
+from tasks_app.rules.inquiries import Call, Respondent, Subject, backoff
+from tasks_app.states import Action, InquiryKind, TaskState
+
+_CANDIDATES = 16  # Workers that ask at the same moment lock the first ones.
+
+
+@dataclass(frozen=True, slots=True)
+class Question:
+    """A leased inquiry, with what a worker needs to answer it. `step_call` is JSON text."""
+
+    call: Call
+    kind: InquiryKind
+    about: Offer
+    attempt_id: str | None
+    step: str | None
+    step_call: str | None
+
+
+def take(respondent: Respondent) -> Question | None:
+    """Leases the inquiry that has been due longest, if any. Raises Unauthenticated and PermissionDenied."""
+    answerable = Q()
+    for kind in InquiryKind:
+        answerable |= Q(
+            kind=kind, handler_ref__in=[ref for ref in respondent.handlers if respondent.supports(ref, kind)]
+        )
+
+    def run(tx: Tx) -> Question | None:
+        reload_principal(tx, respondent.credential_id).require(Action.WORKERS_CONSUME)
+        due = _due(tx).filter(answerable, queue_id__in=respondent.queue_ids)
+        for task_id in due.order_by("due_at").values_list("pk", flat=True)[:_CANDIDATES]:
+            row = lock(tx, [task_id], skip_locked=True).get(task_id)
+            still_due = Inquiry.objects.filter(answerable, pk=task_id, due_at__lte=tx.now_us)
+            if row is None:
+                if not Task.objects.filter(pk=task_id).exists():
+                    still_due.delete()  # A node of a release without inquiries has pruned the task.
+            elif (inquiry := still_due.first()) is not None and not close_if_decided(tx, inquiry):
+                _lease(inquiry, respondent, to_datetime(tx.now_us))
+                return _question(inquiry, row, Call(row.revision, tx.now_us))
+        return None
+
+    return run_transaction(run)
+
+
+def due_subjects(tx: Tx) -> frozenset[Subject]:
+    return frozenset(map(Subject._make, _due(tx).values_list("queue_id", "handler_ref", "kind").distinct()))
+
+
+def _due(tx: Tx) -> QuerySet[Inquiry]:
+    return using_index(Inquiry.objects.filter(due_at__lte=tx.now_us), "inquiry_to_ask")
+
+
+def close_if_decided(tx: Tx, inquiry: Inquiry) -> bool:
+    """A node of a release without inquiries leaves one open when it reconciles the task."""
+    unchanged = Task.objects.filter(pk=inquiry.pk, state=TaskState.UNKNOWN, updated_at__lte=inquiry.opened_at)
+    if is_decided := not unchanged.exists():
+        tx.execute(*close_statement(inquiry.pk))
+    return is_decided
+
+
+def _lease(inquiry: Inquiry, respondent: Respondent, now: datetime) -> None:
+    declared = respondent.handlers[inquiry.handler_ref]
+    if inquiry.kind == InquiryKind.RESTORED and declared.kind is not None:
+        inquiry.kind, inquiry.after_ms = declared.kind.value, declared.reconcile_after_ms or 0
+    inquiry.asks += 1
+    inquiry.asked_at = now
+    is_last = now >= inquiry.opened_at + timedelta(milliseconds=inquiry.after_ms, seconds=INQUIRY_SECONDS_MAX)
+    inquiry.due_at = None if is_last else now + max(timedelta(seconds=INQUIRY_LEASE_SECONDS), backoff(inquiry.asks))
+    inquiry.save()
+
+
+def _question(inquiry: Inquiry, row: TaskRow, call: Call) -> Question:
+    attempt = Attempt.objects.filter(task_id=row.task_id, number=row.attempts)
+    step_call = (
+        None if inquiry.step is None else Step.objects.get(task_id=row.task_id, name=inquiry.step).reconcile_call
+    )
+    attempt_id = attempt.values_list("pk", flat=True).first()
+    return Question(call, InquiryKind(inquiry.kind), _as_offer(row), attempt_id, inquiry.step, step_call)
+
+
+def _as_offer(row: TaskRow) -> Offer:
+    task = Task.objects.select_related("resource").get(pk=row.task_id)
+    resource_key = None if task.resource is None else task.resource.resource_key
+    parent_queue_id = None
+    if row.parent_task_id is not None:
+        parent_queue_id = Task.objects.filter(pk=row.parent_task_id).values_list("queue_id", flat=True).first()
+    return Offer(row, task.payload, task.payload_version, resource_key, task.traceparent, parent_queue_id)

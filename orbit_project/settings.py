@@ -133,7 +133,7 @@ SPECTACULAR_SETTINGS = {
     "SERVERS": [{"url": "/", "description": "The node that serves this document."}],
     "SORT_OPERATIONS": False,  # keep the order of the URLs, with tasks first
     "SERVE_INCLUDE_SCHEMA": False,
-    "POSTPROCESSING_HOOKS": ["tasks_app.api.openapi.complete"],
+    "POSTPROCESSING_HOOKS": ["tasks_app.api.description.openapi.complete"],
     "SWAGGER_UI_DIST": "SIDECAR",
     "SWAGGER_UI_FAVICON_HREF": "SIDECAR",
     "REDOC_DIST": "SIDECAR",

@@ -30,7 +30,7 @@ urlpatterns = [
     *tasks_api.unknown,  # last, so that unknown paths under /v1 get the JSON envelope
 ]
 
-handler400 = "tasks_app.api.errors.bad_request"
-handler403 = "tasks_app.api.errors.permission_denied"
-handler404 = "tasks_app.api.errors.page_not_found"
-handler500 = "tasks_app.api.errors.server_error"
+handler400 = "tasks_app.api.responses.errors.bad_request"
+handler403 = "tasks_app.api.responses.errors.permission_denied"
+handler404 = "tasks_app.api.responses.errors.page_not_found"
+handler500 = "tasks_app.api.responses.errors.server_error"

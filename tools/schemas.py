@@ -21,7 +21,7 @@ def documents() -> dict[str, Any]:
     django.setup()
     from lifecycle_app.node_protocol.schema import node_asyncapi
     from orbit_project.event_protocol import events_asyncapi
-    from tasks_app.api.docs_views import openapi_document
+    from tasks_app.api.views.docs_views import openapi_document
     from workers_app.protocol.schema import worker_asyncapi, worker_schema
 
     return {

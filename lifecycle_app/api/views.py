@@ -18,9 +18,9 @@ from lifecycle_app.models import OperationIntent
 from lifecycle_app.states import Decision, IntentState
 from lifecycle_app.statuses import TEXTS
 from lifecycle_app.upstream.client import configured_upstream
+from tasks_app.api.description.openapi import CURSOR, LIMIT, Returns, operation
 from tasks_app.api.endpoints import Endpoint
-from tasks_app.api.envelope import RawJson
-from tasks_app.api.openapi import CURSOR, LIMIT, Returns, operation
+from tasks_app.api.responses.envelope import RawJson
 from tasks_app.databases.transactions import UNAVAILABLE_ERRORS
 from tasks_app.errors import InvalidArgument, NotFound
 from tasks_app.instants import format_rfc3339

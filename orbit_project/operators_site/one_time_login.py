@@ -19,7 +19,7 @@ from django.utils import timezone
 from django.views.decorators.cache import never_cache
 from django.views.decorators.http import require_GET
 
-from tasks_app.api.local_requests import is_local
+from tasks_app.api.requests.local_requests import is_local
 
 SECONDS_MAX: Final = 600
 SALT: Final = "orbit.one-time-login"

@@ -12,7 +12,7 @@ from orbit_project.config.configuration import Configuration
 from orbit_project.config.logs import DirectLogger
 from orbit_project.serving.http.messages import Head
 from orbit_project.serving.http.refusals import Refusal
-from tasks_app.api.context import child_traceparent, log_fields
+from tasks_app.api.requests.context import child_traceparent, log_fields
 from tasks_app.databases.transactions import is_database_unavailable
 from tasks_app.observability.database_messages import error_fields
 

@@ -15,7 +15,7 @@ from typing import Final
 from django.conf import settings
 from django.http import HttpRequest
 
-from tasks_app.api.context import header_once
+from tasks_app.api.requests.context import header_once
 from tasks_app.domain.tenants import credentials
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import RateLimited, Unauthenticated

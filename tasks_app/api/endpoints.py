@@ -19,14 +19,14 @@ from rest_framework.request import Request
 from rest_framework.views import APIView
 
 from tasks_app import errors
-from tasks_app.api import envelope
 from tasks_app.api.authentication import authenticate, cached_principal
-from tasks_app.api.context import RequestContext, context_of, header_values
-from tasks_app.api.cursors import sign_cursor, unsign_cursor
-from tasks_app.api.errors import JSON, refuse
-from tasks_app.api.openapi import operation, operation_of
-from tasks_app.api.query import Query, parse_query, require_id
-from tasks_app.api.schema_components import COMPONENTS
+from tasks_app.api.description.openapi import operation, operation_of
+from tasks_app.api.description.schema_components import COMPONENTS
+from tasks_app.api.requests.context import RequestContext, context_of, header_values
+from tasks_app.api.requests.cursors import sign_cursor, unsign_cursor
+from tasks_app.api.requests.query import Query, parse_query, require_id
+from tasks_app.api.responses import envelope
+from tasks_app.api.responses.errors import JSON, refuse
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.limits import REASON_LENGTH_MAX

@@ -6,8 +6,8 @@ import structlog
 from django.core.exceptions import DisallowedHost
 from django.http import HttpRequest, HttpResponse
 
-from tasks_app.api.context import context_of, header_once, log_fields
-from tasks_app.api.errors import is_api, refusal_response
+from tasks_app.api.requests.context import context_of, header_once, log_fields
+from tasks_app.api.responses.errors import is_api, refusal_response
 from tasks_app.errors import InvalidArgument
 from tasks_app.observability import tracing
 from tasks_app.wire import hosts

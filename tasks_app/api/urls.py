@@ -3,7 +3,8 @@
 from django.urls import path, re_path, register_converter
 from django.urls.converters import StringConverter
 
-from tasks_app.api import (
+from tasks_app.api.responses.errors import unknown_path, unserved_socket
+from tasks_app.api.views import (
     alert_views,
     cancel_views,
     docs_views,
@@ -22,7 +23,6 @@ from tasks_app.api import (
     tree_views,
     unknown_views,
 )
-from tasks_app.api.errors import unknown_path, unserved_socket
 
 
 class SegmentConverter(StringConverter):

@@ -57,12 +57,12 @@ BATCH_SIZES = (
 )
 # With the smallest batches, these time limits are always over, and otherwise never.
 TIME_LIMITS = (
-    "tasks_app.api.cancel_views.WORK_SECONDS",
+    "tasks_app.api.views.cancel_views.WORK_SECONDS",
     "tasks_app.domain.tasks.controls.relayed_cancels.WORK_SECONDS",
 )
 # With these values, neither the machine's speed nor chance changes a run.
 STEADY_VALUES = {
-    "tasks_app.api.unknown_views.WORK_SECONDS": 3600,
+    "tasks_app.api.views.unknown_views.WORK_SECONDS": 3600,
     "tasks_app.domain.operators.bulk_runner.STEP_SECONDS": 3600,
     "tasks_app.domain.tasks.workflows.children.HINT_BATCH_SECONDS": 0,
     "tasks_app.limits.RETRY_JITTER_RATIO": 0,

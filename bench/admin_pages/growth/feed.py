@@ -19,7 +19,7 @@ from orbit_project.serving.subscriptions.subscription import Subscription
 from orbit_sdk.app import settled as app_settled
 from orbit_sdk.tasks import settled
 from tasks_app import ids
-from tasks_app.api.feed_cursors import feed_place
+from tasks_app.api.requests.feed_cursors import feed_place
 from tasks_app.databases.columns import EVENT_COLUMNS
 from tasks_app.databases.transactions import Tx, database_now_us, run_transaction
 from tasks_app.domain.audit import SYSTEM

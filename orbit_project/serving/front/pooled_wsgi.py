@@ -22,8 +22,8 @@ from django.core.handlers.wsgi import WSGIHandler
 
 from orbit_project.serving import server_limits
 from orbit_project.serving.http.messages import Head, Response
-from tasks_app.api import long_polling
-from tasks_app.api.context import CLIENT_GONE, REPEATED_HEADERS
+from tasks_app.api.requests import long_polling
+from tasks_app.api.requests.context import CLIENT_GONE, REPEATED_HEADERS
 
 if TYPE_CHECKING:
     from orbit_project.serving.sockets.http_channel import OrbitRequest

@@ -22,7 +22,7 @@ from orbit_project.serving.front.pooled_wsgi import run_or_stream_wsgi, run_wsgi
 from orbit_project.serving.http import refusals
 from orbit_project.serving.http.messages import Response
 from tasks_app import limits
-from tasks_app.api import long_polling
+from tasks_app.api.requests import long_polling
 from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 
 if TYPE_CHECKING:

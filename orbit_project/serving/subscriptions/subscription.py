@@ -8,10 +8,10 @@ from typing import Any, Final
 from lifecycle_app.domain import notifications, status_feed
 from lifecycle_app.models import Notification
 from orbit_project.event_protocol import DEPTH_QUEUES_MAX, DEPTH_SECONDS, MessageType
-from tasks_app.api import envelope
-from tasks_app.api.documents import event_document
-from tasks_app.api.feed_cursors import NOW, feed_cursor, feed_place
-from tasks_app.api.query import parse_query
+from tasks_app.api.requests.feed_cursors import NOW, feed_cursor, feed_place
+from tasks_app.api.requests.query import parse_query
+from tasks_app.api.responses import envelope
+from tasks_app.api.responses.documents import event_document
 from tasks_app.domain.reports import statistics
 from tasks_app.domain.tasks.queries.event_feed import Place
 from tasks_app.domain.tenants import queues

@@ -28,7 +28,7 @@ from orbit_project.serving import server_limits
 from orbit_project.serving.admission import throttle
 from orbit_project.serving.sockets.event_loop import SOCKETS
 from tasks_app import limits
-from tasks_app.api import long_polling
+from tasks_app.api.requests import long_polling
 from tasks_app.runtime import hints
 from tasks_app.runtime.overload import Load
 from workers_app.hint_relay import HintRelay

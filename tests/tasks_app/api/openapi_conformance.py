@@ -7,7 +7,7 @@ from typing import Any
 
 from jsonschema import Draft202012Validator
 
-from tasks_app.api.docs_views import openapi_document
+from tasks_app.api.views.docs_views import openapi_document
 
 Document = dict[str, Any]
 

@@ -5,8 +5,8 @@ from typing import Any
 
 from django.urls import URLResolver, get_resolver
 
+from tasks_app.api.description.openapi import operation_of
 from tasks_app.api.endpoints import Endpoint
-from tasks_app.api.openapi import operation_of
 from tasks_app.states import Action
 
 METHODS = ("get", "post", "put", "patch", "delete")

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from tasks_app.api import cancel_views
+from tasks_app.api.views import cancel_views
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks.controls import bulk_cancellation

@@ -3,7 +3,7 @@ import base64
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tasks_app.api.cursors import sign_cursor, unsign_cursor
+from tasks_app.api.requests.cursors import sign_cursor, unsign_cursor
 from tasks_app.errors import InvalidArgument
 
 BINDING = ["tasks", "namespace", None, ["READY"], 3, True]

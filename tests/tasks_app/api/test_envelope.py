@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tasks_app.api.envelope import RawJson, dump, failure, success
+from tasks_app.api.responses.envelope import RawJson, dump, failure, success
 from tasks_app.errors import InvalidArgument, QueueFull
 
 ID = "0" * 31 + "1"

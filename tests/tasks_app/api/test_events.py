@@ -5,7 +5,7 @@ import json
 import pytest
 
 from orbit_project.serving.front import long_polls
-from tasks_app.api import long_polling
+from tasks_app.api.requests import long_polling
 from tasks_app.models import Event
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories

@@ -9,7 +9,7 @@ from typing import Any
 from drf_spectacular.validation import validate_schema
 from jsonschema import Draft202012Validator
 
-from tasks_app.api import docs_views
+from tasks_app.api.views import docs_views
 from tasks_app.domain.tenants.queues import QUEUE_SETTINGS
 from tasks_app.rules import submission_request
 from tests.support.in_turn import in_turn

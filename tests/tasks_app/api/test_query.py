@@ -2,7 +2,7 @@
 
 import pytest
 
-from tasks_app.api.query import Query, parse_query
+from tasks_app.api.requests.query import Query, parse_query
 from tasks_app.errors import InvalidArgument
 from tasks_app.instants import parse_rfc3339
 

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from tasks_app.api import unknown_views
+from tasks_app.api.views import unknown_views
 from tasks_app.domain.tasks.unknown import bulk_reconciliation
 from tasks_app.domain.tasks.unknown.reconciliation import Decision, reconcile
 from tasks_app.models import AuditEntry

@@ -11,8 +11,8 @@ from django.contrib.staticfiles import finders
 from django.db import OperationalError, connection
 from django.test import Client
 
-from tasks_app.api.docs_views import _GUIDE
-from tasks_app.api.errors import STATUS
+from tasks_app.api.responses.errors import STATUS
+from tasks_app.api.views.docs_views import _GUIDE
 from tasks_app.runtime import readiness
 from tests.support.database_proxy import DatabaseProxy
 from tests.support.in_turn import in_turn

@@ -10,7 +10,7 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
 from orbit_project.serving.front import long_polls
-from tasks_app.api import long_polling
+from tasks_app.api.requests import long_polling
 from tasks_app.domain.tasks.queries import reads
 from tasks_app.instants import format_rfc3339
 from tasks_app.states import TaskState

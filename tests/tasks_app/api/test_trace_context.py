@@ -1,6 +1,6 @@
 import pytest
 
-from tasks_app.api.context import child_traceparent
+from tasks_app.api.requests.context import child_traceparent
 
 TRACE, SPAN = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
 

@@ -34,7 +34,7 @@ from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.wire import Request, Response, post
 from orbit_sdk.errors import InvalidArgument
 from orbit_sdk.testing import orbit_in_memory
-from tasks_app.api.schema_components import COMPONENTS
+from tasks_app.api.description.schema_components import COMPONENTS
 from tasks_app.models import AlertChannel, Inquiry
 from tasks_app.states import TaskState
 from tests.support.alerts import age_alerts, alerting, link_in, lose_with_reconcile

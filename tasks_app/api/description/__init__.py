@@ -1,0 +1,1 @@
+"""Declares the API's operations and schemas, from which the OpenAPI document is generated."""

@@ -1,0 +1,220 @@
+"""`@operation` declares a method of the API once, for the checks before its view and for the OpenAPI 3.1 document.
+
+drf-spectacular finds the operations through the project's URLs; `complete` adds what they share. Other apps declare
+theirs in the same way and register their schemas with `add_components`.
+"""
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass
+from functools import cached_property
+from typing import Any, Final, TypeVar
+
+from drf_spectacular.utils import extend_schema
+
+from tasks_app import limits
+from tasks_app.api.description.examples import EXAMPLES, instructions
+from tasks_app.api.description.schema_components import COMPONENTS
+from tasks_app.api.description.schema_components.common import KEY
+from tasks_app.states import Action
+from tasks_app.wire.json_schema import STRING, Schema, array_of, described, integer, ref, response_object
+
+Handler = TypeVar("Handler", bound=Callable[..., Any])
+
+BEARER: Final = "bearer"
+_COMMON_ERROR_STATUSES: Final = (400, 401, 403, 408, 413, 415, 429, 500, 503)  # any request can return these
+_PATH_IDS: Final = {
+    "task_id": "The task's ID, or its reference: the first 32 hex digits of the SHA-256 of its idempotency key."
+}
+_RESOLVED: Final = described(
+    response_object(reference=ref("Id"), task_id=ref("Id")),
+    "Present if the path has a task's reference in place of its ID. It names the task that was found.",
+)
+_ERROR_DESCRIPTIONS: Final[Mapping[int, str]] = {
+    400: "INVALID_ARGUMENT: `details` identifies the invalid field and the rule that it violates.",
+    401: "UNAUTHENTICATED: the credential is missing, unknown, expired or revoked.",
+    403: "PERMISSION_DENIED: the credential lacks the action, or the queue is outside its scope.",
+    404: "NOT_FOUND: the object does not exist in this namespace.",
+    408: "INVALID_ARGUMENT: the request did not arrive in time.",
+    409: "IDEMPOTENCY_CONFLICT, REVISION_CONFLICT, FAILED_PRECONDITION or ALREADY_EXISTS.",
+    413: "PAYLOAD_TOO_LARGE.",
+    415: "UNSUPPORTED_MEDIA_TYPE: the body must be `application/json`, without a content encoding.",
+    429: "RATE_LIMITED, QUEUE_FULL, APPLICATION_FULL or QUOTA_EXCEEDED. `Retry-After` gives the time to wait.",
+    500: "INTERNAL.",
+    502: "UPSTREAM_FAILED.",
+    503: "UNAVAILABLE: repeat the same request, with the same idempotency key if it has one.",
+}
+
+
+@dataclass(frozen=True)
+class Parameter:
+    """A query parameter, or a header."""
+
+    name: str
+    schema: Schema
+    description: str = ""
+    required: bool = False
+    repeats: bool = False
+    location: str = "query"
+    example: str | int | None = None
+
+    def document(self) -> Schema:
+        schema = array_of(self.schema) if self.repeats else self.schema
+        document = {"name": self.name, "in": self.location, "required": self.required, "schema": schema}
+        if self.example is not None:
+            document["example"] = self.example
+        return {**document, "description": self.description} if self.description else document
+
+
+@dataclass(frozen=True)
+class Returns:
+    """One successful response: the schema of its `data` (None: no body), and descriptions of its headers."""
+
+    data: Schema | None
+    description: str
+    headers: Mapping[str, str] | None = None
+
+    def document(self, optional_members: Mapping[str, Schema]) -> Schema:
+        document: Schema = {"description": self.description}
+        if self.headers:
+            document["headers"] = {name: {"description": text, "schema": STRING} for name, text in self.headers.items()}
+        if self.data is not None:
+            data = self.data
+            if optional_members:
+                data = {**data, "properties": {**data.get("properties", {}), **optional_members}}
+            document["content"] = _content(response_object(request_id=ref("Id"), data=data))
+        return document
+
+
+LIMIT: Final = Parameter(
+    "limit",
+    integer(limits.PAGE_LIMIT_MIN, limits.PAGE_LIMIT_MAX, default=limits.PAGE_LIMIT_DEFAULT),
+    "The maximum number of items to return. A value outside the range is rejected.",
+)
+CURSOR: Final = Parameter(
+    "cursor", STRING, "The `next_cursor` of the previous page. Use the same filters as for that page."
+)
+WAIT_MS: Final = Parameter(
+    "wait_ms",
+    integer(0, limits.WAIT_MS_MAX),
+    "The maximum time to wait for a change before responding (long polling).",
+)
+IDEMPOTENCY_KEY: Final = Parameter(
+    "Idempotency-Key",
+    KEY,
+    (
+        "A key that you choose to identify this request. Store it before you send the request. Orbit keeps it "
+        "for 90 days. Quotation marks count as part of the key."
+    ),
+    required=True,
+    location="header",
+    example="example-1",
+)
+
+
+@dataclass(frozen=True)
+class operation:
+    """Decorates a method of an `Endpoint`. The ids in its path are the arguments of the method."""
+
+    operation_id: str
+    _: KW_ONLY
+    action: Action
+    summary: str
+    responses: Mapping[int, Returns]
+    further_actions: Sequence[Action] = ()  # required in addition to `action`
+    description: str = ""
+    tag: str = ""  # defaults to the action's prefix, such as "tasks"
+    body: str = ""  # the name of the schema of a required body
+    optional_body: str = ""
+    body_bytes_max: int = limits.BODY_BYTES_MAX
+    body_depth_max: int = limits.JSON_DEPTH_MAX
+    parameters: Sequence[Parameter] = ()
+    error_statuses: Sequence[int] = ()  # error statuses in addition to `_COMMON_ERROR_STATUSES`
+    reads_credential: bool = False  # the method's transaction checks the credential again, so a cached one is enough
+
+    @cached_property
+    def actions(self) -> tuple[Action, ...]:
+        return (self.action, *self.further_actions)
+
+    @property
+    def body_schema(self) -> str:
+        return self.body or self.optional_body
+
+    @cached_property
+    def query_parameters(self) -> dict[str, bool]:
+        """Name -> whether it may repeat."""
+        return {parameter.name: parameter.repeats for parameter in self.parameters if parameter.location == "query"}
+
+    def __call__(self, handler: Handler) -> Handler:
+        ids = [name for name in inspect.signature(handler).parameters if name.endswith("_id")]
+        in_path = [Parameter(name, ref("Id"), _PATH_IDS.get(name, ""), required=True, location="path") for name in ids]
+        optional_members = {"resolved": _RESOLVED} if "task_id" in ids else {}
+        responses = {status: returns.document(optional_members) for status, returns in self.responses.items()}
+        responses |= {
+            status: _error_response(status)
+            for status in (*_COMMON_ERROR_STATUSES, *self.error_statuses, *([404] if ids else []))
+        }
+        required = " and ".join(f"`{action.value}`" for action in self.actions)
+        noun = "actions" if self.further_actions else "action"
+        document: Schema = {
+            "operationId": self.operation_id,
+            "tags": [self.tag or self.action.value.partition(":")[0]],
+            "summary": self.summary,
+            "description": f"{self.description}\n\nRequires the {noun} {required}.".strip(),
+            "security": [{BEARER: []}],
+            "parameters": [parameter.document() for parameter in (*in_path, *self.parameters)],
+            "responses": {str(status): responses[status] for status in sorted(responses)},
+        }
+        if self.body_schema:
+            document["requestBody"] = _request_body(self.body_schema, is_required=bool(self.body))
+        handler.orbit_operation = self  # type: ignore[attr-defined]
+        return extend_schema(operation=document)(handler)
+
+
+def operation_of(view: type, method: str) -> operation | None:
+    """Returns the declaration of a view's HTTP method, if it has one. HEAD uses the declaration of GET."""
+    name = "get" if method == "HEAD" else method.lower()
+    return getattr(getattr(view, name, None), "orbit_operation", None)
+
+
+def _request_body(name: str, *, is_required: bool) -> Schema:
+    document: Schema = {"required": is_required, "content": _content(ref(name), example=EXAMPLES[name])}
+    if description := instructions(EXAMPLES[name]):
+        document["description"] = description
+    return document
+
+
+def _error_response(status: int) -> Schema:
+    document: Schema = {"description": _ERROR_DESCRIPTIONS[status], "content": _content(ref("Failure"))}
+    if status in (429, 503):
+        document["headers"] = {
+            "Retry-After": {"description": "The time to wait before retrying, in whole seconds.", "schema": STRING}
+        }
+    return document
+
+
+def _content(schema: Schema, **more: Any) -> Schema:
+    return {"application/json": {"schema": schema, **more}}
+
+
+def add_components(components: Mapping[str, Schema], examples: Mapping[str, dict[str, Any]]) -> None:
+    """Registers the schemas of another app's operations, and an example of each request body."""
+    EXAMPLES.update(examples)
+    for name, schema in components.items():
+        if COMPONENTS.setdefault(name, schema) != schema:
+            raise ValueError(f"the component {name} already has a different definition")
+
+
+def complete(result: Schema, **hook_arguments: Any) -> Schema:
+    """drf-spectacular's post-processing hook: adds the schemas, the security scheme and the introduction."""
+    result["info"]["description"] = (
+        "Submit and manage tasks. Orbit returns a receipt only after it has committed the task. Every "
+        "response uses the same envelope: `request_id` and either `data` or `error` (`code`, `message`, "
+        "`retry_after_ms`, `details`)."
+    )
+    components = result.setdefault("components", {})
+    components["schemas"] = dict(COMPONENTS)
+    components["securitySchemes"] = {
+        BEARER: {"type": "http", "scheme": "bearer", "description": "A credential for one namespace."}
+    }
+    return result

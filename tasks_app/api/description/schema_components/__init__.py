@@ -1,0 +1,21 @@
+"""JSON Schemas of the API's objects (2020-12, the dialect of OpenAPI 3.1).
+
+Responses are written by hand (`documents.py`), and tests check them against these schemas. The schema of a request
+also decides which members `Endpoint.fields` requires and allows.
+"""
+
+from typing import Final
+
+from tasks_app.api.description.schema_components import common, controls, plans, queues, tasks, workers
+from tasks_app.wire.json_schema import Schema
+
+# In the order of the published document: tasks first, shared schemas last.
+COMPONENTS: Final[dict[str, Schema]] = {
+    **tasks.SCHEMAS,
+    **controls.SCHEMAS,
+    **queues.SCHEMAS,
+    **plans.SCHEMAS,
+    **queues.STATISTICS,
+    **workers.SCHEMAS,
+    **common.SCHEMAS,
+}

@@ -1,0 +1,154 @@
+"""Schemas of plans, their versions and their firings."""
+
+from collections.abc import Mapping
+from typing import Final
+
+from tasks_app import limits
+from tasks_app.api.description.schema_components.common import COUNT, OBJECT, POSITIVE, REASON
+from tasks_app.api.description.schema_components.tasks import TASK_REQUEST, TASK_REQUIRED
+from tasks_app.domain.plans.definitions import TASK_MEMBERS_UNKNOWN
+from tasks_app.domain.plans.plans import BlockReason
+from tasks_app.domain.plans.schedule import Misfire, Overlap
+from tasks_app.domain.plans.syncing import PLANS_MAX, TASKS_MAX
+from tasks_app.models import FiringStatus
+from tasks_app.wire.json_schema import (
+    BOOLEAN,
+    STRING,
+    Schema,
+    array_of,
+    described,
+    integer,
+    nullable,
+    one_of,
+    ref,
+    request_object,
+    response_object,
+    text,
+)
+
+# A plan's schedule sets the start time, and its tasks have no parent.
+_PLAN_TASK: Final = {name: schema for name, schema in TASK_REQUEST.items() if name not in TASK_MEMBERS_UNKNOWN}
+_PAYLOAD_HIDDEN: Final = described(BOOLEAN, "If the credential lacks `plans:read`, `definition.task.payload` is null.")
+_CRON: Final = request_object(
+    ["cron", "timezone"],
+    cron=text(
+        6,
+        limits.CRON_LENGTH_MAX,
+        description="A five-field cron expression or a shortcut such as @daily, evaluated in the plan's time zone.",
+    ),
+    timezone=text(1, 64, description="A time zone name, such as Europe/Berlin or UTC."),
+)
+_INTERVAL_MS: Final = integer(
+    limits.PLAN_INTERVAL_MS_MIN,
+    limits.PLAN_INTERVAL_MS_MAX,
+    description="The interval, measured from the activation of the version.",
+)
+
+SCHEMAS: Final[Mapping[str, Schema]] = {
+    "PlanDefinition": request_object(
+        ["schedule", "misfire", "overlap", "task"],
+        schedule={"oneOf": [_CRON, request_object(["interval_ms"], interval_ms=_INTERVAL_MS)]},
+        misfire=one_of(Misfire, description="How to handle fire times that are processed more than 5 seconds late."),
+        catch_up_limit=integer(
+            1,
+            limits.CATCH_UP_LIMIT_MAX,
+            description=(
+                "With CATCH_UP, how many of the most recent missed times to fire. Defaults to "
+                f"{limits.CATCH_UP_LIMIT_DEFAULT}."
+            ),
+        ),
+        overlap=one_of(Overlap, description="How to handle a fire time while a task of the plan is unfinished."),
+        task=request_object(TASK_REQUIRED, **_PLAN_TASK),
+    ),
+    "PlanRequest": request_object(["name", "definition"], name=ref("Name"), definition=ref("PlanDefinition")),
+    "PlanName": request_object(
+        ["name"],
+        name=ref("Name"),
+        renamed=described(BOOLEAN, "Also delete the plan if it has followed its task to another name."),
+    ),
+    "DeclaredTask": request_object(
+        ["handler"],
+        handler=ref("Name"),
+        queue=described(ref("Name"), "The name or the id of the task's queue."),
+        aliases=described(array_of(ref("Name")), "Former names of the task."),
+    ),
+    "DeclaredPlan": request_object(
+        ["name", "definition"],
+        name=ref("Name"),
+        definition=ref("PlanDefinition"),
+        aliases=described(array_of(ref("Name")), "Former names. The plan takes over their pause and fire times."),
+    ),
+    "PlanSyncRequest": request_object(
+        ["source", "worker_id", "plans"],
+        source=described(ref("Name"), "The name of the program. It must stay the same across deploys."),
+        worker_id=described(ref("Id"), "A random id that the process keeps while it runs."),
+        plans={**array_of(ref("DeclaredPlan")), "maxItems": PLANS_MAX, "description": "All plans of the source."},
+        tasks={
+            **array_of(ref("DeclaredTask")),
+            "maxItems": TASKS_MAX,
+            "description": "Plans without a source that are named `HANDLER:…` follow these tasks' names and queues.",
+        },
+        stopping=described(BOOLEAN, "True in the last request of a worker. Such a request changes no plan."),
+    ),
+    "PlanSync": response_object(
+        in_effect=described(BOOLEAN, "False if a running worker declares a newer set, or if this one is stopping."),
+        created=array_of(ref("Name")),
+        updated=array_of(ref("Name")),
+        removed=array_of(ref("Name")),
+        conflicts=described(array_of(ref("Name")), "Names that were skipped because other plans have them."),
+    ),
+    "PlanVersionRequest": request_object(["definition"], definition=ref("PlanDefinition")),
+    "PlanActivation": request_object(["version", "revision"], version=POSITIVE, revision=ref("Revision")),
+    "PlanNote": request_object(note=REASON),
+    "Plan": response_object(
+        ["blocked", "contents_hidden", "source", "removed", "deleted_at"],
+        plan_id=ref("Id"),
+        source=described(ref("Name"), "The program that declares the plan in code, if any."),
+        removed=described(BOOLEAN, "Present with `source`. A plan that its source has removed does not fire."),
+        name=ref("Name"),
+        active_version=POSITIVE,
+        versions={"type": "integer", "minimum": 1, "description": "The number of versions."},
+        definition={
+            "anyOf": [ref("PlanDefinition"), {"type": "object", "maxProperties": 0}],
+            "description": "The definition of the active version. Empty if it can no longer be parsed.",
+        },
+        paused=BOOLEAN,
+        note=nullable(STRING),
+        revision=ref("Revision"),
+        next_fire_times={
+            **array_of(ref("Instant")),
+            "maxItems": limits.NEXT_FIRE_TIMES_SHOWN,
+            "description": "Empty while the plan is paused or removed.",
+        },
+        last_fired_at=nullable(ref("Instant")),
+        missed=COUNT,
+        created_at=ref("Instant"),
+        deleted_at=described(ref("Instant"), "Present if the plan was deleted."),
+        blocked={
+            **response_object(
+                reason=one_of(reason.value for reason in BlockReason),
+                detail=described(OBJECT, "For UNFINISHED_TASK, the `task_id` and `state` of that task."),
+            ),
+            "description": (
+                "Why the plan is not firing although it is not paused. An unfinished task (when `overlap` is "
+                "SKIP) is reported only when you get a single plan, not in lists."
+            ),
+        },
+        contents_hidden=_PAYLOAD_HIDDEN,
+    ),
+    "PlanVersion": response_object(
+        ["contents_hidden"],
+        version=POSITIVE,
+        definition=ref("PlanDefinition"),
+        created_at=ref("Instant"),
+        contents_hidden=_PAYLOAD_HIDDEN,
+    ),
+    "Firing": response_object(
+        ["task_id", "error"],
+        fire_time=ref("Instant"),
+        version=POSITIVE,
+        status=one_of(FiringStatus.values),
+        task_id=ref("Id"),
+        error=ref("ApiError"),
+    ),
+}

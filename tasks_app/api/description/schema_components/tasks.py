@@ -1,0 +1,298 @@
+"""Schemas of tasks, batches, replays and a task's history."""
+
+from collections.abc import Mapping
+from typing import Final
+
+from tasks_app import limits
+from tasks_app.api.description.schema_components.common import (
+    ANY,
+    COUNT,
+    KEY,
+    OBJECT,
+    POSITIVE,
+    PRIORITY,
+    REASON,
+    STATE,
+)
+from tasks_app.domain.tasks.queries.wait_reasons import Reason
+from tasks_app.rules.submission_request import CONTINUE, HALT
+from tasks_app.shared.tags import TAGS_MAX
+from tasks_app.states import REPLAYABLE, AttemptState, EventType
+from tasks_app.wire.json_schema import (
+    BOOLEAN,
+    INTEGER,
+    STRING,
+    Schema,
+    array_of,
+    described,
+    integer,
+    nullable,
+    one_of,
+    ref,
+    request_object,
+    response_object,
+)
+
+_BACKOFF: Final[Schema] = integer(0, limits.RETRY_BACKOFF_MS_MAX)
+_HORIZON: Final = limits.HORIZON_MS_MAX
+
+TASK_REQUEST: Final[Mapping[str, Schema]] = {
+    "queue_id": ref("Id"),
+    "handler": ref("Name"),
+    "handler_version": ref("Name"),
+    "payload_version": ref("Name"),
+    "payload": {"description": f"Any JSON value, at most {limits.PAYLOAD_BYTES_MAX} bytes as sent."},
+    "priority": described(
+        PRIORITY,
+        (
+            "Higher values are more urgent. The range is 0 to 9 in an AGED namespace and -9 to 9 in a STRICT "
+            "one. Other values are rejected."
+        ),
+    ),
+    "available_at": described(
+        ref("Instant"), "The earliest start time, at most 3,650 days ahead. A time in the past means now."
+    ),
+    "delay_ms": integer(
+        0,
+        _HORIZON,
+        description="The delay, from acceptance or `Orbit-Enqueued`. An alternative to `available_at`.",
+    ),
+    "expires_in_ms": integer(1, _HORIZON, description="The overall deadline, from acceptance or `Orbit-Enqueued`."),
+    "attempt_timeout_ms": integer(limits.ATTEMPT_TIMEOUT_MS_MIN, limits.ATTEMPT_TIMEOUT_MS_MAX),
+    "retry": ref("Retry"),
+    "resource_key": ref("Name"),
+    "fairness_key": described(
+        ref("Name"), "The keys of a queue share its slots by weight. A child inherits its parent's key by default."
+    ),
+    "debounce": described(
+        ref("Debounce"),
+        (
+            "Replaces the task with the same queue, handler and debounce key that has never started. "
+            "Not allowed together with `available_at` or `delay_ms`."
+        ),
+    ),
+    "unique_key": described(
+        ref("Name"),
+        (
+            "While a task with the same queue, handler and unique key is unfinished, returns that task and creates "
+            "none. Not allowed together with `debounce` or `parent_task_id`."
+        ),
+    ),
+    "sensitive": described(
+        BOOLEAN, "Hides the payload, and erases it once the task can no longer run or be replayed. Children inherit it."
+    ),
+    "tags": described(
+        {**array_of(ref("Name")), "maxItems": TAGS_MAX},
+        "Names for the filter `tag`. Children and replays inherit them. A repeated submission does not change them.",
+    ),
+    "sequence_key": described(
+        ref("Name"),
+        "A namespace's tasks with this key run one at a time, in the order of acceptance. Not allowed with `debounce`.",
+    ),
+    "sequence_on_failure": described(
+        one_of([HALT, CONTINUE]),
+        "With `halt`, the default, this task's failure stops its sequence until the task is replayed or dismissed.",
+    ),
+    "parent_task_id": described(ref("Id"), "Must be sent together with `parent_fencing_token`."),
+    "parent_fencing_token": STRING,
+    "restore_token": described(
+        {"type": "string", "pattern": "^[1-9][0-9]{15}$"},
+        "The fencing token of the submitting task, if a restore has raised it. The new task may then have run before.",
+    ),
+}
+TASK_REQUIRED: Final = ["queue_id", "handler", "handler_version", "payload_version", "payload"]
+
+_TASK_RESPONSE: Final[Mapping[str, Schema]] = {
+    "task_id": ref("Id"),
+    "queue_id": ref("Id"),
+    "handler": ref("Name"),
+    "handler_version": ref("Name"),
+    "payload_version": ref("Name"),
+    "payload": ANY,
+    "priority": PRIORITY,
+    "state": STATE,
+    "revision": ref("Revision"),
+    "attempts": COUNT,
+    "max_attempts": POSITIVE,
+    "losses": POSITIVE,
+    "available_at": ref("Instant"),
+    "deadline_at": ref("Instant"),
+    "attempt_timeout_ms": INTEGER,
+    "resource_key": ref("Name"),
+    "fairness_key": ref("Name"),
+    "unique_key": ref("Name"),
+    "sequence_key": ref("Name"),
+    "sequence_on_failure": described(one_of([HALT, CONTINUE]), "Omitted if it is `halt`."),
+    "tags": described(array_of(ref("Name")), "Includes the inherited tags. Omitted if there are none."),
+    "sensitive": described(BOOLEAN, "The payload is hidden, so `payload` is null."),
+    "erased_at": described(ref("Instant"), "When the sensitive payload was erased."),
+    "created_at": ref("Instant"),
+    "updated_at": ref("Instant"),
+    "finished_at": ref("Instant"),
+    "result": ANY,
+    "error": ref("TaskError"),
+    "cancel_requested": BOOLEAN,
+    "replayed_from": ref("Id"),
+    "replayed_as": ref("Id"),
+    "superseded_by": described(ref("Id"), "The later task of a debounced burst that replaced this one."),
+    "restore_token": described(
+        STRING, "Set if work that follows the task's ending may have run before a restore. Submit that work with it."
+    ),
+    "plan_id": ref("Id"),
+    "parent_task_id": ref("Id"),
+    "yields": POSITIVE,
+    "retry": ref("Retry"),
+    "waiting": ref("Waiting"),
+    "progress": described(
+        response_object(["message"], percent=integer(0, 100), message=STRING),
+        "The last progress that an attempt reported. Only `GET /v1/tasks/{task_id}` returns it.",
+    ),
+    "contents_hidden": described(
+        BOOLEAN, "If the credential lacks `tasks:read`, `payload` is null, and `result` and `error` are omitted."
+    ),
+}
+_OPTIONAL_OF_TASK: Final = (
+    "priority losses deadline_at attempt_timeout_ms resource_key fairness_key finished_at result error cancel_requested"
+    " replayed_from replayed_as superseded_by plan_id parent_task_id yields waiting progress contents_hidden unique_key"
+    " sensitive erased_at tags sequence_key sequence_on_failure restore_token"
+).split()
+_NOT_IN_SUMMARY: Final = ("payload", "waiting", "progress", "contents_hidden")
+
+WAITING: Final[Mapping[str, Schema]] = {
+    "reason": one_of(reason.value for reason in Reason),
+    "detail": described(
+        OBJECT,
+        (
+            "Details of the reason, such as the permit holder, the time when the start budget refills, or the number "
+            "of tasks ahead."
+        ),
+    ),
+}
+_BATCH_STATUSES: Final = ("ACCEPTED", "REJECTED", "UNKNOWN", "NOT_ATTEMPTED")
+_BATCH_ITEM: Final[Mapping[str, Schema]] = {
+    "index": COUNT,
+    "status": one_of(_BATCH_STATUSES),
+    "receipt": ref("Receipt"),
+    "error": ref("ApiError"),
+}
+_BATCH_SUMMARY: Final = response_object(**{status.lower(): INTEGER for status in _BATCH_STATUSES})
+_REPLAYABLE: Final = sorted(state.value for state in REPLAYABLE)
+_LOG: Final = response_object(
+    attempt_id=ref("Id"), attempt=POSITIVE, text=STRING, dropped_lines=COUNT, written_at=ref("Instant")
+)
+
+SCHEMAS: Final[Mapping[str, Schema]] = {
+    "TaskRequest": request_object(TASK_REQUIRED, **TASK_REQUEST),
+    "Task": response_object(_OPTIONAL_OF_TASK, **_TASK_RESPONSE),
+    "Receipt": response_object(
+        task_id=ref("Id"),
+        queue_id=ref("Id"),
+        revision=ref("Revision"),
+        created_at=ref("Instant"),
+        deduplicated=BOOLEAN,
+    ),
+    "Accepted": response_object(
+        ["idempotency_key"],
+        task=nullable(ref("Task")),
+        receipt=ref("Receipt"),
+        idempotency_key=described(STRING, "The key of the request. Compare it with the key that you sent."),
+    ),
+    "Retry": request_object(
+        ["mode"],
+        mode=one_of(["NEVER", "SAFE", "ON_REQUEST"]),
+        max_attempts=integer(1, limits.RETRY_ATTEMPTS_MAX),
+        initial_backoff_ms=_BACKOFF,
+        max_backoff_ms=_BACKOFF,
+        multiplier=integer(limits.RETRY_MULTIPLIER_MIN, limits.RETRY_MULTIPLIER_MAX),
+    ),
+    "Debounce": request_object(
+        ["key", "wait_ms"],
+        key=ref("Name"),
+        wait_ms=integer(1, limits.DEBOUNCE_WAIT_MS_MAX, description="The delay, from acceptance or `Orbit-Enqueued`."),
+        max_wait_ms=integer(
+            1, _HORIZON, description="The longest delay, measured from the first task of the burst. At least `wait_ms`."
+        ),
+    ),
+    "TaskError": response_object(
+        ["details", "cause"],
+        code=STRING,
+        message=STRING,
+        details=ANY,
+        cause=described(ref("ReportedError"), "The worker's error, if Orbit replaced it with its own."),
+    ),
+    "ReportedError": response_object(["details"], code=STRING, message=STRING, details=ANY),
+    "Waiting": response_object(**WAITING),
+    "TaskSummary": response_object(
+        _OPTIONAL_OF_TASK,
+        **{name: schema for name, schema in _TASK_RESPONSE.items() if name not in _NOT_IN_SUMMARY},
+    ),
+    "BatchRequest": request_object(
+        ["items"],
+        items={
+            **array_of(request_object(["idempotency_key", "task"], idempotency_key=KEY, task=ref("TaskRequest"))),
+            "minItems": limits.BATCH_ITEMS_MIN,
+            "maxItems": limits.BATCH_ITEMS_MAX,
+        },
+    ),
+    "BatchItem": response_object(["receipt", "error"], **_BATCH_ITEM, idempotency_key=KEY),
+    "BatchResult": response_object(items=array_of(ref("BatchItem")), summary=_BATCH_SUMMARY),
+    "ReplayRequest": request_object(
+        priority=PRIORITY,
+        delay_ms=integer(0, _HORIZON),
+        steps=described(BOOLEAN, "Whether the new task inherits completed steps. Defaults to true."),
+    ),
+    "ReplaySelection": request_object(
+        ["queue_id", "limit"],
+        queue_id=ref("Id"),
+        states={**array_of(one_of(_REPLAYABLE)), "minItems": 1, "maxItems": len(_REPLAYABLE)},
+        handler=STRING,
+        tag=ref("Name"),
+        limit=integer(limits.REPLAY_LIMIT_MIN, limits.REPLAY_LIMIT_MAX),
+        priority=PRIORITY,
+    ),
+    "ReplayResult": response_object(
+        items=array_of(response_object(["receipt", "error"], **_BATCH_ITEM, source_task_id=ref("Id"))),
+        summary=_BATCH_SUMMARY,
+    ),
+    "DismissRequest": request_object(["revision", "reason"], revision=ref("Revision"), reason=REASON),
+    "Step": response_object(
+        ["result", "begun_at", "done_at", "decided_by"],
+        name=ref("Name"),
+        state=one_of(["OPEN", "DONE"]),
+        result=ANY,
+        begun_at=ref("Instant"),
+        done_at=ref("Instant"),
+        attempt=COUNT,
+        decided_by=described(STRING, "Who confirmed that the step completed, if its worker did not report it."),
+    ),
+    "Attempt": response_object(
+        ["finished_at", "error", "late_report", "still_running", "snoozed_until"],
+        attempt_id=ref("Id"),
+        attempt=POSITIVE,
+        state=one_of(AttemptState.values),
+        worker_name=STRING,
+        started_at=ref("Instant"),
+        finished_at=ref("Instant"),
+        error=ref("ReportedError"),
+        snoozed_until=described(ref("Instant"), "Present if the attempt ended in a snooze."),
+        still_running=described({"const": True}, "Its lease has expired, but its worker still reports it as running."),
+        late_report=described(
+            ref("LateReport"), "The report arrived after the attempt ended. A success can resolve UNKNOWN."
+        ),
+    ),
+    "LateReport": response_object(
+        ["result", "error"], outcome=STRING, received_at=ref("Instant"), result=ANY, error=ref("ReportedError")
+    ),
+    "TaskEvent": response_object(
+        cursor=STRING,
+        type=one_of(EventType.values),
+        task_id=ref("Id"),
+        queue_id=ref("Id"),
+        revision=ref("Revision"),
+        state=STATE,
+        created_at=ref("Instant"),
+        data=OBJECT,
+    ),
+    "TaskLogs": response_object(items=array_of(_LOG)),
+    "Feed": response_object(items=array_of(ref("TaskEvent")), next_cursor=STRING),
+}

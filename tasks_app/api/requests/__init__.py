@@ -1,0 +1,1 @@
+"""Reads the parts of a request: its ID, headers, query parameters and cursors."""

@@ -1,0 +1,1 @@
+"""Builds responses: the envelope, errors, and the JSON documents of domain objects."""

@@ -1,0 +1,1 @@
+"""The views of the HTTP API, one module for each group of routes."""

@@ -1,0 +1,93 @@
+"""The views through which a worker learns what work is waiting, and recalls tasks that it has postponed."""
+
+from typing import Final
+
+from django.http import HttpResponse
+from rest_framework.request import Request
+
+from tasks_app import limits
+from tasks_app.api.description.openapi import CURSOR, LIMIT, Returns, operation
+from tasks_app.api.endpoints import Endpoint
+from tasks_app.domain.tasks.controls import postponed
+from tasks_app.domain.tasks.queries import due_work, ready_handlers
+from tasks_app.errors import InvalidArgument, require_range
+from tasks_app.states import Action
+from tasks_app.wire.json_fields import Fields, read_identity, read_object
+from tasks_app.wire.json_schema import STRING, array_of, integer, one_of, page, ref, response_object
+from tasks_app.wire.printable import printable_fault
+
+_DUE: Final = response_object(due=one_of([kind.value for kind in due_work.Due]))
+_QUEUE_HANDLERS: Final = response_object(
+    queue_id=ref("Id"), handlers=array_of(response_object(handler=STRING, handler_version=STRING))
+)
+
+
+class TasksDue(Endpoint):
+    @operation(
+        "find_due_work",
+        action=Action.WORKERS_CONSUME,
+        summary="Find out whether any work is left for a worker",
+        description="Future tasks, paused tasks and those that other workers run do not count. It changes nothing.",
+        body="DueWorkRequest",
+        responses={200: Returns(_DUE, "The first kind of work that is left.")},
+    )
+    def post(self, request: Request) -> HttpResponse:
+        fields = self.fields()
+        queues = fields.required_elements("queue_ids", at_most=limits.HELLO_QUEUES_MAX)
+        nodes = fields.required_elements("handlers", at_most=limits.HELLO_HANDLERS_MAX)
+        handlers = [read_object(node, required=("handler", "handler_version")) for node in nodes]
+        due = due_work.find(
+            self.principal,
+            _name(fields, "worker_name"),
+            [read_identity(node) for node in queues],
+            [(_name(one, "handler"), _name(one, "handler_version")) for one in handlers],
+            resource_keys=fields.boolean("resource_keys") is not False,
+        )
+        return self.respond({"due": due.value})
+
+
+class TasksAdvance(Endpoint):
+    @operation(
+        "advance_postponed_tasks",
+        action=Action.WORKERS_CONSUME,
+        summary="Shorten the waits of tasks that workers have postponed",
+        description="It fills the next 15 seconds with up to 500 tasks, and never extends a wait. You can repeat it.",
+        body="AdvanceRequest",
+        responses={200: Returns(response_object(advanced=integer(0)), "The number of shortened waits.")},
+    )
+    def post(self, request: Request) -> HttpResponse:
+        fields = self.fields()
+        queues = fields.required_elements("queue_ids", at_most=limits.HELLO_QUEUES_MAX)
+        times = {name: fields.integer(name) or 0 for name in ("delay_ms", "interval_ms")}
+        for name, value in times.items():
+            require_range(name, value, 0, limits.HORIZON_MS_MAX)
+        queue_ids = [read_identity(node) for node in queues]
+        advanced = postponed.advance(self.principal, queue_ids, _name(fields, "handler"), **times)
+        return self.respond({"advanced": advanced})
+
+
+def _name(fields: Fields, member: str) -> str:
+    name = fields.required_string(member)
+    if reason := printable_fault(name, length_max=limits.NAME_LENGTH_MAX):
+        raise InvalidArgument.field(fields.path(member), reason)
+    return name
+
+
+class ReadyHandlers(Endpoint):
+    @operation(
+        "list_ready_handlers",
+        action=Action.TASKS_READ,
+        summary="List the handlers that have READY tasks, by queue",
+        description="Tasks count even if a pause or a limit holds them back.",
+        parameters=[LIMIT, CURSOR],
+        responses={200: Returns(page(_QUEUE_HANDLERS), "A page of queues.")},
+    )
+    def get(self, request: Request) -> HttpResponse:
+        return self.respond_with_page(
+            ["ready-handlers", self.principal.namespace_id],
+            lambda limit, after: ready_handlers.page(self.principal, limit=limit, after=after),
+            lambda queue: {
+                "queue_id": queue.queue_id,
+                "handlers": [{"handler": name, "handler_version": version} for name, version in queue.handlers],
+            },
+        )

@@ -1,0 +1,81 @@
+"""The views through which a relay delivers cancels, and learns which sent outbox entries it can delete."""
+
+from typing import Final
+
+from django.http import HttpResponse
+from rest_framework.request import Request
+
+from tasks_app.api.description.openapi import Returns, operation
+from tasks_app.api.endpoints import Endpoint, reason_of
+from tasks_app.domain.tasks.controls.relayed_cancels import cancel_for_relay
+from tasks_app.domain.tasks.workflows.children import flows_among
+from tasks_app.domain.upkeep import short_history
+from tasks_app.errors import InvalidArgument
+from tasks_app.shared.outbox.bulk_cancels import SCOPES, UNFINISHED, CancelAnswer, CancelRequest
+from tasks_app.shared.outbox.commands import CANCELS_MAX
+from tasks_app.shared.outbox.due_commands import DEFERRED
+from tasks_app.shared.outbox.pruning import KEYS_MAX
+from tasks_app.states import Action
+from tasks_app.wire.json_fields import Fields, read_object, read_string
+from tasks_app.wire.json_schema import INTEGER, STRING, array_of, described, nullable, one_of, ref, response_object
+
+_RELEASE: Final = response_object(
+    days=described(nullable(INTEGER), "How long succeeded tasks are kept. Null if they have no period of their own."),
+    keys=array_of(STRING),
+)
+_CANCEL: Final = response_object(
+    ["pending"],
+    task_id=ref("Id"),
+    refusal=described(nullable(STRING), "Why the task's state forbids the cancel, if it does."),
+    pending=described(one_of([DEFERRED, UNFINISHED]), "Present if the cancel has to be sent again."),
+)
+
+
+class OutboxCancel(Endpoint):
+    @operation(
+        "deliver_outbox_cancels",
+        action=Action.TASKS_CANCEL,
+        summary="Cancel tasks by ID, whatever their revisions",
+        description=(
+            "Tasks that are missing or out of scope are left out, and so are flows without `scope`. "
+            "You can safely repeat it."
+        ),
+        body="OutboxCancels",
+        responses={200: Returns(response_object(items=array_of(_CANCEL)), "The tasks that were handled.")},
+    )
+    def post(self, request: Request) -> HttpResponse:
+        nodes = self.fields().required_elements("tasks", at_least=1, at_most=CANCELS_MAX)
+        tasks = [read_object(node, required=["task_id"], optional=["reason", "scope", "defer"]) for node in nodes]
+        requests = {task.required_identity("task_id"): _request(task) for task in tasks}
+        without_scope = [task.required_identity("task_id") for task in tasks if task.string("scope") is None]
+        for task_id in flows_among(without_scope):
+            del requests[task_id]
+        answers = cancel_for_relay(self.principal, requests, self.actor)
+        return self.respond({"items": [_item(task_id, answer) for task_id, answer in answers.items()]})
+
+
+def _request(task: Fields) -> CancelRequest:
+    scope, defer = task.string("scope"), bool(task.boolean("defer"))
+    if scope not in SCOPES and (scope is not None or defer):
+        raise InvalidArgument.field("scope", f"must be one of {', '.join(SCOPES)}")
+    return CancelRequest(reason_of(task), scope or "TASK", defer)
+
+
+def _item(task_id: str, answer: CancelAnswer) -> dict[str, str | None]:
+    item = {"task_id": task_id, "refusal": answer.refusal}
+    return item if answer.pending is None else {**item, "pending": answer.pending}
+
+
+class OutboxRelease(Endpoint):
+    @operation(
+        "release_outbox_keys",
+        action=Action.TASKS_SUBMIT,
+        summary="Release the idempotency keys of sent outbox entries",
+        description="Of the keys that it returns, Orbit deletes those that the SDK generated. Never submit them again.",
+        body="OutboxKeys",
+        responses={200: Returns(_RELEASE, "The keys whose succeeded tasks have been deleted.")},
+    )
+    def post(self, request: Request) -> HttpResponse:
+        keys = map(read_string, self.fields().required_elements("keys", at_most=KEYS_MAX))
+        # No other key can exist, and MySQL refuses to compare one with the column.
+        return self.respond(short_history.release(self.principal, [key for key in keys if key.isascii()])._asdict())

@@ -1,0 +1,502 @@
+"""Serves `/v1/tasks` and `/v1/tasks:batch`: submitting, reading, canceling, signaling and reconciling tasks.
+
+These are REST framework views, but they have no serializers and do not read `request`. Before a method runs,
+`Endpoint.initial()` in `endpoints.py` checks the request against the method's `@operation`, and leaves the input on
+the view:
+
+    self.principal   the caller's credential, which has the action that the operation requires
+    self.query       the query string, in which only the declared parameters are allowed
+    self.document    the JSON body; `self.fields()` also checks its field names against the declared schema
+    self.http        Django's `HttpRequest`, for headers
+
+`request.data` and a serializer would lose what Orbit needs. A payload is stored exactly as it was sent, and ordinary
+parsing turns `1.10` into `1.1`. It also hides duplicate keys, and a serializer ignores unknown fields and converts
+types, all of which Orbit refuses. `docs/internals/decisions/strict-json.md` has the reasons.
+
+A serializer's three jobs are done elsewhere. `rules/submission_request.py` validates a submitted task, `documents.py`
+builds the responses, and `@operation` describes each method in the OpenAPI document.
+"""
+
+import contextlib
+import time
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any, Final
+
+from django.conf import settings
+from django.http import HttpResponse
+from rest_framework.request import Request
+
+from tasks_app import limits
+from tasks_app.api.description.openapi import CURSOR, IDEMPOTENCY_KEY, LIMIT, WAIT_MS, Parameter, Returns, operation
+from tasks_app.api.description.schema_components.common import PRIORITY, STATE
+from tasks_app.api.endpoints import Endpoint, reason_of, revision_of
+from tasks_app.api.requests import long_polling
+from tasks_app.api.requests.context import CLIENT_GONE, header_once, header_values
+from tasks_app.api.requests.cursors import tag_binding
+from tasks_app.api.requests.query import Query
+from tasks_app.api.responses import visibility
+from tasks_app.api.responses.documents import (
+    attempt_document,
+    batch_document,
+    receipt_document,
+    step_document,
+    task_summary,
+)
+from tasks_app.api.views.enqueue_times import ENQUEUED, FROM_ACCEPTANCE, enqueue_times, indexes_from_acceptance
+from tasks_app.api.views.references import accepts_reference
+from tasks_app.databases.transactions import database_now_us, reading, transaction_deadline
+from tasks_app.domain.tasks.attempts import history
+from tasks_app.domain.tasks.queries import reads, wait_reasons
+from tasks_app.domain.tasks.queries.reads import TaskFilter, TaskView
+from tasks_app.domain.tasks.submission import batches
+from tasks_app.domain.tasks.submission.gathered_submits import accept_batched
+from tasks_app.domain.tasks.submission.submission import Receipt, Submission
+from tasks_app.domain.tasks.unknown import reconciliation
+from tasks_app.domain.tasks.unknown.reconciliation import Decision
+from tasks_app.domain.tasks.workflows import children, signals, steps, trees
+from tasks_app.domain.tasks.workflows.trees import Cancel, Scope
+from tasks_app.errors import InvalidArgument, NotFound, PayloadTooLarge, require_length
+from tasks_app.rules.submission_request import SubmitRequest, digest, read_batch, read_task
+from tasks_app.states import WAITING, Action, TaskState
+from tasks_app.wire.json_fields import Fields
+from tasks_app.wire.json_schema import BOOLEAN, STRING, array_of, page, ref, response_object
+from tasks_app.wire.printable import printable_fault
+from tasks_app.wire.strict_json import JsonNode
+from tasks_app.wire.trace_context import read_item_traceparents
+
+_REVISION_MAX: Final = 2**63 - 1
+_TASK: Final = response_object(task=ref("Task"))
+_INSTANT: Final = {"type": "string", "format": "date-time"}
+ACCEPTED_RESPONSES: Final = {
+    201: Returns(ref("Accepted"), "The task was accepted.", {"Location": "The task."}),
+    200: Returns(
+        ref("Accepted"),
+        "The task was already accepted with this idempotency key, or holds the unique key. "
+        "`task` is null if it has been pruned.",
+    ),
+}
+
+
+class TaskEndpoint(Endpoint):
+    """Adds what the views that submit or change tasks share: building a submission, and responding with the task."""
+
+    def accepted(self, receipt: Receipt, task: TaskView | None) -> HttpResponse:
+        """Responds with a receipt. If `task` is not given, its current state is read, unless it has been pruned."""
+        task = task or reads.find(self.principal, receipt.task_id)
+        data = {
+            "task": None if task is None else visibility.task(self.principal, task),
+            "receipt": receipt_document(receipt),
+            "idempotency_key": self.idempotency_key(),
+        }
+        if receipt.deduplicated:
+            return self.respond(data)
+        return self.respond(data, status=201, headers={"Location": f"/v1/tasks/{receipt.task_id}"})
+
+    def submission(
+        self,
+        key: str,
+        submit: SubmitRequest,
+        traceparent: str | None = None,
+        enqueued_at: int | None = None,
+        *,
+        from_acceptance: bool = False,
+    ) -> Submission:
+        """Combines a validated task with its idempotency key, its digest and the request's actor and trace."""
+        content = digest(submit, self.principal.policy)
+        return Submission(
+            key,
+            submit,
+            content,
+            actor=self.actor,
+            traceparent=traceparent or self.context.traceparent,
+            enqueued_at=enqueued_at,
+            from_acceptance=from_acceptance,
+        )
+
+    @contextlib.contextmanager
+    def batch_budget(self) -> Iterator[Callable[[], bool]]:
+        """Limits the duration of a batch. Yields a function that is true after a timeout or a client disconnect."""
+        ends_at = time.monotonic() + settings.ORBIT.batch_budget_ms / 1000
+        is_disconnected = self.http.META.get(CLIENT_GONE, lambda: False)
+        with transaction_deadline(ends_at):
+            yield lambda: time.monotonic() >= ends_at or is_disconnected()
+
+    def respond_with_task(self, task_id: str, **more: Any) -> HttpResponse:
+        """Responds with the task as it is after a change."""
+        task = reads.find(self.principal, task_id)
+        if task is None:
+            raise NotFound("the task was changed, but was pruned before it could be returned")
+        return self.respond({"task": visibility.task(self.principal, task), **more})
+
+
+class Tasks(TaskEndpoint):
+    """Submits a task, or lists tasks."""
+
+    @operation(
+        "submit_task",
+        action=Action.TASKS_SUBMIT,
+        summary="Submit a task",
+        description=(
+            "A receipt confirms that the task is committed. For 90 days, the same idempotency key with the same "
+            "content returns the original receipt. The same key with different content is a conflict."
+        ),
+        body="TaskRequest",
+        parameters=[IDEMPOTENCY_KEY],
+        responses=ACCEPTED_RESPONSES,
+        error_statuses=[404, 409],
+        reads_credential=True,
+    )
+    def post(self, request: Request) -> HttpResponse:
+        key, submit = self.idempotency_key(), read_task(self.document)
+        accepted = accept_batched(self.principal, self.submission(key, submit))
+        return self.accepted(accepted.receipt, accepted.task)
+
+    @operation(
+        "list_tasks",
+        action=Action.TASKS_READ,
+        summary="List tasks, newest first",
+        description=(
+            "Returns summaries, which omit `payload`, `result` and `error.details`. If the search takes more "
+            "than a second, the page ends early and can be empty. Continue until `next_cursor` is null."
+        ),
+        parameters=[
+            Parameter("queue_id", ref("Id")),
+            Parameter("state", STATE, repeats=True),
+            Parameter("handler", STRING),
+            Parameter("priority", PRIORITY),
+            Parameter("resource_key", STRING),
+            Parameter("fairness_key", ref("Name")),
+            Parameter("tag", ref("Name")),
+            Parameter(
+                "in_sequence",
+                ref("Name"),
+                "Return the head and the waiting tasks of this sequence key, in their order.",
+            ),
+            Parameter("created_from", _INSTANT, "Return only tasks accepted at or after this time."),
+            Parameter("created_to", _INSTANT, "Return only tasks accepted before this time."),
+            Parameter(
+                "dead", BOOLEAN, "Filter for dead letters: FAILED tasks that have not been replayed or dismissed."
+            ),
+            Parameter("parent_task_id", ref("Id"), "Return only the children of the task with this ID or reference."),
+            Parameter(
+                "results",
+                BOOLEAN,
+                "With `parent_task_id`, also return `result`. Large results are spread over more pages.",
+            ),
+            LIMIT,
+            CURSOR,
+        ],
+        responses={200: Returns(page(ref("TaskSummary")), "A page of tasks.")},
+        error_statuses=[404],
+    )
+    def get(self, request: Request) -> HttpResponse:
+        filters = _filter(self.query)
+        binding = [
+            filters.parent_task_id or "tasks", self.principal.namespace_id, filters.queue_id,
+            [state.value for state in filters.states], filters.handler, filters.priority, filters.resource_key,
+            filters.created_from, filters.created_to, filters.dead, *tag_binding(filters.tag),
+        ]  # fmt: skip
+        if filters.fairness_key is not None:  # only if set, so that nodes of earlier releases share other cursors
+            binding.append(filters.fairness_key)
+        if filters.in_sequence is not None:
+            if filters.parent_task_id is not None:
+                raise InvalidArgument.field("in_sequence", "must not be given together with parent_task_id")
+            binding.append(["sequence", filters.in_sequence])
+
+        def read(limit: int, before: str | None) -> tuple[Sequence[TaskView], str | None]:
+            found, last = reads.page(self.principal, filters, limit=limit, before=before)
+            return visibility.tasks(self.principal, found), last
+
+        return self.respond_with_page(binding, read, lambda task: task_summary(task, self.principal.policy))
+
+
+class TaskBatch(TaskEndpoint):
+    """Submits many tasks, each of which is accepted or refused independently."""
+
+    @operation(
+        "submit_task_batch",
+        action=Action.TASKS_SUBMIT,
+        summary="Submit a batch of independent tasks (not atomic)",
+        description=(
+            "This request is not atomic: each item is accepted or rejected independently, in order. A 200 "
+            "response means only that there is one result per item; `summary` has the counts. Idempotency keys "
+            "are shared with single submissions."
+        ),
+        body="BatchRequest",
+        parameters=[
+            ENQUEUED,
+            FROM_ACCEPTANCE,
+            Parameter(
+                "Orbit-Item-Traceparents",
+                STRING,
+                "One W3C `traceparent` per item, separated by commas. An item whose entry is empty or invalid "
+                "continues the request's trace. A list of another length is ignored.",
+                location="header",
+            ),
+        ],
+        body_bytes_max=limits.BATCH_BODY_BYTES_MAX,
+        body_depth_max=limits.JSON_DEPTH_MAX + limits.BATCH_ENVELOPE_LEVELS,
+        responses={200: Returns(ref("BatchResult"), "One result per item, in order.")},
+        reads_credential=True,
+    )
+    def post(self, request: Request) -> HttpResponse:
+        if header_values(self.http, "idempotency-key"):
+            raise InvalidArgument.field("Idempotency-Key", "must not be sent with a batch: each item has its own key")
+        items = read_batch(self.document)
+        traces = read_item_traceparents(header_once(self.http, "orbit-item-traceparents"), len(items))
+        times = enqueue_times(self.http, len(items))
+        exempt = indexes_from_acceptance(self.http, len(items))
+        with self.batch_budget() as is_over:
+            submissions = [
+                self.submission(*item, traces[index], times[index], from_acceptance=index in exempt)
+                for index, item in enumerate(items)
+            ]
+            results = batches.accept_all(self.principal, submissions, is_over=is_over)
+            if self._principal_is_cached:
+                self._refuse_if_unusable({result.verdict for result in results}, is_over)
+        return self.respond(batch_document(results, "idempotency_key", [key for key, _ in items]))
+
+    def _refuse_if_unusable(self, verdicts: set[batches.Verdict], is_over: Callable[[], bool]) -> None:
+        """Refuses the whole request if a cached principal hid that the credential or the database is unusable."""
+        if batches.Verdict.ACCEPTED in verdicts or is_over():
+            return
+        if batches.Verdict.UNKNOWN in verdicts:
+            with reading() as tx:
+                tx.row("SELECT 1")  # This fails in an outage. A task may exist, so 401 or 403 would be wrong.
+        else:
+            self.authorize()
+
+
+class Task(Endpoint):
+    """Returns one task. With `wait_ms`, the server holds the response until the task changes."""
+
+    @operation(
+        "get_task",
+        action=Action.TASKS_READ,
+        summary="Get a task, or wait for it to change",
+        description=(
+            "With `wait_ms`, the server responds when the task's revision is newer than `revision` or the time "
+            "runs out. `revision` defaults to the task's revision when the request arrives."
+        ),
+        parameters=[
+            WAIT_MS,
+            Parameter("revision", ref("Revision"), "The last revision that the client has seen."),
+            Parameter("reveal", BOOLEAN, "Returns the payload of a sensitive task. Requires `workers:consume`."),
+            Parameter("If-None-Match", STRING, "The `ETag` values that the client has cached.", location="header"),
+        ],
+        responses={
+            200: Returns(_TASK, "The current task.", {"ETag": "A weak ETag that covers the whole task as returned."}),
+            304: Returns(None, "The client's cached copy is up to date."),
+        },
+    )
+    @accepts_reference
+    def get(self, request: Request, task_id: str) -> HttpResponse:
+        wait_ms = self.query.integer("wait_ms", minimum=0, maximum=limits.WAIT_MS_MAX)
+        seen = self.query.integer("revision", minimum=0, maximum=_REVISION_MAX)
+        reveal = bool(self.query.flag("reveal"))
+        task = reads.get(self.principal, task_id)
+        if reveal:
+            self.principal.require(Action.WORKERS_CONSUME)
+        reason = wait_reasons.explain(task_id) if task.state in WAITING else None
+        document = visibility.task(self.principal, task, wait_reason=reason, reveal=reveal)
+        if task.attempts and (progress := history.latest_progress(task_id)):
+            percent, message = progress
+            document["progress"] = {"percent": percent} | ({} if message is None else {"message": message})
+        response = self.respond_with_etag({"task": document})
+        if seen is None:
+            seen = long_polling.earlier_wait(self.http).get("baseline", task.revision)
+        if task.revision <= seen:
+            watched = {"task_id": task_id, "revision": task.revision, "baseline": seen}
+            long_polling.hold(self.http, response, wait_ms, kind="task", **watched)
+        return response
+
+
+class TaskSteps(Endpoint):
+    """Lists the recorded steps of a task."""
+
+    @operation(
+        "list_task_steps",
+        action=Action.TASKS_READ,
+        summary="List the recorded steps of a task",
+        description="Returns all steps, in the order in which they were first recorded.",
+        responses={
+            200: Returns(response_object(items=array_of(ref("Step"))), "The list of steps, which may be empty.")
+        },
+    )
+    @accepts_reference
+    def get(self, request: Request, task_id: str) -> HttpResponse:
+        return self.respond({"items": [step_document(step) for step in steps.of_task(self.principal, task_id)]})
+
+
+class TaskAttempts(Endpoint):
+    """Lists the attempts of a task."""
+
+    @operation(
+        "list_task_attempts",
+        action=Action.TASKS_READ,
+        summary="List the attempts of a task, oldest first",
+        description=(
+            "Each attempt includes the error that its worker reported. A page can have fewer items than "
+            "requested if the reports are large. Continue until `next_cursor` is null."
+        ),
+        parameters=[LIMIT, CURSOR],
+        responses={200: Returns(page(ref("Attempt")), "A page of attempts.")},
+    )
+    @accepts_reference
+    def get(self, request: Request, task_id: str) -> HttpResponse:
+        return self.respond_with_page(
+            [
+                "task attempts",
+                self.principal.namespace_id,
+                self.kwargs["task_id"],
+            ],  # as sent: it may be a reference
+            lambda limit, after: history.page(self.principal, task_id, limit=limit, after=after),
+            partial(attempt_document, now_us=database_now_us()),
+        )
+
+
+class TaskCancel(TaskEndpoint):
+    """Cancels a task, and its descendants if the caller asks for that or the task is a flow."""
+
+    @operation(
+        "cancel_task",
+        action=Action.TASKS_CANCEL,
+        summary="Cancel a task",
+        description=(
+            "A task that has not started becomes CANCELED immediately. A running task is asked to stop. With "
+            "`children`, and always for a flow, unfinished descendants are also canceled, except UNKNOWN ones. "
+            "You can safely repeat this request."
+        ),
+        body="CancelRequest",
+        responses={200: Returns(ref("Canceled"), "The task was canceled, or cancellation was requested.")},
+        error_statuses=[409],
+    )
+    @accepts_reference
+    def post(self, request: Request, task_id: str) -> HttpResponse:
+        fields = self.fields()
+        scope = Scope.CHILDREN if fields.boolean("children") else Scope.TASK
+        revision, reason = revision_of(fields), reason_of(fields)
+        canceled = trees.cancel_task(self.principal, task_id, Cancel(self.actor, reason, scope, revision))
+        if scope is Scope.TASK and not children.is_flow(self.principal.namespace_id, task_id):
+            return self.respond_with_task(task_id)
+        return self.respond_with_task(task_id, children_canceled=canceled)
+
+
+class TaskSignal(TaskEndpoint):
+    """Sends a signal to a task."""
+
+    @operation(
+        "signal_task",
+        action=Action.TASKS_SIGNAL,
+        summary="Send a signal to a task",
+        description=(
+            "The signal is recorded as a completed step named `signal:NAME`, even if the task is not yet waiting "
+            "for it. A task can receive each signal name once. Repeating the request with the same idempotency "
+            "key returns the same response."
+        ),
+        body="SignalRequest",
+        parameters=[IDEMPOTENCY_KEY],
+        responses={200: Returns(_TASK, "Recorded.")},
+        error_statuses=[409],
+    )
+    @accepts_reference
+    def post(self, request: Request, task_id: str) -> HttpResponse:
+        key, fields = self.idempotency_key(), self.fields()
+        name = fields.required_string("name")
+        if reason := printable_fault(name, length_max=limits.SIGNAL_NAME_LENGTH_MAX):
+            raise InvalidArgument.field("name", reason)
+        text = _bounded(fields.node_of("payload"), limits.SIGNAL_PAYLOAD_BYTES_MAX) or "null"
+        signals.signal(self.principal, task_id, name, text, key=key, actor=self.actor)
+        return self.respond_with_task(task_id)
+
+
+class TaskReconcile(TaskEndpoint):
+    """Records the caller's decision about a task whose outcome is UNKNOWN."""
+
+    @operation(
+        "reconcile_task",
+        action=Action.TASKS_RECONCILE,
+        summary="Reconcile a task whose outcome is UNKNOWN",
+        description=(
+            "SUCCEEDED can include `result`, and FAILED can include `error`. RETRY makes the task READY "
+            "regardless of its retry mode and discards any open step. CONTINUE records the open step as "
+            "completed, with `step.result` as its result."
+        ),
+        body="ReconcileRequest",
+        responses={200: Returns(_TASK, "The task was reconciled.")},
+        error_statuses=[409],
+    )
+    @accepts_reference
+    def post(self, request: Request, task_id: str) -> HttpResponse:
+        fields = self.fields()
+        verdict = _verdict(fields)
+        reconciliation.reconcile(self.principal, task_id, verdict, revision=revision_of(fields), actor=self.actor)
+        return self.respond_with_task(task_id)
+
+
+def _filter(query: Query) -> TaskFilter:
+    """Builds the task list's filter from the query string."""
+    parent_task_id, with_results = query.identity("parent_task_id"), query.flag("results") or False
+    if with_results and parent_task_id is None:
+        raise InvalidArgument.field("results", "requires parent_task_id")
+    return TaskFilter(
+        queue_id=query.identity("queue_id"),
+        states=[TaskState(text) for text in query.choices("state", TaskState.values)],
+        handler=query.text("handler"),
+        priority=query.integer("priority", minimum=limits.STRICT_PRIORITY_MIN, maximum=limits.STRICT_PRIORITY_MAX),
+        resource_key=query.text("resource_key"),
+        created_from=query.instant("created_from"),
+        created_to=query.instant("created_to"),
+        dead=query.flag("dead"),
+        parent_task_id=parent_task_id,
+        with_results=with_results,
+        fairness_key=query.name("fairness_key"),
+        tag=query.name("tag"),
+        in_sequence=query.name("in_sequence"),
+    )
+
+
+def _verdict(fields: Fields) -> reconciliation.Verdict:
+    """Parses the decision and its fields. Rejects fields that belong to other decisions."""
+    text, allowed = fields.required_string("decision"), [decision.value for decision in Decision]
+    if text not in allowed:
+        raise InvalidArgument.field("decision", f"must be one of {', '.join(allowed)}", allowed=allowed)
+    decision = Decision(text)
+    for name, owner in (("result", Decision.SUCCEEDED), ("error", Decision.FAILED)):
+        if name in fields and decision is not owner:
+            raise InvalidArgument.field(name, f"is allowed only with the decision {owner.value}")
+    reason = reason_of(fields) or ""
+    result, step = fields.node_of("result"), None
+    if decision is Decision.CONTINUE:
+        step_fields = fields.object("step", required=("name",), optional=("result",))
+        if step_fields is None:
+            raise InvalidArgument.field("step", f"is required with the decision {decision.value}")
+        step, result = step_fields.required_string("name"), step_fields.node_of("result")
+    elif "step" in fields:
+        raise InvalidArgument.field("step", f"is allowed only with the decision {Decision.CONTINUE.value}")
+    return reconciliation.Verdict(
+        decision=decision,
+        reason=reason,
+        result=_bounded(result, limits.RESULT_BYTES_MAX),
+        error=_error(fields.object("error", required=("code", "message"), optional=("details",))),
+        step=step,
+    )
+
+
+def _error(fields: Fields | None) -> tuple[str, str, str | None] | None:
+    """Validates the error of a FAILED decision, and returns its code, message and details."""
+    if fields is None:
+        return None
+    code, message = fields.required_string("code"), fields.required_string("message")
+    require_length(fields.path("code"), code, 1, limits.ERROR_CODE_LENGTH_MAX)
+    require_length(fields.path("message"), message, 0, limits.ERROR_MESSAGE_LENGTH_MAX)
+    return code, message, _bounded(fields.node_of("details"), limits.ERROR_DETAILS_BYTES_MAX)
+
+
+def _bounded(node: JsonNode | None, bytes_max: int) -> str | None:
+    """Returns the JSON text of a field as it was sent. Raises PayloadTooLarge if it exceeds `bytes_max`."""
+    if node is not None and len(node.raw.encode("utf-8")) > bytes_max:
+        detail = {"field": node.path, "reason": f"must be at most {bytes_max} bytes as sent", "limit": bytes_max}
+        raise PayloadTooLarge(f"{node.path}: {detail['reason']}", details=[detail])
+    return None if node is None else node.raw

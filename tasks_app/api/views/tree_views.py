@@ -1,0 +1,48 @@
+"""Views that count a task's children, and cancel a task with all its descendants."""
+
+from django.http import HttpResponse
+from rest_framework.request import Request
+
+from tasks_app.api.description.openapi import Returns, operation
+from tasks_app.api.description.schema_components.common import COUNT
+from tasks_app.api.endpoints import Endpoint, reason_of
+from tasks_app.api.views.references import accepts_reference
+from tasks_app.api.views.task_views import TaskEndpoint
+from tasks_app.domain.tasks.workflows import descendants, trees
+from tasks_app.domain.tasks.workflows.trees import Cancel, Scope
+from tasks_app.states import Action
+from tasks_app.wire.json_schema import ref, response_object
+
+_COUNTS = response_object(total=COUNT, succeeded=COUNT, failed=COUNT, unfinished=COUNT)
+
+
+class TaskChildCounts(Endpoint):
+    @operation(
+        "get_task_child_counts",
+        action=Action.TASKS_READ,
+        summary="Count the direct children of a task",
+        description="`failed` includes canceled and expired children. A replay counts in place of its original.",
+        responses={200: Returns(response_object(counts=_COUNTS), "The number of children, in all queues.")},
+    )
+    @accepts_reference
+    def get(self, request: Request, task_id: str) -> HttpResponse:
+        return self.respond({"counts": descendants.child_counts(self.principal, task_id)})
+
+
+class TaskCancelTree(TaskEndpoint):
+    @operation(
+        "cancel_task_tree",
+        action=Action.TASKS_CANCEL,
+        summary="Cancel a task and all its descendants",
+        description=(
+            "Cancels the task unless it has ended, and its unfinished descendants and their replays, except UNKNOWN "
+            "ones. Children that they submit later are canceled on arrival. You can safely repeat this request."
+        ),
+        optional_body="CancelTreeRequest",
+        responses={200: Returns(response_object(task=ref("Task")), "The tasks were canceled or asked to stop.")},
+        error_statuses=[409],
+    )
+    @accepts_reference
+    def post(self, request: Request, task_id: str) -> HttpResponse:
+        trees.cancel_task(self.principal, task_id, Cancel(self.actor, reason_of(self.fields()), Scope.TREE))
+        return self.respond_with_task(task_id)

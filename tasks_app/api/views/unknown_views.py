@@ -1,0 +1,130 @@
+"""Views that list UNKNOWN tasks with their incidents, and reconcile many of them."""
+
+import time
+from itertools import islice
+from typing import Final
+
+from django.http import HttpResponse
+from rest_framework.request import Request
+
+from tasks_app.api.description.openapi import CURSOR, LIMIT, Parameter, Returns, operation
+from tasks_app.api.endpoints import Endpoint, reason_of, revision_of
+from tasks_app.api.requests.cursors import tag_binding
+from tasks_app.api.responses.documents import Document
+from tasks_app.domain.tasks.unknown import bulk_reconciliation, incidents
+from tasks_app.domain.tasks.unknown.incidents import UnknownTask
+from tasks_app.domain.tasks.unknown.reconciliation import Decision
+from tasks_app.domain.tenants import queues
+from tasks_app.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, RevisionConflict
+from tasks_app.instants import format_rfc3339
+from tasks_app.states import Action
+from tasks_app.wire.json_fields import Fields, read_object
+from tasks_app.wire.json_schema import STRING, page, ref
+
+WORK_SECONDS: Final = 2.0  # after this time, a request returns what it has done
+
+
+class UnknownTasks(Endpoint):
+    @operation(
+        "list_unknown_tasks",
+        action=Action.TASKS_READ,
+        summary="List UNKNOWN tasks with their incidents, oldest first",
+        description="An incident is the tasks that have the same cause, such as the loss of one worker.",
+        parameters=[
+            Parameter("incident_id", ref("Id")),
+            Parameter("queue_id", ref("Id")),
+            Parameter("handler", STRING),
+            Parameter("tag", ref("Name")),
+            LIMIT,
+            CURSOR,
+        ],
+        responses={200: Returns(page(ref("UnknownTask")), "A page of tasks.")},
+        error_statuses=[404],
+    )
+    def get(self, request: Request) -> HttpResponse:
+        principal, handler, tag = self.principal, self.query.text("handler"), self.query.name("tag")
+        incident_id, queue_id = self.query.identity("incident_id"), self.query.identity("queue_id")
+
+        def read(limit: int, after: str | None) -> tuple[list[UnknownTask], str | None]:
+            if queue_id is not None:
+                queues.get(principal, queue_id)
+            matching = (
+                task
+                for task in incidents.unknown_tasks(principal.namespace_id, after=after or "", tag=tag)
+                if principal.in_scope(task.queue_id)
+                and queue_id in (None, task.queue_id)
+                and handler in (None, task.handler)
+                and incident_id in (None, task.incident_id)
+            )
+            found = list(islice(matching, limit + 1))
+            return found[:limit], found[limit - 1].task_id if len(found) > limit else None
+
+        binding = ["unknown", principal.namespace_id, incident_id, queue_id, handler, *tag_binding(tag)]
+        return self.respond_with_page(binding, read, _document)
+
+
+class TasksReconcile(Endpoint):
+    @operation(
+        "reconcile_tasks",
+        action=Action.TASKS_RECONCILE,
+        summary="Reconcile many UNKNOWN tasks with one decision",
+        description=(
+            "Each task is resolved or skipped independently, in order, and you can safely repeat the request. "
+            "A task is skipped if its revision has changed. SUCCEEDED skips a task with an open step, and RETRY "
+            "never restarts a task whose cancellation was requested. Send the tasks in `remaining` again."
+        ),
+        body="ReconcileSelection",
+        responses={200: Returns(ref("ReconcileResult"), "What happened to each task.")},
+    )
+    def post(self, request: Request) -> HttpResponse:
+        fields = self.fields()
+        revisions, decision, reason = _revisions(fields), _decision(fields), reason_of(fields) or ""
+        resolved: list[str] = []
+        skipped: list[Document] = []
+        ends_at = time.monotonic() + WORK_SECONDS
+        for task_id, revision in revisions.items():
+            try:
+                bulk_reconciliation.resolve(
+                    self.principal, task_id, decision, revision=revision, reason=reason, actor=self.actor
+                )
+            except (NotFound, PermissionDenied, FailedPrecondition, RevisionConflict) as error:
+                skipped.append({"task_id": task_id, "code": error.code, "message": error.message})
+            else:
+                resolved.append(task_id)
+            if time.monotonic() >= ends_at:
+                break
+        remaining = list(revisions)[len(resolved) + len(skipped) :]
+        return self.respond({"resolved": resolved, "skipped": skipped, "remaining": remaining})
+
+
+def _revisions(fields: Fields) -> dict[str, int]:
+    revisions: dict[str, int] = {}
+    for node in fields.required_elements("tasks", at_least=1, at_most=bulk_reconciliation.REQUEST_TASKS_MAX):
+        task = read_object(node, required=("task_id", "revision"))
+        task_id = task.required_identity("task_id")
+        if task_id in revisions:
+            raise InvalidArgument.field(task.path("task_id"), "must not repeat an earlier task")
+        revisions[task_id] = revision_of(task)
+    return revisions
+
+
+def _decision(fields: Fields) -> Decision:
+    text, allowed = fields.required_string("decision"), [decision.value for decision in bulk_reconciliation.DECISIONS]
+    if text not in allowed:
+        raise InvalidArgument.field("decision", f"must be one of {', '.join(allowed)}", allowed=allowed)
+    return Decision(text)
+
+
+def _document(task: UnknownTask) -> Document:
+    return {
+        "task_id": task.task_id,
+        "revision": str(task.revision),
+        "queue_id": task.queue_id,
+        "handler": task.handler,
+        "incident_id": task.incident_id,
+        "cause": task.cause.value,
+        "worker_name": task.worker_name,
+        "since": format_rfc3339(task.since),
+        "has_open_step": task.has_open_step,
+        "needs_operator": task.needs_person,
+    }

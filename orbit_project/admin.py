@@ -11,7 +11,7 @@ from django_otp.plugins.otp_totp.models import TOTPDevice
 from unfold.admin import ModelAdmin
 from unfold.forms import AdminPasswordChangeForm, UserChangeForm, UserCreationForm
 
-from tasks_app.admin.tenant_scope import application_ids
+from tasks_app.admin.access.tenant_scope import application_ids
 
 admin.site.unregister([StaticDevice, TOTPDevice])  # these would show and edit secrets
 admin.site.unregister([User, Group])

@@ -68,7 +68,7 @@ MIDDLEWARE = [
     "orbit_project.operators_site.middleware.PageSessionMiddleware",
     "orbit_project.operators_site.middleware.PageLocaleMiddleware",
     "django.middleware.common.CommonMiddleware",
-    "tasks_app.admin.control_characters.EscapeControlsMiddleware",
+    "tasks_app.admin.display.control_characters.EscapeControlsMiddleware",
     "django.middleware.csrf.CsrfViewMiddleware",
     "orbit_project.operators_site.middleware.PageAuthenticationMiddleware",
     "orbit_project.operators_site.project_login.ProjectLoginMiddleware",

@@ -16,11 +16,12 @@ from django.utils.translation import gettext_lazy as _
 from django.utils.translation import ngettext
 from unfold.contrib.filters.admin import DropdownFilter
 
-from tasks_app.admin import calls, columns, filters
-from tasks_app.admin.actions import AdminAction, Outcome
+from tasks_app.admin.access.tenant_scope import filter_by_tenant
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.dashboard.index import add_tile
-from tasks_app.admin.tenant_scope import filter_by_tenant
+from tasks_app.admin.display import calls, columns
+from tasks_app.admin.forms.actions import AdminAction, Outcome
+from tasks_app.admin.lists import filters
 from tasks_app.admin.tenants import credentials
 from tasks_app.domain.operators import rights
 from tasks_app.domain.operators.rights import Operator

@@ -11,7 +11,7 @@ from lifecycle_app.evidence import entries_of
 from lifecycle_app.models import OperationIntent
 from lifecycle_app.states import DECISIONS, Decision, IntentState
 from lifecycle_app.upstream.client import configured_upstream
-from tasks_app.admin.actions import AdminAction, Outcome, ReasonForm, StrOrPromise
+from tasks_app.admin.forms.actions import AdminAction, Outcome, ReasonForm, StrOrPromise
 from tasks_app.domain.operators.rights import Operator
 
 

@@ -6,7 +6,7 @@ from lifecycle_app.domain.deletion import retry_as_operator
 from lifecycle_app.domain.reconciliation import Right
 from lifecycle_app.models import OperationIntent
 from lifecycle_app.statuses import DisplayStatus
-from tasks_app.admin.actions import AdminAction, FormData, Outcome
+from tasks_app.admin.forms.actions import AdminAction, FormData, Outcome
 from tasks_app.domain.operators.rights import Operator
 
 

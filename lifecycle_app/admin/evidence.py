@@ -9,9 +9,9 @@ from lifecycle_app.admin.pages import status_label
 from lifecycle_app.evidence import Kind
 from lifecycle_app.states import Decision
 from lifecycle_app.statuses import DISPLAY_STATUSES, NodeStatus
-from tasks_app.admin.actions import StrOrPromise
-from tasks_app.admin.columns import exact_time
-from tasks_app.admin.json_viewer import HIDDEN
+from tasks_app.admin.display.columns import exact_time
+from tasks_app.admin.display.json_viewer import HIDDEN
+from tasks_app.admin.forms.actions import StrOrPromise
 from tasks_app.instants import parse_rfc3339, to_datetime
 
 Entry = dict[str, Any]

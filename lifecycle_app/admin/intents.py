@@ -20,10 +20,10 @@ from lifecycle_app.limits import EVIDENCE_LOOKUPS_MAX, EVIDENCE_REPORTS_MAX
 from lifecycle_app.models import OperationIntent, StorageNode
 from lifecycle_app.states import IntentState
 from lifecycle_app.statuses import DisplayStatus
-from tasks_app.admin import columns
+from tasks_app.admin.access.tenant_scope import filter_by_tenant
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.dashboard import index
-from tasks_app.admin.tenant_scope import filter_by_tenant
+from tasks_app.admin.display import columns
 from tasks_app.domain.operators.rights import Operator, Right
 
 index.add_tile(

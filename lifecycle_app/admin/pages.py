@@ -13,10 +13,11 @@ from lifecycle_app import models
 from lifecycle_app.domain import storage_nodes
 from lifecycle_app.domain.upkeep import offline_storage_nodes
 from lifecycle_app.statuses import TEXTS
-from tasks_app.admin import columns, filters
+from tasks_app.admin.access.tenant_scope import NO_TENANT
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.dashboard import index
-from tasks_app.admin.tenant_scope import NO_TENANT
+from tasks_app.admin.display import columns
+from tasks_app.admin.lists import filters
 from tasks_app.admin.tenants import credentials
 from tasks_app.databases.transactions import reading
 from tasks_app.domain.operators.rights import Operator

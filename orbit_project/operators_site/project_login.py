@@ -15,7 +15,7 @@ from django.shortcuts import redirect
 from django.utils import timezone
 
 from orbit_project.operators_site.prefix import apply_prefix
-from tasks_app.admin.project_user import ProjectUser
+from tasks_app.admin.access.project_user import ProjectUser
 from tasks_app.domain.operators import project_users
 from tasks_app.shared import logins
 

@@ -12,13 +12,14 @@ from django.utils.html import format_html
 from django.utils.translation import gettext_lazy as _
 from django.views.decorators.http import require_GET
 
-from tasks_app.admin import audit_references, columns, export, filters
-from tasks_app.admin.actions import operator_of_request
 from tasks_app.admin.base import OrbitModelAdmin, Route
-from tasks_app.admin.columns import clipped
-from tasks_app.admin.json_viewer import with_member_hidden
-from tasks_app.admin.paging import mark_indexed
-from tasks_app.admin.search import actor_named
+from tasks_app.admin.display import audit_references, columns
+from tasks_app.admin.display.columns import clipped
+from tasks_app.admin.display.json_viewer import with_member_hidden
+from tasks_app.admin.forms.actions import operator_of_request
+from tasks_app.admin.lists import export, filters
+from tasks_app.admin.lists.paging import mark_indexed
+from tasks_app.admin.lists.search import actor_named
 from tasks_app.domain.operators.rights import Right
 from tasks_app.models import ActorKind, AuditEntry
 

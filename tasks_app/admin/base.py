@@ -25,15 +25,16 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext_lazy as _
 from unfold.admin import ModelAdmin
 
-from tasks_app.admin import error_messages, stale_forms
-from tasks_app.admin.actions import ActionForm, AdminAction, Outcome, StrOrPromise, operator_of_request
-from tasks_app.admin.columns import EMPTY, keep_last_day_in_utc
+from tasks_app.admin.access.tenant_scope import application_ids, filter_by_tenant, has_one_namespace
 from tasks_app.admin.dashboard.index import clear_attention_cache
-from tasks_app.admin.json_viewer import with_member_hidden
-from tasks_app.admin.labels import apply_labels
-from tasks_app.admin.paging import KeysetChangeList, KeysetPaginator, Scanned, UnpagedChangeList
-from tasks_app.admin.search import SearchMixin
-from tasks_app.admin.tenant_scope import application_ids, filter_by_tenant, has_one_namespace
+from tasks_app.admin.display import error_messages
+from tasks_app.admin.display.columns import EMPTY, keep_last_day_in_utc
+from tasks_app.admin.display.json_viewer import with_member_hidden
+from tasks_app.admin.display.labels import apply_labels
+from tasks_app.admin.forms import stale_forms
+from tasks_app.admin.forms.actions import ActionForm, AdminAction, Outcome, StrOrPromise, operator_of_request
+from tasks_app.admin.lists.paging import KeysetChangeList, KeysetPaginator, Scanned, UnpagedChangeList
+from tasks_app.admin.lists.search import SearchMixin
 from tasks_app.databases.index_hints import PRIMARY
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.errors import OrbitError, RevisionConflict

@@ -6,8 +6,8 @@ from typing import Any, ClassVar
 from django.core.exceptions import PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse
 
-from tasks_app.admin.actions import ActionForm, AdminAction, operator_of_request
 from tasks_app.admin.base import OrbitModelAdmin
+from tasks_app.admin.forms.actions import ActionForm, AdminAction, operator_of_request
 from tasks_app.errors import OrbitError
 from tasks_app.errors import PermissionDenied as DomainPermissionDenied
 

@@ -8,10 +8,11 @@ from django.http import HttpRequest
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app import models
-from tasks_app.admin import calls, columns, filters
-from tasks_app.admin.actions import AdminActions
+from tasks_app.admin.access.tenant_scope import NO_TENANT
 from tasks_app.admin.base import OrbitModelAdmin
-from tasks_app.admin.tenant_scope import NO_TENANT
+from tasks_app.admin.display import calls, columns
+from tasks_app.admin.forms.actions import AdminActions
+from tasks_app.admin.lists import filters
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.domain.reports.attention import SILENT_NODE_SECONDS
 from tasks_app.instants import US_PER_SECOND, from_datetime

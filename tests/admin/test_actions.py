@@ -7,8 +7,8 @@ import pytest
 from django.contrib import admin
 from django.contrib.auth.models import Group, User
 
-from tasks_app.admin.actions import ReasonForm
 from tasks_app.admin.base import OrbitModelAdmin
+from tasks_app.admin.forms.actions import ReasonForm
 from tasks_app.domain.operators import rights
 from tasks_app.domain.operators.rights import Operator
 from tasks_app.domain.tasks.unknown.reconciliation import Decision

@@ -9,8 +9,8 @@ from uuid import UUID
 import pytest
 from kombu.utils import json as kombu_json
 
-from tasks_app.admin import paging, search
-from tasks_app.admin.argument_search import TERM_CHARACTERS_MAX
+from tasks_app.admin.lists import paging, search
+from tasks_app.admin.lists.argument_search import TERM_CHARACTERS_MAX
 from tasks_app.models import AuditEntry, Task
 from tests.admin.world import TASKS, World, text
 from tests.support.admin.bulk import confirmation

@@ -1,6 +1,6 @@
 """An empty list or tab says what belongs in it."""
 
-from tasks_app.admin import empty_lists
+from tasks_app.admin.display import empty_lists
 from tasks_app.models import Handler
 from tests.admin.world import TASKS, World, detail, pages, text, url
 

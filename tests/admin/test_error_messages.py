@@ -7,7 +7,7 @@ import pytest
 from django.utils import translation
 
 from tasks_app import errors
-from tasks_app.admin import error_messages
+from tasks_app.admin.display import error_messages
 from tasks_app.errors import FailedPrecondition, InvalidArgument, OrbitError, QueueFull
 from tests.admin.world import World, address, send, text
 from tests.tasks_app.factories import change_queue

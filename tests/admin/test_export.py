@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from tasks_app.admin import paging
+from tasks_app.admin.lists import paging
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operators import rights
 from tasks_app.models import AuditEntry

@@ -7,7 +7,8 @@ from django.test import Client
 from django.test.utils import CaptureQueriesContext
 from django.utils.html import escape
 
-from tasks_app.admin import key_links, paging, search
+from tasks_app.admin.display import key_links
+from tasks_app.admin.lists import paging, search
 from tasks_app.admin.tenants import key_summary
 from tasks_app.domain.reports import statistics
 from tasks_app.models import FairnessKey, Plan, Queue, Task

@@ -9,7 +9,7 @@ import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
-from tasks_app.admin import paging
+from tasks_app.admin.lists import paging
 from tasks_app.admin.tasks.task_admin import TaskAdmin
 from tasks_app.ids import new_id
 from tasks_app.instants import to_datetime

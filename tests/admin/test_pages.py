@@ -16,8 +16,8 @@ from django.urls import reverse
 
 from orbit_project.config.configuration import FOREIGN_NAMES, VARIABLES
 from tasks_app import models
-from tasks_app.admin import json_viewer
 from tasks_app.admin.dashboard import index
+from tasks_app.admin.display import json_viewer
 from tasks_app.admin.task_actions import resolve_actions
 from tasks_app.domain.plans.firing import fire_due
 from tasks_app.domain.tasks.unknown.reconciliation import Decision
@@ -304,7 +304,7 @@ class TestAudit:
         return client.get(url("auditentry_export", form), query)
 
     def test_it_is_exported_whole_as_csv_and_json_lines(self, world: World, administrator, monkeypatch):
-        monkeypatch.setattr("tasks_app.admin.paging.BATCH_ROWS", 2)  # its pages must join without a gap
+        monkeypatch.setattr("tasks_app.admin.lists.paging.BATCH_ROWS", 2)  # its pages must join without a gap
         rows = rows_of("orbit_audit_entry")
         lines = b"".join(self.export(administrator, "jsonl").streaming_content).decode().splitlines()
         assert [json.loads(line)["audit_id"] for line in lines] == sorted(row.audit_id for row in rows)

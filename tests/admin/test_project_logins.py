@@ -16,7 +16,7 @@ from django.urls import reverse
 from orbit_project.config.configuration import ConfigurationError, load
 from orbit_project.config.login_keys import LoginKey
 from tasks_app.admin.dashboard.index import clear_attention_cache
-from tasks_app.admin.paging import SEARCH_MODE
+from tasks_app.admin.lists.paging import SEARCH_MODE
 from tasks_app.ids import new_id
 from tasks_app.models import Application, AuditEntry, BulkOperation, Task
 from tasks_app.shared.logins import HEADER, RESULT_HEADER, Login, Request, Role, sign

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tasks_app.admin import paging, search
+from tasks_app.admin.lists import paging, search
 from tasks_app.instants import format_rfc3339
 from tasks_app.rules.attempt_items import Wait
 from tasks_app.rules.endings import Report

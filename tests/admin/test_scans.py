@@ -6,8 +6,8 @@ import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
-from tasks_app.admin import paging
 from tasks_app.admin.dashboard import index
+from tasks_app.admin.lists import paging
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operators import rights
 from tasks_app.models import AuditEntry, Event, IdempotencyRecord

@@ -13,7 +13,8 @@ from django.contrib import admin
 from django.test import Client, RequestFactory
 from django.utils import translation
 
-from tasks_app.admin import columns, paging, search
+from tasks_app.admin.display import columns
+from tasks_app.admin.lists import paging, search
 from tasks_app.admin.tasks import task_search
 from tasks_app.admin.tasks.task_admin import TaskAdmin
 from tasks_app.ids import id_floor

@@ -5,7 +5,7 @@ from urllib.parse import quote_plus
 
 import pytest
 
-from tasks_app.admin import paging, search
+from tasks_app.admin.lists import paging, search
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operators import rights
 from tasks_app.models import Task

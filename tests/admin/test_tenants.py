@@ -2,7 +2,7 @@
 
 import pytest
 
-from tasks_app.admin.tenant_scope import NO_TENANT
+from tasks_app.admin.access.tenant_scope import NO_TENANT
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operators import rights
 from tasks_app.domain.operators.rights import Operator
@@ -112,7 +112,7 @@ def test_what_a_worker_holds_is_found_by_its_name_and_only_in_ones_own_tenants(w
 
 @pytest.mark.parametrize("query", [{"q": "queue.pause"}, {"actor_kind__exact": "USER"}])
 def test_what_a_person_did_is_found_behind_any_number_of_other_entries(world: World, operator, monkeypatch, query):
-    monkeypatch.setattr("tasks_app.admin.paging.SCANNED_ROWS_MAX", 2)
+    monkeypatch.setattr("tasks_app.admin.lists.paging.SCANNED_ROWS_MAX", 2)
     send(operator, "queue.pause", world.queue())
     for _ in range(5):
         world.ready()

@@ -8,9 +8,9 @@ from django.contrib.messages import get_messages
 from django.utils import translation
 
 from orbit_sdk.contrib.django.defining.payloads import Call, read_payload
-from tasks_app.admin import fields
-from tasks_app.admin.durations import Seconds, parse_ms, short_duration
-from tasks_app.admin.json_viewer import pretty_print
+from tasks_app.admin.display.json_viewer import pretty_print
+from tasks_app.admin.forms import fields
+from tasks_app.admin.forms.durations import Seconds, parse_ms, short_duration
 from tasks_app.admin.plans.plan_schedule import describe
 from tasks_app.domain.plans.schedule import Interval
 from tasks_app.models import Plan

@@ -11,9 +11,9 @@ from django.db.models import Model
 from django.test import Client
 from django.urls import reverse
 
-from tasks_app.admin import key_links
-from tasks_app.admin.actions import AdminAction
 from tasks_app.admin.base import OrbitModelAdmin
+from tasks_app.admin.display import key_links
+from tasks_app.admin.forms.actions import AdminAction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.domain.plans import plans

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tasks_app.admin import paging, search
+from tasks_app.admin.lists import paging, search
 from tasks_app.rules.endings import Report
 from tasks_app.rules.retries import RetryPolicy
 from tests.admin.world import TASKS, World

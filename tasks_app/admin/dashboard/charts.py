@@ -8,7 +8,7 @@ from typing import Any, Final
 from django.utils import timezone
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin.actions import StrOrPromise
+from tasks_app.admin.forms.actions import StrOrPromise
 from tasks_app.domain.reports.throughput import Figures, Overview
 from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime, to_datetime
 from tasks_app.observability.tallies import WAIT_BUCKETS_MS

@@ -10,7 +10,7 @@ from django.urls import reverse
 from django.utils.http import urlencode
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin.actions import StrOrPromise, operator_of_request
+from tasks_app.admin.forms.actions import StrOrPromise, operator_of_request
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.domain.reports.attention import filter_by_tenants

@@ -11,12 +11,12 @@ from django.http import HttpRequest
 from django.urls import reverse
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin.actions import StrOrPromise
-from tasks_app.admin.columns import relative_time
+from tasks_app.admin.access.tenant_scope import application_ids
 from tasks_app.admin.dashboard import getting_started, space
 from tasks_app.admin.dashboard.overview import overview
 from tasks_app.admin.dashboard.trend import current_trend
-from tasks_app.admin.tenant_scope import application_ids
+from tasks_app.admin.display.columns import relative_time
+from tasks_app.admin.forms.actions import StrOrPromise
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.reports import attention, halts, snapshots
 from tasks_app.domain.reports.attention import AttentionSummary, Tenants

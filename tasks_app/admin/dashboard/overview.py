@@ -10,9 +10,9 @@ from django.http import HttpRequest
 from django.urls import reverse
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin.actions import StrOrPromise
+from tasks_app.admin.access.tenant_scope import application_ids, filter_by_tenant
 from tasks_app.admin.dashboard.charts import COLUMNS, COUNTS, NO_VALUE, cells, charts, wait_text
-from tasks_app.admin.tenant_scope import application_ids, filter_by_tenant
+from tasks_app.admin.forms.actions import StrOrPromise
 from tasks_app.domain.reports import attention, queue_waits, throughput
 from tasks_app.domain.reports.throughput import Figures, ReportLine
 from tasks_app.ids import is_id

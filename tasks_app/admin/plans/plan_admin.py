@@ -13,13 +13,14 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app import limits
-from tasks_app.admin import columns, error_messages, filters
-from tasks_app.admin.actions import ActionForm, AdminAction, AdminActions, FormData, Outcome
 from tasks_app.admin.base import Route
 from tasks_app.admin.creation import CreatingAdmin
-from tasks_app.admin.durations import short_duration
-from tasks_app.admin.fields import UniqueKey
-from tasks_app.admin.json_viewer import highlighted
+from tasks_app.admin.display import columns, error_messages
+from tasks_app.admin.display.json_viewer import highlighted
+from tasks_app.admin.forms.actions import ActionForm, AdminAction, AdminActions, FormData, Outcome
+from tasks_app.admin.forms.durations import short_duration
+from tasks_app.admin.forms.fields import UniqueKey
+from tasks_app.admin.lists import filters
 from tasks_app.admin.plans import plan_forms
 from tasks_app.admin.plans.plan_schedule import Upcoming, describe, preview
 from tasks_app.admin.task_actions.task_forms import new_handler_warning, sentences

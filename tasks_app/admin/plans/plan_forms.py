@@ -9,10 +9,11 @@ from django.http import HttpRequest
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app import limits
-from tasks_app.admin import fields
-from tasks_app.admin.actions import ActionForm, FormData, operator_of_request
+from tasks_app.admin.access.tenant_scope import filter_by_tenant
 from tasks_app.admin.creation import CreateForm
-from tasks_app.admin.durations import Duration
+from tasks_app.admin.forms import fields
+from tasks_app.admin.forms.actions import ActionForm, FormData, operator_of_request
+from tasks_app.admin.forms.durations import Duration
 from tasks_app.admin.plans.plan_schedule import CRON, INTERVAL, ScheduleForm, preview
 from tasks_app.admin.task_actions.task_forms import (
     DEFAULT_VERSION,
@@ -22,7 +23,6 @@ from tasks_app.admin.task_actions.task_forms import (
     lacks_celery_message,
     suggest_handlers,
 )
-from tasks_app.admin.tenant_scope import filter_by_tenant
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.plans import plans
 from tasks_app.domain.plans.definitions import PlanDefinition, read_definition

@@ -11,11 +11,11 @@ from django.shortcuts import redirect
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import gettext_noop
 
-from tasks_app.admin import calls, columns, error_messages
-from tasks_app.admin.actions import operator_of_request
+from tasks_app.admin.access.tenant_scope import NO_TENANT, application_ids
 from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.dashboard.index import clear_attention_cache
-from tasks_app.admin.tenant_scope import NO_TENANT, application_ids
+from tasks_app.admin.display import calls, columns, error_messages
+from tasks_app.admin.forms.actions import operator_of_request
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators import bulk
 from tasks_app.domain.operators.rights import Operator, Right

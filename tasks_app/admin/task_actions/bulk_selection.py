@@ -20,11 +20,13 @@ from django.utils.translation import gettext_lazy as _
 from django.utils.translation import ngettext
 from unfold.widgets import UnfoldBooleanWidget
 
-from tasks_app.admin import calls, error_messages, fields
-from tasks_app.admin.actions import operator_of_request
+from tasks_app.admin.access.tenant_scope import application_ids, namespace_ids
 from tasks_app.admin.base import OrbitModelAdmin, Route
-from tasks_app.admin.labels import state_label
-from tasks_app.admin.paging import KeysetChangeList
+from tasks_app.admin.display import calls, error_messages
+from tasks_app.admin.display.labels import state_label
+from tasks_app.admin.forms import fields
+from tasks_app.admin.forms.actions import operator_of_request
+from tasks_app.admin.lists.paging import KeysetChangeList
 from tasks_app.admin.task_actions.bulk_operations import TITLES
 from tasks_app.admin.task_actions.delayed_selection import (
     IS_DELAYED,
@@ -34,7 +36,6 @@ from tasks_app.admin.task_actions.delayed_selection import (
     includes_delayed,
 )
 from tasks_app.admin.task_actions.outbox_selection import arrival_order, covers_outboxes
-from tasks_app.admin.tenant_scope import application_ids, namespace_ids
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators import bulk
 from tasks_app.domain.operators.rights import Right

@@ -9,7 +9,7 @@ from django.db.models import Count, Max, Min, Q, QuerySet
 from django.http import HttpRequest
 from django.urls import reverse
 
-from tasks_app.admin.columns import relative_time
+from tasks_app.admin.display.columns import relative_time
 from tasks_app.models import Task
 
 WITHOUT_DELAYED: Final = "run-now"

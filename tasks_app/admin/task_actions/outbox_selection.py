@@ -5,8 +5,8 @@ from typing import Final
 from django.contrib.admin.views.main import IGNORED_PARAMS, SEARCH_VAR
 from django.http import HttpRequest
 
-from tasks_app.admin.filters import CREATED_WITHIN_SECONDS, parse_time
-from tasks_app.admin.tenant_scope import namespace_ids
+from tasks_app.admin.access.tenant_scope import namespace_ids
+from tasks_app.admin.lists.filters import CREATED_WITHIN_SECONDS, parse_time
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks.cancels.standing_cancels import Criteria, Order
 from tasks_app.instants import US_PER_SECOND

@@ -6,7 +6,7 @@ from typing import Final
 from django.urls import reverse
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin.actions import ActionForm, AdminAction, AdminActions, FormData, Outcome
+from tasks_app.admin.forms.actions import ActionForm, AdminAction, AdminActions, FormData, Outcome
 from tasks_app.admin.task_actions.replay_forms import CorrectSignalForm, EditAndReplayForm, ReplayForm, StepChoice
 from tasks_app.admin.task_actions.task_forms import guarded, is_dead_letter, seen_state
 from tasks_app.domain.operators.rights import Operator, Right, allowed

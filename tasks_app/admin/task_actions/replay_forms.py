@@ -9,8 +9,8 @@ from django.utils.translation import gettext_lazy as _
 from unfold.widgets import UnfoldBooleanWidget
 
 from tasks_app import limits
-from tasks_app.admin import fields
-from tasks_app.admin.actions import ReasonForm, StrOrPromise
+from tasks_app.admin.forms import fields
+from tasks_app.admin.forms.actions import ReasonForm, StrOrPromise
 from tasks_app.admin.task_actions.task_forms import (
     BoundedJson,
     check_priority,

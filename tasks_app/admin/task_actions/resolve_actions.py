@@ -7,8 +7,8 @@ from django import forms
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app import limits
-from tasks_app.admin import fields
-from tasks_app.admin.actions import AdminActions, FormData, Outcome, ReasonForm
+from tasks_app.admin.forms import fields
+from tasks_app.admin.forms.actions import AdminActions, FormData, Outcome, ReasonForm
 from tasks_app.admin.task_actions.task_forms import (
     BoundedJson,
     guarded,

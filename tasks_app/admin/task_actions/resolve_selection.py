@@ -18,13 +18,14 @@ from django.shortcuts import redirect
 from django.utils.translation import gettext_lazy as _
 from unfold.widgets import UnfoldBooleanWidget
 
-from tasks_app.admin import error_messages, fields
-from tasks_app.admin.actions import operator_of_request
+from tasks_app.admin.access.tenant_scope import namespace_ids
 from tasks_app.admin.base import OrbitModelAdmin, Route
-from tasks_app.admin.paging import KeysetChangeList
+from tasks_app.admin.display import error_messages
+from tasks_app.admin.forms import fields
+from tasks_app.admin.forms.actions import operator_of_request
+from tasks_app.admin.lists.paging import KeysetChangeList
 from tasks_app.admin.task_actions.bulk_operations import TITLES
 from tasks_app.admin.task_actions.bulk_selection import FORM_SECONDS_MAX, FORM_TASKS_MAX, read_selected, to_confirmation
-from tasks_app.admin.tenant_scope import namespace_ids
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators import bulk
 from tasks_app.domain.operators.rights import Right

@@ -10,10 +10,11 @@ from django.utils.translation import gettext_lazy as _
 from unfold.widgets import UnfoldBooleanWidget
 
 from tasks_app import limits
-from tasks_app.admin import fields
-from tasks_app.admin.actions import AdminActions, FormData, Outcome
+from tasks_app.admin.access.tenant_scope import filter_by_tenant
 from tasks_app.admin.creation import CreateForm, CreatingAdmin
-from tasks_app.admin.durations import Seconds
+from tasks_app.admin.forms import fields
+from tasks_app.admin.forms.actions import AdminActions, FormData, Outcome
+from tasks_app.admin.forms.durations import Seconds
 from tasks_app.admin.task_actions.task_forms import (
     DEFAULT_VERSION,
     BoundedJson,
@@ -25,7 +26,6 @@ from tasks_app.admin.task_actions.task_forms import (
     sentences,
     suggest_handlers,
 )
-from tasks_app.admin.tenant_scope import filter_by_tenant
 from tasks_app.domain.operators.rights import Operator, Right, allowed
 from tasks_app.domain.tasks.submission.submission import Submission, accept
 from tasks_app.errors import InvalidArgument

@@ -11,8 +11,8 @@ from django.db.models import QuerySet
 from django.utils.translation import gettext as _
 from unfold.widgets import UnfoldAdminTextareaWidget
 
-from tasks_app.admin import fields
-from tasks_app.admin.actions import FormData, StrOrPromise
+from tasks_app.admin.forms import fields
+from tasks_app.admin.forms.actions import FormData, StrOrPromise
 from tasks_app.domain.operators.rights import Operator
 from tasks_app.domain.tasks.unknown.reconciliation import count_corrections
 from tasks_app.errors import InvalidArgument

@@ -3,11 +3,11 @@
 from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin.actions import operator_of_request
+from tasks_app.admin.access.tenant_scope import application_ids
 from tasks_app.admin.base import Route
-from tasks_app.admin.columns import relative_time
+from tasks_app.admin.display.columns import relative_time
+from tasks_app.admin.forms.actions import operator_of_request
 from tasks_app.admin.task_actions.bulk_selection import BulkSelectionPages
-from tasks_app.admin.tenant_scope import application_ids
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.reports import attention

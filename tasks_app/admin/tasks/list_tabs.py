@@ -6,9 +6,9 @@ from django.db.models import Q
 from django.http import HttpRequest
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin.paging import KeysetChangeList
+from tasks_app.admin.access.tenant_scope import filter_by_tenant
+from tasks_app.admin.lists.paging import KeysetChangeList
 from tasks_app.admin.tasks.unknown_outcomes import IncidentFilter
-from tasks_app.admin.tenant_scope import filter_by_tenant
 from tasks_app.databases.index_hints import using_index
 from tasks_app.domain.reports import queue_waits
 from tasks_app.models import Queue, Task

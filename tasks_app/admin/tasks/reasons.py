@@ -7,7 +7,7 @@ from typing import Any, Final
 from django.db.models import Exists, OuterRef
 from django.utils.translation import gettext as _
 
-from tasks_app.admin.columns import exact_time
+from tasks_app.admin.display.columns import exact_time
 from tasks_app.domain.tasks.ordering.sequences import is_behind
 from tasks_app.domain.tasks.queries.wait_reasons import Reason, Waiting
 from tasks_app.instants import parse_rfc3339, to_datetime

@@ -4,7 +4,7 @@ from typing import Any
 
 from django.db.models import BigIntegerField, ExpressionWrapper, F, OuterRef, QuerySet, Subquery
 
-from tasks_app.admin.columns import EMPTY
+from tasks_app.admin.display.columns import EMPTY
 from tasks_app.instants import duration_text, from_datetime
 from tasks_app.models import Attempt
 from tasks_app.states import AttemptState

@@ -8,13 +8,13 @@ from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin import calls
-from tasks_app.admin.actions import operator_of_request
+from tasks_app.admin.access.tenant_scope import application_ids, has_one_namespace
 from tasks_app.admin.base import OrbitModelAdmin, Route
-from tasks_app.admin.columns import relative_time
+from tasks_app.admin.display import calls
+from tasks_app.admin.display.columns import relative_time
+from tasks_app.admin.forms.actions import operator_of_request
 from tasks_app.admin.tasks.reasons import suspended_ids
 from tasks_app.admin.tasks.task_summary import error_summary, state_badge
-from tasks_app.admin.tenant_scope import application_ids, has_one_namespace
 from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators.rights import Right

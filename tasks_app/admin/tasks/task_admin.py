@@ -7,8 +7,10 @@ from django.db.models import Q
 from django.http import HttpRequest
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin import columns, filters
+from tasks_app.admin.access.tenant_scope import namespace_ids
 from tasks_app.admin.base import OrbitModelAdmin
+from tasks_app.admin.display import columns
+from tasks_app.admin.lists import filters
 from tasks_app.admin.task_actions.available import ACTIONS
 from tasks_app.admin.task_actions.submit import SubmitPage
 from tasks_app.admin.tasks.dead_letters import DeadLetterPages
@@ -18,7 +20,6 @@ from tasks_app.admin.tasks.task_list import TaskList
 from tasks_app.admin.tasks.task_page import TaskPage
 from tasks_app.admin.tasks.timeline import is_retry
 from tasks_app.admin.tasks.unknown_outcomes import UnknownOutcomePages
-from tasks_app.admin.tenant_scope import namespace_ids
 from tasks_app.models import Attempt, Event, IdempotencyRecord, Task
 from tasks_app.models.records import Operation
 

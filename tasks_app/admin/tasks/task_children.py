@@ -8,7 +8,7 @@ from typing import Any, Final
 from django.core.paginator import Paginator
 from django.db.models import Count
 
-from tasks_app.admin import calls
+from tasks_app.admin.display import calls
 from tasks_app.admin.tasks.run_times import with_run_time
 from tasks_app.admin.tasks.task_summary import task_address
 from tasks_app.databases.transactions import reading

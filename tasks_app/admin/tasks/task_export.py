@@ -11,9 +11,10 @@ from django.http.response import HttpResponseBase
 from django.utils.translation import gettext_lazy as _
 from unfold import widgets
 
-from tasks_app.admin import export, fields
-from tasks_app.admin.actions import operator_of_request
 from tasks_app.admin.base import OrbitModelAdmin, Route
+from tasks_app.admin.forms import fields
+from tasks_app.admin.forms.actions import operator_of_request
+from tasks_app.admin.lists import export
 from tasks_app.admin.tasks.task_filters import PayloadFilter
 from tasks_app.admin.tasks.task_search import CONTENT_MODES
 from tasks_app.domain.operators.exports import record_task_export

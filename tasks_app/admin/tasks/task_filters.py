@@ -13,9 +13,12 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app import limits
-from tasks_app.admin import key_links, search
-from tasks_app.admin.actions import operator_of_request
-from tasks_app.admin.filters import (
+from tasks_app.admin.access.tenant_scope import TenantRelatedFilter, application_ids, namespace_ids
+from tasks_app.admin.display import key_links
+from tasks_app.admin.display.labels import state_label
+from tasks_app.admin.forms.actions import operator_of_request
+from tasks_app.admin.lists import search
+from tasks_app.admin.lists.filters import (
     ConditionFilter,
     CreatedFilter,
     NameFilter,
@@ -26,10 +29,8 @@ from tasks_app.admin.filters import (
     sessions_named,
     within_keys,
 )
-from tasks_app.admin.json_search import payload_contains
-from tasks_app.admin.labels import state_label
-from tasks_app.admin.paging import Scanned, mark_indexed, scan_of
-from tasks_app.admin.tenant_scope import TenantRelatedFilter, application_ids, namespace_ids
+from tasks_app.admin.lists.json_search import payload_contains
+from tasks_app.admin.lists.paging import Scanned, mark_indexed, scan_of
 from tasks_app.databases.index_hints import using_index
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.reports.attention import LATE_SECONDS, seconds_ago

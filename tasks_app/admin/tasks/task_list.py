@@ -11,15 +11,16 @@ from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin import calls, columns, filters
-from tasks_app.admin.actions import operator_of_request
+from tasks_app.admin.access.tenant_scope import has_one_namespace
 from tasks_app.admin.base import OrbitModelAdmin
-from tasks_app.admin.paging import KeysetChangeList, Scanned
-from tasks_app.admin.search import SearchMode
+from tasks_app.admin.display import calls, columns
+from tasks_app.admin.forms.actions import operator_of_request
+from tasks_app.admin.lists import filters
+from tasks_app.admin.lists.paging import KeysetChangeList, Scanned
+from tasks_app.admin.lists.search import SearchMode
 from tasks_app.admin.tasks import list_tabs, reasons, run_times, task_filters, task_search, task_tags
 from tasks_app.admin.tasks.task_summary import error_message, state_badge
 from tasks_app.admin.tasks.unknown_outcomes import IncidentFilter, list_details
-from tasks_app.admin.tenant_scope import has_one_namespace
 from tasks_app.databases.index_hints import PRIMARY
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.tasks.ordering.sequences import is_behind

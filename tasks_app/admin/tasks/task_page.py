@@ -8,11 +8,11 @@ from django.db.models import QuerySet
 from django.http import Http404, HttpRequest, HttpResponse
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin import calls, key_links
 from tasks_app.admin.base import OrbitModelAdmin, Route
-from tasks_app.admin.columns import shortened
-from tasks_app.admin.json_search import HAS_SHOWN_PAYLOAD
-from tasks_app.admin.json_viewer import SHOWN_CHARACTERS_MAX, Excerpt, excerpt, highlighted
+from tasks_app.admin.display import calls, key_links
+from tasks_app.admin.display.columns import shortened
+from tasks_app.admin.display.json_viewer import SHOWN_CHARACTERS_MAX, Excerpt, excerpt, highlighted
+from tasks_app.admin.lists.json_search import HAS_SHOWN_PAYLOAD
 from tasks_app.admin.task_actions.available import (
     RETRY_OR_REPLAY,
     answered_steps,

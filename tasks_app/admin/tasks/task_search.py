@@ -9,11 +9,12 @@ from django.utils.html import format_html
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin import argument_search, filters
-from tasks_app.admin.actions import operator_of_request
-from tasks_app.admin.json_search import json_contains, json_contains_in_any_case, payload_contains
-from tasks_app.admin.paging import AFTER, BEFORE, SEARCH_MODE, KeysetChangeList, scan_of
-from tasks_app.admin.search import Match, SearchMode, few_values, match_any, span_of
+from tasks_app.admin.access.tenant_scope import filter_by_tenant, namespace_ids
+from tasks_app.admin.forms.actions import operator_of_request
+from tasks_app.admin.lists import argument_search, filters
+from tasks_app.admin.lists.json_search import json_contains, json_contains_in_any_case, payload_contains
+from tasks_app.admin.lists.paging import AFTER, BEFORE, SEARCH_MODE, KeysetChangeList, scan_of
+from tasks_app.admin.lists.search import Match, SearchMode, few_values, match_any, span_of
 from tasks_app.admin.tasks.sequences import places
 from tasks_app.admin.tasks.task_filters import (
     CreatedBeforeFilter,
@@ -22,7 +23,6 @@ from tasks_app.admin.tasks.task_filters import (
     payload_search_range,
 )
 from tasks_app.admin.tasks.task_tags import TaggedTasks, tag_entries
-from tasks_app.admin.tenant_scope import filter_by_tenant, namespace_ids
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.tasks.records.submitted_keys import LARGEST_GAP_MS, id_prefix, idempotency_keys, timestamp_ms
 from tasks_app.ids import is_id

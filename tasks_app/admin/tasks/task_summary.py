@@ -7,7 +7,7 @@ from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin.columns import shortened
+from tasks_app.admin.display.columns import shortened
 from tasks_app.admin.task_actions.available import is_dead_letter
 from tasks_app.domain.tasks.ordering.sequences import is_behind
 from tasks_app.models import Task

@@ -9,7 +9,7 @@ from django.db.models import QuerySet
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from tasks_app.admin.labels import state_label
+from tasks_app.admin.display.labels import state_label
 from tasks_app.admin.tasks.reasons import suspended_ids, waiting_for
 from tasks_app.admin.tasks.run_times import run_time_text
 from tasks_app.admin.tasks.task_children import Children, child_caption

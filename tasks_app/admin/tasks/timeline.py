@@ -11,8 +11,8 @@ from django.core.paginator import Paginator
 from django.db.models import Count, Exists, Max, Q
 from django.utils.translation import gettext as _
 
-from tasks_app.admin.columns import exact_time, shortened
-from tasks_app.admin.json_viewer import Excerpt, excerpt
+from tasks_app.admin.display.columns import exact_time, shortened
+from tasks_app.admin.display.json_viewer import Excerpt, excerpt
 from tasks_app.admin.tasks.reasons import suspended_ids
 from tasks_app.admin.tasks.task_children import Children, child_caption, children_address
 from tasks_app.admin.tasks.task_summary import (

@@ -12,14 +12,14 @@ from django.utils.functional import Promise
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin.actions import operator_of_request
+from tasks_app.admin.access.tenant_scope import namespace_ids
 from tasks_app.admin.base import Route
-from tasks_app.admin.columns import relative_time
-from tasks_app.admin.filters import NameFilter, sessions_named
-from tasks_app.admin.paging import scan_of
+from tasks_app.admin.display.columns import relative_time
+from tasks_app.admin.forms.actions import operator_of_request
+from tasks_app.admin.lists.filters import NameFilter, sessions_named
+from tasks_app.admin.lists.paging import scan_of
 from tasks_app.admin.task_actions.resolve_selection import ResolveSelectionPage
 from tasks_app.admin.tasks.task_filters import HandlerFilter
-from tasks_app.admin.tenant_scope import namespace_ids
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.tasks.ordering.late_attempts import reporting_workers

@@ -6,10 +6,11 @@ from django.contrib import admin
 from django.db.models import QuerySet
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin import columns, fields
-from tasks_app.admin.actions import ActionForm, AdminActions, FormData, Outcome
 from tasks_app.admin.creation import CreateForm, CreatingAdmin
 from tasks_app.admin.dashboard import getting_started
+from tasks_app.admin.display import columns
+from tasks_app.admin.forms import fields
+from tasks_app.admin.forms.actions import ActionForm, AdminActions, FormData, Outcome
 from tasks_app.admin.tenants import limit_forms, queues
 from tasks_app.admin.tenants.backlog import FairnessPage
 from tasks_app.admin.tenants.limit_forms import LimitsForm, limits_of, usage_text

@@ -6,11 +6,11 @@ from django.conf import settings
 from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext_lazy as _
 
+from tasks_app.admin.access.tenant_scope import application_ids
 from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.dashboard.charts import NO_VALUE, short_duration, wait_text
 from tasks_app.admin.dashboard.index import tile_result
 from tasks_app.admin.dashboard.space import covers_every_tenant
-from tasks_app.admin.tenant_scope import application_ids
 from tasks_app.domain.reports import attention, fairness
 from tasks_app.domain.upkeep import checks, retention
 from tasks_app.observability import telemetry

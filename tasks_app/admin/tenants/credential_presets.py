@@ -6,8 +6,8 @@ from typing import Final
 
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin import fields
-from tasks_app.admin.actions import StrOrPromise
+from tasks_app.admin.forms import fields
+from tasks_app.admin.forms.actions import StrOrPromise
 from tasks_app.domain.tenants import project_credentials
 from tasks_app.states import Action
 

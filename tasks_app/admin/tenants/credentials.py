@@ -10,11 +10,12 @@ from django.utils.html import format_html
 from django.utils.translation import gettext_lazy as _
 from unfold import widgets
 
-from tasks_app.admin import columns, fields
-from tasks_app.admin.actions import ActionForm, AdminActions, FormData, Outcome, ReasonForm, StrOrPromise
 from tasks_app.admin.creation import CreateForm, CreatingAdmin
 from tasks_app.admin.dashboard import getting_started
-from tasks_app.admin.durations import Seconds
+from tasks_app.admin.display import columns
+from tasks_app.admin.forms import fields
+from tasks_app.admin.forms.actions import ActionForm, AdminActions, FormData, Outcome, ReasonForm, StrOrPromise
+from tasks_app.admin.forms.durations import Seconds
 from tasks_app.admin.pages import NAMESPACE_ACTIONS
 from tasks_app.admin.tenants import credential_presets as presets
 from tasks_app.databases.transactions import database_now_us

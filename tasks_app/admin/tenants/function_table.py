@@ -10,11 +10,11 @@ from django.urls import reverse
 from django.utils import timezone
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin.actions import StrOrPromise
+from tasks_app.admin.access.tenant_scope import application_ids
 from tasks_app.admin.dashboard.charts import NO_VALUE, short_duration
 from tasks_app.admin.dashboard.overview import PERIODS
-from tasks_app.admin.filters import CREATED_WITHIN_SECONDS
-from tasks_app.admin.tenant_scope import application_ids
+from tasks_app.admin.forms.actions import StrOrPromise
+from tasks_app.admin.lists.filters import CREATED_WITHIN_SECONDS
 from tasks_app.domain.reports import functions, throughput
 from tasks_app.domain.reports.functions import Function
 from tasks_app.instants import to_datetime

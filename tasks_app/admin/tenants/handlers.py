@@ -7,9 +7,9 @@ from django.http import HttpRequest, HttpResponse
 from django.urls import reverse
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin import columns
-from tasks_app.admin.actions import ActionForm, AdminActions, FormData, Outcome
 from tasks_app.admin.base import OrbitModelAdmin, Route
+from tasks_app.admin.display import columns
+from tasks_app.admin.forms.actions import ActionForm, AdminActions, FormData, Outcome
 from tasks_app.admin.tenants import function_table
 from tasks_app.domain.operators.rights import Operator, Right, allowed
 from tasks_app.domain.tenants import handlers

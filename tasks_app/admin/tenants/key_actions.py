@@ -5,8 +5,8 @@ from typing import Any
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app import limits
-from tasks_app.admin import fields
-from tasks_app.admin.actions import ActionForm, AdminActions, FormData, Outcome
+from tasks_app.admin.forms import fields
+from tasks_app.admin.forms.actions import ActionForm, AdminActions, FormData, Outcome
 from tasks_app.admin.tenants import limit_forms
 from tasks_app.domain.operators.rights import Operator, Right, allowed
 from tasks_app.domain.tenants import queue_holds, queue_keys

@@ -10,12 +10,13 @@ from django.shortcuts import redirect
 from django.urls import reverse
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin import columns, filters, key_links
-from tasks_app.admin.actions import StrOrPromise
+from tasks_app.admin.access.tenant_scope import filter_by_tenant
 from tasks_app.admin.base import OrbitModelAdmin, Route
-from tasks_app.admin.paging import mark_indexed
+from tasks_app.admin.display import columns, key_links
+from tasks_app.admin.forms.actions import StrOrPromise
+from tasks_app.admin.lists import filters
+from tasks_app.admin.lists.paging import mark_indexed
 from tasks_app.admin.tasks.task_filters import OwnerFilter
-from tasks_app.admin.tenant_scope import filter_by_tenant
 from tasks_app.admin.tenants import key_actions, key_summary
 from tasks_app.admin.tenants.limit_forms import limit_text, start_rate_text
 from tasks_app.domain.operators.rights import Operator, Right

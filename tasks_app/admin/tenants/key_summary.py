@@ -7,7 +7,7 @@ from typing import Final
 from django.db.models import Count, Q
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin import columns, key_links
+from tasks_app.admin.display import columns, key_links
 from tasks_app.admin.tenants.limit_forms import usage_text
 from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import reading

@@ -5,8 +5,8 @@ from typing import Any, ClassVar, Final
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app import limits
-from tasks_app.admin import fields
-from tasks_app.admin.actions import ActionForm, FormData, StrOrPromise
+from tasks_app.admin.forms import fields
+from tasks_app.admin.forms.actions import ActionForm, FormData, StrOrPromise
 from tasks_app.models import Application, Queue
 
 StartRate = tuple[int, int]  # starts, per_ms

@@ -6,10 +6,11 @@ from django.contrib import admin
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app import limits
-from tasks_app.admin import columns, fields
-from tasks_app.admin.actions import ActionForm, AdminActions, FormData, Outcome
 from tasks_app.admin.creation import CreateForm, CreatingAdmin
 from tasks_app.admin.dashboard import getting_started
+from tasks_app.admin.display import columns
+from tasks_app.admin.forms import fields
+from tasks_app.admin.forms.actions import ActionForm, AdminActions, FormData, Outcome
 from tasks_app.admin.pages import NAMESPACE_ACTIONS
 from tasks_app.admin.tenants.limit_forms import limit_text, optional_limit, usage_text
 from tasks_app.domain.operators import tenants

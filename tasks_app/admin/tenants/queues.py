@@ -11,13 +11,15 @@ from django.utils.html import format_html
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app import limits
-from tasks_app.admin import columns, fields, filters
-from tasks_app.admin.actions import ActionForm, AdminActions, FormData, Outcome, StrOrPromise, operator_of_request
+from tasks_app.admin.access.tenant_scope import filter_by_tenant
 from tasks_app.admin.creation import CreateForm, CreatingAdmin
 from tasks_app.admin.dashboard import getting_started
 from tasks_app.admin.dashboard.charts import charts, short_duration
+from tasks_app.admin.display import columns
+from tasks_app.admin.forms import fields
+from tasks_app.admin.forms.actions import ActionForm, AdminActions, FormData, Outcome, StrOrPromise, operator_of_request
+from tasks_app.admin.lists import filters
 from tasks_app.admin.tasks import reasons
-from tasks_app.admin.tenant_scope import filter_by_tenant
 from tasks_app.admin.tenants import key_summary, limit_forms
 from tasks_app.admin.tenants.backlog import BacklogPage
 from tasks_app.admin.tenants.limit_forms import LimitsForm, limits_of, usage_text

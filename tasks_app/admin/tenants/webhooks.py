@@ -11,10 +11,10 @@ from django.utils.html import format_html
 from django.utils.translation import gettext_lazy as _
 from unfold.widgets import UnfoldAdminRadioSelectWidget, UnfoldAdminTextInputWidget
 
-from tasks_app.admin import fields
-from tasks_app.admin.actions import ActionForm, AdminActions, FormData, Outcome
 from tasks_app.admin.base import OrbitModelAdmin
-from tasks_app.admin.filters import OnlyFilter
+from tasks_app.admin.forms import fields
+from tasks_app.admin.forms.actions import ActionForm, AdminActions, FormData, Outcome
+from tasks_app.admin.lists.filters import OnlyFilter
 from tasks_app.admin.pages import NAMESPACE_ACTIONS
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators.rights import Operator, Right

@@ -20,9 +20,9 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 from unfold.contrib.filters.admin import DropdownFilter, TextFilter
 
-from tasks_app.admin.columns import relative_text
-from tasks_app.admin.paging import scan_of
-from tasks_app.admin.tenant_scope import namespace_ids
+from tasks_app.admin.access.tenant_scope import namespace_ids
+from tasks_app.admin.display.columns import relative_text
+from tasks_app.admin.lists.paging import scan_of
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.reports.attention import SILENT_NODE_SECONDS, seconds_ago
 from tasks_app.ids import id_floor

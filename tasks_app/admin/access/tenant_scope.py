@@ -7,7 +7,7 @@ from django.db.models import QuerySet
 from django.http import HttpRequest
 from unfold.contrib.filters.admin import RelatedDropdownFilter
 
-from tasks_app.admin.project_user import ProjectUser
+from tasks_app.admin.access.project_user import ProjectUser
 from tasks_app.domain.operators import rights
 from tasks_app.domain.reports.attention import filter_by_tenants
 from tasks_app.models import Namespace

@@ -14,9 +14,9 @@ from django.db.models.functions import Substr
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 
-from tasks_app.admin.columns import shortened
-from tasks_app.admin.json_viewer import TOKEN
-from tasks_app.admin.typed_values import unmarked
+from tasks_app.admin.display.columns import shortened
+from tasks_app.admin.display.json_viewer import TOKEN
+from tasks_app.admin.display.typed_values import unmarked
 from tasks_app.models import Handler, Task
 from tasks_app.shared.celery_calls import SHOWN_MARK, VERSION, celery_call
 from tasks_app.shared.generated_keys import is_direct_key, is_outbox_key, label_of

@@ -12,8 +12,8 @@ from django.utils.html import format_html
 from django.utils.translation import gettext_lazy as _
 from unfold import widgets
 
-from tasks_app.admin import error_messages
-from tasks_app.admin.tenant_scope import filter_by_tenant
+from tasks_app.admin.access.tenant_scope import filter_by_tenant
+from tasks_app.admin.display import error_messages
 from tasks_app.errors import OrbitError
 from tasks_app.ids import is_id
 from tasks_app.limits import NAME_LENGTH_MAX, REASON_LENGTH_MAX

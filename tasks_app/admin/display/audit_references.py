@@ -12,7 +12,7 @@ from django.utils.html import format_html
 from django.utils.text import capfirst
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin.columns import clipped
+from tasks_app.admin.display.columns import clipped
 
 # For each object type that has a page: its model, and the lookup that gives an object's name.
 _TYPES: Final[dict[str, tuple[str, str | Coalesce]]] = {

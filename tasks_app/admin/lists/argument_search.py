@@ -11,7 +11,7 @@ from django.db.models import Q
 from django.db.models.functions import Substr
 from django.db.models.lookups import Regex
 
-from tasks_app.admin.json_search import HAS_SHOWN_PAYLOAD, spellings_of
+from tasks_app.admin.lists.json_search import HAS_SHOWN_PAYLOAD, spellings_of
 from tasks_app.fields import LongTextField
 
 # The engines limit the size of a pattern, and MySQL the work of one match.

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from django.http import StreamingHttpResponse
 
-from tasks_app.admin.control_characters import escape_controls
+from tasks_app.admin.display.control_characters import escape_controls
 
 CONTENT_TYPES: Final = {"csv": "text/csv; charset=utf-8", "jsonl": "application/x-ndjson"}
 # Spreadsheets in East Asian locales also accept the full-width signs.

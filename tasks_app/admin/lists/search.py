@@ -14,7 +14,7 @@ from django.db.models import Count, Max, Min, Q, QuerySet
 from django.http import HttpRequest
 from django.utils.text import capfirst
 
-from tasks_app.admin.paging import SEARCH_MODE, Candidates, RangeCondition, scan_of
+from tasks_app.admin.lists.paging import SEARCH_MODE, Candidates, RangeCondition, scan_of
 from tasks_app.fields import AsciiField, as_ascii
 
 INLINE_MAX: Final = 5_000

@@ -11,8 +11,8 @@ from django import forms
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
 
-from tasks_app.admin.actions import ActionForm, FormData
-from tasks_app.admin.columns import clipped
+from tasks_app.admin.display.columns import clipped
+from tasks_app.admin.forms.actions import ActionForm, FormData
 
 
 def shown_values(form: ActionForm) -> str:

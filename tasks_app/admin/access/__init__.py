@@ -1,0 +1,1 @@
+"""Identifies the operator, and restricts pages to the tenants that they may see."""

@@ -1,0 +1,1 @@
+"""Turns values into the text, links and markup that admin pages show."""

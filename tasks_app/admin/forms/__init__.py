@@ -1,0 +1,1 @@
+"""Actions, and the form fields that they use."""

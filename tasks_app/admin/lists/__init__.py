@@ -1,0 +1,1 @@
+"""Pages, filters, searches and exports lists that may be too long to count."""

@@ -61,7 +61,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "what has ended can be canceled",
                 "a cancellation was answered with 500",
-                f"{TASKS}/cancellation.py",
+                f"{TASKS}/cancels/cancellation.py",
                 "UNFINISHED - {TaskState.UNKNOWN}",
                 "frozenset(TaskState) - {TaskState.UNKNOWN}",
             ),
@@ -82,21 +82,21 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "a task is shown to every tenant",
                 "another tenant's look",
-                f"{TASKS}/reads.py",
+                f"{TASKS}/queries/reads.py",
                 '"SELECT {_ALL_COLUMNS} FROM orbit_task t{_JOINS} WHERE t.task_id = %s AND t.namespace_id = %s"',
                 '"SELECT {_ALL_COLUMNS} FROM orbit_task t{_JOINS} WHERE t.task_id = %s AND %s IS NOT NULL"',
             ),
             Bug(
                 "the feed shows the newest event first",
                 "too late",
-                f"{TASKS}/event_feed.py",
+                f"{TASKS}/queries/event_feed.py",
                 "    placed = in_order(_unsequenced(tx, namespace_id, SEQUENCE_BATCH, since))\n",
                 "    placed = in_order(_unsequenced(tx, namespace_id, SEQUENCE_BATCH, since))[::-1]\n",
             ),
             Bug(
                 "a reservation that comes back keeps its permit",
                 "counters",
-                f"{TASKS}/transitions.py",
+                f"{TASKS}/ledger/transitions.py",
                 "running = (to in LEASED) - (before in LEASED)\n        if unfinished",
                 "running = (to in LEASED) - (before in LEASED and to is not TaskState.READY)\n        if unfinished",
             ),
@@ -108,7 +108,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "anybody's report ends the running attempt",
                 "running attempts",
-                f"{TASKS}/rows.py",
+                f"{TASKS}/records/rows.py",
                 "return self.attempt_id == held.attempt_id and self.fencing_token == held.fencing_token",
                 "return True",
             ),
@@ -129,14 +129,14 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "an expired task stays in the count",
                 "counters",
-                f"{TASKS}/transitions.py",
+                f"{TASKS}/ledger/transitions.py",
                 "-1 if to in FINAL_STATES else 0",
                 "-1 if to in FINAL_STATES and to != 'EXPIRED' else 0",
             ),
             Bug(
                 "the feed is not asked whose events they are",
                 "showed [1-9]",
-                f"{TASKS}/event_feed.py",
+                f"{TASKS}/queries/event_feed.py",
                 "filter(namespace_id=principal.namespace_id, position__gt=place.position)",
                 "filter(position__gt=place.position)",
             ),
@@ -181,14 +181,14 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "a retry leaves no event",
                 "has events of revisions",
-                f"{TASKS}/transitions.py",
+                f"{TASKS}/ledger/transitions.py",
                 "            self._events.append(",
                 "            (self._events if event is not EventType.RETRY_SCHEDULED else []).append(",
             ),
             Bug(
                 "the feed keeps the newest event back",
                 "kept back [1-9]",
-                f"{TASKS}/event_feed.py",
+                f"{TASKS}/queries/event_feed.py",
                 "    placed = in_order(_unsequenced(tx, namespace_id, SEQUENCE_BATCH, since))\n",
                 "    placed = in_order(_unsequenced(tx, namespace_id, SEQUENCE_BATCH, since))[:-1]\n",
             ),
@@ -231,7 +231,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
                 "for line, count in wanted]\n"
                 '    locks = [(sql.replace(" FOR UPDATE SKIP LOCKED", ""), params) for sql, params in locks]\n',
                 (
-                    f"{TASKS}/transitions.py",
+                    f"{TASKS}/ledger/transitions.py",
                     " AND state = {state} AND fencing_token = {token}",
                     " AND {state} IS NOT NULL AND {token} IS NOT NULL",
                 ),
@@ -438,7 +438,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "NotDone counts without the waiting time",
                 r"charge\S+ happened [2-9] times",
-                f"{TASKS}/inquiries/answering.py",
+                f"{TASKS}/unknown/inquiries/answering.py",
                 "if began_at < inquiry.conclusive_at:",
                 "if False:",
             ),
@@ -476,7 +476,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "a failure does not halt its sequence",
                 r"scan \S+ overlapped",
-                f"{TASKS}/transitions.py",
+                f"{TASKS}/ledger/transitions.py",
                 "leaves=to is not TaskState.FAILED or",
                 "leaves=True or",
             ),

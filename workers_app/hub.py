@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from django.conf import settings
 
 from tasks_app import ids
-from tasks_app.domain.tasks.claims import fronts
+from tasks_app.domain.tasks.claims import index_bookmarks
 from tasks_app.domain.tasks.submission import immediate_claim
 from tasks_app.domain.tasks.unknown.inquiries import undeclared
 from tasks_app.domain.tenants.credentials import Principal
@@ -307,7 +307,7 @@ class WorkersHub:
 
     def _queues_to_skip(self) -> set[str]:
         """The queues for which this node needs no events about new tasks."""
-        if fronts.current() is not None:
+        if index_bookmarks.current() is not None:
             return set()  # Any new task may lie before its bookmark.
         yielding = (one.offers.claimant for one in self._sessions() if one.offers.reservations_that_could_yield())
         return self.dispatcher.backlogged_queues().difference(*(claimant.queue_ids for claimant in yielding))

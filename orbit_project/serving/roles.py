@@ -36,7 +36,7 @@ from orbit_project.serving.subscriptions.subscribers import Subscribers
 from tasks_app import limits
 from tasks_app.databases.backend import backend_of
 from tasks_app.databases.transactions import DATABASE
-from tasks_app.domain.tasks.claims import fronts
+from tasks_app.domain.tasks.claims import index_bookmarks
 from tasks_app.domain.tenants.credentials import application_of
 from tasks_app.runtime.overload import Load
 from tasks_app.runtime.periodic import Loop, stop_all
@@ -128,7 +128,7 @@ def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
         consumers[NODES_PATH] = storage_node_socket
     if hub is not None:
         consumers[WORKERS_PATH] = WorkerConsumer.as_asgi(hub=hub)
-        relay.subscribe(fronts.note_hint)
+        relay.subscribe(index_bookmarks.note_hint)
         parts.append(hub)
     if "maintenance" in roles:
         parts.append(LoopsPart("maintenance", [*loops(load), *outbox_relay.loops(load)]))

@@ -102,17 +102,17 @@ class Starter:
 class Item:
     """One item of a worker's message. An item with a `fault` is answered INVALID and never reaches the domain."""
 
-    held: AttemptRef
+    ref: AttemptRef
     fault: OrbitError | None = field(default=None, kw_only=True)
 
     @property
     def attempt_id(self) -> str:
-        return self.held.attempt_id
+        return self.ref.attempt_id
 
     @property
     def attempts(self) -> tuple[AttemptRef, ...]:
         """The attempts that the item's transaction acts on."""
-        return (self.held,)
+        return (self.ref,)
 
 
 @dataclass(slots=True)
@@ -208,7 +208,7 @@ class FinishItem(Item):
 
     @property
     def attempts(self) -> tuple[AttemptRef, ...]:
-        return (self.held,) if self.next is None or self.starter is None else (self.held, self.next)
+        return (self.ref,) if self.next is None or self.starter is None else (self.ref, self.next)
 
     @property
     def next_start(self) -> StartItem | None:

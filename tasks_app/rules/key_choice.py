@@ -104,7 +104,7 @@ def take_turn(clock: int, turn: int, weight: int) -> tuple[int, int]:
     return clock, next_turn(clock, weight)
 
 
-class Turn(NamedTuple):
+class ServedKey(NamedTuple):
     """Records that a key was served."""
 
     key: Key
@@ -126,15 +126,15 @@ class RoundRobin:
     clock: int
     positions: dict[Key, Position]
 
-    def serve(self, key: Key) -> Turn:
+    def serve(self, key: Key) -> ServedKey:
         """Uses the key's turn."""
         if (position := self.positions.get(key)) is None:
-            return Turn(key, None)
+            return ServedKey(key, None)
         self.clock, turn = take_turn(self.clock, position.turn, position.weight)
         self.positions[key] = position._replace(turn=turn)
-        return Turn(key, self.clock)
+        return ServedKey(key, self.clock)
 
-    def replay(self, turns: Sequence[Turn], now_us: int) -> None:
+    def replay(self, turns: Sequence[ServedKey], now_us: int) -> None:
         """Adds the turns that claims took from an earlier copy.
 
         If two claims used the same turn, the key pays for both, but the clock moves once. Otherwise it would pass all

@@ -388,7 +388,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "a burst ends when its task is due",
                 "did not replace",
-                f"{TASKS}/submission/bursts.py",
+                f"{TASKS}/submission/debounce_groups.py",
                 "task.state in NOT_STARTED and",
                 "task.state is TaskState.SCHEDULED and",
             ),

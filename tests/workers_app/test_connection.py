@@ -67,9 +67,9 @@ class Queues:
         if self.fails_with is not None:
             raise self.fails_with
         commits = asyncio.Event()
-        self.releases.append(([item.held.attempt_id for item in items], commits))
+        self.releases.append(([item.ref.attempt_id for item in items], commits))
         await commits.wait()
-        return [Result(item.held.attempt_id, Answer.RELEASED) for item in items]
+        return [Result(item.ref.attempt_id, Answer.RELEASED) for item in items]
 
 
 @pytest.fixture

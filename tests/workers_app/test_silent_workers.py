@@ -6,8 +6,8 @@ from tasks_app.domain.tasks.claims.values import Candidate, in_order
 from tests.support.deadlines import age_leases
 from tests.workers_app.nodes import WITHOUT_MAINTENANCE, Node, serving, task_id
 from tests.workers_app.scheduling import claimant
-from workers_app.claiming.leftovers import Leftovers
 from workers_app.claiming.scheduler import ClaimScheduler
+from workers_app.claiming.silent_workers import SilentWorkerFilter
 
 SLOW = {"ORBIT_SCAN_CYCLE_MS": "60000", "ORBIT_RESERVATION_MS": "120000", "ORBIT_LEASE_MS": "180000"}
 
@@ -45,7 +45,7 @@ def chosen(leftovers, now, task_ids, queue_id="q"):
 
 @pytest.mark.smoke
 def test_a_claim_takes_tasks_in_the_usual_order_once_one_has_waited_for_a_cycle():
-    leftovers = Leftovers(cycle_seconds=1)
+    leftovers = SilentWorkerFilter(cycle_seconds=1)
     assert chosen(leftovers, 0, "a") == ""
     assert chosen(leftovers, 1, "b") == ""
     assert chosen(leftovers, 1.5, "b") == ""

@@ -33,10 +33,10 @@ from tasks_app.runtime.threads import BoundedPool
 from tasks_app.states import Policy
 from workers_app import telemetry
 from workers_app.background import Background
-from workers_app.claiming.leftovers import Leftovers
 from workers_app.claiming.peers import Peers, Slots
 from workers_app.claiming.races import Races
 from workers_app.claiming.scheduler import ClaimScheduler, ClaimTurn
+from workers_app.claiming.silent_workers import SilentWorkerFilter
 from workers_app.claiming.spreading import PATIENCE_SECONDS_MAX, Spreading
 from workers_app.claiming.tier_shares import Allocation, Credits
 from workers_app.event_queries import Interest
@@ -100,7 +100,7 @@ class Dispatcher:
         self._claim = claim
         self._with_work = with_work
         self._connections: dict[str, tuple[Claiming, Claimant]] = {}
-        self._silent: dict[str, Leftovers] = {}  # by connection
+        self._silent: dict[str, SilentWorkerFilter] = {}  # by connection
         self._spreading: dict[str, Spreading] = {}  # by connection
         self._peers = Peers()
         self.races = Races()
@@ -151,12 +151,12 @@ class Dispatcher:
             self._dispatch_soon()
 
     def set_silent(self, connection_id: str, *, is_silent: bool) -> None:
-        """Limits the connection to the tasks that others leave waiting (`leftovers.py`), or lifts that limit."""
+        """Limits the connection to the tasks that others leave waiting (`silent_workers.py`), or lifts that limit."""
         if connection_id not in self._connections or is_silent == (connection_id in self._silent):
             return
         self._scheduler.set_silent(connection_id, is_silent=is_silent)
         if is_silent:
-            self._silent[connection_id] = Leftovers(self._scheduler.limits.cycle_seconds)
+            self._silent[connection_id] = SilentWorkerFilter(self._scheduler.limits.cycle_seconds)
             self._dispatch_soon()
         else:
             del self._silent[connection_id]

@@ -3,7 +3,7 @@
 import asyncio
 from concurrent.futures import Future, wait
 
-from tasks_app.domain.tasks.submission.immediate_claim import Turn
+from tasks_app.domain.tasks.submission.immediate_claim import GrantedClaim
 from workers_app.claiming.dispatcher import Dispatcher
 
 ANSWER_SECONDS_MAX = 0.02  # A busy event loop must not keep a submit's transaction open.
@@ -16,21 +16,23 @@ class TurnsForNewWork:
         self._dispatcher = dispatcher
         self._loop = asyncio.get_running_loop()
 
-    def __call__(self, queue_id: str, handler_ref: int) -> Turn | None:
+    def __call__(self, queue_id: str, handler_ref: int) -> GrantedClaim | None:
         if not self._dispatcher.has_run_out(queue_id):
             return None
-        answer: Future[Turn | None] = Future()
+        answer: Future[GrantedClaim | None] = Future()
         self._loop.call_soon_threadsafe(self._answer, answer, queue_id, handler_ref)
         wait([answer], ANSWER_SECONDS_MAX)
         return None if answer.cancel() else answer.result()
 
-    def _answer(self, answer: Future[Turn | None], queue_id: str, handler_ref: int) -> None:
+    def _answer(self, answer: Future[GrantedClaim | None], queue_id: str, handler_ref: int) -> None:
         if not answer.set_running_or_notify_cancel():
             return
         turn = None
         try:
             if claim := self._dispatcher.claim_for_new_work(queue_id, handler_ref):
                 request, outcome = claim
-                turn = Turn(request, lambda claimed: self._loop.call_soon_threadsafe(outcome.set_result, claimed))
+                turn = GrantedClaim(
+                    request, lambda claimed: self._loop.call_soon_threadsafe(outcome.set_result, claimed)
+                )
         finally:
             answer.set_result(turn)

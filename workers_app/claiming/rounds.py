@@ -34,7 +34,7 @@ class WaitlistKey(NamedTuple):
     """Identifies the connections for which a claim would return the same tasks, so that they share an empty result.
 
     Connections with no free slot for an urgent task have a separate waitlist, because their empty result says nothing
-    about urgent tasks. So do silent workers (see `leftovers.py`).
+    about urgent tasks. So do silent workers (see `silent_workers.py`).
     """
 
     namespace_id: str

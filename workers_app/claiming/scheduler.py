@@ -130,7 +130,7 @@ class ClaimScheduler:
         self._queue_unqueued()
 
     def set_silent(self, connection_id: Hashable, *, is_silent: bool) -> None:
-        """Moves the connection to the waitlists of silent workers (see `leftovers.py`), or back."""
+        """Moves the connection to the waitlists of silent workers (see `silent_workers.py`), or back."""
         connection = self._connections[connection_id]
         before = connection.waitlist_sets
         connection.waitlist_sets = self._waitlist_sets(connection.application, connection.claimant, is_silent=is_silent)

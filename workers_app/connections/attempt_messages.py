@@ -62,10 +62,10 @@ class AttemptMessages:
     _progress_writes: dict[str, asyncio.Event] = field(default_factory=dict)  # by attempt id
 
     async def start(self, items: Sequence[Item]) -> list[Result]:
-        starts = [StartItem(item.held, self.starter) for item in items]
+        starts = [StartItem(item.ref, self.starter) for item in items]
         results = await self._commit(self.queues.dispatch, starts, malformed=Answer.LEASE_LOST)
         for item, result in zip(items, results, strict=True):
-            self._note_start(item.held, result)
+            self._note_start(item.ref, result)
         return results
 
     def _note_start(self, held: AttemptRef, result: Result) -> None:
@@ -92,7 +92,7 @@ class AttemptMessages:
         is_flood = False
         for index, (item, result) in enumerate(zip(items, results, strict=True)):
             if result.lease_until is None:
-                self._forget(item.held, running=True)
+                self._forget(item.ref, running=True)
                 continue
             if item.progress_fault is not None:
                 results[index] = replace(result, message=item.progress_fault)
@@ -144,7 +144,7 @@ class AttemptMessages:
         results = await self._commit(self.queues.step, items)
         for item, result in zip(items, results, strict=True):
             if result.answer is Answer.LOST:
-                self._forget(item.held, running=True)
+                self._forget(item.ref, running=True)
             if self._is_late(item, result) and item.event is attempt_items.StepEvent.DONE:
                 accept = partial(late_results.accept_step, item, self.starter)
                 await self.queues.pool.run(accept, key=self.principal.application_id)
@@ -152,7 +152,7 @@ class AttemptMessages:
 
     def _is_late(self, item: Item, result: Result) -> bool:
         """Whether the item was refused, but may still resolve its task."""
-        is_known = item.held.task_id != attempt_items.UNKNOWN_TASK
+        is_known = item.ref.task_id != attempt_items.UNKNOWN_TASK
         return self.accepts_late_results and result.answer is Answer.LOST and is_known
 
     async def finish(self, items: Sequence[FinishItem]) -> list[Result]:
@@ -178,7 +178,7 @@ class AttemptMessages:
         results = await self._commit(self.queues.dispatch, items)
         for item, result in zip(items, results, strict=True):
             if result.answer is Answer.LOST:
-                self._forget(item.held, running=True)
+                self._forget(item.ref, running=True)
             elif result.state is not None:
                 attempt = self.held.drop(item.attempt_id)
                 task_id = attempt_items.UNKNOWN_TASK if attempt is None else attempt.task_id
@@ -195,10 +195,10 @@ class AttemptMessages:
         }
         if not late:
             return results
-        expire = partial(late_results.expire_leases, [item.held for item in late.values()])
+        expire = partial(late_results.expire_leases, [item.ref for item in late.values()])
         decidable = await self.queues.pool.run(expire, key=self.principal.application_id)
         for number, item in late.items():
-            if item.held.task_id in decidable:
+            if item.ref.task_id in decidable:
                 accept = partial(late_results.accept_success, item, self.starter)
                 accepted = await self.queues.pool.run(accept, key=self.principal.application_id)
                 results[number] = replace(accepted, next=results[number].next)
@@ -217,12 +217,12 @@ class AttemptMessages:
         return results
 
     async def release(self, items: Sequence[Item]) -> list[Result]:
-        results = await self._commit(self.queues.dispatch, [ReleaseItem(item.held) for item in items])
+        results = await self._commit(self.queues.dispatch, [ReleaseItem(item.ref) for item in items])
         for item, result in zip(items, results, strict=True):
             if result.answer is Answer.RELEASED:
                 self.held.drop(item.attempt_id)
             else:
-                self._forget(item.held, running=item.held.unsent)
+                self._forget(item.ref, running=item.ref.unsent)
         return results
 
     async def release_unstarted(self, attempts: Sequence[HeldAttempt]) -> list[str]:
@@ -257,7 +257,7 @@ class AttemptMessages:
 
 
 def _refusal(item: Item, malformed: Answer) -> Result | None:
-    if item.held.fencing_token == attempt_items.NO_TOKEN:
+    if item.ref.fencing_token == attempt_items.NO_TOKEN:
         return Result(item.attempt_id, malformed)
     if item.fault is not None:
         return Result(item.attempt_id, Answer.INVALID, code=item.fault.code, message=item.fault.message)

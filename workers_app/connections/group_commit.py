@@ -6,7 +6,7 @@ concurrently. A failed batch is split and retried, so that one bad request canno
 
 Only requests with the same key (their application) share a transaction, so one application's lock waits do not delay
 another. The state belongs to one event loop; the transactions run in thread pools. HTTP submits arrive in threads, and
-`tasks_app/domain/tasks/submission/gathered_submits.py` batches those.
+`tasks_app/domain/tasks/submission/group_commit.py` batches those.
 """
 
 import asyncio

@@ -160,7 +160,7 @@ class Session:
 
     async def _append_logs(self, message: client_messages.Log) -> None:
         # A worker may only write to the logs of attempts that this connection holds.
-        own = [item for item in message.items if self.held.find(item.held)]
+        own = [item for item in message.items if self.held.find(item.ref)]
         if own and settings.ORBIT.retain_task_logs_days:
             lines = [logs.Lines(item.attempt_id, item.text, item.dropped) for item in own]
             await self._in_db_thread(lambda: logs.append(lines))

@@ -50,7 +50,7 @@ from tasks_app.domain.tasks.attempts import history
 from tasks_app.domain.tasks.queries import reads, wait_reasons
 from tasks_app.domain.tasks.queries.reads import TaskFilter, TaskView
 from tasks_app.domain.tasks.submission import batches
-from tasks_app.domain.tasks.submission.gathered_submits import accept_batched
+from tasks_app.domain.tasks.submission.group_commit import accept_batched
 from tasks_app.domain.tasks.submission.submission import Receipt, Submission
 from tasks_app.domain.tasks.unknown import reconciliation
 from tasks_app.domain.tasks.unknown.reconciliation import Decision

@@ -66,7 +66,7 @@ class _Snapshot(NamedTuple):
     rows: dict[str, list[_Row]]
 
 
-def settle(
+def recompute(
     tx: Tx, changes: KeyChanges, *, task_writes: Sequence[Query] = (), also_lock: Collection[str] = ()
 ) -> tuple[list[int], list[Query]]:
     """Runs `task_writes` and locks the queues, in one round trip. Raises KeyLimit.
@@ -83,7 +83,7 @@ def settle(
 
 def apply(tx: Tx, changes: KeyChanges) -> None:
     """Like `settle`, and runs the statements."""
-    _, statements = settle(tx, changes)
+    _, statements = recompute(tx, changes)
     tx.script(statements)
 
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from tasks_app.domain.limits.resource_keys import Opened
-from tasks_app.rules.key_choice import Key, RoundRobin, Turn
+from tasks_app.rules.key_choice import Key, RoundRobin, ServedKey
 from tasks_app.states import Lane
 
 
@@ -40,7 +40,7 @@ class QueueChanges:
     """One transaction's changes to the keys of one queue."""
 
     keys: defaultdict[str, KeyChange] = field(default_factory=lambda: defaultdict(KeyChange))
-    turns: list[Turn] = field(default_factory=list)  # one for each claimed task, in order
+    turns: list[ServedKey] = field(default_factory=list)  # one for each claimed task, in order
     has_new_tasks: bool = False
 
 
@@ -100,7 +100,7 @@ class KeyChanges:
     def note_claim(self, queue_id: str, key: Key, *, is_started: bool = False) -> None:
         """Records that a task was claimed, which uses its key's turn."""
         round_robin = self._round_robins.get(queue_id)
-        self.queues[queue_id].turns.append(Turn(key, None) if round_robin is None else round_robin.serve(key))
+        self.queues[queue_id].turns.append(ServedKey(key, None) if round_robin is None else round_robin.serve(key))
         if key is not None:
             change = self.of(queue_id, key)
             change.claimed += 1

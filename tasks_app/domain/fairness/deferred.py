@@ -17,7 +17,7 @@ from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Restart, Tx
 from tasks_app.domain.fairness.changes import KeyChanges
 from tasks_app.domain.limits import count_parts, key_gates
-from tasks_app.rules.key_choice import Turn
+from tasks_app.rules.key_choice import ServedKey
 
 CHANGES_MAX: Final = 500  # unwritten keys and turns of one queue; beyond this, transactions wait for its lock
 
@@ -26,7 +26,7 @@ class Batch(NamedTuple):
     """The committed changes to one queue's keys that its rows do not show yet."""
 
     keys: tuple[str, ...] = ()  # once for each transaction that has changed the key
-    turns: tuple[Turn, ...] = ()
+    turns: tuple[ServedKey, ...] = ()
 
 
 class Unwritten:

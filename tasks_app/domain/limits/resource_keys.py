@@ -61,7 +61,7 @@ class Changes:
             self.groups[resource_ref].add(group)
 
 
-def settle(tx: Tx, changes: Changes) -> list[Opened]:
+def update_permits(tx: Tx, changes: Changes) -> list[Opened]:
     """Applies the changes key by key, in the order of their ids. Raises NoPermit when one has too few permits left."""
     opened: list[Opened] = []
     for resource_ref, change in sorted(changes.held.items()):

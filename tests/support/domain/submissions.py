@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from tasks_app.domain.tasks.submission import gathered_submits, submission
-from tasks_app.domain.tasks.submission.gathered_submits import accept_batched
+from tasks_app.domain.tasks.submission import group_commit, submission
+from tasks_app.domain.tasks.submission.group_commit import accept_batched
 from tasks_app.domain.tasks.submission.submission import Accepted
 from tests.support.waiting import eventually
 from tests.tasks_app import factories as f
@@ -50,7 +50,7 @@ def while_one_is_under_way(tenant: Tenant, points: Points, others: list[Callable
     """Starts the others, in order, while a submit stands before its COMMIT; lets it go on when all of them wait."""
     f.submit(tenant)  # the handler's row exists
     first, resume = points.pause("accept.before_commit", lambda: accept(tenant, "first"))
-    actors, line = [first], gathered_submits._backlogs[tenant.credential_id]
+    actors, line = [first], group_commit._backlogs[tenant.credential_id]
     for count, other in enumerate(others, start=1):
         actors.append(beside(other))
         eventually(lambda count=count: len(line.waiting) == count)

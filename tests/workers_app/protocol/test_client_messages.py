@@ -286,12 +286,12 @@ def test_ids_and_tokens_that_orbit_never_issued_are_lost_and_spoil_no_other_item
     kind: str, change: dict[str, str]
 ) -> None:
     base = succeeded() if kind == "finish" else held()
-    assert [item.held.fencing_token for item in items(kind, base | change, base)] == [NO_TOKEN, 7]
+    assert [item.ref.fencing_token for item in items(kind, base | change, base)] == [NO_TOKEN, 7]
 
 
 @pytest.mark.parametrize("token", [1, 10**18 - 1, 10**18, 2**63 - 1])
 def test_tokens_reach_to_63_bits(token: int) -> None:
-    assert one("start", held(fencing_token=str(token))).held.fencing_token == token
+    assert one("start", held(fencing_token=str(token))).ref.fencing_token == token
 
 
 def test_an_unusual_item_changes_nothing_for_the_usual_ones_alongside_it() -> None:
@@ -461,7 +461,7 @@ def _is_clean(frame: Frame) -> bool:
     except ProtocolError:
         return False
     return not any(
-        item.held.fencing_token == NO_TOKEN or item.fault or getattr(item, "progress_fault", None)
+        item.ref.fencing_token == NO_TOKEN or item.fault or getattr(item, "progress_fault", None)
         for item in getattr(message, "items", ())
     )
 

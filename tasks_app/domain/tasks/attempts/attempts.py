@@ -58,7 +58,7 @@ def lock(tx: Tx, items: Sequence[Item], *, wait: bool, claim_queries: Sequence[Q
     """Locks the tasks of the items and of their successors with one statement."""
     starts = [item for item in items if isinstance(item, StartItem)]
     starts += filter(None, (item.next_start for item in items if isinstance(item, FinishItem)))
-    task_ids = {item.held.task_id for item in items}
+    task_ids = {item.ref.task_id for item in items}
     return starting.lock_and_authorize(tx, starts, wait=wait, also_lock=task_ids, claim_queries=claim_queries)
 
 
@@ -69,7 +69,7 @@ def move_in(ledger: Ledger, batch: StartBatch, items: Sequence[Item]) -> list[Re
     """
     finishes = [item for item in items if isinstance(item, FinishItem)]
     finished = finishing.finish_all(ledger, batch.tasks, finishes)
-    released = [releasing.release_one(ledger, batch.tasks, one.held) for one in items if isinstance(one, ReleaseItem)]
+    released = [releasing.release_one(ledger, batch.tasks, one.ref) for one in items if isinstance(one, ReleaseItem)]
     batch.free_finished_slots(ledger)
     finished = [_with_successor(ledger, batch, *pair) for pair in zip(finishes, finished, strict=True)]
     started = starting.start_all(ledger, batch, [item for item in items if isinstance(item, StartItem)])
@@ -93,7 +93,7 @@ def renew(items: Sequence[RenewItem], *, wait: bool = True) -> list[Result]:
         return []
 
     def run(tx: Tx) -> list[Result]:
-        tasks = LockedTasks(tx, {item.held.task_id for item in items}, wait=wait)
+        tasks = LockedTasks(tx, {item.ref.task_id for item in items}, wait=wait)
         ledger = Ledger(tx)
         results = renewing.renew_all(ledger, tasks, items)
         ledger.flush()

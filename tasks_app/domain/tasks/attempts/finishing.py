@@ -51,16 +51,16 @@ def finish_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[FinishItem]) 
     committed: dict[tuple[str, bytes], Result] = {}  # a report may be repeated within one message
     for item in items:
         digest = item.digest()
-        if item.held.task_id in tasks.busy:
-            result = tasks.refusal(item.held)
-        elif (first := committed.get((item.held.attempt_id, digest))) is not None:
+        if item.ref.task_id in tasks.busy:
+            result = tasks.refusal(item.ref)
+        elif (first := committed.get((item.ref.attempt_id, digest))) is not None:
             result = replace(first, answer=Answer.ALREADY)
-        elif (row := tasks.running(item.held)) is None:
-            result = _finish_late(ledger, item, digest, tasks.rows.get(item.held.task_id), stored())
+        elif (row := tasks.running(item.ref)) is None:
+            result = _finish_late(ledger, item, digest, tasks.rows.get(item.ref.task_id), stored())
         else:
             result = _finish_running(ledger, item, digest, row, declarations)
         if result.answer is Answer.COMMITTED:
-            committed[item.held.attempt_id, digest] = result
+            committed[item.ref.attempt_id, digest] = result
         results.append(result)
     return results
 
@@ -68,7 +68,7 @@ def finish_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[FinishItem]) 
 def _finish_running(
     ledger: Ledger, item: FinishItem, digest: bytes, row: TaskRow, declarations: Declarations
 ) -> Result:
-    tx, attempt_id = ledger.tx, item.held.attempt_id
+    tx, attempt_id = ledger.tx, item.ref.attempt_id
     ending = _decide_ending(
         tx,
         row,
@@ -130,7 +130,7 @@ def _stored_attempts(tx: Tx, items: Sequence[FinishItem]) -> _StoredAttempts:
     rows = tx.rows(
         f"SELECT attempt_id, task_id, fencing_token, report_digest FROM orbit_attempt{tx.dialect.force_primary_key()}"
         f" WHERE attempt_id IN ({dialect.placeholders(items)})",
-        [item.held.attempt_id for item in items],
+        [item.ref.attempt_id for item in items],
     )
     return {(attempt_id, task_id): (token, digest) for attempt_id, task_id, token, digest in rows}
 
@@ -139,7 +139,7 @@ def _finish_late(
     ledger: Ledger, item: FinishItem, digest: bytes, row: TaskRow | None, stored: _StoredAttempts
 ) -> Result:
     """Handles a report for an attempt that has already ended. The first late report is stored for operators."""
-    tx, held = ledger.tx, item.held
+    tx, held = ledger.tx, item.ref
     token, accepted = stored.get((held.attempt_id, held.task_id), (None, None))
     if row is None or row.namespace_id != held.namespace_id or token != held.fencing_token:
         return Result(held.attempt_id, Answer.LOST)

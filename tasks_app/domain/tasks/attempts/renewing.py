@@ -24,16 +24,16 @@ def renew_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[RenewItem]) ->
     tx = ledger.tx
     results: list[Result] = []
     renewed: set[str] = set()
-    reporting = {item.held.task_id for item in items if item.percent is not None and item.with_event}
+    reporting = {item.ref.task_id for item in items if item.percent is not None and item.with_event}
     may_emit_progress = _below_progress_limit(tx, tasks.rows, reporting & tasks.rows.keys())
-    refused = [item.held for item in items if _renewable(tx, tasks, item.held) is None]
+    refused = [item.ref for item in items if _renewable(tx, tasks, item.ref) is None]
     may_continue = late_attempts.note_renewals(tx, tasks.rows, refused)
     for item in items:
-        row, attempt_id = _renewable(tx, tasks, item.held), item.held.attempt_id
+        row, attempt_id = _renewable(tx, tasks, item.ref), item.ref.attempt_id
         if row is None:
-            _keep_running_in_sequence(ledger, tasks.rows.get(item.held.task_id), item.held)
-            inquiry_rows.restart_wait(tx, tasks.rows.get(item.held.task_id), item.held, is_running=True)
-            results.append(replace(tasks.refusal(item.held), may_continue=attempt_id in may_continue))
+            _keep_running_in_sequence(ledger, tasks.rows.get(item.ref.task_id), item.ref)
+            inquiry_rows.restart_wait(tx, tasks.rows.get(item.ref.task_id), item.ref, is_running=True)
+            results.append(replace(tasks.refusal(item.ref), may_continue=attempt_id in may_continue))
             continue
         lease_until = max(lease_end(row, tx.now_us), row.lease_until or 0)
         if attempt_id not in renewed:  # two connections may renew one attempt at the same moment

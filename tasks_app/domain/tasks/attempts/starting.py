@@ -100,7 +100,7 @@ def lock_and_authorize(
         limit_rows, *claim_rows = tasks.also_read
         limits = queue_limits.by_queue(tx, limit_rows) if claim_queries else {}
         return StartBatch(tasks, Grants(limits), claim_rows, queues={}, applications={}, keys={})
-    task_ids = sorted({item.held.task_id for item in items})
+    task_ids = sorted({item.ref.task_id for item in items})
     credential_ids = sorted({item.starter.credential_id for item in items})
     queries = [queue_limits.of_tasks_query(tx, task_ids), *(principal_query(tx, one) for one in credential_ids)]
     tasks = LockedTasks(tx, {*task_ids, *also_lock}, wait=wait, with_clock=[*queries, *claim_queries[1:]])
@@ -149,14 +149,14 @@ def start_all(ledger: Ledger, batch: StartBatch, items: Sequence[StartItem]) -> 
     tx = ledger.tx
     with_steps = _tasks_with_steps(batch.tasks, items)
     too_large = steps.exceeding_frame_limit(tx, with_steps) if with_steps else set()
-    results = [_start_one(ledger, batch, item, steps_fit=item.held.task_id not in too_large) for item in items]
+    results = [_start_one(ledger, batch, item, steps_fit=item.ref.task_id not in too_large) for item in items]
 
     fitting = with_steps.keys() - too_large
     if not fitting:
         return results
     recorded = steps.for_workers(tx, fitting)
     return [
-        replace(result, steps=recorded.get(item.held.task_id, ())) if result.answer is Answer.STARTED else result
+        replace(result, steps=recorded.get(item.ref.task_id, ())) if result.answer is Answer.STARTED else result
         for item, result in zip(items, results, strict=True)
     ]
 
@@ -173,9 +173,9 @@ def start_successor(ledger: Ledger, batch: StartBatch, item: StartItem) -> Resul
 
 
 def _needs_separate_start(batch: StartBatch, item: StartItem) -> bool:
-    row = batch.tasks.rows.get(item.held.task_id)
+    row = batch.tasks.rows.get(item.ref.task_id)
     if row is None:
-        return item.held.task_id in batch.tasks.busy
+        return item.ref.task_id in batch.tasks.busy
     return bool(row.steps) or any(limits.budget is not None for limits in batch.limits_of(row))
 
 
@@ -183,14 +183,14 @@ def _tasks_with_steps(tasks: LockedTasks, items: Sequence[StartItem]) -> dict[st
     """Maps each task that has recorded steps to the session that starts it, if that session supports steps."""
     sessions: dict[str, str] = {}
     for item in items:
-        row = tasks.rows.get(item.held.task_id)
+        row = tasks.rows.get(item.ref.task_id)
         if row is not None and row.steps and item.starter.supports_steps:
             sessions[row.task_id] = item.starter.session_id
     return sessions
 
 
 def _start_one(ledger: Ledger, batch: StartBatch, item: StartItem, *, steps_fit: bool) -> Result:
-    held = item.held
+    held = item.ref
     row = batch.tasks.rows.get(held.task_id)
     if row is None or row.namespace_id != held.namespace_id or row.fencing_token != held.fencing_token:
         return Result(held.attempt_id, Answer.LOCKED if held.task_id in batch.tasks.busy else Answer.LEASE_LOST)

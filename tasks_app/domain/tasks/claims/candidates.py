@@ -12,7 +12,7 @@ from tasks_app.domain.limits import queue_limits
 from tasks_app.domain.limits.gates import HAS_FREE_PERMIT_SQL
 from tasks_app.domain.tasks.attempts.starting import Grants
 from tasks_app.domain.tasks.claims import capacity as claim_capacity
-from tasks_app.domain.tasks.claims import fronts, key_candidates, lookahead, ready_index, shared_reads
+from tasks_app.domain.tasks.claims import index_bookmarks, key_candidates, lookahead, ready_index, shared_reads
 from tasks_app.domain.tasks.claims.capacity import Capacity
 from tasks_app.domain.tasks.claims.ready_index import Seek
 from tasks_app.domain.tasks.claims.values import Candidate, ClaimRequest, cap_urgent
@@ -117,7 +117,7 @@ def claimable(tx: Tx, request: ClaimRequest) -> tuple[list[Candidate], dict[str,
 
 def has_ready_tasks(queue_ids: Sequence[str]) -> bool:
     """Whether any of the queues may have a ready task. It ignores limits, because a claim must report those."""
-    if (known := fronts.current()) is not None:
+    if (known := index_bookmarks.current()) is not None:
         return any(map(known.may_have_tasks, queue_ids))
     with reading() as tx:
         first_task = (
@@ -130,7 +130,7 @@ def has_ready_tasks(queue_ids: Sequence[str]) -> bool:
 
 def queues_with_work(queue_ids: Collection[str]) -> list[str]:
     """Returns the queues that are neither paused nor full and may have a task that some worker could claim."""
-    known = fronts.current()
+    known = index_bookmarks.current()
     wanted = sorted(queue_ids if known is None else filter(known.may_have_tasks, queue_ids))
     if not wanted:
         return []

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from tasks_app.databases.dialect import Query, placeholders
 from tasks_app.databases.transactions import Tx
-from tasks_app.domain.tasks.claims import fronts
+from tasks_app.domain.tasks.claims import index_bookmarks
 from tasks_app.domain.tasks.claims.values import Candidate, ClaimRequest
 from tasks_app.states import Lane
 
@@ -32,7 +32,7 @@ def known_seeks(tx: Tx, request: ClaimRequest) -> list[Seek] | None:
     """Returns the seeks to read, or None if it is cheaper to run the `seeks_query` first."""
     queue_ids, lanes, refs = request.queue_ids, _lanes(request), request.claimant.handler_refs
     seeks = map(Seek._make, product(queue_ids, lanes, refs))
-    if (known := fronts.current()) is not None:
+    if (known := index_bookmarks.current()) is not None:
         known.place_announced(tx, queue_ids)
         return [seek for seek in seeks if known.of(*seek)]
     return list(seeks) if len(queue_ids) * len(lanes) * len(refs) <= DIRECT_SEEKS_MAX else None
@@ -81,7 +81,7 @@ def rows_query(
     """
     index = tx.dialect.force_index("task_of_fairness_key" if keyless else "task_to_claim")
     key_order = tx.dialect.null_order("fairness_key") if keyless else ""
-    known = fronts.current()
+    known = index_bookmarks.current()
     names = Seek._fields if known is None else (*Seek._fields, "tier", "front")
     select = (
         f"SELECT {_ORDER}, queue_id, handler_ref FROM orbit_task{index}"

@@ -11,8 +11,8 @@ from tasks_app.databases.transactions import Tx
 from tasks_app.domain.limits import resource_keys
 from tasks_app.domain.tasks.attempts.starting import Grants, authorized_consumer, move_to_running
 from tasks_app.domain.tasks.claims.capacity import Capacity
+from tasks_app.domain.tasks.claims.crash_isolation import CrashIsolation, can_survive_loss
 from tasks_app.domain.tasks.claims.lookahead import Line
-from tasks_app.domain.tasks.claims.suspects import Suspects, can_survive_loss
 from tasks_app.domain.tasks.claims.values import ClaimRequest, Offer
 from tasks_app.domain.tasks.ledger.transitions import Ledger
 from tasks_app.domain.tasks.ordering import borrowed_keys, late_attempts
@@ -119,7 +119,7 @@ def assign_tasks(
     locked: LockedCandidates,
     capacity: Capacity,
     permits: ResourcePermits,
-    suspects: Suspects,
+    suspects: CrashIsolation,
 ) -> list[Offer]:
     """Assigns the locked tasks to the session and subtracts them from `capacity`. Skips expired and blocked ones."""
     permits.lock(locked.unassigned)

@@ -5,11 +5,11 @@ from enum import Enum, auto
 
 from tasks_app.domain.tasks.attempts.starting import Grants
 from tasks_app.domain.tasks.claims import candidates as claim_candidates
-from tasks_app.domain.tasks.claims import fronts, lookahead, reservation
+from tasks_app.domain.tasks.claims import index_bookmarks, lookahead, reservation
 from tasks_app.domain.tasks.claims.capacity import Capacity
+from tasks_app.domain.tasks.claims.crash_isolation import CrashIsolation
 from tasks_app.domain.tasks.claims.ready_index import Seek
 from tasks_app.domain.tasks.claims.reservation import LockedCandidates, ResourcePermits
-from tasks_app.domain.tasks.claims.suspects import Suspects
 from tasks_app.domain.tasks.claims.values import Candidate, ClaimOutcome, ClaimRequest, EmptyReason, Offer
 from tasks_app.domain.tasks.ledger.transitions import Ledger
 
@@ -42,7 +42,7 @@ class Selection:
         self._capacity = capacity
         self._seeks = seeks
         self._permits = ResourcePermits(ledger.tx, wait=wait_for_resource_keys)
-        self._suspects = Suspects(ledger, request.claimant)
+        self._suspects = CrashIsolation(ledger, request.claimant)
         self._tried: set[str] = set()
         self._left_to_others = False
 
@@ -50,7 +50,7 @@ class Selection:
         """Lowers the capacity to the worker's share, unless an old snapshot makes counting tasks slow."""
         capacity = self._capacity
         within_reach = candidates[: min(capacity.remaining, sum(capacity.by_queue.values()))]
-        if self._request.share is None or not within_reach or fronts.current() is not None:
+        if self._request.share is None or not within_reach or index_bookmarks.current() is not None:
             return
         share = self._request.share(self._ledger.tx, within_reach)
         if share < len(within_reach):

@@ -309,7 +309,7 @@ class Ledger:
         fairness = self.keys if is_last else KeyChanges()
         if self._resources:
             self._check_guards(self.tx.script(writes))
-            self.keys.note_opened(resource_keys.settle(self.tx, self._resources))
+            self.keys.note_opened(resource_keys.update_permits(self.tx, self._resources))
             writes = []
         if is_last and self.holds:
             self.holds.write(self.tx, lock=self.changed_queues)
@@ -323,7 +323,7 @@ class Ledger:
             # The counters go first, because they lock the same queues. That usually saves the second round trip.
             row_counts = ended_attempts.apply(self.tx, fairness, after=[*writes, *counters])
         else:
-            row_counts, key_writes = backlogs.settle(self.tx, fairness, task_writes=writes, also_lock=queues)
+            row_counts, key_writes = backlogs.recompute(self.tx, fairness, task_writes=writes, also_lock=queues)
             row_counts += self.tx.script([*key_writes, *counters])
         if writes:
             self._check_guards(row_counts)
@@ -418,7 +418,7 @@ class Ledger:
             self._note_if_claimable(task)
 
     def _note_if_claimable(self, task: TaskRow) -> None:
-        """Adds a READY task to its fairness key's backlog. `resource_keys.settle` reports those with a resource key."""
+        """Adds a READY task to its fairness key's backlog. `resource_keys.py` reports those with a resource key."""
         if task.fairness_key is not None and task.lane == Lane.OPEN:
             self.keys.note_claimable(task.queue_id, task.fairness_key, Group(task.lane, task.handler_ref, task.tier))
 

@@ -55,7 +55,7 @@ class Place(NamedTuple):
     due_at: int | None
 
 
-class Turn(NamedTuple):
+class NewHead(NamedTuple):
     """A locked task that has become the head. Unless it `is_ready`, a sweep handles it at `available_at`."""
 
     task: TaskRow
@@ -82,7 +82,7 @@ class Changes:
                 self.leaving.add(task.task_id)
 
 
-def advance(tx: Tx, changes: Changes) -> tuple[list[Turn], list[Query]]:
+def advance(tx: Tx, changes: Changes) -> tuple[list[NewHead], list[Query]]:
     """Deletes the places that were given up. Returns the tasks to wake, and the writes that record the new heads."""
     locked = lock(tx, changes.sequence_ids)
     if not locked:
@@ -133,7 +133,7 @@ def _first_remaining(tx: Tx, sequences: Collection[SequenceRow], leaving: Collec
     return [Place._make(row) for row in found]
 
 
-def _turns(tx: Tx, heads: Sequence[tuple[TaskRow, int | None]]) -> list[Turn]:
+def _turns(tx: Tx, heads: Sequence[tuple[TaskRow, int | None]]) -> list[NewHead]:
     """Decides when each head is due, given the end of its own delay. Sweeps have the rules for the unusual cases."""
     must_wait = stopping.with_key_of_stopping_task(tx, [task.task_id for task, due_at in heads if due_at is not None])
     turns = []
@@ -142,7 +142,7 @@ def _turns(tx: Tx, heads: Sequence[tuple[TaskRow, int | None]]) -> list[Turn]:
         available_at = max(now_us, due_at or 0)
         needs_sweep = task.task_id in must_wait or task.is_past_deadline(now_us) or may_have_run(task.fencing_token)
         is_ready = task.state is TaskState.SCHEDULED and available_at == now_us and not needs_sweep
-        turns.append(Turn(task, available_at, is_ready))
+        turns.append(NewHead(task, available_at, is_ready))
     return turns
 
 

@@ -22,7 +22,7 @@ from tasks_app.domain.tasks.queries.reads import TaskView
 from tasks_app.domain.tasks.records import idempotency_locks
 from tasks_app.domain.tasks.records.rows import TaskRow, lock
 from tasks_app.domain.tasks.submission import duplicates, sequence_places
-from tasks_app.domain.tasks.submission.bursts import Bursts, lock_bursts
+from tasks_app.domain.tasks.submission.debounce_groups import Bursts, lock_bursts
 from tasks_app.domain.tasks.submission.sequence_room import SequenceRoom
 from tasks_app.domain.tasks.submission.unique_keys import UniqueKeys, lock_unique_keys, new_task_id
 from tasks_app.domain.tasks.submission.values import (

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from tasks_app.databases.transactions import UNAVAILABLE_ERRORS
 from tasks_app.domain.tasks.attempts.fallbacks import log_fallback
 from tasks_app.domain.tasks.attempts.starting import Grants
-from tasks_app.domain.tasks.claims import claims, fronts
+from tasks_app.domain.tasks.claims import claims, index_bookmarks
 from tasks_app.domain.tasks.claims.values import ClaimOutcome, ClaimRequest
 from tasks_app.domain.tasks.ledger.transitions import Ledger
 from tasks_app.domain.tasks.records.rows import TaskRow
@@ -18,13 +18,13 @@ from tasks_app.observability import telemetry
 from tasks_app.states import TaskState
 
 
-class Turn(NamedTuple):
+class GrantedClaim(NamedTuple):
     request: ClaimRequest
     report: Callable[[ClaimOutcome | None], object]  # Call it exactly once, with None if the claim failed.
 
 
 # Takes the queue and handler of a new task, in the accepting thread. Returns a turn if a worker is waiting for it.
-TurnSource = Callable[[str, int], Turn | None]
+TurnSource = Callable[[str, int], GrantedClaim | None]
 _sources: list[TurnSource] = []
 
 
@@ -43,7 +43,7 @@ class ImmediateClaim:
 
     def __init__(self) -> None:
         self._was_tried = False
-        self._turn: Turn | None = None
+        self._turn: GrantedClaim | None = None
         self._unconfirmed: ClaimOutcome | None = None
 
     def flush(self, ledger: Ledger, new_tasks: Sequence[TaskRow]) -> set[str]:
@@ -57,7 +57,7 @@ class ImmediateClaim:
         try:
             ledger.flush(is_last=False)
             for task in new_tasks:  # Their hints follow the commit.
-                fronts.note_ready(task.queue_id, task.task_id)
+                index_bookmarks.note_ready(task.queue_id, task.task_id)
             with telemetry.CLAIM_SECONDS.time():
                 outcome = self._unconfirmed = _claim_and_flush(ledger, self._turn.request)
         except Exception:
@@ -86,7 +86,7 @@ class ImmediateClaim:
             self._turn = None
 
 
-def _ask_for_turn(tasks: Sequence[TaskRow]) -> Turn | None:
+def _ask_for_turn(tasks: Sequence[TaskRow]) -> GrantedClaim | None:
     """A task with a key becomes claimable only in a later flush, so a claim here could pass it over."""
     ready = [task for task in tasks if task.state is TaskState.READY]
     if not ready or any(task.fairness_key is not None or task.resource_ref is not None for task in ready):

@@ -64,26 +64,26 @@ def record(items: Sequence[StepItem], *, wait: bool = True) -> list[Result]:
 
 
 def _record_in(tx: Tx, items: Sequence[StepItem], *, wait: bool) -> list[Result]:
-    tasks = LockedTasks(tx, {item.held.task_id for item in items}, wait=wait)
+    tasks = LockedTasks(tx, {item.ref.task_id for item in items}, wait=wait)
     by_task = load(tx, tasks.rows.values(), {item.name for item in items})
     ledger = Ledger(tx)
     results = []
     in_doubt: set[str] = set()  # tasks that have opened a step which may have run before a restore
     for item in items:
-        row = tasks.running(item.held)
+        row = tasks.running(item.ref)
         if row is None or row.task_id in in_doubt:
-            inquiry_rows.restart_wait(tx, tasks.rows.get(item.held.task_id), item.held)
-            results.append(tasks.refusal(item.held))
+            inquiry_rows.restart_wait(tx, tasks.rows.get(item.ref.task_id), item.ref)
+            results.append(tasks.refusal(item.ref))
             continue
         may_be_repeat = by_task[row.task_id].may_repeat_lost_step(item)
         try:
             answer = by_task[row.task_id].report(item)
         except StepRefused as refused:
-            results.append(Result(item.held.attempt_id, Answer.INVALID, code=refused.code, message=refused.message))
+            results.append(Result(item.ref.attempt_id, Answer.INVALID, code=refused.code, message=refused.message))
             continue
         if may_be_repeat:
             in_doubt.add(row.task_id)
-        results.append(Result(item.held.attempt_id, Answer.LOST if may_be_repeat else answer))
+        results.append(Result(item.ref.attempt_id, Answer.LOST if may_be_repeat else answer))
         if answer is Answer.RECORDED:
             event = EventType(f"STEP_{item.event.value}")
             ledger.note(row, event=event, data={"attempt": row.attempts, "step": item.name})

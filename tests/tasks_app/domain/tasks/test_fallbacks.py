@@ -47,7 +47,7 @@ def test_a_cycle_tells_a_bug_from_an_outage_and_a_lost_race(tenant, monkeypatch,
 
 
 def test_a_bug_in_the_claim_of_a_new_task_is_logged_with_its_traceback(tenant, monkeypatch, caplog):
-    turn = immediate_claim.Turn(f.order(tenant), Mock())
+    turn = immediate_claim.GrantedClaim(f.order(tenant), Mock())
     monkeypatch.setattr(immediate_claim, "_sources", [lambda *_: turn])
     monkeypatch.setattr(claims, "claim_alongside", Mock(side_effect=KeyError("a bug")))
 

@@ -9,7 +9,7 @@ from orbit_project.serving import idle_poll
 from tasks_app import ids
 from tasks_app.databases import bookmarks as time_bookmarks
 from tasks_app.databases.bookmarks import bookmarks
-from tasks_app.domain.tasks.claims import fronts
+from tasks_app.domain.tasks.claims import index_bookmarks
 from tasks_app.domain.tasks.claims.candidates import queues_with_work
 from tasks_app.domain.tasks.queries import event_feed
 from tasks_app.models import Event
@@ -32,7 +32,7 @@ INDEX_ENTRIES_READ = """
 @pytest.fixture(autouse=True)
 def snapshot(tenant):
     session = connect(engine.postgres_admin_url(connection.settings_dict["NAME"]))
-    unsubscribe = hints.subscribe(fronts.note_hint)
+    unsubscribe = hints.subscribe(index_bookmarks.note_hint)
     try:
         session.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
         session.execute("SELECT 1")
@@ -49,7 +49,7 @@ def snapshot(tenant):
 
 
 def set_bookmarks(tenant):
-    fronts.current()
+    index_bookmarks.current()
     idle_poll.idle_loops()
     event_feed.has_new_events(tenant.namespace_id, after=2**40)
     bookmarks.refresh()
@@ -141,7 +141,7 @@ def test_the_next_scan_finds_and_announces_a_task_that_another_node_released(ten
     offer = f.reserved(tenant)
     set_bookmarks(tenant)
     heard = []
-    monkeypatch.setattr(fronts, "note_ready", lambda *task: None)
+    monkeypatch.setattr(index_bookmarks, "note_ready", lambda *task: None)
     f.release(offer)
     unsubscribe = hints.subscribe(heard.append)
     bookmarks.refresh()
@@ -200,4 +200,4 @@ def test_a_failed_refresh_hides_no_task(tenant):
     with pytest.raises(ZeroDivisionError):
         bookmarks.refresh()
     task_id = f.submit(tenant)
-    assert fronts.current() is None and f.claim_ids(tenant) == [task_id]
+    assert index_bookmarks.current() is None and f.claim_ids(tenant) == [task_id]

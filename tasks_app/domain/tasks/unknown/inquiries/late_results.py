@@ -47,7 +47,7 @@ def accept_success(item: FinishItem, worker: Starter) -> Result:
 
     Call `expire_leases` first.
     """
-    held = item.held
+    held = item.ref
     attempt = Attempt.objects.filter(pk=held.attempt_id)
 
     def run(tx: Tx) -> Result:
@@ -67,8 +67,8 @@ def accept_step(item: StepItem, worker: Starter) -> bool:
     """Lets the task continue in a new attempt, if `item` has the result of its open step. Returns whether it did."""
 
     def run(tx: Tx) -> bool:
-        row = _lock_if_newest(tx, item.held)
-        step = steps.open_step(item.held.task_id)
+        row = _lock_if_newest(tx, item.ref)
+        step = steps.open_step(item.ref.task_id)
         if row is None or row.state is not TaskState.UNKNOWN or step is None or step.name != item.name:
             return False
         try:
@@ -77,7 +77,7 @@ def accept_step(item: StepItem, worker: Starter) -> bool:
             return False  # The result exceeds the limits on steps. As after a timely report, the step stays open.
         return True
 
-    expire_leases([item.held])
+    expire_leases([item.ref])
     return run_idempotent_transaction(run)
 
 

@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 
-from tasks_app.domain.tasks.submission import gathered_submits
+from tasks_app.domain.tasks.submission import group_commit
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.debounce import Debounce
 from tasks_app.states import TaskState
@@ -56,7 +56,7 @@ def test_concurrent_batches_with_the_same_bursts_in_opposite_order_leave_one_tas
 def test_gathered_submits_of_one_burst_share_a_transaction(
     tenant: Tenant, points: Points, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(gathered_submits, "_patience", gathered_submits.Patience(60.0))
+    monkeypatch.setattr(group_commit, "_patience", group_commit.Patience(60.0))
     submits = [partial(accept, tenant, f"k-{n}", debounce=MINUTE) for n in range(3)]
     receipts = [actor.result().receipt for actor in while_one_is_under_way(tenant, points, submits)[1:]]
     first, second, last = (receipt.task_id for receipt in receipts)

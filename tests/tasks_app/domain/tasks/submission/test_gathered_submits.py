@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tasks_app.domain.tasks.submission import gathered_submits
+from tasks_app.domain.tasks.submission import group_commit
 from tasks_app.domain.tasks.submission.submission import Accepted
 from tests.support.domain.submissions import accept, kind, poison, while_one_is_under_way
 from tests.tasks_app import factories as f
@@ -21,13 +21,13 @@ def told(actors: list[Actor]) -> list[str]:
 @pytest.fixture(autouse=True)
 def no_line_is_left() -> Iterator[None]:
     yield
-    assert gathered_submits._backlogs == {}
+    assert group_commit._backlogs == {}
 
 
 @pytest.fixture
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nobody stops waiting for the transaction that is under way."""
-    monkeypatch.setattr(gathered_submits, "_patience", gathered_submits.Patience(60.0))
+    monkeypatch.setattr(group_commit, "_patience", group_commit.Patience(60.0))
 
 
 def test_submits_that_come_while_one_is_under_way_share_the_next_transaction(

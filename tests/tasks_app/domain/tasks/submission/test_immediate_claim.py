@@ -26,7 +26,7 @@ def wait_for_work(tenant, monkeypatch):
         def report(outcome):
             reports.append(outcome and [offer.task.task_id for offer in outcome.offers])
 
-        turns = iter([immediate_claim.Turn(f.order(tenant, starter=f.starter(tenant), **options), report)])
+        turns = iter([immediate_claim.GrantedClaim(f.order(tenant, starter=f.starter(tenant), **options), report)])
         monkeypatch.setattr(immediate_claim, "_sources", [lambda queue_id, handler_ref: next(turns, None)])
         return reports
 

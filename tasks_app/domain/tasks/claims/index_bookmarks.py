@@ -20,7 +20,7 @@ _Starts = dict[str, dict[tuple[int, int], dict[int, int]]]  # queue -> (lane, ha
 _COLUMNS = "queue_id, lane, handler_ref, tier, dispatch_at"
 
 
-def current() -> "Fronts | None":
+def current() -> "IndexBookmarks | None":
     """Returns where the READY tasks begin in the claim index, or None if claims must read it from its start.
 
     The fronts are kept only while an old snapshot keeps dead rows in the index.
@@ -38,7 +38,7 @@ def note_ready(queue_id: str, task_id: str) -> None:
         fronts.announce(queue_id, task_id)
 
 
-class Fronts:
+class IndexBookmarks:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._starts: _Starts = {}
@@ -86,8 +86,8 @@ class Fronts:
         publish(*(Hint(HintKind.WORK_ADDED, queue_id=queue_id) for queue_id in with_hidden_tasks))
 
 
-def _scanned(previous: Fronts | None) -> Fronts:
-    fronts = previous or Fronts()
+def _scanned(previous: IndexBookmarks | None) -> IndexBookmarks:
+    fronts = previous or IndexBookmarks()
     fronts.scan()
     return fronts
 

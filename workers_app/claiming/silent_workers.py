@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from tasks_app.domain.tasks.claims.values import Allocate, Candidate
 
 
-class Leftovers:
+class SilentWorkerFilter:
     """Remembers the tasks that one connection's claims have passed over. Its claims run one at a time."""
 
     def __init__(self, cycle_seconds: float) -> None:

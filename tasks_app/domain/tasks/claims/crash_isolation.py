@@ -22,7 +22,7 @@ from tasks_app.states import RetryMode, TaskState
 _DELAY_US_MIN, _DELAY_US_MAX = US_PER_SECOND, 30 * US_PER_SECOND
 
 
-class Suspects:
+class CrashIsolation:
     """The suspects that one session holds. A claim that meets no suspect makes no query."""
 
     def __init__(self, ledger: Ledger, claimant: Claimant) -> None:

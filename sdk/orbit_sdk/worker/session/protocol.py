@@ -17,28 +17,31 @@ The state has these parts: `Connection` (one connection), `Slots` (the attempts)
 
 import enum
 from collections import deque
-from collections.abc import Callable, Mapping
-from typing import Any, Protocol
+from collections.abc import Mapping
+from typing import Any
 
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode
 from orbit_sdk.limits import FRAME_BYTES_MAX
 from orbit_sdk.states import Policy
 from orbit_sdk.worker.handling.context import Progress
 from orbit_sdk.worker.handling.logs import LogBuffer
-from orbit_sdk.worker.outcomes import Fail, Report, lost, refused_snooze
-from orbit_sdk.worker.session.attempt_events import lost_lease_fields, result_event
+from orbit_sdk.worker.outcomes import Report, lost, refused_snooze
 from orbit_sdk.worker.session.attempts import Attempt, Phase, StepReport
 from orbit_sdk.worker.session.connection import HEARTBEAT_SECONDS, Connection, ConnectionState
+from orbit_sdk.worker.session.handler_control import HandlerControl
+from orbit_sdk.worker.session.handler_control import Host as Host
 from orbit_sdk.worker.session.inquiries import Inquiries
+from orbit_sdk.worker.session.item_replies import ITEM_HANDLERS, ItemReplies
 from orbit_sdk.worker.session.late import LateWork
 from orbit_sdk.worker.session.lease_clock import LeaseClock
-from orbit_sdk.worker.session.messages import Dialect, Profile, ProtocolViolation, Request, Requests, renewal_item
+from orbit_sdk.worker.session.messages import Dialect, Profile, ProtocolViolation, Request, Requests
 from orbit_sdk.worker.session.offers import Offers
-from orbit_sdk.worker.session.outgoing import Outgoing, take_batch
+from orbit_sdk.worker.session.outgoing import Outgoing
+from orbit_sdk.worker.session.renewals import PROGRESS_SECONDS as PROGRESS_SECONDS
+from orbit_sdk.worker.session.renewals import Renewals, finish_after_progress
 from orbit_sdk.worker.session.reserve import Reserve
+from orbit_sdk.worker.session.resuming import Resumption
 from orbit_sdk.worker.session.slots import Slots
-
-PROGRESS_SECONDS = 1.0  # How often the new progress of all attempts is sent.
 
 
 class State(enum.Enum):
@@ -51,14 +54,6 @@ class State(enum.Enum):
     DRAINING = "draining"
     DRAIN_ACKNOWLEDGED = "drain_acknowledged"
     DRAINED = "drained"
-
-
-class Host(Protocol):
-    """The methods of the runtime that the protocol calls. They must not call back into the protocol."""
-
-    def execute(self, attempt: Attempt) -> None: ...
-    def cancel(self, attempt: Attempt, reason: str) -> None: ...
-    def log_event(self, event: str, **fields: Any) -> None: ...
 
 
 class WorkerProtocol:
@@ -74,8 +69,6 @@ class WorkerProtocol:
         self.session_id: str | None = None
         self.node_id = ""
         self._dialect = Dialect.CURRENT
-        self._next_renewal_scan_at = 0.0
-        self._next_progress_at = 0.0
         self._accepted_loss_reports = False  # The latest node did, even if the connection has ended.
         self._greatest_offered_id = ""  # Attempt IDs grow, and offers arrive in their order.
 
@@ -86,7 +79,12 @@ class WorkerProtocol:
         self._outgoing = Outgoing(self._requests)
         self._late = LateWork()
         self.inquiries = Inquiries(self._requests, host.log_event)
-        self.offers = Offers(self.slots, self._outgoing, self.leases, self._run)
+        self._control = HandlerControl(host, self.slots, self._late, lambda: self.profile)
+        self.offers = Offers(self.slots, self._outgoing, self.leases, self._control.run)
+        self._renewals = Renewals(self.slots, self.leases, self._late, self._outgoing, self._requests)
+        self._item_replies = ItemReplies(
+            host, self._control, self.slots, self.leases, self.offers, self._outgoing, self._late
+        )
 
     @property
     def draining(self) -> bool:
@@ -142,14 +140,14 @@ class WorkerProtocol:
             self._leave_losses_to_their_leases()
         if not connection.accepts_snoozes:
             self._refuse_snoozes()
-        frames = self._renew_frames(now)
+        frames = self._renewals.lease_frames(now)
         frames += self._heartbeat_frames(now)
         if now < connection.retry_at:
             return frames
         if self._requests.has_room:
             self.offers.fill_slots(now, node_starts_next=connection.starts_next)
         self.offers.review_reserve(now)
-        frames += self._progress_frames(now)
+        frames += self._renewals.progress_frames(now)
         frames += outgoing.step_frames(node_inquires=connection.inquires)
         frames += outgoing.log_frames(now, server_accepts_logs=connection.accepts_logs)
         frames += outgoing.finish_frames(
@@ -173,7 +171,7 @@ class WorkerProtocol:
         for attempt in [one for one in finishes if one.report is not None and one.report.outcome == "LOST"]:
             finishes.remove(attempt)
             self._late.finishes.discard(attempt)
-            self._discard(attempt, "left_to_its_lease")
+            self._control.discard(attempt, "left_to_its_lease")
             if attempt.successor is not None:
                 self._outgoing.starts.append(attempt.successor)
 
@@ -181,37 +179,6 @@ class WorkerProtocol:
         for attempt in self._outgoing.finishes:
             if attempt.report is not None and attempt.report.snooze_ms is not None:
                 attempt.report = refused_snooze(attempt.report.snooze_ms)
-
-    def _renew_frames(self, now: float) -> list[str]:
-        if now < self._next_renewal_scan_at:
-            return []
-        # With many short attempts, a scan on every call would add its cost to every message.
-        self._next_renewal_scan_at = now + self.leases.lease_seconds / 15
-        due = deque(attempt for attempt in (*self.slots.leased, *self._late.running) if attempt.renew_at <= now)
-        frames = []
-        while due:
-            frames.append(self._renew_frame(take_batch(due), now))
-        return frames
-
-    def _progress_frames(self, now: float) -> list[str]:
-        due = self._outgoing.progress
-        if now >= self._next_progress_at:
-            self._next_progress_at = now + PROGRESS_SECONDS
-            queued = set(due)
-            due.extend(attempt for attempt in self.slots if attempt.progress is not None and attempt not in queued)
-        frames = []
-        while due and self._requests.has_room_for_progress:
-            batch = dict.fromkeys(take_batch(due))
-            attempts = [attempt for attempt in batch if attempt.progress and attempt.attempt_id in self.slots]
-            if attempts:
-                frames.append(self._renew_frame(attempts, now))
-        return frames
-
-    def _renew_frame(self, attempts: list[Attempt], now: float) -> str:
-        for attempt in attempts:
-            is_polling = attempt.lost and attempt.is_awaited  # Only the reply tells it to stop.
-            attempt.renew_at = now if is_polling else now + self.leases.lease_seconds / 3
-        return self._requests.frame("renew", attempts, map(renewal_item, attempts), sent_at=now)
 
     def _heartbeat_frames(self, now: float) -> list[str]:
         if now < self.connection.next_heartbeat_at:
@@ -277,7 +244,7 @@ class WorkerProtocol:
         is_held = self.offers.is_held(attempt)
         if not is_held and (is_first_in_queue or self.offers.reserve is None):
             self.slots.add(attempt)
-            self._run(attempt, now)
+            self._control.run(attempt, now)
             return
         attempt.phase = Phase.STARTED_AHEAD
         self.slots.queue_offer(attempt)
@@ -355,51 +322,17 @@ class WorkerProtocol:
         )
         if "api_refusal" in message:
             self._host.log_event("api_refused", reason=message["api_refusal"])
-        self._reconcile(held, now)
-        self._next_renewal_scan_at = now
+        resumption = Resumption(
+            self._host,
+            self.slots,
+            self._outgoing,
+            self._late,
+            is_draining=self.draining,
+            node_starts_next=self.connection.starts_next,
+        )
+        resumption.reconcile(held, self._greatest_offered_id, now)
+        self._renewals.next_scan_at = now
         self._outgoing.is_drain_due = self.draining and not self.connection.follows_drain
-
-    def _reconcile(self, held: Mapping[str, Mapping[str, Any]], now: float) -> None:
-        """Compare the worker's attempts with the server's list, `held`, and queue what must be resent."""
-        outgoing = self._outgoing
-        for queue in (outgoing.starts, outgoing.steps, outgoing.finishes, outgoing.releases):
-            queue.clear()
-        outgoing.finishes.extend(self._late.finishes)
-        outgoing.steps.extend(report for report in self._late.steps if not report.is_pending)
-        for attempt in self._late.running:
-            attempt.renew_at = now
-        successors = {attempt.successor for attempt in self.slots}  # Their start is resent with a `finish`.
-        for attempt in list(self.slots):
-            if attempt.phase is Phase.OFFERED:
-                if attempt.attempt_id not in held or self.draining:
-                    self.slots.remove(attempt)
-            elif attempt.phase is Phase.STARTING:
-                if attempt not in successors:
-                    outgoing.starts.append(attempt)
-            elif attempt.phase is Phase.RELEASING:
-                if self.connection.starts_next:
-                    outgoing.releases.append(attempt)
-                else:  # This node cannot release it, and the previous node may have done so already.
-                    self.slots.remove(attempt)
-            else:
-                attempt.renew_at = now
-                outgoing.steps.extend(attempt.step_reports)
-                if attempt.phase is Phase.REPORTING:
-                    attempt.finish_awaits_progress = False
-                    outgoing.finishes.append(attempt)
-        for attempt_id, item in held.items():
-            if attempt_id in self.slots:
-                continue
-            if item["state"] == "RESERVED":
-                outgoing.releases.append(Attempt(attempt_id, item["fencing_token"], {}))
-            elif attempt_id > self._greatest_offered_id and self.connection.starts_next:
-                # Its started offer was lost with the connection. An expired lease would use one of its attempts.
-                undelivered = Attempt(attempt_id, item["fencing_token"], {}, phase=Phase.RELEASING)
-                self.slots.add(undelivered)
-                outgoing.releases.append(undelivered)
-            else:
-                # This session started the attempt, and it may still be running. Its lease is left to expire.
-                self._host.log_event("left_to_its_lease", attempt_id=attempt_id, task_id=item["task_id"])
 
     # -- Receiving replies
 
@@ -409,14 +342,8 @@ class WorkerProtocol:
             self._on_request_failed(request, message, now)
             return
         self.connection.consecutive_errors = 0
-        if kind in _ITEM_HANDLERS:
-            items, handle = message["items"], _ITEM_HANDLERS[kind]
-            if len(items) != len(request.subjects):
-                raise ProtocolViolation(f"the reply has {len(items)} items, expected {len(request.subjects)}")
-            for subject, item in zip(request.subjects, items, strict=True):
-                if item["attempt_id"] != subject.attempt_id:
-                    raise ProtocolViolation(f"the reply is for {item['attempt_id']}, expected {subject.attempt_id}")
-                handle(self, subject, item, request.sent_at, now)
+        if kind in ITEM_HANDLERS:
+            self._item_replies.receive(kind, request, message, now)
         elif kind == "inquired":
             self.inquiries.on_inquired(message, now)
         elif kind == "answered":
@@ -441,115 +368,13 @@ class WorkerProtocol:
         elif request.kind == "renew":
             for attempt in request.subjects:
                 attempt.renew_at = self.connection.retry_at
-                self._finish_after_progress(attempt)
+                finish_after_progress(attempt, self._outgoing)
         elif request.kind == "drain":
             self._outgoing.is_drain_due = True
         elif request.kind == "resize":
             self.connection.announced_capacity = None
         elif request.kind in ("inquire", "answer"):
             self.inquiries.on_request_failed(request)
-
-    def _on_started(self, attempt: Attempt, item: Mapping[str, Any], sent_at: float, now: float) -> None:
-        self.slots.start_acknowledged()
-        if item["status"] == "STARTED":
-            attempt.steps = item.get("steps", ())
-            self._run(attempt, now)
-        else:
-            self.slots.remove(attempt)
-            self._host.log_event("not_started", attempt_id=attempt.attempt_id, code=item["code"])
-
-    def _on_released(self, attempt: Attempt, item: Mapping[str, Any], sent_at: float, now: float) -> None:
-        if attempt.phase is Phase.RELEASING:
-            self.slots.remove(attempt)
-
-    def _run(self, attempt: Attempt, now: float) -> None:
-        if now >= attempt.lease_ends_at:
-            # This process was frozen or suspended, and another worker may be running the task by now.
-            self._discard(attempt, "left_to_its_lease")
-            return
-        attempt.started_at = now
-        self.slots.handler_started(attempt)
-        self._host.execute(attempt)
-        if attempt.pending_cancel_reason is not None:
-            self._host.cancel(attempt, attempt.pending_cancel_reason)
-
-    def _on_renewed(self, attempt: Attempt, item: Mapping[str, Any], sent_at: float, now: float) -> None:
-        self._finish_after_progress(attempt)
-        if item["status"] == "RENEWED":
-            attempt.lease_ends_at = max(attempt.lease_ends_at, self.leases.end_if_requested_at(attempt, sent_at))
-            if item.get("message"):
-                self._host.log_event("progress_refused", attempt_id=attempt.attempt_id, message=item["message"])
-            if item["cancel_requested"] and attempt.phase is Phase.RUNNING:
-                self._host.cancel(attempt, "REQUESTED")
-            return
-        if attempt.phase is Phase.STARTING:  # The start may not have been committed yet. Its own reply decides.
-            return
-        attempt.must_stop |= not item.get("may_continue", False)
-        if attempt.phase is Phase.RUNNING and attempt.attempt_id in self.slots:
-            self._lose_lease(attempt)
-        # LOST is ignored in the REPORTING phase, because the attempt's `finish` may have committed first.
-
-    def _finish_after_progress(self, attempt: Attempt) -> None:
-        if attempt.finish_awaits_progress and attempt.progress is None:
-            attempt.finish_awaits_progress = False
-            self._outgoing.finishes.append(attempt)
-
-    def _on_stepped(self, report: StepReport, item: Mapping[str, Any], sent_at: float, now: float) -> None:
-        self._late.steps.discard(report)
-        if not report.is_pending:
-            return
-        attempt = report.attempt
-        if item["status"] in ("RECORDED", "ALREADY"):
-            attempt.step_reports.remove(report)
-            report.committed.set_result(None)
-        elif item["status"] == "INVALID":
-            attempt.step_reports.remove(report)
-            report.committed.set_exception(Fail(item["code"], item["message"]))
-        else:
-            if attempt.attempt_id in self.slots:
-                self._lose_lease(attempt)
-            attempt.fail_pending_steps()
-
-    def _on_finished(self, attempt: Attempt, item: Mapping[str, Any], sent_at: float, now: float) -> None:
-        status = item["status"]
-        if attempt in self._late.finishes:
-            self._late.finishes.remove(attempt)
-            if self._late.are_results_accepted:
-                is_loss = attempt.report is not None and attempt.report.outcome == "LOST"
-                has_resolved = status in ("COMMITTED", "ALREADY") and not is_loss
-                self._log_attempt("late_result" if has_resolved else "result_discarded", attempt)
-            return
-        if attempt.successor is not None and "next" in item:
-            successor, attempt.successor = attempt.successor, None
-            self._on_started(successor, item["next"], sent_at, now)
-        if status in ("COMMITTED", "ALREADY"):
-            self.slots.remove(attempt)
-            event = result_event(attempt, str(item["state"]), now)
-            self._host.log_event(event.name, **event.fields)
-            if self.offers.reserve is not None:
-                self.offers.reserve.task_finished(now, reply_seconds=now - sent_at)
-        elif status == "LOST":
-            self._discard(attempt, "result_discarded")
-        else:
-            self._on_report_rejected(attempt, item)
-        if attempt.successor is not None and attempt.attempt_id not in self.slots:
-            # The report was rejected permanently, or it was resent to a node that does not support `next`.
-            self._outgoing.starts.append(attempt.successor)
-
-    def _on_report_rejected(self, attempt: Attempt, item: Mapping[str, Any]) -> None:
-        """Replace an invalid report with a failure, once."""
-        # The worker cancelled this handler although the server still held the lease. That is not a task failure.
-        was_cancelled_locally = attempt.expired and attempt.report == Report("CANCELED")
-        is_loss = attempt.report is not None and attempt.report.outcome == "LOST"
-        if attempt.report_rejected or was_cancelled_locally or is_loss:
-            self._discard(attempt, "left_to_its_lease")
-            return
-        code, reason = item["code"], item["message"]
-        self._host.log_event("report_refused", attempt_id=attempt.attempt_id, code=code, message=reason)
-        attempt.report_rejected = True
-        message = f"the report was refused: {code}: {reason}"[:4096]
-        attempt.report = Report("FAILED", code="REPORT_REFUSED", message=message, retryable=False)
-        self._outgoing.finishes.append(attempt)
 
     # -- Expired and lost leases
 
@@ -559,25 +384,7 @@ class WorkerProtocol:
         Their leases are still renewed while they run: if the server accepts that, no other worker gets the task.
         """
         self.inquiries.expire(now)
-        for attempt in self.slots:
-            if attempt.phase is Phase.RUNNING and now >= attempt.lease_ends_at and not attempt.expired:
-                attempt.expired = True
-                attempt.has_timed_out |= now >= attempt.hard_deadline
-                self._cancel_without_lease(attempt)
-
-    def _lose_lease(self, attempt: Attempt) -> None:
-        self.slots.lease_lost(attempt)
-        handler = attempt.task.get("handler"), attempt.task.get("handler_version")
-        is_reconciled = attempt.has_reconciled_step or handler in self.profile.reconcilers
-        if attempt.phase is Phase.RUNNING and (is_reconciled or attempt.reports_its_end):
-            self._late.running.add(attempt)
-        if not attempt.expired:
-            self._cancel_without_lease(attempt)
-
-    def _cancel_without_lease(self, attempt: Attempt) -> None:
-        self._log_attempt("lease_lost", attempt)
-        attempt.fail_pending_steps()
-        self._host.cancel(attempt, "LEASE_LOST")
+        self._control.cancel_expired(now)
 
     # -- Handler events
 
@@ -589,7 +396,7 @@ class WorkerProtocol:
             self.report_late(attempt, report)
         elif report is None or (attempt.lost and report.outcome == "LOST"):
             self._late.running.discard(attempt)
-            self._discard(attempt, "left_to_its_lease")
+            self._control.discard(attempt, "left_to_its_lease")
         elif attempt.lost:
             self.report_late(attempt, report)
         else:
@@ -616,12 +423,12 @@ class WorkerProtocol:
             self._late.finishes.add(attempt)
             self._outgoing.finishes.append(attempt)
         if not self._late.are_results_accepted or attempt not in self._late.finishes:  # Otherwise the reply tells.
-            self._log_attempt("result_discarded", attempt)
+            self._control.log_attempt("result_discarded", attempt)
 
     def abandon(self, attempt: Attempt) -> None:
         """Free the slot of a stuck handler. When it ends, call `report_late` instead of `report`."""
         if not attempt.lost:
-            self._lose_lease(attempt)
+            self._control.lose_lease(attempt)
             attempt.renew_at = 0.0  # If it is still renewed, operators see at once that it runs.
         self.slots.handler_ended(attempt)
 
@@ -692,23 +499,6 @@ class WorkerProtocol:
 
     # -- Logging
 
-    def _discard(self, attempt: Attempt, event: str) -> None:
-        self.slots.remove(attempt)
-        self._log_attempt(event, attempt)
-
     def _warn_if_node_is_too_old(self, subjects: list[str]) -> None:
         if not self.connection.inquires:
             self._host.log_event("node_too_old", node=self.node_id, subjects=subjects)
-
-    def _log_attempt(self, event: str, attempt: Attempt) -> None:
-        self._host.log_event(event, **lost_lease_fields(attempt))
-
-
-# For each reply that has items, the method that handles one item.
-_ITEM_HANDLERS: dict[str, Callable[[WorkerProtocol, Any, Mapping[str, Any], float, float], None]] = {
-    "started": WorkerProtocol._on_started,
-    "renewed": WorkerProtocol._on_renewed,
-    "stepped": WorkerProtocol._on_stepped,
-    "finished": WorkerProtocol._on_finished,
-    "released": WorkerProtocol._on_released,
-}

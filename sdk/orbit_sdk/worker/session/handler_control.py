@@ -1,0 +1,70 @@
+"""Starts and cancels the handlers of attempts for `WorkerProtocol`, as their leases begin and end."""
+
+from collections.abc import Callable
+from typing import Any, Protocol
+
+from orbit_sdk.worker.session.attempt_events import lost_lease_fields
+from orbit_sdk.worker.session.attempts import Attempt, Phase
+from orbit_sdk.worker.session.late import LateWork
+from orbit_sdk.worker.session.messages import Profile
+from orbit_sdk.worker.session.slots import Slots
+
+
+class Host(Protocol):
+    """The methods of the runtime that the protocol calls. They must not call back into the protocol."""
+
+    def execute(self, attempt: Attempt) -> None: ...
+    def cancel(self, attempt: Attempt, reason: str) -> None: ...
+    def log_event(self, event: str, **fields: Any) -> None: ...
+
+
+class HandlerControl:
+    """Starts and cancels handlers through the host, and updates the slots to match.
+
+    `get_profile` returns the worker's current profile, which is replaced when it announces other handlers.
+    """
+
+    def __init__(self, host: Host, slots: Slots, late: LateWork, get_profile: Callable[[], Profile]) -> None:
+        self._host = host
+        self._slots = slots
+        self._late = late
+        self._get_profile = get_profile
+
+    def run(self, attempt: Attempt, now: float) -> None:
+        if now >= attempt.lease_ends_at:
+            # This process was frozen or suspended, and another worker may be running the task by now.
+            self.discard(attempt, "left_to_its_lease")
+            return
+        attempt.started_at = now
+        self._slots.handler_started(attempt)
+        self._host.execute(attempt)
+        if attempt.pending_cancel_reason is not None:
+            self._host.cancel(attempt, attempt.pending_cancel_reason)
+
+    def cancel_expired(self, now: float) -> None:
+        for attempt in self._slots:
+            if attempt.phase is Phase.RUNNING and now >= attempt.lease_ends_at and not attempt.expired:
+                attempt.expired = True
+                attempt.has_timed_out |= now >= attempt.hard_deadline
+                self._cancel_without_lease(attempt)
+
+    def lose_lease(self, attempt: Attempt) -> None:
+        self._slots.lease_lost(attempt)
+        handler = attempt.task.get("handler"), attempt.task.get("handler_version")
+        is_reconciled = attempt.has_reconciled_step or handler in self._get_profile().reconcilers
+        if attempt.phase is Phase.RUNNING and (is_reconciled or attempt.reports_its_end):
+            self._late.running.add(attempt)
+        if not attempt.expired:
+            self._cancel_without_lease(attempt)
+
+    def _cancel_without_lease(self, attempt: Attempt) -> None:
+        self.log_attempt("lease_lost", attempt)
+        attempt.fail_pending_steps()
+        self._host.cancel(attempt, "LEASE_LOST")
+
+    def discard(self, attempt: Attempt, event: str) -> None:
+        self._slots.remove(attempt)
+        self.log_attempt(event, attempt)
+
+    def log_attempt(self, event: str, attempt: Attempt) -> None:
+        self._host.log_event(event, **lost_lease_fields(attempt))

@@ -1,0 +1,148 @@
+"""Handles the server's replies to `start`, `release`, `renew`, `step` and `finish`, for `WorkerProtocol`.
+
+Each of these requests is a batch, with one item for each *subject*: an attempt, or the report of a step. The reply has
+one item for each subject, in the same order.
+"""
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from orbit_sdk.worker.outcomes import Fail, Report
+from orbit_sdk.worker.session.attempt_events import result_event
+from orbit_sdk.worker.session.attempts import Attempt, Phase, StepReport
+from orbit_sdk.worker.session.handler_control import HandlerControl, Host
+from orbit_sdk.worker.session.late import LateWork
+from orbit_sdk.worker.session.lease_clock import LeaseClock
+from orbit_sdk.worker.session.messages import ProtocolViolation, Request
+from orbit_sdk.worker.session.offers import Offers
+from orbit_sdk.worker.session.outgoing import Outgoing
+from orbit_sdk.worker.session.renewals import finish_after_progress
+from orbit_sdk.worker.session.slots import Slots
+
+
+class ItemReplies:
+    """Applies each item of a reply to its subject."""
+
+    def __init__(
+        self,
+        host: Host,
+        control: HandlerControl,
+        slots: Slots,
+        leases: LeaseClock,
+        offers: Offers,
+        outgoing: Outgoing,
+        late: LateWork,
+    ) -> None:
+        self._host = host
+        self._control = control
+        self._slots = slots
+        self._leases = leases
+        self._offers = offers
+        self._outgoing = outgoing
+        self._late = late
+
+    def receive(self, kind: str, request: Request, message: Mapping[str, Any], now: float) -> None:
+        """Handle a reply whose kind is in ITEM_HANDLERS. Raises ProtocolViolation if it does not match the request."""
+        items, handle = message["items"], ITEM_HANDLERS[kind]
+        if len(items) != len(request.subjects):
+            raise ProtocolViolation(f"the reply has {len(items)} items, expected {len(request.subjects)}")
+        for subject, item in zip(request.subjects, items, strict=True):
+            if item["attempt_id"] != subject.attempt_id:
+                raise ProtocolViolation(f"the reply is for {item['attempt_id']}, expected {subject.attempt_id}")
+            handle(self, subject, item, request.sent_at, now)
+
+    def _on_started(self, attempt: Attempt, item: Mapping[str, Any], sent_at: float, now: float) -> None:
+        self._slots.start_acknowledged()
+        if item["status"] == "STARTED":
+            attempt.steps = item.get("steps", ())
+            self._control.run(attempt, now)
+        else:
+            self._slots.remove(attempt)
+            self._host.log_event("not_started", attempt_id=attempt.attempt_id, code=item["code"])
+
+    def _on_released(self, attempt: Attempt, item: Mapping[str, Any], sent_at: float, now: float) -> None:
+        if attempt.phase is Phase.RELEASING:
+            self._slots.remove(attempt)
+
+    def _on_renewed(self, attempt: Attempt, item: Mapping[str, Any], sent_at: float, now: float) -> None:
+        finish_after_progress(attempt, self._outgoing)
+        if item["status"] == "RENEWED":
+            attempt.lease_ends_at = max(attempt.lease_ends_at, self._leases.end_if_requested_at(attempt, sent_at))
+            if item.get("message"):
+                self._host.log_event("progress_refused", attempt_id=attempt.attempt_id, message=item["message"])
+            if item["cancel_requested"] and attempt.phase is Phase.RUNNING:
+                self._host.cancel(attempt, "REQUESTED")
+            return
+        if attempt.phase is Phase.STARTING:  # The start may not have been committed yet. Its own reply decides.
+            return
+        attempt.must_stop |= not item.get("may_continue", False)
+        if attempt.phase is Phase.RUNNING and attempt.attempt_id in self._slots:
+            self._control.lose_lease(attempt)
+        # LOST is ignored in the REPORTING phase, because the attempt's `finish` may have committed first.
+
+    def _on_stepped(self, report: StepReport, item: Mapping[str, Any], sent_at: float, now: float) -> None:
+        self._late.steps.discard(report)
+        if not report.is_pending:
+            return
+        attempt = report.attempt
+        if item["status"] in ("RECORDED", "ALREADY"):
+            attempt.step_reports.remove(report)
+            report.committed.set_result(None)
+        elif item["status"] == "INVALID":
+            attempt.step_reports.remove(report)
+            report.committed.set_exception(Fail(item["code"], item["message"]))
+        else:
+            if attempt.attempt_id in self._slots:
+                self._control.lose_lease(attempt)
+            attempt.fail_pending_steps()
+
+    def _on_finished(self, attempt: Attempt, item: Mapping[str, Any], sent_at: float, now: float) -> None:
+        status = item["status"]
+        if attempt in self._late.finishes:
+            self._late.finishes.remove(attempt)
+            if self._late.are_results_accepted:
+                is_loss = attempt.report is not None and attempt.report.outcome == "LOST"
+                has_resolved = status in ("COMMITTED", "ALREADY") and not is_loss
+                self._control.log_attempt("late_result" if has_resolved else "result_discarded", attempt)
+            return
+        if attempt.successor is not None and "next" in item:
+            successor, attempt.successor = attempt.successor, None
+            self._on_started(successor, item["next"], sent_at, now)
+        if status in ("COMMITTED", "ALREADY"):
+            self._slots.remove(attempt)
+            event = result_event(attempt, str(item["state"]), now)
+            self._host.log_event(event.name, **event.fields)
+            if self._offers.reserve is not None:
+                self._offers.reserve.task_finished(now, reply_seconds=now - sent_at)
+        elif status == "LOST":
+            self._control.discard(attempt, "result_discarded")
+        else:
+            self._on_report_rejected(attempt, item)
+        if attempt.successor is not None and attempt.attempt_id not in self._slots:
+            # The report was rejected permanently, or it was resent to a node that does not support `next`.
+            self._outgoing.starts.append(attempt.successor)
+
+    def _on_report_rejected(self, attempt: Attempt, item: Mapping[str, Any]) -> None:
+        """Replace an invalid report with a failure, once."""
+        # The worker cancelled this handler although the server still held the lease. That is not a task failure.
+        was_cancelled_locally = attempt.expired and attempt.report == Report("CANCELED")
+        is_loss = attempt.report is not None and attempt.report.outcome == "LOST"
+        if attempt.report_rejected or was_cancelled_locally or is_loss:
+            self._control.discard(attempt, "left_to_its_lease")
+            return
+        code, reason = item["code"], item["message"]
+        self._host.log_event("report_refused", attempt_id=attempt.attempt_id, code=code, message=reason)
+        attempt.report_rejected = True
+        message = f"the report was refused: {code}: {reason}"[:4096]
+        attempt.report = Report("FAILED", code="REPORT_REFUSED", message=message, retryable=False)
+        self._outgoing.finishes.append(attempt)
+
+
+# For each reply that has items, the method that handles one item.
+ITEM_HANDLERS: dict[str, Callable[[ItemReplies, Any, Mapping[str, Any], float, float], None]] = {
+    "started": ItemReplies._on_started,
+    "renewed": ItemReplies._on_renewed,
+    "stepped": ItemReplies._on_stepped,
+    "finished": ItemReplies._on_finished,
+    "released": ItemReplies._on_released,
+}

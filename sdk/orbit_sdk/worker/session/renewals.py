@@ -1,0 +1,67 @@
+"""Decides when `WorkerProtocol` renews leases.
+
+Progress has no message of its own. It is sent with a renewal, so an attempt with new progress is renewed early.
+"""
+
+from collections import deque
+
+from orbit_sdk.worker.session.attempts import Attempt
+from orbit_sdk.worker.session.late import LateWork
+from orbit_sdk.worker.session.lease_clock import LeaseClock
+from orbit_sdk.worker.session.messages import Requests, renewal_item
+from orbit_sdk.worker.session.outgoing import Outgoing, take_batch
+from orbit_sdk.worker.session.slots import Slots
+
+PROGRESS_SECONDS = 1.0  # How often the new progress of all attempts is sent.
+
+
+class Renewals:
+    """Builds the `renew` messages of one session."""
+
+    def __init__(
+        self, slots: Slots, leases: LeaseClock, late: LateWork, outgoing: Outgoing, requests: Requests
+    ) -> None:
+        self._slots = slots
+        self._leases = leases
+        self._late = late
+        self._outgoing = outgoing
+        self._requests = requests
+        self.next_scan_at = 0.0  # When to look for leases that are due.
+        self._next_progress_at = 0.0
+
+    def lease_frames(self, now: float) -> list[str]:
+        if now < self.next_scan_at:
+            return []
+        # With many short attempts, a scan on every call would add its cost to every message.
+        self.next_scan_at = now + self._leases.lease_seconds / 15
+        due = deque(attempt for attempt in (*self._slots.leased, *self._late.running) if attempt.renew_at <= now)
+        frames = []
+        while due:
+            frames.append(self._renew_frame(take_batch(due), now))
+        return frames
+
+    def progress_frames(self, now: float) -> list[str]:
+        due = self._outgoing.progress
+        if now >= self._next_progress_at:
+            self._next_progress_at = now + PROGRESS_SECONDS
+            queued = set(due)
+            due.extend(attempt for attempt in self._slots if attempt.progress is not None and attempt not in queued)
+        frames = []
+        while due and self._requests.has_room_for_progress:
+            batch = dict.fromkeys(take_batch(due))
+            attempts = [attempt for attempt in batch if attempt.progress and attempt.attempt_id in self._slots]
+            if attempts:
+                frames.append(self._renew_frame(attempts, now))
+        return frames
+
+    def _renew_frame(self, attempts: list[Attempt], now: float) -> str:
+        for attempt in attempts:
+            is_polling = attempt.lost and attempt.is_awaited  # Only the reply tells it to stop.
+            attempt.renew_at = now if is_polling else now + self._leases.lease_seconds / 3
+        return self._requests.frame("renew", attempts, map(renewal_item, attempts), sent_at=now)
+
+
+def finish_after_progress(attempt: Attempt, outgoing: Outgoing) -> None:
+    if attempt.finish_awaits_progress and attempt.progress is None:
+        attempt.finish_awaits_progress = False
+        outgoing.finishes.append(attempt)

@@ -7,9 +7,7 @@ import inspect
 import logging
 import threading
 import time
-from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -18,22 +16,21 @@ from numbers import Real
 from typing import Any, TypeVar, Unpack
 
 from orbit_sdk.client.driven import adrive, drive
-from orbit_sdk.encoding.instants import parse_instant, seconds_of
+from orbit_sdk.encoding.instants import seconds_of
 from orbit_sdk.encoding.references import result_id_field
-from orbit_sdk.errors import ConfigError, IdempotencyConflict, InvalidRequest, OrbitError, WaitTimeout
+from orbit_sdk.errors import ConfigError, IdempotencyConflict, InvalidRequest, WaitTimeout
 from orbit_sdk.limits import PROGRESS_MESSAGE_LENGTH_MAX
-from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.retry_option import checked_retry
 from orbit_sdk.models.tasks import Accepted, RetryPolicy, SubmitTask
-from orbit_sdk.shared.gathers import gather_key
 from orbit_sdk.worker.handling.atomic import atomic_step
+from orbit_sdk.worker.handling.child_calls import ChildKeys, call_publisher, gather_children
+from orbit_sdk.worker.handling.coroutine_steps import CoroutineSteps
 from orbit_sdk.worker.handling.logs import ContextLog
-from orbit_sdk.worker.outcomes import Cancelled, ChildFailed, Died, Fail, Suspended, clean_message
-from orbit_sdk.worker.reporting.masking.scopes import masking
+from orbit_sdk.worker.handling.offered_task import OfferedTask as OfferedTask
+from orbit_sdk.worker.outcomes import Cancelled, Died, Fail, Suspended, clean_message
 from orbit_sdk.worker.workflows.children import ChildOptions as ChildOptions
-from orbit_sdk.worker.workflows.children import TaskDefinition, adopt, build_child, with_restored_result
-from orbit_sdk.worker.workflows.fingerprints import call_site, digest
-from orbit_sdk.worker.workflows.gathering import Gather
+from orbit_sdk.worker.workflows.children import TaskDefinition, adopt, build_child
+from orbit_sdk.worker.workflows.fingerprints import call_site
 from orbit_sdk.worker.workflows.journal import STEP_CHANGED
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
 from orbit_sdk.worker.workflows.signal_waits import checked_signals
@@ -53,48 +50,6 @@ from orbit_sdk.worker.workflows.work import Work
 
 T = TypeVar("T")
 Progress = tuple[int, str | None]  # percent and message
-
-
-class OfferedTask:
-    """The task being run. A larger `priority` is more urgent; it is 0 if an AGED namespace omits it."""
-
-    task_id: str
-    queue_id: str
-    handler: str
-    handler_version: str
-    payload_version: str
-    payload: Any  # as it was sent, before any check against the handler's annotation
-    attempt: int  # the attempt number, starting at 1; offers that never started are not counted
-    priority: int = 0
-    attempt_timeout_ms: int | None = None
-    resource_key: str | None = None
-    sequence_key: str | None = None
-    parent_task_id: str | None = None
-    tags: Sequence[str] = ()
-    origin: str | None = None  # identifies the work across replays, for the completion record of an atomic task
-    traceparent: str | None = None  # the W3C trace context of the submit, to be continued by the handler
-    sensitive: bool = False  # The payload must not appear in logs or errors.
-    repeatable: bool = False  # It was submitted with the retry mode SAFE. Servers before 1.8.0 do not say so.
-    exclusive: bool = False  # It is a Celery task under a `max_running`, or with a resource key or a unique key.
-
-    def __init__(self, members: Mapping[str, Any]) -> None:
-        self.__dict__.update(members)
-
-    @property
-    def available_at(self) -> datetime:
-        return parse_instant(self.__dict__["available_at"])
-
-    @property
-    def deadline_at(self) -> datetime | None:
-        text = self.__dict__.get("deadline_at")
-        return None if text is None else parse_instant(text)
-
-    def masking(self) -> AbstractContextManager[None]:
-        """The context in which logs and errors hide the payload, if the task is sensitive."""
-        return masking(self.payload, when=True) if self.sensitive else nullcontext()
-
-    def __repr__(self) -> str:
-        return f"<task {self.task_id} {self.handler}@{self.handler_version} attempt {self.attempt}>"
 
 
 class Context:
@@ -126,12 +81,11 @@ class Context:
         self._step_values = StepValues
         self._step_retry: RetryPolicy | None = None  # the task's option
         self._retry_on: tuple[type[BaseException], ...] | None = None  # likewise
-        self._called: list[Coroutine[Any, Any, Any]] = []  # steps and waits of a coroutine
-        self._running: set[asyncio.Future[None]] = set()  # one for each of those that has started
+        self._coroutine_steps = CoroutineSteps()
         self._result_readers: dict[tuple[str, str], Callable[[Any], Any]] = {}  # by a child's handler and version
         self._cancel_reason: str | None = None
         self._cancelled: threading.Event | None = None
-        self._published: Counter[str | None] = Counter()  # by the step that made the call, if any
+        self._child_keys = ChildKeys()
         self._conflicts: list[IdempotencyConflict] = []  # of calls of `publish` without a key
         self._ungathered: str | None = None  # the handler of a `child` that no `gather` has followed
         self._lock = threading.Lock()
@@ -369,17 +323,7 @@ class Context:
     def _run(self, work: Work) -> Any:
         if not self._require_steps().in_coroutine:
             return drive(work, perform)
-        self._called.append(self._run_tracked(work))
-        return self._called[-1]
-
-    async def _run_tracked(self, work: Work) -> Any:
-        finished = asyncio.get_running_loop().create_future()
-        self._running.add(finished)
-        try:
-            return await adrive(work, aperform)
-        finally:
-            self._running.discard(finished)
-            finished.set_result(None)
+        return self._coroutine_steps.track(work)
 
     async def _await_handler(self, handler: Awaitable[T]) -> T:
         """Await a coroutine handler and the steps that it has started. Raises Fail if it misused one."""
@@ -410,12 +354,7 @@ class Context:
 
         Return False if a step was never awaited, and so never started.
         """
-        while self._running:
-            await asyncio.wait(self._running)
-        never_awaited = [one for one in self._called if inspect.getcoroutinestate(one) == inspect.CORO_CREATED]
-        for one in never_awaited:
-            one.close()
-        return not never_awaited
+        return await self._coroutine_steps.wait_until_ended()
 
     def require_no_wait(self) -> None:
         """Raise Fail if the handler returned even though it had been suspended."""
@@ -455,7 +394,7 @@ class Context:
         attempt, or IdempotencyConflict if an earlier attempt used the key with different content. Without `key`, an
         uncaught conflict fails the task with STEP_CHANGED.
         """
-        child_key = self._child_key(key)
+        child_key = self._child_keys.next_key(self.task.task_id, key, self._steps)
         if self._steps is not None:
             drive(self._steps.move_on(), perform)
         return self._publish(child_key, build_child(self, handler, payload, options), is_numbered=key is None)
@@ -469,7 +408,7 @@ class Context:
         **options: Unpack[ChildOptions],
     ) -> Accepted:
         """`publish` for coroutines."""
-        child_key = self._child_key(key)
+        child_key = self._child_keys.next_key(self.task.task_id, key, self._steps)
         child = build_child(self, handler, payload, options)
         if self._steps is not None:
             await adrive(self._steps.move_on(), aperform)
@@ -477,7 +416,7 @@ class Context:
 
     def _publish(self, key: str, child: SubmitTask, *, is_numbered: bool) -> Accepted:
         try:
-            return self._request(self._require_publisher().publish, key, child)
+            return call_publisher(self, self._require_publisher().publish, key, child)
         except IdempotencyConflict as conflict:
             if is_numbered:
                 self._conflicts.append(conflict)
@@ -534,61 +473,28 @@ class Context:
     def _gather(
         self, children: list[SubmitTask], return_exceptions: bool, name: str | None, site: str, strict: bool
     ) -> Work:
-        steps, publisher = self._require_steps(), self._require_publisher()
+        steps = self._require_steps()
+        self._require_publisher()  # A context without a client is refused even if there are no children.
         default_name = steps.next_gather_name()
         if not children:
             return []
         if name is None:
             enclosing = steps.current is not None
-            if steps.wait or len(self._running) > 1 + enclosing:
+            if steps.wait or self._coroutine_steps.running_count > 1 + enclosing:
                 raise ConfigError(
                     "concurrent calls of gather() need a name=, because their order can change between attempts"
                 )
             name = default_name
-        items = [BatchItem(gather_key(self.task.task_id, name, number), child) for number, child in enumerate(children)]
-        gather = Gather(
-            name=name,
-            children=children,
-            site=site,
-            submit=lambda positions: self._request(publisher.publish_all, [items[one] for one in positions]),
-            read_tasks=partial(self._request, publisher.tasks),
-            read_outcomes=partial(self._request, publisher.outcomes),
-            warn=self.log.warning,
-            strict=strict,
+        return (
+            yield from gather_children(
+                self, steps, children, name=name, site=site, strict=strict, return_exceptions=return_exceptions
+            )
         )
-        stored = yield from steps.gather(gather)
-        outcomes = [with_restored_result(self, *pair) for pair in zip(children, stored, strict=True)]
-        if not return_exceptions and not all(outcome.succeeded for outcome in outcomes):
-            raise ChildFailed(outcomes)
-        return [outcome.result if outcome.succeeded else ChildFailed([outcome]) for outcome in outcomes]
-
-    def _request(self, send: Callable[..., T], *args: Any) -> T:
-        """Calls the publisher. If Orbit stays unreachable for an attempt that was asked to stop, raises Cancelled.
-
-        Orbit retries no failure after a cancel or a deadline, so the connection error would fail the task.
-        """
-        try:
-            return send(*args)
-        except OrbitError as error:
-            if error.outcome_unknown:
-                self.raise_if_cancelled()
-            raise
 
     def _require_publisher(self) -> ChildPublisher:
         if self._publisher is None:
             raise InvalidRequest("publish", "this context has no client to submit child tasks with")
         return self._publisher
-
-    def _child_key(self, given: str | None) -> str:
-        """Return `child:{task id}:{number or given}`. The same call gets the same key in every attempt."""
-        if given is not None:
-            return f"child:{self.task.task_id}:={given}"
-        # Later attempts skip a recorded step, so the calls inside it must not shift the numbers of those after it.
-        step = None if self._steps is None else self._steps.current
-        scope = "" if step is None else f"step-{digest([step])}:"
-        with self._lock:
-            self._published[step] += 1
-            return f"child:{self.task.task_id}:{scope}{self._published[step]}"
 
 
 def _not_callable(name: str, given: object) -> TypeError:

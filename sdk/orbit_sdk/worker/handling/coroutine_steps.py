@@ -1,0 +1,52 @@
+"""Tracks the steps and waits of an async handler, for `Context`.
+
+In a coroutine, `ctx.step`, `ctx.sleep` and the like return coroutines. The handler may run several at once, return
+while one is still running, or forget to await one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Coroutine
+from typing import Any
+
+from orbit_sdk.client.driven import adrive
+from orbit_sdk.worker.workflows.steps import aperform
+from orbit_sdk.worker.workflows.work import Work
+
+
+class CoroutineSteps:
+    """The coroutines that one context has returned to its handler."""
+
+    def __init__(self) -> None:
+        self._created: list[Coroutine[Any, Any, Any]] = []
+        self._running: set[asyncio.Future[None]] = set()  # One for each coroutine that has started and not ended.
+
+    @property
+    def running_count(self) -> int:
+        return len(self._running)
+
+    def track(self, work: Work) -> Coroutine[Any, Any, Any]:
+        """Return a coroutine that does the work of a step or a wait."""
+        coroutine = self._run_tracked(work)
+        self._created.append(coroutine)
+        return coroutine
+
+    async def _run_tracked(self, work: Work) -> Any:
+        finished = asyncio.get_running_loop().create_future()
+        self._running.add(finished)
+        try:
+            return await adrive(work, aperform)
+        finally:
+            self._running.discard(finished)
+            finished.set_result(None)
+
+    async def wait_until_ended(self) -> bool:
+        """Wait for the running coroutines, and close those that never started. Return whether all had started."""
+        while self._running:
+            await asyncio.wait(self._running)
+        never_awaited = [one for one in self._created if inspect.getcoroutinestate(one) == inspect.CORO_CREATED]
+        for one in never_awaited:
+            one.close()
+        return not never_awaited

@@ -1,0 +1,53 @@
+"""Defines `ctx.task`: the task as the server described it in its offer to the worker."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from datetime import datetime
+from typing import Any
+
+from orbit_sdk.encoding.instants import parse_instant
+from orbit_sdk.worker.reporting.masking.scopes import masking
+
+
+class OfferedTask:
+    """The task being run. A larger `priority` is more urgent; it is 0 if an AGED namespace omits it."""
+
+    task_id: str
+    queue_id: str
+    handler: str
+    handler_version: str
+    payload_version: str
+    payload: Any  # as it was sent, before any check against the handler's annotation
+    attempt: int  # the attempt number, starting at 1; offers that never started are not counted
+    priority: int = 0
+    attempt_timeout_ms: int | None = None
+    resource_key: str | None = None
+    sequence_key: str | None = None
+    parent_task_id: str | None = None
+    tags: Sequence[str] = ()
+    origin: str | None = None  # identifies the work across replays, for the completion record of an atomic task
+    traceparent: str | None = None  # the W3C trace context of the submit, to be continued by the handler
+    sensitive: bool = False  # The payload must not appear in logs or errors.
+    repeatable: bool = False  # It was submitted with the retry mode SAFE. Servers before 1.8.0 do not say so.
+    exclusive: bool = False  # It is a Celery task under a `max_running`, or with a resource key or a unique key.
+
+    def __init__(self, members: Mapping[str, Any]) -> None:
+        self.__dict__.update(members)
+
+    @property
+    def available_at(self) -> datetime:
+        return parse_instant(self.__dict__["available_at"])
+
+    @property
+    def deadline_at(self) -> datetime | None:
+        text = self.__dict__.get("deadline_at")
+        return None if text is None else parse_instant(text)
+
+    def masking(self) -> AbstractContextManager[None]:
+        """The context in which logs and errors hide the payload, if the task is sensitive."""
+        return masking(self.payload, when=True) if self.sensitive else nullcontext()
+
+    def __repr__(self) -> str:
+        return f"<task {self.task_id} {self.handler}@{self.handler_version} attempt {self.attempt}>"

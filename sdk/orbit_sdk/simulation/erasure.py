@@ -10,7 +10,7 @@ from orbit_sdk.shared.sensitive import ERASED_MESSAGE, RECONCILED_HOLD
 from orbit_sdk.states import TaskState
 
 if TYPE_CHECKING:
-    from orbit_sdk.simulation.store import TaskRow
+    from orbit_sdk.simulation.rows import TaskRow
 
 
 def erase_unneeded(tasks: Mapping[str, TaskRow], now: datetime) -> None:

@@ -10,7 +10,7 @@ from orbit_sdk.simulation.submissions import invalid
 from orbit_sdk.states import ENDS, TaskState
 
 if TYPE_CHECKING:
-    from orbit_sdk.simulation.store import TaskRow
+    from orbit_sdk.simulation.rows import TaskRow
 
 
 def heads(tasks: Mapping[str, TaskRow]) -> dict[str | None, TaskRow]:

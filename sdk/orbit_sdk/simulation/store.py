@@ -1,164 +1,36 @@
-"""Stores the queues, tasks, idempotency records and events of the in-memory Orbit, and changes their states.
+"""Stores the queues, tasks, idempotency records and events of the in-memory Orbit, and changes their states."""
 
-The fields of rows have the names of the client's models, so that `as_json` can write what those models read.
-"""
-
-import itertools
 import secrets
 import threading
 from collections.abc import Callable
-from dataclasses import dataclass, field, fields
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from orbit_sdk import limits
 from orbit_sdk.encoding.instants import format_instant, parse_instant
 from orbit_sdk.encoding.jsoncodec import Numbers, canonical, decode
-from orbit_sdk.encoding.typed_json import Model
 from orbit_sdk.encoding.wire import without_none
-from orbit_sdk.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS, SIGNAL_PREFIX
+from orbit_sdk.limits import SIGNAL_PREFIX
 from orbit_sdk.models.events import Event
 from orbit_sdk.models.tasks import Receipt
 from orbit_sdk.shared.call_digests import different_options
 from orbit_sdk.shared.gathers import unrecorded_parts
-from orbit_sdk.shared.outbox.bursts import remaining_wait_ms
-from orbit_sdk.shared.tags import tags_of_child
 from orbit_sdk.simulation.erasure import erase_unneeded
-from orbit_sdk.simulation.fairness import KeySettings, QueueKeys
+from orbit_sdk.simulation.new_tasks import debounce_group_of, new_task, resubmission_of, unique_scope_of
+from orbit_sdk.simulation.rows import QueueRow as QueueRow
+from orbit_sdk.simulation.rows import TaskRow as TaskRow
+from orbit_sdk.simulation.rows import as_json as as_json
 from orbit_sdk.simulation.sequences import check_ancestors, halts, heads, waiting_for_ancestors, wake_heads
-from orbit_sdk.simulation.submissions import ATTEMPTS_MAX, Refused, call_digest_of, digest_of, invalid, read_submission
+from orbit_sdk.simulation.submissions import Refused, call_digest_of, digest_of, read_submission
 from orbit_sdk.states import ENDS, PRIORITY_RANGES, EventType, Policy, TaskState
 from orbit_sdk.worker.outcomes import Report
 
 NO_RETRIES_LEFT = {"code": "WORKER_LOST", "message": "the worker was lost and the task has no retries left"}
 _KEY_REUSED = "the idempotency key was already used with different content"
 _RETRIED_LOSS = {"code": "WORKER_LOST", "message": "the worker was lost, so the task was queued again"}
-_TASK_NUMBERS = itertools.count(1)
 _NEVER = datetime(9999, 12, 31, tzinfo=UTC)
 _IMMEDIATE_SNOOZES_MAX = 5  # Later ones are throttled, as on the server, so that `run_pending` returns.
 _NOT_STARTED = (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED)
-
-
-def as_json(row: object, model: type[Model]) -> dict[str, Any]:
-    """A row as the API shows it. Fields that a task's row lacks are taken from its submission."""
-    submitted = getattr(row, "document", {})
-    members = {one.name: getattr(row, one.name, submitted.get(one.name)) for one in fields(model)}  # type: ignore[arg-type]
-    if members.get("sensitive"):
-        members["payload"] = None
-    members["tags"] = list(members.get("tags") or ()) or None
-    shown = without_none({**members, "revision": str(members["revision"])})
-    return {name: format_instant(value) if isinstance(value, datetime) else value for name, value in shown.items()}
-
-
-@dataclass
-class QueueRow:
-    queue_id: str
-    name: str
-    created_at: datetime
-    updated_at: datetime
-    revision: int = 1
-    paused: bool = False
-    pause_reason: str | None = None
-    max_unfinished: int | None = None
-    max_running: int | None = None
-    start_rate: dict[str, int] | None = None
-    weight: int = 1
-    default_priority: int | None = None
-    retry_priority: str = "KEEP"
-    key_max_running: int | None = None
-    key_start_rate: dict[str, int] | None = None
-    keys: QueueKeys = field(default_factory=QueueKeys)
-    deleted_at: datetime | None = None
-    held_until: datetime | None = None
-
-    def hold(self, scope: str, key: str | None, until: datetime) -> None:
-        if scope == "queue":
-            self.held_until = max(until, self.held_until or until)
-        elif key is not None:
-            self.keys.holds[key] = max(until, self.keys.holds.get(key, until))
-
-    def drop_ended_holds(self, now: datetime) -> None:
-        self.keys.holds = {key: until for key, until in self.keys.holds.items() if until > now}
-        if self.held_until is not None and self.held_until <= now:
-            self.held_until = None
-
-    @property
-    def key_defaults(self) -> KeySettings:
-        return KeySettings(max_running=self.key_max_running, start_rate=self.key_start_rate)
-
-
-@dataclass
-class TaskRow:
-    task_id: str
-    queue_id: str
-    document: dict[str, Any]  # as it was submitted
-    retry: dict[str, Any]
-    priority: int
-    created_at: datetime
-    updated_at: datetime
-    available_at: datetime
-    deadline_at: datetime | None
-    max_attempts: int
-    parent_task_id: str | None
-    state: TaskState
-    fairness_key: str | None
-    burst_started_at: datetime  # when the first task of its debounce burst began to wait
-    revision: int = 1
-    attempts: int = 0
-    losses: int = 0  # since its last wait
-    waits: int = 0  # Each has added one to `max_attempts`.
-    finished_at: datetime | None = None
-    result: Any = None
-    error: dict[str, Any] | None = None
-    cancel_requested: bool = False
-    replayed_from: str | None = None
-    replayed_as: str | None = None
-    inherits_children: bool = False  # It is a replay that has kept steps of its original.
-    superseded_by: str | None = None
-    dismissed: bool = False
-    sensitive: bool | None = None
-    tags: tuple[str, ...] = ()
-    erased_at: datetime | None = None
-    reconciled_at: datetime | None = None  # if a reconciliation ended it
-    is_watched: bool = False  # Its handler was watched when it ended, and no worker has confirmed that end.
-    steps: dict[str, Any] = field(default_factory=dict)  # results, by step
-    open_step: str | None = None
-    step_reconcile: str | None = None  # what the open step declared, as JSON text
-    has_reconcile: bool = False  # The handler of the latest attempt has a reconcile function.
-    is_asked_about: bool = False  # A reconcile function has not decided yet, and will be asked again.
-    progress: dict[str, Any] | None = None
-    wait: dict[str, Any] | None = None
-    history: list[dict[str, Any]] = field(default_factory=list)  # the attempts, as the API shows them
-    sequence_key: str | None = None
-    sequence_on_failure: str | None = None  # None stands for "halt".
-    place: int = 0  # in its sequence, if it has one
-    due_at_turn: datetime | None = None  # its own start time, until it is the head of its sequence
-
-    @property
-    def is_behind_head(self) -> bool:
-        return self.state is TaskState.SCHEDULED and self.due_at_turn is not None
-
-    @property
-    def is_placeholder(self) -> bool:
-        return _is_placeholder(self.document)
-
-    @property
-    def has_unconfirmed_failure(self) -> bool:
-        has_failed = self.state in ENDS and self.state is not TaskState.SUCCEEDED
-        return self.is_watched and has_failed and self.superseded_by is None
-
-    @property
-    def is_snoozed(self) -> bool:
-        return self.state is TaskState.SCHEDULED and bool(self.history) and "snoozed_until" in self.history[-1]
-
-    def is_past_deadline(self, at: datetime) -> bool:
-        return self.deadline_at is not None and self.deadline_at <= at
-
-    def stopped_state(self, now: datetime) -> TaskState | None:
-        """The state in which it ends instead of running again, after a cancel request or its deadline."""
-        if self.cancel_requested:
-            return TaskState.CANCELED
-        return TaskState.EXPIRED if self.is_past_deadline(now) else None
 
 
 def error_of(report: Report) -> dict[str, Any] | None:
@@ -183,53 +55,6 @@ def _retry_delay(task: TaskRow, report: Report) -> timedelta | None:
         return timedelta(milliseconds=report.retry_after_ms)
     backoff_ms = retry["initial_backoff_ms"] * retry["multiplier"] ** (task.attempts - task.waits - 1)
     return timedelta(milliseconds=min(backoff_ms, retry["max_backoff_ms"]))
-
-
-def _resubmission(source: TaskRow) -> dict[str, Any]:
-    """The submission of a replay. An operator's RETRY may have removed the deadline, or added attempts."""
-    left_out = {"available_at", "delay_ms", "debounce", "parent_task_id", "parent_fencing_token", "tags"}
-    if source.deadline_at is None or _is_placeholder(source.document):  # A placeholder's is not the caller's.
-        left_out.add("expires_in_ms")
-    document = {name: value for name, value in source.document.items() if name not in left_out}
-    if source.retry["mode"] != "NEVER":
-        document["retry"] = {**source.retry, "max_attempts": min(source.max_attempts - source.waits, ATTEMPTS_MAX)}
-    inherited = {"fairness_key": source.fairness_key, "sensitive": source.sensitive, "priority": source.priority}
-    return {**document, **without_none(inherited), "replayed_from": source.task_id}
-
-
-def _burst_of(document: dict[str, Any]) -> tuple[str, str, str] | None:
-    debounce = document.get("debounce")
-    return None if debounce is None else (document["queue_id"], document["handler"], debounce["key"])
-
-
-def _unique_scope(document: dict[str, Any]) -> tuple[str, str, str] | None:
-    if "unique_key" not in document or _is_placeholder(document):
-        return None
-    return document["queue_id"], document["handler"], document["unique_key"]
-
-
-def _is_placeholder(document: dict[str, Any]) -> bool:
-    """Whether a relay submitted it only to take the idempotency key of a canceled call."""
-    times = (int(document.get("delay_ms") or 0), int(document.get("expires_in_ms") or 0))
-    return times == (PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS)
-
-
-def _time_waited(submission: dict[str, Any], in_outbox: timedelta) -> timedelta:
-    """How much of its time in an outbox counts towards a task's delay or debounce."""
-    if submission["debounce"] is None:
-        return in_outbox
-    wait_ms, outbox_ms = submission["debounce"]["wait_ms"], in_outbox // timedelta(milliseconds=1)
-    left_ms = remaining_wait_ms(wait_ms, outbox_ms=outbox_ms, expires_in_ms=submission["expires_in_ms"])
-    return timedelta(milliseconds=wait_ms - left_ms)
-
-
-def _due_at(submission: dict[str, Any], began_at: datetime, burst_started_at: datetime) -> datetime:
-    if (debounce := submission["debounce"]) is None:
-        return submission["available_at"] or began_at + timedelta(milliseconds=submission["delay_ms"])
-    due_at = began_at + timedelta(milliseconds=debounce["wait_ms"])
-    if debounce["max_wait_ms"] is None:
-        return due_at
-    return min(due_at, burst_started_at + timedelta(milliseconds=debounce["max_wait_ms"]))
 
 
 class Store:
@@ -332,7 +157,16 @@ class Store:
         unfinished -= waiting_for_ancestors(self.tasks, document.get("parent_task_id", parent_id), queue.queue_id)
         replaced = self._replaced_by(submission)
         in_outbox = timedelta(0) if enqueued_at is None or from_acceptance else self._time_since(enqueued_at)
-        task = self._new_task(queue, document, submission, replaced, in_outbox)
+        task = new_task(
+            queue,
+            document,
+            submission,
+            now=self.now(),
+            parent=self._parent(document),
+            replaced=replaced,
+            in_outbox=in_outbox,
+            default_priority=self.default_priority,
+        )
         check_ancestors(self.tasks, task)
         has_expired = task.is_past_deadline(task.created_at)
         is_canceled = enqueued_at is not None and any(
@@ -369,18 +203,18 @@ class Store:
 
         The replay of a halting task may borrow the key from a task that waits for its turn in a sequence.
         """
-        if (scope := _unique_scope(document)) is None:
+        if (scope := unique_scope_of(document)) is None:
             return None
         self.run_maintenance()
         unfinished = (task for task in self.tasks.values() if task.state not in ENDS and not task.cancel_requested)
-        holders = [task for task in unfinished if _unique_scope(task.document) == scope]
+        holders = [task for task in unfinished if unique_scope_of(task.document) == scope]
         return next((task for task in holders if not may_borrow or task.due_at_turn is None), None)
 
     def _follows_stopping_task(self, task: TaskRow) -> bool:
         """Whether a canceled task with the same unique key is still running."""
-        scope = _unique_scope(task.document)
+        scope = unique_scope_of(task.document)
         stopping = (one for one in self.tasks.values() if one.state is TaskState.RUNNING and one.cancel_requested)
-        return scope is not None and any(_unique_scope(one.document) == scope for one in stopping)
+        return scope is not None and any(unique_scope_of(one.document) == scope for one in stopping)
 
     def _replaced_by(self, submission: dict[str, Any]) -> TaskRow | None:
         """The task of the same debounce burst that has never started."""
@@ -388,49 +222,8 @@ class Store:
             return None
         self.run_maintenance()
         waiting = (task for task in self.tasks.values() if task.state in _NOT_STARTED and not task.attempts)
-        return next((task for task in waiting if _burst_of(task.document) == _burst_of(submission)), None)
-
-    def _new_task(
-        self,
-        queue: QueueRow,
-        document: dict[str, Any],
-        submission: dict[str, Any],
-        replaced: TaskRow | None,
-        in_outbox: timedelta,
-    ) -> TaskRow:
-        now = self.now()
-        parent = self._parent(document)
-        began_at = now - _time_waited(submission, in_outbox)
-        burst_started_at = began_at if replaced is None else replaced.burst_started_at
-        not_before = now if replaced is None else min(now, replaced.available_at)  # an overdue burst keeps its place
-        available_at = max(not_before, _due_at(submission, began_at, burst_started_at))
-        expires_in_ms = submission["expires_in_ms"]
-        called_at = now - in_outbox
-        deadline_at = None if expires_in_ms is None else called_at + timedelta(milliseconds=expires_in_ms)
-        if deadline_at is not None and deadline_at <= _due_at(submission, called_at, burst_started_at):
-            raise invalid("expires_in_ms", "must end after the task is available")
-        inherited = None if parent is None else parent.priority
-        priorities = submission["priority"], inherited, queue.default_priority, self.default_priority
-        return TaskRow(
-            task_id=f"{next(_TASK_NUMBERS):08x}{secrets.token_hex(12)}",  # IDs increase, as on a server.
-            queue_id=queue.queue_id,
-            document=document,
-            retry=submission["retry"],
-            priority=next(priority for priority in priorities if priority is not None),
-            created_at=now,
-            updated_at=now,
-            available_at=available_at,
-            deadline_at=deadline_at,
-            max_attempts=submission["retry"]["max_attempts"],
-            parent_task_id=None if parent is None else parent.task_id,
-            # A cancel of scheduled tasks covers it even if its delay has passed. Maintenance then makes it ready.
-            state=TaskState.SCHEDULED if available_at > now or submission["delay_ms"] else TaskState.READY,
-            fairness_key=document.get("fairness_key", None if parent is None else parent.fairness_key),
-            burst_started_at=burst_started_at,
-            sensitive=document.get("sensitive") or (None if parent is None else parent.sensitive),
-            tags=tags_of_child(() if parent is None else parent.tags, submission["tags"]),
-            sequence_key=document.get("sequence_key"),
-            sequence_on_failure=submission["sequence_on_failure"],
+        return next(
+            (task for task in waiting if debounce_group_of(task.document) == debounce_group_of(submission)), None
         )
 
     def _parent(self, document: dict[str, Any]) -> TaskRow | None:
@@ -690,7 +483,7 @@ class Store:
         elif source.erased_at is not None and self.records["task.replay", key][1]["task_id"] == source.replayed_as:
             return {**self.records["task.replay", key][1], "deduplicated": True}  # Its request cannot be rebuilt.
         with_steps = document.pop("steps", True)
-        resubmission = _resubmission(source)
+        resubmission = resubmission_of(source)
         place = source.place if halts(source) else 0
         holder = self._holder(resubmission, may_borrow=bool(place))
         if ("task.replay", key) not in self.records and holder is not None:

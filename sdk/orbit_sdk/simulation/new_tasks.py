@@ -1,0 +1,105 @@
+"""Builds the row of a new task for `Store`, and finds the keys by which a submission meets earlier tasks.
+
+A *document* is a request as the client sent it. A *submission* is that document after `read_submission` has checked it
+and filled in the defaults.
+"""
+
+import itertools
+import secrets
+from datetime import datetime, timedelta
+from typing import Any
+
+from orbit_sdk.encoding.wire import without_none
+from orbit_sdk.shared.outbox.bursts import remaining_wait_ms
+from orbit_sdk.shared.tags import tags_of_child
+from orbit_sdk.simulation.rows import QueueRow, TaskRow, is_placeholder_submission
+from orbit_sdk.simulation.submissions import ATTEMPTS_MAX, invalid
+from orbit_sdk.states import TaskState
+
+_TASK_NUMBERS = itertools.count(1)
+
+
+def new_task(
+    queue: QueueRow,
+    document: dict[str, Any],
+    submission: dict[str, Any],
+    *,
+    parent: TaskRow | None,
+    replaced: TaskRow | None,
+    in_outbox: timedelta,
+    default_priority: int,
+    now: datetime,
+) -> TaskRow:
+    began_at = now - _time_waited(submission, in_outbox)
+    burst_started_at = began_at if replaced is None else replaced.burst_started_at
+    not_before = now if replaced is None else min(now, replaced.available_at)  # an overdue burst keeps its place
+    available_at = max(not_before, _due_at(submission, began_at, burst_started_at))
+    expires_in_ms = submission["expires_in_ms"]
+    called_at = now - in_outbox
+    deadline_at = None if expires_in_ms is None else called_at + timedelta(milliseconds=expires_in_ms)
+    if deadline_at is not None and deadline_at <= _due_at(submission, called_at, burst_started_at):
+        raise invalid("expires_in_ms", "must end after the task is available")
+    inherited = None if parent is None else parent.priority
+    priorities = submission["priority"], inherited, queue.default_priority, default_priority
+    return TaskRow(
+        task_id=f"{next(_TASK_NUMBERS):08x}{secrets.token_hex(12)}",  # IDs increase, as on a server.
+        queue_id=queue.queue_id,
+        document=document,
+        retry=submission["retry"],
+        priority=next(priority for priority in priorities if priority is not None),
+        created_at=now,
+        updated_at=now,
+        available_at=available_at,
+        deadline_at=deadline_at,
+        max_attempts=submission["retry"]["max_attempts"],
+        parent_task_id=None if parent is None else parent.task_id,
+        # A cancel of scheduled tasks covers it even if its delay has passed. Maintenance then makes it ready.
+        state=TaskState.SCHEDULED if available_at > now or submission["delay_ms"] else TaskState.READY,
+        fairness_key=document.get("fairness_key", None if parent is None else parent.fairness_key),
+        burst_started_at=burst_started_at,
+        sensitive=document.get("sensitive") or (None if parent is None else parent.sensitive),
+        tags=tags_of_child(() if parent is None else parent.tags, submission["tags"]),
+        sequence_key=document.get("sequence_key"),
+        sequence_on_failure=submission["sequence_on_failure"],
+    )
+
+
+def _time_waited(submission: dict[str, Any], in_outbox: timedelta) -> timedelta:
+    """How much of its time in an outbox counts towards a task's delay or debounce."""
+    if submission["debounce"] is None:
+        return in_outbox
+    wait_ms, outbox_ms = submission["debounce"]["wait_ms"], in_outbox // timedelta(milliseconds=1)
+    left_ms = remaining_wait_ms(wait_ms, outbox_ms=outbox_ms, expires_in_ms=submission["expires_in_ms"])
+    return timedelta(milliseconds=wait_ms - left_ms)
+
+
+def _due_at(submission: dict[str, Any], began_at: datetime, burst_started_at: datetime) -> datetime:
+    if (debounce := submission["debounce"]) is None:
+        return submission["available_at"] or began_at + timedelta(milliseconds=submission["delay_ms"])
+    due_at = began_at + timedelta(milliseconds=debounce["wait_ms"])
+    if debounce["max_wait_ms"] is None:
+        return due_at
+    return min(due_at, burst_started_at + timedelta(milliseconds=debounce["max_wait_ms"]))
+
+
+def resubmission_of(source: TaskRow) -> dict[str, Any]:
+    """The submission of a replay. An operator's RETRY may have removed the deadline, or added attempts."""
+    left_out = {"available_at", "delay_ms", "debounce", "parent_task_id", "parent_fencing_token", "tags"}
+    if source.deadline_at is None or is_placeholder_submission(source.document):  # A placeholder's is not the caller's.
+        left_out.add("expires_in_ms")
+    document = {name: value for name, value in source.document.items() if name not in left_out}
+    if source.retry["mode"] != "NEVER":
+        document["retry"] = {**source.retry, "max_attempts": min(source.max_attempts - source.waits, ATTEMPTS_MAX)}
+    inherited = {"fairness_key": source.fairness_key, "sensitive": source.sensitive, "priority": source.priority}
+    return {**document, **without_none(inherited), "replayed_from": source.task_id}
+
+
+def debounce_group_of(document: dict[str, Any]) -> tuple[str, str, str] | None:
+    debounce = document.get("debounce")
+    return None if debounce is None else (document["queue_id"], document["handler"], debounce["key"])
+
+
+def unique_scope_of(document: dict[str, Any]) -> tuple[str, str, str] | None:
+    if "unique_key" not in document or is_placeholder_submission(document):
+        return None
+    return document["queue_id"], document["handler"], document["unique_key"]

@@ -1,0 +1,143 @@
+"""Defines the rows in which the in-memory Orbit keeps its queues and tasks. `store.py` changes them.
+
+The fields of rows have the names of the client's models, so that `as_json` can write what those models read.
+"""
+
+from dataclasses import dataclass, field, fields
+from datetime import datetime
+from typing import Any
+
+from orbit_sdk.encoding.instants import format_instant
+from orbit_sdk.encoding.typed_json import Model
+from orbit_sdk.encoding.wire import without_none
+from orbit_sdk.limits import PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS
+from orbit_sdk.simulation.fairness import KeySettings, QueueKeys
+from orbit_sdk.states import ENDS, TaskState
+
+
+def as_json(row: object, model: type[Model]) -> dict[str, Any]:
+    """A row as the API shows it. Fields that a task's row lacks are taken from its submission."""
+    submitted = getattr(row, "document", {})
+    members = {one.name: getattr(row, one.name, submitted.get(one.name)) for one in fields(model)}  # type: ignore[arg-type]
+    if members.get("sensitive"):
+        members["payload"] = None
+    members["tags"] = list(members.get("tags") or ()) or None
+    shown = without_none({**members, "revision": str(members["revision"])})
+    return {name: format_instant(value) if isinstance(value, datetime) else value for name, value in shown.items()}
+
+
+@dataclass
+class QueueRow:
+    queue_id: str
+    name: str
+    created_at: datetime
+    updated_at: datetime
+    revision: int = 1
+    paused: bool = False
+    pause_reason: str | None = None
+    max_unfinished: int | None = None
+    max_running: int | None = None
+    start_rate: dict[str, int] | None = None
+    weight: int = 1
+    default_priority: int | None = None
+    retry_priority: str = "KEEP"
+    key_max_running: int | None = None
+    key_start_rate: dict[str, int] | None = None
+    keys: QueueKeys = field(default_factory=QueueKeys)
+    deleted_at: datetime | None = None
+    held_until: datetime | None = None
+
+    def hold(self, scope: str, key: str | None, until: datetime) -> None:
+        if scope == "queue":
+            self.held_until = max(until, self.held_until or until)
+        elif key is not None:
+            self.keys.holds[key] = max(until, self.keys.holds.get(key, until))
+
+    def drop_ended_holds(self, now: datetime) -> None:
+        self.keys.holds = {key: until for key, until in self.keys.holds.items() if until > now}
+        if self.held_until is not None and self.held_until <= now:
+            self.held_until = None
+
+    @property
+    def key_defaults(self) -> KeySettings:
+        return KeySettings(max_running=self.key_max_running, start_rate=self.key_start_rate)
+
+
+@dataclass
+class TaskRow:
+    task_id: str
+    queue_id: str
+    document: dict[str, Any]  # as it was submitted
+    retry: dict[str, Any]
+    priority: int
+    created_at: datetime
+    updated_at: datetime
+    available_at: datetime
+    deadline_at: datetime | None
+    max_attempts: int
+    parent_task_id: str | None
+    state: TaskState
+    fairness_key: str | None
+    burst_started_at: datetime  # when the first task of its debounce burst began to wait
+    revision: int = 1
+    attempts: int = 0
+    losses: int = 0  # since its last wait
+    waits: int = 0  # Each has added one to `max_attempts`.
+    finished_at: datetime | None = None
+    result: Any = None
+    error: dict[str, Any] | None = None
+    cancel_requested: bool = False
+    replayed_from: str | None = None
+    replayed_as: str | None = None
+    inherits_children: bool = False  # It is a replay that has kept steps of its original.
+    superseded_by: str | None = None
+    dismissed: bool = False
+    sensitive: bool | None = None
+    tags: tuple[str, ...] = ()
+    erased_at: datetime | None = None
+    reconciled_at: datetime | None = None  # if a reconciliation ended it
+    is_watched: bool = False  # Its handler was watched when it ended, and no worker has confirmed that end.
+    steps: dict[str, Any] = field(default_factory=dict)  # results, by step
+    open_step: str | None = None
+    step_reconcile: str | None = None  # what the open step declared, as JSON text
+    has_reconcile: bool = False  # The handler of the latest attempt has a reconcile function.
+    is_asked_about: bool = False  # A reconcile function has not decided yet, and will be asked again.
+    progress: dict[str, Any] | None = None
+    wait: dict[str, Any] | None = None
+    history: list[dict[str, Any]] = field(default_factory=list)  # the attempts, as the API shows them
+    sequence_key: str | None = None
+    sequence_on_failure: str | None = None  # None stands for "halt".
+    place: int = 0  # in its sequence, if it has one
+    due_at_turn: datetime | None = None  # its own start time, until it is the head of its sequence
+
+    @property
+    def is_behind_head(self) -> bool:
+        return self.state is TaskState.SCHEDULED and self.due_at_turn is not None
+
+    @property
+    def is_placeholder(self) -> bool:
+        return is_placeholder_submission(self.document)
+
+    @property
+    def has_unconfirmed_failure(self) -> bool:
+        has_failed = self.state in ENDS and self.state is not TaskState.SUCCEEDED
+        return self.is_watched and has_failed and self.superseded_by is None
+
+    @property
+    def is_snoozed(self) -> bool:
+        return self.state is TaskState.SCHEDULED and bool(self.history) and "snoozed_until" in self.history[-1]
+
+    def is_past_deadline(self, at: datetime) -> bool:
+        return self.deadline_at is not None and self.deadline_at <= at
+
+    def stopped_state(self, now: datetime) -> TaskState | None:
+        """The state in which it ends instead of running again, after a cancel request or its deadline."""
+        if self.cancel_requested:
+            return TaskState.CANCELED
+        return TaskState.EXPIRED if self.is_past_deadline(now) else None
+
+
+def is_placeholder_submission(document: dict[str, Any]) -> bool:
+    """Whether a relay submitted it only to take the idempotency key of a canceled call."""
+    times = (int(document.get("delay_ms") or 0), int(document.get("expires_in_ms") or 0))
+    return times == (PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS)

@@ -131,7 +131,7 @@ def age_the_heartbeat(world: World, node_id: str) -> None:
 
 
 def test_a_restart_recovers_what_was_interrupted_at_once_and_sends_nothing(world: World):
-    """重启恢复."""
+    """A server recovers interrupted operations when it restarts."""
     kill_during_the_calls(world, world.start(ORBIT_NODE_ID="the-node"), 1)
     world.start(ORBIT_NODE_ID="the-node")
     assert (world.outside.states(), world.outside.shown()) == ({1: "UNKNOWN"}, {1: "SUBMIT_UNKNOWN"})

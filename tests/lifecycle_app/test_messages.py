@@ -17,7 +17,7 @@ from tests.support.lifecycle.frames import BUILT, LEGACY, OPERATION_ID, V2, open
 
 
 class TestTaskProtocolV2Codec:
-    """TaskProtocolV2CodecTest 锁定类型 10..13 的帧头与字段名,并断言旧 DownloadPostMessage 没有混入新字段."""
+    """Types 10 to 13 have fixed frame headers and field names, and the old message has none of the new fields."""
 
     def test_type_10_hello(self):
         assert opened(BUILT["site_hello"]) == (10, {"protocolVersion": 2, "features": ["reliable-task-v2"]})

@@ -404,7 +404,7 @@ class TestSlowReader:
 
 
 class TestStart:
-    """不变量 10: over sockets."""
+    """Invariant 10, over sockets."""
 
     def test_a_listener_before_recovery_is_refused(self, site: Site):
         order = StartOrder()
@@ -417,7 +417,7 @@ class TestStart:
         gateway.pool.close(wait_seconds=1)
 
     def test_when_recovery_fails_nodes_connect_and_nothing_is_dispatched_until_it_succeeds(self, site: Site, points):
-        """恢复失败时只保持连接,禁止自动派发."""
+        """If recovery fails, the server keeps its connections but dispatches nothing by itself."""
         points["lifecycle.recovery.done"] = database_fails
         site.submitted(GID)
         with RunningPart(site) as part:

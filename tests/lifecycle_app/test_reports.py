@@ -46,8 +46,8 @@ DELETING, D = intent(S.DELETE_PENDING), DisplayStatus
 
 # What is known, what is said, and what comes of it; the words are those of the published rules.
 ROWS = {
-    "未知 gid 忽略但回执": (None, entry(), {"row": None}, B.UNKNOWN_GID),
-    "待删除任务的上报被丢弃": (DELETING, entry(), {}, B.DELETE_PENDING),
+    "an unknown gid is ignored but acknowledged": (None, entry(), {"row": None}, B.UNKNOWN_GID),
+    "a task that awaits deletion drops its reports": (DELETING, entry(), {}, B.DELETE_PENDING),
     "progress of another generation while a delete waits": (
         DELETING, entry(operation_id=OTHER_ID), {}, B.DELETE_PENDING
     ),
@@ -55,7 +55,7 @@ ROWS = {
     "progress under the delete's own id is no confirmation": (
         DELETING, entry(operation_id=DELETE_ID), {}, B.DELETE_PENDING
     ),
-    "删除意图 ID 不匹配时不得完成删除": (DELETING, deleted(OTHER_ID), {}, B.DELETE_PENDING),
+    "another deletion's ID does not complete the deletion": (DELETING, deleted(OTHER_ID), {}, B.DELETE_PENDING),
     "a confirmation of the generation": (DELETING, deleted(), {}, B.DELETE_PENDING),
     "a confirmation without an id": (DELETING, deleted(None), {}, B.DELETE_PENDING),
     "the confirmation ends the delete whatever the revision": (
@@ -73,8 +73,8 @@ ROWS = {
     ),
     "files that a node lost take no row with them": (intent(), deleted(), {}, B.NOT_DELETING),
     "an entry that says nothing": (intent(), entry(status=None), {}, B.NOTHING_SAID),
-    "新 v2 已知世代缺归属的上报仍被拒": (intent(), entry(operation_id=None), {}, B.NO_OPERATION_ID),
-    "旧节点不带 operationId 的连续上报保持可接受": (
+    "a v2 generation refuses a report without operationId": (intent(), entry(operation_id=None), {}, B.NO_OPERATION_ID),
+    "an old node may keep reporting without operationId": (
         intent(legacy=True), entry(operation_id=None, progress=20), {}, Move(D.DOWNLOADING, 20, 4)
     ),
     "an old node that counts no revisions": (
@@ -110,7 +110,7 @@ def test_a_row_of_the_table(known, said, else_, decision):
 @pytest.mark.parametrize("operation_id", [OPERATION_ID, DELETE_ID, OTHER_ID, None])
 @pytest.mark.parametrize("say", [deleted, lambda operation_id: entry(operation_id=operation_id)])
 def test_a_tombstone_ignores_every_report_for_ever(operation_id, say):
-    """墓碑永久忽略所有上报(含同一 operationId)."""
+    """A tombstone ignores all reports for good, even those with the same operationId."""
     for node in (NODE, OTHER_NODE):
         known = intent(S.DELETED)
         assert decided(known, say(operation_id), row=None, revision=10**9, node=node) == B.TOMBSTONE
@@ -118,7 +118,7 @@ def test_a_tombstone_ignores_every_report_for_ever(operation_id, say):
 
 @pytest.mark.parametrize("legacy", [False, True])
 def test_of_another_node_or_generation_or_too_old_nothing_changes(legacy):
-    """迟到的旧世代上报被丢弃且不改变当前任务; 过期 revision 的上报被丢弃."""
+    """Late reports of an old generation, and reports with a stale revision, leave the current task unchanged."""
     known = intent(legacy=legacy)
     for operation_id in (OPERATION_ID, OTHER_ID, None):
         assert decided(known, entry(operation_id=operation_id), node=OTHER_NODE) == B.OTHER_STORAGE_NODE
@@ -130,12 +130,12 @@ def test_of_another_node_or_generation_or_too_old_nothing_changes(legacy):
 
 @pytest.mark.parametrize("state", sorted(NOT_CERTAIN))
 def test_an_uncertain_generation_shows_no_progress(state):
-    """不变量 4: no download without metering."""
+    """Invariant 4: no download without metering."""
     assert decided(intent(state, last_revision=0), entry()) == B.NOT_CERTAIN
 
 
 def test_a_row_that_never_had_an_intent_is_adopted():
-    """首次收到上报时补建一次世代(优先采纳上报里的 operationId)."""
+    """The first report creates the missing generation once, with the report's operationId if it has one."""
     for operation_id in (OTHER_ID, None):
         move = decided(None, entry(operation_id=operation_id), row=task(storage_node_id=None), revision=1)
         assert move == Move(DisplayStatus.DOWNLOADING, 10, 1)

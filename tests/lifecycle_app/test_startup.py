@@ -1,4 +1,4 @@
-"""不变量 10: the order of a start is enforced, not merely followed."""
+"""Invariant 10: the order of a start is enforced, not merely followed."""
 
 import pytest
 
@@ -32,7 +32,7 @@ def test_a_step_out_of_its_order_is_refused():
 
 
 def test_after_a_failed_recovery_nodes_may_connect_but_nothing_is_dispatched_and_readiness_says_so():
-    """恢复失败时只保持连接,禁止自动派发."""
+    """If recovery fails, the server keeps its connections but dispatches nothing by itself."""
     order = tried("OperationalError")
     order.connections_begin()
     assert order.may_connect

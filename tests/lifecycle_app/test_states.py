@@ -23,7 +23,7 @@ def test_these_moves_are_legal_and_no_other():
 
 
 def test_nothing_leads_from_unknown_back_to_a_submit():
-    """不变量 3: after SUBMITTING nothing is sent again by itself, however many moves follow."""
+    """Invariant 3: after SUBMITTING nothing is sent again by itself, however many moves follow."""
     reachable, front = set(), {S.UNKNOWN}
     while front:
         reachable |= front

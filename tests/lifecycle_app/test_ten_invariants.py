@@ -35,10 +35,10 @@ def orphaned(site: Site, gid: int, state: IntentState) -> OperationIntent:
 
 
 class TestOneLiveIntentPerGid:
-    """1 gid只有一个有效生命周期意图"""
+    """1. A gid has only one live intent."""
 
     def test_six_threads_create_one_gid_the_upstream_is_asked_once_and_there_is_one_row(self, site: Site):
-        """同 gid 6 线程并发创建:上游只被提交一次、任务行不超过一条."""
+        """Six threads create the same gid. The upstream gets one submission, and there is at most one task row."""
         answers = together([partial(site.create, GID, requester=f"requester {number}") for number in range(6)])
         assert answers.count(S.SUBMITTED) == 1
         assert sum(isinstance(answer, AlreadyExists) for answer in answers) == 5
@@ -54,12 +54,12 @@ class TestOneLiveIntentPerGid:
 
 
 class TestSideEffectOnlyAfterTheIntent:
-    """2 上游副作用只在意图持久化之后发生"""
+    """2. The upstream is called only after the intent is stored."""
 
     def test_intent_and_placeholder_are_there_before_the_upstream_is_asked_and_submitting_before_submit(
         self, site: Site
     ):
-        """意图与占位行先于上游 POST;SUBMITTING 先于 submit."""
+        """The intent and its placeholder row precede the upstream's POST, and SUBMITTING precedes the submission."""
         seen = []
 
         def look() -> None:
@@ -74,7 +74,7 @@ class TestSideEffectOnlyAfterTheIntent:
 
 
 class TestNothingIsSentAgainAfterSubmitting:
-    """3 SUBMITTING 之后绝不自动重发"""
+    """3. After SUBMITTING, nothing is sent again automatically."""
 
     @pytest.mark.parametrize(
         "word",
@@ -82,7 +82,7 @@ class TestNothingIsSentAgainAfterSubmitting:
          "redirect", "accepted_202", "array"],
     )  # fmt: skip
     def test_a_lost_outcome_is_unknown_and_a_second_click_asks_nobody(self, site: Site, word):
-        """上游超时后落 UNKNOWN;再次点击创建也不会第二次 POST."""
+        """A timeout of the upstream leads to UNKNOWN. Creating the operation again sends no second POST."""
         upstream = replace(site.play.adapter, timeout_ms=1000) if word.startswith("slow") else None
         intent = site.unknown(GID, word, upstream=upstream)
         assert site.shown(GID) == "SUBMIT_UNKNOWN"
@@ -101,9 +101,9 @@ class TestNothingIsSentAgainAfterSubmitting:
         assert evidence[0]["at"].endswith("Z")
 
     def test_recovery_judges_an_interrupted_submitting_unknown_and_releases_what_was_only_reserved(self, site: Site):
-        """重启恢复把中断的 SUBMITTING 判为 UNKNOWN(任务行同步显示「提交未知」),安全释放 RESERVED 占位,
+        """A restart makes an interrupted SUBMITTING operation and its task row UNKNOWN, and releases RESERVED ones.
 
-        且不改写 operationId、不重发.
+        It changes no operationId, and sends nothing again.
         """
         submitting = orphaned(site, 1, S.SUBMITTING)
         orphaned(site, 2, S.RESERVED)
@@ -126,7 +126,7 @@ class TestNothingIsSentAgainAfterSubmitting:
 
 
 class TestNoTaskWithoutMetering:
-    """4 任务行与周用量在同一短事务里写入;重复落库不重复计量"""
+    """4. The task row and the weekly usage are written in one short transaction, and counted once."""
 
     def test_row_state_and_metering_are_one_transaction(self, site: Site):
         site.play.will("prepare", GID, "size:12")
@@ -137,7 +137,7 @@ class TestNoTaskWithoutMetering:
         assert intent.submitted_at is not None
 
     def test_a_metering_failure_rolls_everything_back_and_leaves_it_unknown(self, site: Site, points):
-        """额度写入失败时落库事务回滚,任务保持可对账的「提交未知」+ UNKNOWN."""
+        """If the usage cannot be written, the transaction rolls back. The task stays UNKNOWN and can be reconciled."""
 
         points.once("lifecycle.metered", database_fails)
         assert site.create(GID) is S.UNKNOWN
@@ -149,7 +149,7 @@ class TestNoTaskWithoutMetering:
         assert len(site.usage(GID)) == 1 and site.used() == 1
 
     def test_writing_it_down_again_does_not_meter_again(self, site: Site):
-        """重复落库不重复计量."""
+        """Storing the same submission twice counts it once."""
         intent = site.submitted(GID)
         for _ in range(3):
             run_transaction(lambda tx: metering.record_usage(tx, intent, site.row(GID)))
@@ -157,7 +157,7 @@ class TestNoTaskWithoutMetering:
         assert site.used() == 1
 
     def test_a_generation_that_was_deleted_or_replaced_meanwhile_is_not_revived(self, site: Site):
-        """落库严格匹配本次创建世代(expectedOperationId),被删除/换代后不得复活已删 gid."""
+        """A submission is stored only for its own generation, so it cannot revive a deleted or recreated gid."""
 
         def forget(gid: int) -> None:
             """While the call is open, an operator decides that it was not submitted."""
@@ -182,10 +182,10 @@ class TestNoTaskWithoutMetering:
 
 
 class TestAFailedDeleteKeepsTheRecord:
-    """5 删除失败保留记录"""
+    """5. A failed deletion keeps the records."""
 
     def test_failure_keeps_row_and_intent_retry_has_the_same_id_success_clears_all_but_the_tombstone(self, site: Site):
-        """删除失败保留任务行与意图,重试复用同一删除 ID;成功后清收藏、删行、留墓碑."""
+        """A retry reuses the deletion's ID. Success removes the favorites and the row, and leaves a tombstone."""
         _, node = site.delivered(GID)
         operations.add_favorite(site.namespace_id, GID, "ana")
         delete_id = site.delete(GID)
@@ -209,7 +209,7 @@ class TestAFailedDeleteKeepsTheRecord:
         assert site.intent(GID).delete_operation_id == delete_id
 
     def test_another_delete_id_does_not_complete_the_delete(self, site: Site):
-        """删除意图 ID 不匹配时不得完成删除."""
+        """A confirmation with another deletion's ID does not complete the deletion."""
         operation_id, node = site.delivered(GID)
         site.delete(GID)
         for wrong in (operation_id, new_id(), None):
@@ -218,7 +218,7 @@ class TestAFailedDeleteKeepsTheRecord:
 
     @pytest.mark.parametrize("state", [S.RESERVED, S.SUBMITTING])
     def test_what_is_being_submitted_cannot_be_deleted(self, site: Site, state):
-        """正在提交(RESERVED/SUBMITTING)的任务拒绝删除."""
+        """A task that is RESERVED or SUBMITTING cannot be deleted."""
         orphaned(site, GID, state)
         with pytest.raises(FailedPrecondition) as refused:
             site.delete(GID)
@@ -226,7 +226,7 @@ class TestAFailedDeleteKeepsTheRecord:
         assert site.state(GID) == state.value
 
     def test_a_release_clears_only_the_generation_it_names(self, site: Site):
-        """释放预占只清匹配世代的记录与占位行."""
+        """Releasing a reservation removes only the record and placeholder row of the matching generation."""
 
         orphaned(site, GID, S.RESERVED)
         stale = creation.Generation(site.namespace_id, GID, "n", "ana", site.owner, ACTOR)
@@ -235,10 +235,10 @@ class TestAFailedDeleteKeepsTheRecord:
 
 
 class TestReportsAdvanceByRevisionAndGeneration:
-    """6 上报按 revision 单调推进,按 operationId 归属"""
+    """6. Reports apply in the order of their revisions, and belong to the generation of their operationId."""
 
     def test_a_late_report_of_an_old_generation_changes_nothing(self, site: Site):
-        """迟到的旧世代上报被丢弃且不改变当前任务."""
+        """A late report of an old generation is dropped, and does not change the current task."""
         old = site.deleted(GID)
         new_operation_id, node = site.delivered(GID)
         assert site.report(node, progress(GID, old.operation_id, 4), revision=99) is AckResult.IGNORED
@@ -247,7 +247,7 @@ class TestReportsAdvanceByRevisionAndGeneration:
         assert site.intent(GID).operation_id == new_operation_id
 
     def test_a_tombstone_ignores_everything_and_only_a_create_with_a_new_id_brings_it_back(self, site: Site):
-        """墓碑永久忽略所有上报(含同一 operationId),只允许显式 CREATE 用新 operationId 重建."""
+        """A tombstone ignores all reports for good. Only a CREATE, with a new operationId, brings the gid back."""
         dead = site.deleted(GID)
         node = site.connect()
         for operation_id in (dead.operation_id, dead.delete_operation_id, None):
@@ -277,7 +277,7 @@ class TestReportsAdvanceByRevisionAndGeneration:
     def test_consecutive_reports_of_an_old_node_without_operation_id_are_accepted_those_of_a_v2_generation_are_not(
         self, site: Site
     ):
-        """旧节点不带 operationId 的连续上报保持可接受;新 v2 已知世代缺归属的上报仍被拒."""
+        """An old node may keep reporting without operationId, but a known v2 generation refuses such a report."""
         site.submitted(1)
         old = site.connect("old", protocol=StorageProtocol.LEGACY)
         assert site.commands(old, StorageProtocol.LEGACY)
@@ -296,7 +296,10 @@ class TestReportsAdvanceByRevisionAndGeneration:
     def test_stale_revision_missing_operation_id_and_pending_delete_are_dropped_an_unknown_gid_is_acknowledged(
         self, site: Site
     ):
-        """过期 revision、缺 operationId、待删除任务的上报都被丢弃;未知 gid 忽略但回执."""
+        """A stale revision, a missing operationId or a pending deletion drops a report.
+
+        An unknown gid is ignored, but acknowledged.
+        """
         operation_id, node = site.delivered(GID)
         site.report(node, progress(GID, operation_id, 2), revision=5)
         assert site.report(node, progress(GID, operation_id, 4), revision=5) is AckResult.IGNORED
@@ -310,7 +313,7 @@ class TestReportsAdvanceByRevisionAndGeneration:
         assert not site.has_intent(99)
 
     def test_a_row_from_before_gets_one_generation_and_keeps_what_it_showed(self, site: Site):
-        """旧任务行没有操作记录,首次收到上报时补建一次「世代」(优先采纳上报里的 operationId),不改动其已有状态."""
+        """A legacy task has no operation. Its first report creates a generation, and keeps the task's state."""
         for gid, said in ((1, new_id()), (2, None)):
             site.old_row(gid, status="DOWNLOADING", progress=30)
             node = site.connect()
@@ -325,10 +328,10 @@ class TestReportsAdvanceByRevisionAndGeneration:
 
 
 class TestAcknowledgedOnlyAfterTheCommit:
-    """7 回执只在提交之后发送"""
+    """7. A receipt is sent only after the commit."""
 
     def test_nothing_is_acknowledged_when_the_database_fails(self, site: Site, points):
-        """回执写入失败时 apply 返回不可回执结果."""
+        """If the receipt cannot be stored, the report is not acknowledged."""
         operation_id, node = site.delivered(GID)
 
         points.once("lifecycle.report.before_commit", database_fails)
@@ -339,7 +342,7 @@ class TestAcknowledgedOnlyAfterTheCommit:
         assert site.report(node, entry, report_id="r1") is AckResult.APPLIED  # the node sends its snapshot again
 
     def test_a_repeat_is_acknowledged_and_notifies_nobody_twice(self, site: Site):
-        """重复上报不重复通知."""
+        """A repeated report causes no second notification."""
         operation_id, node = site.delivered(GID)
         entry = progress(GID, operation_id, 1)
         assert site.report(node, entry, report_id="r1") is AckResult.APPLIED
@@ -361,7 +364,7 @@ class TestAcknowledgedOnlyAfterTheCommit:
 
 
 class TestNotificationsAfterTheCommit:
-    """8 通知与 WebSocket 推送在事务提交之后、由独立执行器发送"""
+    """8. Notifications and WebSocket messages are sent after the commit, by a separate executor."""
 
     def test_a_notification_is_a_row_of_the_same_transaction_and_no_call(self, site: Site, points, settings):
         settings.ORBIT = replace(settings.ORBIT, notify_url="http://127.0.0.1:9/notify")
@@ -387,11 +390,11 @@ class TestNotificationsAfterTheCommit:
 
 
 class TestOnlyWhatIsCertainIsDispatched:
-    """9 只有确认已提交(SUBMITTED)或迁移前确实提交过的旧任务才允许下发给节点"""
+    """9. Nodes get only SUBMITTED tasks, and legacy tasks that were submitted before the migration."""
 
     @pytest.mark.parametrize("protocol", [StorageProtocol.V2, StorageProtocol.LEGACY])
     def test_what_is_refused_is_never_sent_and_does_not_become_an_old_message_either(self, site: Site, protocol):
-        """判定为拒绝的任务(UNKNOWN 等)绝不下发,也不退化为无 operationId 的旧命令."""
+        """A refused task, such as an UNKNOWN one, is never dispatched, not even as an old command without an ID."""
         site.unknown(1)
         orphaned(site, 2, S.RESERVED)
         orphaned(site, 3, S.SUBMITTING)
@@ -411,7 +414,7 @@ class TestOnlyWhatIsCertainIsDispatched:
             LifecycleTask.objects.filter(gid=GID).update(status=status.value, delivery=Delivery.WAITING.value)
 
     def test_a_row_is_sent_again_with_the_same_operation_id_until_its_first_applied_report(self, site: Site):
-        """重投/重试复用同一 operationId."""
+        """A redelivery or retry reuses the same operationId."""
         intent = site.submitted(GID)
         sent = []
         for _ in range(3):
@@ -431,7 +434,7 @@ class TestOnlyWhatIsCertainIsDispatched:
 
 
 class TestStartUpOrder:
-    """10 启动时先绑定上报处理器与判定解析器、执行恢复,完成之后才允许连接与自动重投 (see also test_startup.py)"""
+    """10. A server binds its handlers and recovers before it connects or redelivers. See also test_startup.py."""
 
     def test_recovery_is_of_earlier_incarnations_at_once_and_of_other_nodes_after_thirty_seconds(self, site: Site):
         orphaned(site, 1, S.SUBMITTING)

@@ -119,7 +119,7 @@ class TestSubmit:
         assert (outcome.result, outcome.evidence["fault"]) == (SubmitResult.UNKNOWN, fault)
 
     def test_no_connection_is_unknown_too(self):
-        """一律: what is not an explicit answer is never guessed; the evidence says that nothing was sent."""
+        """What is not an explicit answer is never guessed. The evidence says that nothing was sent."""
         with socket.socket() as unused:
             unused.bind(("127.0.0.1", 0))
             outcome = submit_to(HttpUpstream(url=f"http://127.0.0.1:{unused.getsockname()[1]}", timeout_ms=1000))

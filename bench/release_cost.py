@@ -8,6 +8,7 @@ Each version has a process and a database on a private PostgreSQL. CPU time incl
 import argparse
 import os
 import statistics
+import subprocess
 import sys
 import tempfile
 from contextlib import ExitStack, closing
@@ -21,27 +22,6 @@ from tools.environment import clean_environ
 from tools.steps import ROOT
 
 ROUNDS, TASKS = 30, 100
-CALLER = """
-from pathlib import Path
-import django
-from django.core.management import call_command
-
-django.setup()
-call_command("migrate", verbosity=0)
-from tasks_app.domain.tasks.queries import reads
-from tests.support.domain.query_costs import statements
-from tests.tasks_app import factories
-
-tenant = factories.make_tenant()
-
-def run(tasks, report=None):
-    with statements() as sent:
-        for _ in range(tasks):
-            factories.finish(offer := factories.running(tenant))
-            assert reads.get(tenant.principal, offer.task.task_id).state == "SUCCEEDED"
-    if report:
-        Path(report).write_text(f"{len(sent) / tasks:.2f} statements per task in {Path(reads.__file__).parents[3]}")
-"""
 
 
 def main() -> None:
@@ -50,10 +30,9 @@ def main() -> None:
     release = parser.parse_args().release
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="orbit-release-cost-")))
-        (folder / "caller.py").write_text(CALLER)
-        checkouts = {"released": unpack(release, folder / "release"), "checkout": ROOT}
+        checkouts = {"released": _unpack_with_tests(release, folder), "checkout": ROOT}
         server = stack.enter_context(servers.postgres())
-        callers = {name: _start(stack, name, checkout, folder, server.port) for name, checkout in checkouts.items()}
+        callers = {name: _start(stack, name, checkout, server.port) for name, checkout in checkouts.items()}
         for name, caller in callers.items():
             caller.call("run", TASKS)  # This fills the caches.
             caller.call("run", TASKS, str(report := folder / name))
@@ -66,15 +45,22 @@ def main() -> None:
     print(f"CPU time: {median:.2f} times that of {release} (quartiles {low:.2f} and {high:.2f})")
 
 
-def _start(stack: ExitStack, name: str, checkout: Path, folder: Path, port: int) -> Program:
+def _unpack_with_tests(release: str, folder: Path) -> Path:
+    """Adds the release's own test factories from git, because today's call functions that it may lack."""
+    tests = subprocess.run(["git", "archive", release, "tests"], cwd=ROOT, stdout=subprocess.PIPE, check=True).stdout
+    subprocess.run(["tar", "-x"], input=tests, cwd=folder, check=True)
+    return unpack(release, folder)
+
+
+def _start(stack: ExitStack, name: str, checkout: Path, port: int) -> Program:
     stack.enter_context(closing(PostgreSQL(port, name))).create()
     environ = clean_environ(
-        PYTHONPATH=os.pathsep.join(map(str, [folder, checkout, ROOT])),
+        PYTHONPATH=os.pathsep.join(map(str, [checkout, ROOT])),
         DJANGO_SETTINGS_MODULE="orbit_project.settings",
         ORBIT_DATABASE_URL=f"postgresql://orbit@127.0.0.1:{port}/{name}",
         ORBIT_SECRET_KEY="a-long-key-that-only-benchmarks-ever-use",
     )
-    command = [sys.executable, "-P", "-m", "bench.compare.programs.client", "caller"]
+    command = [sys.executable, "-P", "-m", "bench.compare.programs.client", "bench.release_cost_caller"]
     log = ROOT / "var" / f"release-cost-{name}.log"
     log.parent.mkdir(exist_ok=True)
     return stack.enter_context(running(command, log, environ, piped=True))

@@ -12,6 +12,7 @@ from bench.compare.databases import PostgreSQL
 from bench.compare.usage import Usage
 from tests.support.fixtures import copy_schema
 from tests.support.postgres import USER, private_postgres
+from tests.support.programs import program_source
 from tests.support.sdk.node_project import SECONDS, TASKS, Copy, project_on
 from tests.support.waiting import eventually
 
@@ -36,17 +37,7 @@ IDLE_SECONDS = 10  # A shorter time would catch the jobs with this period only i
 LONE_TASKS, BACKLOG_TASKS = 12, 300
 AFTERMATH_SECONDS = 0.3  # Work that follows a result is part of the task's cost.
 SERVER_SETTINGS = ("shared_preload_libraries = pg_stat_statements", "wal_keep_size = 64MB", "autovacuum = off")
-NAPS = """
-@task
-def nap(number):
-    time.sleep(0.004 * (1 + number % 9))  # 20 ms on average. Tasks of one length would finish together.
-
-def enqueue_naps(count):
-    if count == 1:
-        nap.enqueue(4)
-    else:
-        nap.get_backend().enqueue_many(nap, [((number,), {}) for number in range(count)])
-"""
+NAPS = program_source(__file__, "database_cost_naps")
 
 
 @dataclass

@@ -13,31 +13,14 @@ from tasks_app.observability import tracing
 from tasks_app.release import VERSION
 from tests.support.api import Api, task_request
 from tests.support.fixtures import RunningOrbit
+from tests.support.programs import program_source
 from tests.support.python import run_python
 from tests.support.receiver import complete_body
 from tests.support.server import ROOT, orbit_environ
 from tests.support.waiting import eventually
 
 SECRET = "a-payload-that-no-span-may-hold"
-WORKER = """
-import sys
-from opentelemetry import trace
-from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
-from opentelemetry.sdk.trace import TracerProvider
-from opentelemetry.sdk.trace.export import SimpleSpanProcessor
-provider = TracerProvider()
-provider.add_span_processor(SimpleSpanProcessor(OTLPSpanExporter()))
-trace.set_tracer_provider(provider)
-from orbit_sdk import OrbitClient, Worker
-path, url, queue, task_id = sys.argv[1:]
-with OrbitClient.from_credentials_file(path, url=url) as client:
-    worker = Worker.from_credentials(client.credentials, queues=[queue])
-    @worker.handler("echo", version="v1")
-    def echo(ctx, payload):
-        return payload
-    with worker:
-        assert client.wait_task(task_id, timeout=30).state == "SUCCEEDED"
-"""
+WORKER = program_source(__file__, "traces_worker")
 
 
 class Receiver:

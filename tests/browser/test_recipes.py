@@ -9,6 +9,7 @@ import pytest
 from tests.guides.examples import guide
 from tests.support.databases import private_database
 from tests.support.fixtures import copy_schema
+from tests.support.programs import program_source
 from tests.support.sdk.mounted_project import PASSWORD, mount_site
 from tests.support.sdk.node_project import project_on
 from tests.support.waiting import eventually
@@ -19,35 +20,8 @@ SETTINGS = """
 INSTALLED_APPS += ["shop"]
 EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
 """
-MODELS = """
-import time
-from django.db import models
-from orbit_sdk import Fail
-
-class Order(models.Model):
-    email = models.TextField()
-    total = models.IntegerField()
-
-    def save(self, **options):
-        if self.email == "slow":  # A part with such rows outlasts the test, unless it is canceled.
-            time.sleep(1)
-        if self.email == "broken" and not Order.objects.filter(email="repaired").exists():
-            raise Fail("BROKEN", "not repaired yet")
-        super().save(**options)
-"""
-URLS = """
-from django.http import HttpResponse
-from django.template import RequestContext, Template
-from shop import views
-
-FORM = '<form method="post" action="/export/">{% csrf_token %}<button name="id" value="1">Export</button></form>'
-urlpatterns += [
-    *views.urlpatterns,
-    path("", lambda request: HttpResponse(Template(FORM).render(RequestContext(request)))),
-    path("export/", views.start_export),
-    path("jobs/", views.my_jobs),
-]
-"""
+MODELS = program_source(__file__, "recipes_models")
+URLS = program_source(__file__, "recipes_urls")
 SHOP = "sys.modules['shop.tasks']"
 
 

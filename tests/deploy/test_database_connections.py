@@ -6,22 +6,13 @@ import pytest
 import yaml
 
 from tests.deploy.guide import DEPLOY, GUIDE
+from tests.support.programs import program_source
 from tests.support.server import manage
 
 [ADVISED] = map(int, re.findall(r"(\d+) database connections per process", GUIDE))
 # Outside pools and loops: the main thread, the listener, delivery to storage nodes, and asyncio's for start and stop.
 OTHER_THREADS = 5
-COUNT_THREADS = """
-import gc
-from orbit_project.serving.roles import ROLES, compose
-from tasks_app.runtime.periodic import Loop
-from tasks_app.runtime.threads import BoundedPool
-
-node = compose(ROLES, is_multiprocess=False)
-pools = [item for item in gc.get_objects() if type(item) is BoundedPool]
-loops = [item for item in gc.get_objects() if type(item) is Loop]
-print(sum(pool.threads for pool in pools) + len(loops))
-"""
+COUNT_THREADS = program_source(__file__, "database_connections_count_threads")
 
 
 def _threads(**settings: str) -> int:

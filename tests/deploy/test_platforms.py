@@ -11,27 +11,11 @@ from django.core.management import CommandError, call_command
 from orbit_project import command
 from tests.support.fixtures import Site
 from tests.support.ports import free_port
+from tests.support.programs import program_source
 from tests.support.server import ROOT, ServerProcess
 from tests.support.waiting import eventually
 
-WITHOUT_LINUX = """
-import os, select, selectors, socket, sys, sysconfig, time, urllib.request
-from prometheus_client import ProcessCollector
-
-sysconfig.get_config_vars()  # loads a module that is named after the real platform
-sys.platform = "darwin"
-os.cpu_count = lambda: 2
-selectors.DefaultSelector = selectors.PollSelector
-ProcessCollector.collect = lambda self: []  # its result where there is no /proc
-for module, names in {
-    os: "sched_getaffinity sched_setaffinity pidfd_open pipe2 eventfd memfd_create fdatasync",
-    select: "epoll",
-    socket: "TCP_KEEPIDLE TCP_USER_TIMEOUT TCP_QUICKACK TCP_CORK SO_PEERCRED",
-    time: "CLOCK_BOOTTIME",
-}.items():
-    for name in names.split():
-        vars(module).pop(name, None)
-"""
+WITHOUT_LINUX = program_source(__file__, "platforms_without_linux")
 
 
 @pytest.mark.slow

@@ -7,33 +7,12 @@ import pytest
 
 from tests.support.fixtures import RunningOrbit
 from tests.support.postgres import private_postgres
+from tests.support.programs import program_source
 from tests.support.project_environments import python_of
 from tests.support.server import ROOT, bootstrap
 
-SETTINGS = """
-import os
-from urllib.parse import urlsplit
-url = urlsplit(os.environ["PROJECT_DATABASE_URL"])
-SECRET_KEY = "test"
-INSTALLED_APPS = ["orbit_sdk.contrib.django", "jobs"]
-DATABASES = {"default": {
-    "ENGINE": "django.db.backends.postgresql", "NAME": url.path[1:], "HOST": url.hostname, "PORT": url.port,
-    "USER": url.username, "PASSWORD": url.password, "OPTIONS": {"pool": {"min_size": 1, "max_size": 1}},
-}}
-TASKS = {"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend"}}
-"""
-TASKS = """
-from django.db import connection
-from orbit_sdk.contrib.django import task
-
-@task
-def settled(outcome):
-    pass
-
-@task(on_settled="jobs.tasks.settled")
-def query():
-    return connection.cursor().execute("SELECT 42").fetchone()[0]
-"""
+SETTINGS = program_source(__file__, "project_pooled_worker_settings")
+TASKS = program_source(__file__, "project_pooled_worker_tasks")
 ENQUEUE = "from jobs.tasks import query; result = query.enqueue(); result.wait(120); print(result.return_value)"
 
 

@@ -22,6 +22,7 @@ from tests.faults.postgres_instance import Instance, new_instance
 from tests.faults.stage import current_commit
 from tests.support import engine
 from tests.support.api import Api, task_request
+from tests.support.programs import program_source
 from tests.support.python import PythonProcess
 from tests.support.server import ROOT, ServerProcess, bootstrap, manage
 from tests.support.waiting import eventually
@@ -40,15 +41,7 @@ PAGES = (
     " WHERE userid <> current_user::regrole"
 )
 CLAIM = "query LIKE '%SELECT tier, dispatch_at%'"
-PRINT_DASHBOARD = """
-from django.contrib.auth.models import User
-from django.test import Client
-client = Client(headers={"host": "127.0.0.1"})
-client.force_login(User.objects.get_or_create(username="operator", is_staff=True, is_superuser=True)[0])
-page = client.get("/admin/", secure=True)
-assert page.status_code == 200, page
-print(page.text)
-"""
+PRINT_DASHBOARD = program_source(__file__, "held_snapshot_print_dashboard")
 
 
 @dataclass(frozen=True)

@@ -8,29 +8,14 @@ import pytest
 
 from tests.support.deadlines import expire_leases
 from tests.support.fixtures import Site
+from tests.support.programs import program_source
 from tests.support.python import PythonProcess
 from tests.support.waiting import eventually
 from tests.workers_app.nodes import SAFE, Node, serving, task_id
 
 pytestmark = pytest.mark.slow
 
-WORKER = """
-import os, signal, sys, time
-from orbit_sdk import Worker
-
-worker = Worker.from_env(queues=sys.argv[1:], concurrency=10)
-
-@worker.handler("culprit")
-def culprit(ctx, payload):
-    time.sleep(0.2)
-    os.kill(os.getpid(), signal.SIGKILL)
-
-@worker.handler("harmless")
-def harmless(ctx, payload):
-    time.sleep(1)
-
-worker.run()
-"""
+WORKER = program_source(__file__, "crashing_task_worker")
 
 
 @pytest.fixture

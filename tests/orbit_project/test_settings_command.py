@@ -8,6 +8,7 @@ import pytest
 from orbit_project.config.configuration import VARIABLES
 from tasks_app.release import VERSION
 from tasks_app.shared.publication import pip_argument
+from tests.support.programs import program_source
 from tests.support.python import run_python
 from tests.support.server import ROOT
 
@@ -63,23 +64,7 @@ def test_the_version_is_orbits_and_needs_no_settings():
     assert (done.returncode, done.stdout) == (0, f"{VERSION}\n")
 
 
-HELP_OF_EVERY_COMMAND = """
-import contextlib, io, sys
-from django.core.management import get_commands
-import manage
-
-def help_of(*command):
-    sys.argv = ["manage.py", *command, "--help"]
-    shown = io.StringIO()
-    with contextlib.suppress(SystemExit), contextlib.redirect_stdout(shown):
-        manage.main()
-    return shown.getvalue()
-
-assert "orbit_serve" in help_of()
-for name in get_commands():
-    assert "usage: manage.py " + name in help_of(name), name
-    print(name)
-"""
+HELP_OF_EVERY_COMMAND = program_source(__file__, "settings_command_help_of_every_command")
 
 
 @pytest.mark.parametrize(

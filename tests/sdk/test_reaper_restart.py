@@ -6,27 +6,9 @@ import sys
 
 import pytest
 
-WORKER = """
-import os, signal, subprocess, time
-from contextlib import suppress
-from pathlib import Path
-from orbit_sdk.worker.running.system.orphans import guard_against_orphans
+from tests.support.programs import program_source
 
-def reaper(other_than=None):
-    while True:
-        for path in Path("/proc").glob("[0-9]*/cmdline"):
-            with suppress(OSError):
-                if b"reaper.py\\0%d\\0" % os.getpid() in path.read_bytes() and int(path.parent.name) != other_than:
-                    return int(path.parent.name)
-        time.sleep(0.02)
-
-with guard_against_orphans():
-    subprocess.Popen(["sh", "-c", "sleep 60; echo survived"])
-    first = reaper()
-    os.kill(first, signal.SIGKILL)
-    os.kill(reaper(other_than=first), signal.SIGTERM)
-    os.kill(os.getpid(), signal.SIGKILL)
-"""
+WORKER = program_source(__file__, "reaper_restart_worker")
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a reaper")

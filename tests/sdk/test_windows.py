@@ -9,6 +9,7 @@ import pytest
 
 import orbit_sdk
 from tests.sdk.fake_node import QUEUE, running_node
+from tests.support.programs import program_source
 
 SETTINGS = """
 import os
@@ -18,57 +19,10 @@ INSTALLED_APPS += ["orbit_sdk.contrib.django", "orbit_sdk.contrib.celery", "shop
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.sqlite3"}}
 TASKS = {"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "OPTIONS": {"NODE": {}}}}
 """
-TASKS = """
-from orbit_sdk.contrib.django import task
-from shop import app
-seen = []
-
-@task(atomic=True, timeout=60, process=True)
-def confirm(): seen.append("confirm")
-
-@task
-async def notify(): seen.append("notify")
-
-@app.task(soft_time_limit=60)
-def ship(): seen.append("ship")
-"""
-TESTS = """
-from django.test import TestCase
-from orbit_sdk.testing import orbit_in_memory
-from shop.tasks import confirm, notify, seen, ship
-
-class Tests(TestCase):
-    def test_tasks(self):
-        with orbit_in_memory() as orbit:
-            confirm.enqueue(), notify.enqueue(), ship.delay()
-            orbit.run_pending()
-        self.assertCountEqual(seen, ["confirm", "notify", "ship"])
-"""
-DEVELOPING = """
-import django
-from django.core.management import call_command
-django.setup()
-call_command("check", deploy=True)
-call_command("migrate", verbosity=0)
-
-from orbit_sdk.contrib.celery.models import Revocation
-from orbit_sdk.contrib.django.models import OutboxEntry
-from shop.tasks import app, confirm, ship
-confirm.enqueue(), ship.delay()
-print(OutboxEntry.objects.count(), "enqueued")
-app.control.terminate("one"), app.control.terminate("two", signal="KILL")
-print(*sorted(Revocation.objects.values_list("signal", flat=True)))
-app.control.terminate("three", signal="SIGUSR1")
-"""
-IMPORTING = """
-import django, importlib, pkgutil, orbit_sdk
-from django.conf import settings
-settings.INSTALLED_APPS.append("django.contrib.admin")
-django.setup()
-for module in pkgutil.walk_packages(orbit_sdk.__path__, "orbit_sdk."):
-    if not module.name.endswith((".__main__", ".reaper")):  # These are programs, and only Linux starts the second.
-        importlib.import_module(module.name)
-"""
+TASKS = program_source(__file__, "windows_tasks")
+TESTS = program_source(__file__, "windows_tests")
+DEVELOPING = program_source(__file__, "windows_developing")
+IMPORTING = program_source(__file__, "windows_importing")
 WORKING = """
 import sys
 from orbit_sdk import Worker

@@ -5,21 +5,14 @@ from collections.abc import Callable
 import pytest
 
 from tests.support.fixtures import RunningOrbit
+from tests.support.programs import program_source
 from tests.support.server import manage
 from tests.support.waiting import eventually
 from tests.workers_app.nodes import Node, task_id
 
 pytestmark = pytest.mark.slow
 
-PRELUDE = """
-from django.contrib.auth.models import User
-from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.operators import bulk, rights
-from tasks_app.domain.tenants import credentials, handlers
-from tasks_app.models import BulkVerb, Task
-handler = Task.objects.first().handler
-principal = credentials.operator_of(handler.namespace_id)
-"""
+PRELUDE = program_source(__file__, "operators_orders_prelude")
 CANCEL_ALL = """
 User.objects.create_superuser("ana")
 seen = dict(Task.objects.values_list("pk", "revision"))

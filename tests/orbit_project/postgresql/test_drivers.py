@@ -9,18 +9,11 @@ import pytest
 
 from orbit_project.config.database_urls import parse_database_url
 from orbit_project.config.databases import driver_problem
+from tests.support.programs import program_source
 from tests.support.server import ROOT
 
 # Django picks its driver on import. The tests' own connections still need psycopg 3.
-PYTEST_WITH_PSYCOPG2 = """
-import sys
-sys.modules["psycopg"] = None
-from django.db.backends.postgresql.base import Database
-del sys.modules["psycopg"]
-assert Database.__name__ == "psycopg2"
-import pytest
-sys.exit(pytest.main())
-"""
+PYTEST_WITH_PSYCOPG2 = program_source(__file__, "drivers_pytest_with_psycopg2")
 
 
 @pytest.mark.slow

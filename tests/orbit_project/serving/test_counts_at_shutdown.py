@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.databases import connect
 from tests.support.fixtures import Site
+from tests.support.programs import program_source
 from tests.support.python import PythonProcess
 from tests.support.server import ROOT, orbit_environ
 from tests.support.waiting import eventually
@@ -27,15 +28,7 @@ throughput.STORE_SECONDS = maintenance.COUNTING_STOP_SECONDS = 3600
 tallies.count(EventType.ACCEPTED, "1" * 32, 1)
 {statements}
 """
-WSGI_SERVER = """
-from django.test import RequestFactory
-from orbit_project.wsgi import application
-application(RequestFactory().get("/healthz").environ, lambda *answer: None)
-signal.signal(signal.SIGTERM, lambda *_: sys.exit())
-print("serving")
-while True:
-    time.sleep(0.05)
-"""
+WSGI_SERVER = program_source(__file__, "counts_at_shutdown_wsgi_server")
 SERVERS = {
     "orbit_serve": "call_command('orbit_serve', '--bind=127.0.0.1:0')",
     "orbit_maintain": "call_command('orbit_maintain')",

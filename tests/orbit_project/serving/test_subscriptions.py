@@ -15,6 +15,7 @@ from websockets.exceptions import ConnectionClosed, InvalidStatus
 
 from orbit_sdk import AsyncOrbitClient, ConnectionLost, InvalidArgument, InvalidRequest, OrbitClient, Unauthenticated
 from tests.support.api import Api
+from tests.support.programs import program_source
 from tests.support.server import ROOT, Credentials, bootstrap
 from tests.support.serving.subscribers import receive, subscribe
 
@@ -183,17 +184,7 @@ def test_the_async_client_gets_events_and_depths(orbit_server, own, submit):
     assert (event.task_id, depth.backlog_by_priority) == (task_id, {9: 1})
 
 
-OPEN_AT_EXIT = """
-import asyncio, orbit_sdk
-
-async def main():
-    async with orbit_sdk.AsyncOrbitClient.from_env() as client:
-        async for event in client.subscribe_events(depth=["work"]):
-            return event
-
-feed = orbit_sdk.OrbitClient.from_env().subscribe_events()
-print(next(feed).task_id, asyncio.run(main()).task_id)
-"""
+OPEN_AT_EXIT = program_source(__file__, "subscriptions_open_at_exit")
 
 
 @pytest.mark.slow

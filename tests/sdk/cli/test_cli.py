@@ -27,6 +27,7 @@ from tests.sdk.fake_api import (
 )
 from tests.sdk.fake_node import running_node
 from tests.sdk.shell import ORBIT, Shell
+from tests.support.programs import program_source
 
 A_TASK = {"queue": "reports", "handler": "h", "payload": {"n": 1}}
 FRESH = "5" * 32
@@ -143,18 +144,7 @@ def test_the_exit_code_of_a_batch_reports_the_worst(api: FakeApi, orbit: Orbit, 
 
 # -- call, and wrong command lines
 
-TASKS_MODULE = """
-from orbit_sdk import App, Config, Priority, QueueConfig
-
-app = App(Config(queues={"email": QueueConfig(default_priority=2)}))
-
-@app.task(queue="email", name="send")
-def send(to, copies=1):
-    return to
-
-def plain():
-    pass
-"""
+TASKS_MODULE = program_source(__file__, "cli_tasks_module")
 
 
 def test_call_sends_a_task_of_an_app(api: FakeApi, orbit: Orbit) -> None:

@@ -4,18 +4,9 @@ import pytest
 
 from tests.sdk.cli.conftest import Orbit, write
 from tests.sdk.fake_api import FakeApi, accepted_object, queue_object
+from tests.support.programs import program_source
 
-PROGRAM = """
-from orbit_sdk import App, Config, Debounce
-
-app = App(Config(default_queue="reports"))
-
-@app.task(fairness_key=lambda doc: f"owner-{doc}", debounce=Debounce(str, 5))
-def index(doc): ...
-
-@app.task(unique=True)
-def sync(): ...
-"""
+PROGRAM = program_source(__file__, "key_options_program")
 
 
 @pytest.mark.parametrize(

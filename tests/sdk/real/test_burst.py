@@ -6,23 +6,12 @@ import sys
 
 import pytest
 
+from tests.support.programs import program_source
 from tests.support.sdk.real_app import SECONDS
 from tests.support.sdk.real_app import app as app
 from tests.support.server import free_port
 
-PROGRAM = """
-import os
-from orbit_sdk import App, Config
-from orbit_sdk.worker.supervision import burst
-
-burst.PATIENCE_SECONDS = float(os.environ["PATIENCE"])
-app = App(Config(default_queue=os.environ["QUEUE"]))
-
-@app.task(name="count")
-def count(left):
-    if left:
-        count.delay(left - 1)
-"""
+PROGRAM = program_source(__file__, "burst_program")
 
 
 def run_burst(folder, orbit_server, **environ):

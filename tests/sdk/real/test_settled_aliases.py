@@ -4,6 +4,7 @@ import shutil
 
 from tests.sdk.shell import Shell
 from tests.support.doc_examples import MANAGE
+from tests.support.programs import program_source
 
 SETTINGS = """
 SECRET_KEY = "test"
@@ -14,29 +15,12 @@ TASKS = {
     for alias in ("default", "billing")
 }
 """
-TASKS = """
-from orbit_sdk.contrib.django import task
-
-@task(backend="billing", on_settled="shop.tasks.settled")
-def charge(): ...
-
-@task(backend="billing")
-def settled(outcome): ...
-"""
+TASKS = program_source(__file__, "settled_aliases_tasks")
 SAVE_THE_MAIN_CURSOR = """
 from orbit_sdk.contrib.django.models import FeedPosition
 FeedPosition.objects.create(pk=1, cursor="main")
 """
-PRINT_THE_MAIN_CURSOR_AFTER_AN_EVENT = """
-import time
-from orbit_sdk.contrib.django.models import FeedPosition
-from shop.tasks import charge
-
-charge.enqueue().wait(timeout=60)
-while not FeedPosition.objects.exclude(cursor__in=["", "main"]).exists():
-    time.sleep(0.05)
-print(FeedPosition.objects.get(pk=1).cursor)
-"""
+PRINT_THE_MAIN_CURSOR_AFTER_AN_EVENT = program_source(__file__, "settled_aliases_print_the_main_cursor_after_an_event")
 
 
 def test_the_worker_of_a_second_alias_leaves_the_main_cursor_alone(orbit_server, tmp_path):

@@ -4,6 +4,7 @@ import pytest
 
 from tests.sdk.shell import ORBIT, Shell
 from tests.support.doc_examples import MANAGE
+from tests.support.programs import program_source
 from tests.support.waiting import eventually
 
 SETTINGS = """
@@ -37,15 +38,7 @@ def charge():
 def ship():
     raise Unknown("the carrier did not answer")
 """
-RUN_AND_RESOLVE = """
-from shop.tasks import app, charge, ship
-import time
-
-for handle in (charge.delay(), ship.delay()):
-    while handle.state != "UNKNOWN":
-        time.sleep(0.05)
-    app.client.reconcile_task(handle.task_id, handle.task().revision, "SUCCEEDED", "Confirmed by phone.")
-"""
+RUN_AND_RESOLVE = program_source(__file__, "settled_full_queue_run_and_resolve")
 
 
 def make_project(orbit_server, tmp_path, *, outbox):

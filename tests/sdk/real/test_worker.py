@@ -19,6 +19,7 @@ from tests.sdk.worker import process_handlers
 from tests.support.deadlines import expire_leases
 from tests.support.fixtures import RunningOrbit, make_site
 from tests.support.link import SilentLink
+from tests.support.programs import program_source
 from tests.support.python import PythonProcess
 from tests.support.server import ServerProcess
 from tests.support.waiting import eventually
@@ -157,18 +158,7 @@ def test_children_are_accepted_once_and_inherit(orbit: OrbitClient, queue: str, 
 # -- Nodes and workers that go away
 
 
-PROGRAM = """
-import sys, time
-from orbit_sdk import Worker
-worker = Worker.from_env(queues=[sys.argv[1]], concurrency=2)
-
-@worker.handler("h")
-def handle(ctx, payload):
-    ctx.progress(1, "runs")
-    time.sleep(60)
-
-worker.run(quiet=True)
-"""
+PROGRAM = program_source(__file__, "worker_program")
 
 
 @pytest.mark.smoke

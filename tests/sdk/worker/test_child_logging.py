@@ -5,18 +5,10 @@ from pathlib import Path
 import pytest
 
 from tests.sdk.fake_node import FakeNode
+from tests.support.programs import program_source
 from tests.support.sdk.worker_programs import program
 
-HANDLERS = """
-import logging
-from orbit_sdk import Worker
-
-worker = Worker.from_env(queues=["reports"], concurrency=1)
-
-@worker.handler("say", process=True)
-def say(context, text):
-    logging.getLogger("shop").info(text)
-"""
+HANDLERS = program_source(__file__, "child_logging_handlers")
 COMMAND = """
 from orbit_sdk.cli import main
 

@@ -5,65 +5,12 @@ import sys
 
 import pytest
 
+from tests.support.programs import program_source
+
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="it forks")]
-PROGRAM = """
-import atexit, logging, os, tempfile, time
-from functools import partial
-from logging.handlers import *
-from multiprocessing import Pipe
-from orbit_sdk.worker.running.system.template import Template
-
-def evaluate(code, pipe):
-    exec(code, globals())
-
-def in_child(code):
-    child = template.start(partial(evaluate, code), Pipe()[0])
-    child.join()
-    assert child.exitcode == 0
-"""
-ROTATION = """
-START, NAMES = 1_700_006_400, ("size", "interval", "midnight", "delayed")
-
-def set_clock(now):
-    time.time = lambda: now
-
-def write(number):
-    set_clock(START + number * 8640)  # ten lines a day
-    logging.error("%02d", number)
-    for name in NAMES:
-        os.utime(name, (time.time(), time.time()))
-
-set_clock(START)
-for name in NAMES:
-    open(name, "w").close()
-    os.utime(name, (START, START))
-logging.root.handlers = [
-    MemoryHandler(1, target=RotatingFileHandler("size", maxBytes=31, backupCount=4)),
-    TimedRotatingFileHandler("interval", "D", backupCount=4, utc=True),
-    TimedRotatingFileHandler("midnight", "midnight", backupCount=4, utc=True),
-    TimedRotatingFileHandler("delayed", "D", backupCount=4, utc=True, delay=True),
-]
-template = Template()
-for number in range(50):
-    in_child(f"write({number})") if number % 7 else write(number)
-"""
-EXIT = """
-from opentelemetry import _logs, metrics
-
-class Provider(_logs.NoOpLoggerProvider, metrics.NoOpMeterProvider):
-    def force_flush(self):
-        print("flushed")
-
-_logs.set_logger_provider(Provider())
-metrics.set_meter_provider(Provider())
-logging.root.addHandler(MemoryHandler(100, target=logging.FileHandler("log")))
-logging.warning("worker")
-inherited = tempfile.TemporaryDirectory(prefix="inherited-", dir=".")
-atexit.register(print, "worker-exits")
-template = Template()
-in_child("own = tempfile.TemporaryDirectory(prefix='own-', dir='.'); atexit.register(logging.warning, 'child')")
-print(*sorted(name.partition("-")[0] for name in os.listdir()))
-"""
+PROGRAM = program_source(__file__, "template_program")
+ROTATION = program_source(__file__, "template_rotation")
+EXIT = program_source(__file__, "template_exit")
 
 
 def run(code, folder):

@@ -7,21 +7,11 @@ from pathlib import Path
 import pytest
 
 from tests.sdk.fake_node import FakeNode
+from tests.support.programs import program_source
 from tests.support.sdk.worker_programs import program, terminate
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="it needs the program setsid")
-PROGRAM = """
-import subprocess
-from orbit_sdk import Worker
-
-worker = Worker.from_env(queues=["reports"], concurrency=1)
-
-@worker.handler("shell", process=True)
-def shell(context, command):
-    return subprocess.run(command, shell=True).returncode
-
-worker.run()
-"""
+PROGRAM = program_source(__file__, "terminal_program")
 STATUSES = {
     "stty -echo": "1",
     "cat": "0",

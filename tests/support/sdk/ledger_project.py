@@ -9,6 +9,7 @@ from urllib.parse import unquote, urlsplit
 
 from orbit_sdk import OrbitClient, RetryPolicy, SubmitTask
 from tests.support.databases import connect
+from tests.support.programs import program_source
 from tests.support.waiting import eventually
 
 SETTINGS = """
@@ -25,74 +26,7 @@ DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memor
 DATABASE_ROUTERS = [Router()]
 TASKS = {"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend"}}
 """
-TASKS = """
-import asyncio, os, time
-from functools import partial
-from pathlib import Path
-from asgiref.sync import sync_to_async
-from django.db import connections, transaction
-from orbit_sdk import App
-from orbit_sdk.contrib.django import compat, task
-from orbit_sdk.contrib.django.atomic import holds, statements
-
-statements.LOCK_WAIT_SECONDS = 1
-app = App()
-
-def reach(name, point):
-    if not os.path.exists(f"{name}.{point}"):
-        Path(f"{name}.{point}").touch()
-        while os.path.exists(f"{name}.{point}.hold"):
-            time.sleep(0.05)
-
-def write(name):
-    with connections["ledger"].cursor() as cursor:
-        cursor.execute("INSERT INTO credits VALUES (%s)", [name])
-    transaction.on_commit(lambda: 1 / 0, "ledger")
-    transaction.on_commit(lambda: reach(name, "after"), "ledger")
-    reach(name, "inside")
-    return name
-
-@task(atomic=True)
-def credit(name):
-    return write(name)
-
-@task(steps=True, takes_context=True)
-def in_step(context, name):
-    return context.step("credit", write, name, atomic="ledger")
-
-@task(atomic="ledger", process=True)
-def crash(name):
-    transaction.on_commit(lambda: os._exit(1), "ledger")
-    return write(name)
-
-@app.task(atomic=True, process=True)
-def app_crash(name):
-    return crash.func(name)
-
-@task(atomic=True, process=True)
-def crash_before_enqueue(name):
-    holds.HOLD_SECONDS = 1
-    transaction.on_commit(lambda: os._exit(1), "ledger")
-    transaction.on_commit(partial(credit.enqueue, name), "ledger")
-
-@task(atomic=True)
-def upload_and_send(name):
-    transaction.on_commit(partial(reach, name, "upload"), "ledger")
-    transaction.on_commit(partial(credit.enqueue, name), "ledger")
-
-@task
-def enqueue_credit(name):
-    credit.enqueue(name)
-
-@task(atomic=True)
-def escape(name):
-    insert = lambda: connections["ledger"].cursor().execute("INSERT INTO credits VALUES (%s)", [name])
-    asyncio.run(sync_to_async(insert)())
-
-signals = __import__(f"{compat.package}.signals", fromlist=["task_started"])
-signals.task_started.connect(lambda task_result, **_: reach(task_result.args[0], "before"), weak=False)
-signals.task_finished.connect(lambda task_result, **_: reach(task_result.args[0], "finished"), weak=False)
-"""
+TASKS = program_source(__file__, "ledger_project_tasks")
 
 
 class LedgerProject:

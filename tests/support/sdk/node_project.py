@@ -11,6 +11,7 @@ from pathlib import Path
 from orbit_project.config.database_urls import parse_database_url
 from tests.support import engine
 from tests.support.databases import connect
+from tests.support.programs import program_source
 from tests.support.server import ROOT, free_port
 from tests.support.waiting import eventually
 
@@ -23,15 +24,7 @@ if __name__ == "__main__":
     os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
     execute_from_command_line(sys.argv)
 """
-SETTINGS = """
-import json, os
-SECRET_KEY, *SECRET_KEY_FALLBACKS = json.loads(os.environ["KEYS"])
-USE_TZ = True
-INSTALLED_APPS = ["orbit_sdk.contrib.django", "jobs"]
-DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "project.sqlite3", "OPTIONS": {"timeout": 60}}}
-OPTIONS = {"NODE": json.loads(os.environ["NODE"])}
-TASKS = {"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "OPTIONS": OPTIONS}}
-"""
+SETTINGS = program_source(__file__, "node_project_settings")
 TASKS = """
 import os, time
 from pathlib import Path
@@ -57,20 +50,7 @@ def tick(context):
         runs.write(context.task_result.id + " ")
 """
 # A long-lived web process. It evaluates each line of its input and prints the value as JSON.
-WEB = """
-import json, os, sys, django
-os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
-django.setup()
-from jobs.tasks import double, held
-
-def value_of(task, result_id):
-    result = task.get_result(result_id)
-    result.wait(200)
-    return result.return_value
-
-for line in sys.stdin:
-    print(json.dumps(eval(line)), flush=True)
-"""
+WEB = program_source(__file__, "node_project_web")
 FAST_SCANS = {"ORBIT_SCAN_CYCLE_MS": 200}
 
 

@@ -8,18 +8,9 @@ import sys
 import pytest
 
 from tasks_app.databases import crash_points
+from tests.support.programs import program_source
 
-PROGRAM = """
-import sys
-from tasks_app.databases.crash_points import FaultInjected, point
-for number in range(4):
-    try:
-        point("other")
-        point("here")
-        print(number, flush=True)
-    except FaultInjected as fault:
-        print("fault", fault, flush=True)
-"""
+PROGRAM = program_source(__file__, "faults_program")
 
 
 def run(order: str | None) -> subprocess.CompletedProcess[str]:

@@ -19,21 +19,12 @@ from tasks_app.limits import NAME_LOOKUPS_MAX
 from tasks_app.outbound import name_lookup
 from tasks_app.outbound.http_call import CallFault, CallResult, call_once
 from tests.support.lifecycle.raw_upstream import Answering, answer_of
+from tests.support.programs import program_source
 from tests.support.waiting import eventually
 
 NAME = "upstream.example"
 REPOSITORY = Path(__file__).parents[3]
-SILENT_NAME_SERVER = """
-import socket
-from tasks_app.outbound.http_call import call_once
-
-with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent:
-    silent.bind(("127.0.0.1", 53))
-    answer = call_once("POST", "http://upstream.example/submissions", timeout_ms=1500, body_bytes_max=100)
-    silent.settimeout(10)
-    assert b"upstream" in silent.recv(512), "the name server was not asked"
-print(answer.fault, answer.status, answer.elapsed_ms < 5000)
-"""
+SILENT_NAME_SERVER = program_source(__file__, "name_lookup_silent_name_server")
 
 
 def call(url: str, timeout_ms: int = 300) -> CallResult:

@@ -9,6 +9,7 @@ from http.client import HTTPConnection
 import pytest
 
 from tests.support import engine
+from tests.support.programs import program_source
 from tests.support.project_environments import python_of
 from tests.support.sdk import celery_senders
 from tests.support.sdk.celery_project import celery_project
@@ -20,62 +21,9 @@ ALLOWED_HOSTS, ROOT_URLCONF = ["*"], "urls"
 if "POOL" in os.environ:
     DATABASES["default"]["OPTIONS"]["pool"] = True
 """
-URLS = """
-import asyncio, time
-from asgiref.sync import sync_to_async
-from django.http import HttpResponse
-from django.urls import path
-from jobs.tasks import counts, echo
-
-def blocking(request, number):
-    if number % 2:
-        counts()
-        time.sleep(0.2)
-    return HttpResponse(echo.delay(number).id)
-
-async def awaiting(request, number):
-    if number % 2:
-        await sync_to_async(counts)()
-        await asyncio.sleep(0.2)
-    return HttpResponse(echo.delay(number).id)
-
-urlpatterns = [path(f"{view.__name__}/<int:number>", view) for view in (blocking, awaiting)]
-"""
+URLS = program_source(__file__, "project_celery_packages_urls")
 ASGI = "import jobs, django.core.asgi\napplication = django.core.asgi.get_asgi_application()\n"
-TASKS = """
-from celery.contrib.django.task import DjangoTask
-from celery_once import QueueOnce
-from celery_singleton import Singleton
-from tenant_schemas_celery.task import headers_with_schema
-
-REDIS = "redis://127.0.0.1:1"
-happened = []
-
-@shared_task(bind=True, orbit={"unique": True})
-def rebuild(self, number):
-    happened.append(self.request.get("_schema_name"))
-
-def rebuild_for(schemas):
-    for connection.schema_name in schemas:
-        result = rebuild.apply_async([1], headers=headers_with_schema(None))
-    return result
-
-class Once(QueueOnce, DjangoTask):
-    once_config = {"settings": {}}
-    once_backend = mock.Mock(raise_or_lock=lambda *_, **__: happened.append("lock"))
-
-def send_from_atomic_task(send):
-    locking = app.task(name="locking", base=Once, shared=False)(echo.run)
-
-    @app.task(name=f"sender{time.time()}", orbit={"atomic": True}, shared=False)
-    def sender():
-        transaction.on_commit(lambda: happened.append("commit"))
-        send(locking)
-
-    with in_test_case() as orbit, TestCase.captureOnCommitCallbacks(execute=True):
-        sender.delay()
-        orbit.run_pending()
-"""
+TASKS = program_source(__file__, "project_celery_packages_tasks")
 
 
 @pytest.fixture(scope="module")

@@ -4,6 +4,7 @@ from contextlib import ExitStack
 
 import pytest
 
+from tests.support.programs import program_source
 from tests.support.sdk.celery_project import celery_project
 from tests.support.sdk.node_project import SECONDS, execute
 from tests.support.waiting import eventually
@@ -16,36 +17,7 @@ if "DEPLOYED" not in os.environ:
 else:
     OPTIONS["QUEUE_LIMITS"] = {"default": {}}
 """
-TASKS = """
-import os
-from unittest import TestCase
-from celery import shared_task
-from orbit_sdk.contrib.celery.worker import rate_limits
-
-rate_limits.CHECK_SECONDS = 0.5
-IS_DEPLOYED = "DEPLOYED" in os.environ
-
-@shared_task(rate_limit=None if IS_DEPLOYED else "1/h")
-def removed(): ...
-
-@shared_task(rate_limit="10/s" if IS_DEPLOYED else "1/h")
-def raised(): ...
-
-@shared_task(queue="default")
-def note(name):
-    with open("order", "a") as file:
-        print(name, file=file)
-
-def send():
-    for task in [removed, raised] * 4:
-        task.delay()
-    for _ in range(60):
-        note.delay("low")
-    with TestCase().assertLogs("orbit_sdk.celery") as logs:
-        for _ in range(2):
-            note.apply_async(["urgent"], priority=9)
-    return " ".join(logs.output)
-"""
+TASKS = program_source(__file__, "backlog_deploy_tasks")
 SET_POLICY = ("orbit_server", "orbit_namespace", "set-policy", "django", "production", "STRICT")
 
 

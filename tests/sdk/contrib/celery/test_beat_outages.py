@@ -5,6 +5,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests.support.database_proxy import Loss, When
+from tests.support.programs import program_source
 from tests.support.proxies import proxy_to
 from tests.support.sdk.celery_project import celery_project
 from tests.support.waiting import eventually
@@ -21,30 +22,7 @@ if "PROXY" in os.environ:
     name = os.environ["RUN"]
     CELERY_BEAT_SCHEDULE = {name: {"task": name, "schedule": 86400, "options": {"queue": name}}}
 """
-TASKS = """
-import os, time
-from datetime import timedelta
-from pathlib import Path
-from celery import signals
-from orbit_sdk.contrib.celery.models import Delivery
-
-@signals.beat_init.connect
-def make_due(sender, **kwargs):
-    name = os.environ["RUN"]
-    if not Path(f"{name}.go").exists():
-        sender.scheduler.schedule[name].last_run_at -= timedelta(days=1)
-    Path(f"{name}.ready").touch()
-    while not Path(f"{name}.go").exists():
-        time.sleep(0.05)
-
-@signals.worker_ready.connect
-def announce(**kwargs):
-    Path(os.environ["RUN"] + ".working").touch()
-
-@signals.after_task_publish.connect
-def note(sender, **kwargs):
-    Path(f"{sender}.sent").touch()
-"""
+TASKS = program_source(__file__, "beat_outages_tasks")
 
 
 @pytest.fixture(scope="module")

@@ -5,23 +5,10 @@ from contextlib import ExitStack
 import pytest
 
 from tests.sdk.contrib.celery.worker_project import CELERY, MANAGE, TASKS, Site, have_ended
+from tests.support.programs import program_source
 
 pytestmark = [pytest.mark.slow, pytest.mark.database, pytest.mark.timeout(600)]
-MORE_TASKS = """
-import logging
-from celery.utils.log import get_task_logger
-
-atexit.register(lambda: [note("buffered", name=name) for name in kept])
-
-@task(process=True, takes_context=True)
-def chatter(context, text):
-    for log in (logging.getLogger("jobs"), get_task_logger("jobs.tasks"), context.log):
-        log.debug("hidden %s", text)
-        log.info("said %s", text)
-    print(f"printed {text}")
-    print(f"printed {text}", file=sys.stderr)
-    subprocess.run(["echo", "from a program"], stdout=sys.stdout, check=True)
-"""
+MORE_TASKS = program_source(__file__, "child_output_more_tasks")
 
 
 @pytest.fixture(scope="module")

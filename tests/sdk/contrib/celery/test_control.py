@@ -5,6 +5,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests.support import engine
+from tests.support.programs import program_source
 from tests.support.sdk import celery_senders
 from tests.support.sdk.celery_project import PATIENT_WORKER, celery_project
 from tests.support.sdk.node_project import SECONDS
@@ -16,96 +17,7 @@ CACHE_ADDRESS = CELERY_CACHE_BACKEND = "memory://user:hunter2@/"
 CELERY_RESULT_BACKEND_TRANSPORT_OPTIONS = {"auth": "hunter2"}
 CELERY_REDIS_PASSWORD = "hunter2"
 """
-TASKS = """
-from concurrent.futures import ThreadPoolExecutor
-from django.db.models import F
-from django.test.utils import CaptureQueriesContext
-from orbit_sdk.contrib.celery import revocations
-from orbit_sdk.contrib.celery.models import Revocation
-from orbit_sdk.contrib.django import task
-from tests.support.waiting import eventually
-
-inspect = app.control.inspect
-
-@task(queue_name="default")
-def of_django():
-    pass
-
-@shared_task(name="one", time_limit=900)
-def hold():
-    time.sleep(600)
-
-def stamped(call, **stamps):
-    call.stamp(**stamps)
-    return call
-
-def pass_a_day(orbit):
-    Revocation.objects.update(revoked_at=F("revoked_at") - 86400)
-    Delivery.objects.update(origin_at=F("origin_at") - 86400)
-    revocations.prune()
-    orbit.advance(86400)
-    orbit.run_pending()
-
-def revoke_late_step():
-    with in_test_case() as orbit:
-        result = (echo.s(1).set(countdown=600) | echo.s().set(countdown=100_000) | echo.s()).delay()
-        result.revoke()
-        pass_a_day(orbit)
-        pass_a_day(orbit)
-        pass_a_day(orbit)
-        seen = [result.parent.state, result.state]
-        result.forget()
-        again = echo.apply_async([1], task_id=result.id)
-        orbit.run_pending()
-        clear()
-        revocations.prune()
-        return [*seen, again.state, Revocation.objects.count()]
-
-def revoke_now(*ids):
-    with TestCase.captureOnCommitCallbacks(execute=True):
-        app.control.revoke(ids)
-
-def cancel_many(cancel, is_sent):
-    announced = []
-    def note(request, **_):
-        announced.append(request.id)
-    with in_test_case() as orbit:
-        results = [app.send_task("missing") for _ in range(100)]
-        last = (app.signature("missing") | echo.s()).delay()
-        ids = [one.id for one in (*results, last.parent)]
-        if is_sent:
-            orbit.run_pending()
-        signals.task_revoked.connect(note)
-        with CaptureQueriesContext(connection) as queries:
-            cancel(orbit, ids)
-            orbit.run_pending()
-        signals.task_revoked.disconnect(note)
-        own = sum("orbit_celery" in one["sql"] or "orbit_outbox" in one["sql"] for one in queries)
-        states = list({one.state for one in (*results, last)})
-        return [own, channel().client.llen("celery"), states, sorted(announced) == sorted(ids)]
-
-def purge_while_follower_waits():
-    from orbit_sdk.contrib.celery.worker.follower import Follower
-    from orbit_sdk.contrib.django.relay import Relay
-    from orbit_sdk.testing import InMemoryOrbit
-    orbit = InMemoryOrbit(queues=["celery"])
-    results = [app.send_task("missing") for _ in range(30)]
-    Relay(orbit).run_once()
-    orbit.cancel_tasks(queue="celery")
-    def follow():
-        try:
-            Follower(app, orbit).catch_up()
-        finally:
-            connection.close()
-    with ThreadPoolExecutor() as pool, transaction.atomic():
-        Delivery.objects.select_for_update().get(pk=Delivery.objects.order_by("pk")[15].pk)
-        following = pool.submit(follow)
-        eventually(lambda: channel().client.llen("celery") == 1, 120)
-        count = revocations.purge("celery")
-    following.result()
-    apps.get_model("orbit_outbox.FeedPosition").objects.all().delete()
-    return [count, list({one.state for one in results})]
-"""
+TASKS = program_source(__file__, "control_tasks")
 
 
 @pytest.fixture(scope="module")

@@ -6,6 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 
+from tests.support.programs import program_source
 from tests.support.sdk.celery_project import celery_project
 from tests.support.sdk.node_project import SECONDS
 from tests.support.waiting import eventually
@@ -13,56 +14,7 @@ from tests.support.waiting import eventually
 pytestmark = [pytest.mark.slow, pytest.mark.database, pytest.mark.timeout(600)]
 COPIES = int(os.environ.get("ORBIT_TEST_COPIES", "3"))
 ENTRIES = 100
-TASKS = """
-import os, time
-from celery import shared_task
-from django.db import transaction
-from orbit_sdk import OrbitClient
-from orbit_sdk.contrib.celery.models import Delivery
-from orbit_sdk.contrib.django import leases
-from orbit_sdk.contrib.django.models import JobLease
-from orbit_sdk.contrib.django.outbox.relay.turns import Turns
-
-# A stall of the test machine must not end a lease.
-leases.Lease.__init__.__kwdefaults__["term_seconds"] = 3600
-submit_tasks, events = OrbitClient.submit_tasks, OrbitClient.events
-
-def note(name, values):
-    with open(name, "a") as file:
-        file.write("".join(f"{value}\\n" for value in values))
-
-def noting_entries(self, items):
-    result = submit_tasks(self, items)
-    note("sent", [item.receipt.task_id for item in result.items if item.receipt])
-    return result
-
-def noting_endings(self, **options):
-    page = events(self, **options)
-    note("ended", [event.task_id for event in page.items if event.type.name == "SUCCEEDED"])
-    return page
-
-def noting_round(self, end_round=Turns.end_round, **options):
-    end_round(self, **options)
-    note(f"relay-{os.getpid()}", [])
-
-Turns.end_round = noting_round
-OrbitClient.submit_tasks, OrbitClient.events = noting_entries, noting_endings
-
-@shared_task(ignore_result=True)
-def work(number):
-    note("ran", [number])
-
-def send(count):
-    for number in range(5):
-        work.delay(number)
-        time.sleep(0.3)
-    with transaction.atomic():
-        for number in range(5, count):
-            work.delay(number)
-
-def holders():
-    return {row.job.split(":")[0]: int(row.holder.split(":")[1]) for row in JobLease.objects.exclude(holder="")}
-"""
+TASKS = program_source(__file__, "copies_tasks")
 # As after a rolling deploy, the first copy knows from its start that it is not alone.
 ANNOUNCE = "JobLease.objects.create(job='relay:', renewed_at=leases.Now(), wanted_at=leases.Now()).job"
 

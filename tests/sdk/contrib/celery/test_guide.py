@@ -5,6 +5,7 @@ from contextlib import ExitStack
 
 import pytest
 
+from tests.support.programs import program_source
 from tests.support.sdk.celery_project import celery_project
 from tests.support.server import ROOT
 
@@ -16,15 +17,7 @@ class Account(models.Model):
     balance = models.IntegerField(default=0)
     receipts = models.IntegerField(default=0)
 """
-TASKS = """
-from celery import shared_task
-from django.db.models import F
-from jobs.models import Account
-
-@shared_task
-def send_receipt(account_id, cents):
-    Account.objects.filter(pk=account_id).update(receipts=F("receipts") + 1)
-"""
+TASKS = program_source(__file__, "guide_tasks")
 
 
 def code_of(page):

@@ -4,6 +4,7 @@ from contextlib import ExitStack
 
 import pytest
 
+from tests.support.programs import program_source
 from tests.support.receiver import Receiver
 from tests.support.sdk.celery_project import celery_project
 from tests.support.sdk.node_project import SECONDS
@@ -16,26 +17,8 @@ TASKS["default"]["QUEUES"] = ["default", "mail"]
 del OPTIONS["POLICY"]
 OPTIONS["QUEUE_LIMITS"] = {"mail": {"max_running": 0}}
 """
-TASKS = """
-from celery import shared_task
-from orbit_sdk.contrib.django import task
-
-@task
-def of_django(): ...
-
-@shared_task
-def of_celery(): ...
-"""
-ADD_WEBHOOK = """
-import os, secrets
-from tasks_app.domain.operators.rights import Operator, Right
-from tasks_app.domain.webhooks.webhooks import Subscription, make
-from tasks_app.models import Namespace
-
-subscription = Subscription("shop", os.environ["RECEIVER"], ["SUCCEEDED"], [])
-operator = Operator("anna", frozenset([Right.MANAGE_WEBHOOKS.value]))
-make(operator, Namespace.objects.get().pk, subscription, key=secrets.token_hex(16))
-"""
+TASKS = program_source(__file__, "limits_and_webhooks_tasks")
+ADD_WEBHOOK = program_source(__file__, "limits_and_webhooks_add_webhook")
 
 
 def test_limits_hold_from_the_start_and_webhooks_carry_the_stored_ids(tmp_path):

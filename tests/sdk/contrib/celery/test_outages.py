@@ -8,6 +8,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests.sdk.contrib.celery import crashing_project
+from tests.support.programs import program_source
 from tests.support.proxies import proxy_to
 from tests.support.sdk.celery_project import celery_project
 from tests.support.sdk.node_project import SECONDS, command_of
@@ -25,32 +26,7 @@ if "PROXY" in os.environ:
     level = "repeatable read" if "mysql" in DATABASES["default"]["ENGINE"] else 3
     DATABASES["default"] |= {"HOST": "127.0.0.1", "PORT": os.environ["PROXY"], "OPTIONS": {"isolation_level": level}}
 """
-TASKS = """
-from django.core.checks import run_checks
-from orbit_sdk.worker.running import processes
-
-processes.KILL_SECONDS = 0.1
-
-def meet(name, other):
-    Written.objects.count()  # This would begin a snapshot.
-    reach(name, "met")
-    wait_for(f"{other}.met")
-
-def note_if_alive(name, pid):
-    from tests.support.sdk.node_project import command_of
-    if command_of(pid):
-        reach(name, "overlap")
-
-def limit_key(name, count):
-    queue = client().get_queue(task_of(name).queue_id)
-    client().update_queue(queue.queue_id, queue.revision, key_max_running=count)
-
-capped = define("capped", orbit={"fairness_key": lambda: "one"})
-
-def hold(name, gate):
-    reach(name, "held")
-    wait_for(gate)
-"""
+TASKS = program_source(__file__, "outages_tasks")
 LEASE = {"ORBIT_LEASE_MS": 12_000}
 DURING, AFTER, FOREVER = (f"hold(name, {gate!r})" for gate in ("during", "after", "never"))
 RETRY = "self.retry(['again'], countdown=0)"

@@ -4,64 +4,12 @@ from contextlib import ExitStack
 
 import pytest
 
+from tests.support.programs import program_source
 from tests.support.sdk import celery_senders
 from tests.support.sdk.celery_project import celery_project
 
 pytestmark = [pytest.mark.slow, pytest.mark.database, pytest.mark.timeout(300)]
-TASKS = """
-import unittest
-from contextlib import ExitStack
-from celery.contrib.testing.worker import start_worker
-from django.test import SimpleTestCase
-from django.utils.functional import SimpleLazyObject
-
-@shared_task(orbit={"unique": True})
-def rebuild(number):
-    pass
-
-@shared_task(orbit={"unique": "index"})
-def reindex(number):
-    pass
-
-def key(task, **headers):
-    return sent(task.apply_async([1], headers=headers))[0]["unique_key"]
-
-def while_holding(acquire, function):
-    with ExitStack() as stack:
-        for _ in range(3 * app.conf.broker_pool_limit):
-            stack.enter_context(acquire())
-        return function()
-
-def report_of(base, function):
-    result = unittest.TestResult()
-    unittest.TestSuite([type("Case", (base,), {"runTest": lambda self: function()})()]).run(result)
-    return "".join(text for _, text in result.errors + result.failures)
-
-def without_table(function):
-    with mock.patch.object(Delivery._meta, "db_table", "missing"):
-        return report_of(unittest.TestCase, function)
-
-def send_in_loop_while_writing():
-    add_workers()
-    with mock.patch.dict(connection.settings_dict["OPTIONS"], timeout=0):
-        in_loop(echo.s(1).delay)
-
-def warnings_of_adoption():
-    from orbit_sdk.contrib.celery.internals import adopt_shared_tasks
-    app.finalize()
-    with warnings.catch_warnings(record=True, action="always") as caught:
-        adopt_shared_tasks(app)
-    return [str(one.message) for one in caught]
-
-def with_second_app(broker):
-    second = Celery("second", broker=broker, set_as_current=False)
-    task = second.task(name=broker, shared=False, orbit={"resource_key": "own"})(echo.run)
-    second.finalize()
-    with TestCase().assertLogs("orbit_sdk.celery") as log:
-        echo.delay(1)
-    [warning] = [str(one) for one in run_checks() if one.id == "orbit_celery.W007"]
-    return warning, log.output[0], [one["resource_key"] for one in sent(task.delay(1))]
-"""
+TASKS = program_source(__file__, "surroundings_tasks")
 SETTINGS = 'CELERY_BROKER_TRANSPORT_OPTIONS = {"tenant_headers": ["shop"]}\n'
 
 

@@ -7,6 +7,7 @@ import pytest
 
 from tests.support.databases import private_database
 from tests.support.fixtures import copy_schema
+from tests.support.programs import program_source
 from tests.support.sdk.node_project import TASKS, create_orbit_database, execute, project_on
 
 pytestmark = [pytest.mark.database, pytest.mark.processes, pytest.mark.mariadb_only("only MySQL has utf8mb3")]
@@ -17,16 +18,7 @@ from orbit_sdk.contrib.django.models import OutboxEntry
 held.enqueue("😀")
 assert "😀" in OutboxEntry.objects.get().request
 """
-FAILING = """
-@task
-def failed(number, error):
-    with open("calls", "a") as calls:
-        print(error["message"], file=calls)
-
-@task(on_failure=failed)
-def export(number):
-    raise ValueError(["disk full 😀", "plain"][number])
-"""
+FAILING = program_source(__file__, "character_sets_failing")
 
 
 @pytest.mark.slow

@@ -13,26 +13,14 @@ from orbit_sdk.contrib.django.outbox import entries as outbox
 from tests.support import engine
 from tests.support.databases import connect, private_database
 from tests.support.fixtures import copy_schema
+from tests.support.programs import program_source
 from tests.support.sdk.backend import orbit as orbit
 from tests.support.sdk.node_project import SECONDS, TASKS, create_orbit_database, project_on
 from tests.support.waiting import eventually
 
 TOKEN = "c9x2k-77f0a1b2c3d4"
 LINK = f"https://shop.example/reset/{TOKEN}/"
-RESET = """
-import logging
-from orbit_sdk import RetryPolicy
-
-@task(sensitive=True, takes_context=True, steps=True, retry=RetryPolicy.safe(initial_backoff_ms=0), unique=str)
-def reset(context, link):
-    context.step("render", "Open {}".format, link)
-    context.progress(50, link)
-    context.log.warning("sending %s", link)
-    if context.attempt == 1:
-        logging.getLogger("django").error("no answer", exc_info=ValueError(link))
-        raise ValueError(f"cannot send {link.split('/')[-2]}")
-    return len(link)
-"""
+RESET = program_source(__file__, "sensitive_reset")
 LOGGING = """
 ADMINS = [("Ops", "ops@shop.example")]
 EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"

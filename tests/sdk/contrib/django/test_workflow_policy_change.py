@@ -4,24 +4,14 @@ from contextlib import ExitStack
 
 import pytest
 
+from tests.support.programs import program_source
 from tests.support.sdk.celery_project import celery_project
 
 pytestmark = [pytest.mark.slow, pytest.mark.database, pytest.mark.processes, pytest.mark.timeout(600)]
 SETTINGS = """
 OPTIONS["POLICY"] = os.environ.get("POLICY", "AGED")
 """
-TASKS = """
-from orbit_sdk.contrib.django import task
-
-@task
-def child(): ...
-
-@task(takes_context=True, steps=True)
-def parent(context):
-    for priority in (-10, 0, 1):
-        context.publish(child.using(priority=priority))
-    context.wait_for("approved")
-"""
+TASKS = program_source(__file__, "workflow_policy_change_tasks")
 
 
 def test_the_workflow_keeps_its_children(tmp_path):

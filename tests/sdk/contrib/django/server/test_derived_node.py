@@ -12,22 +12,13 @@ from tests.support import engine, psycopg2_driver
 from tests.support.databases import Copy, private_database
 from tests.support.fixtures import copy_schema
 from tests.support.mariadb import start_private_mariadb
+from tests.support.programs import program_source
 from tests.support.sdk.node_project import SECONDS, TASKS, create_orbit_database, execute, project_on
 from tests.support.server import ROOT
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.database, pytest.mark.timeout(900)]
-CONNECTED_TASK = """
-from django.db import connection
-
-@task
-def connected(number):
-    connection.ensure_connection()
-    Path(f"{number}.started").touch()
-    while not Path("finish").exists():
-        time.sleep(0.05)
-    return number
-"""
+CONNECTED_TASK = program_source(__file__, "derived_node_connected_task")
 
 
 @pytest.fixture

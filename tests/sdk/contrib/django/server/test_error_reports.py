@@ -17,36 +17,11 @@ from orbit_sdk.contrib.django.server.connection import create_client
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.errors import ConfigError, ConnectionLost
 from orbit_sdk.worker.connecting.handshake import open_websocket
+from tests.support.programs import program_source
 
 SECRET = "n0t-for-reports"
-SETTINGS = """
-import os
-SECRET_KEY = "a key for this test, with more than 32 characters"
-INSTALLED_APPS = ["orbit_sdk.contrib.django"]
-ALLOWED_HOSTS, ROOT_URLCONF = ["*"], "__main__"
-QUEUE_DATABASE = os.environ["QUEUE_DATABASE"]
-NODE = {"DATABASE_URL": QUEUE_DATABASE, "SETTINGS": {"ORBIT_OUTBOXES": f"shop/live={QUEUE_DATABASE}"}}
-TASKS = {"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "OPTIONS": {"NODE": NODE}}}
-"""
-FAILING_SITE = """
-import logging, os, wsgiref.util
-from django.conf import settings
-from django.core.wsgi import get_wsgi_application
-from django.urls import path
-from django.utils.log import AdminEmailHandler
-
-class PrintedMail(AdminEmailHandler):
-    def send_mail(self, subject, message, **options):
-        print(subject, message, options)
-
-urlpatterns = [path("", lambda request: 1 / 0)]
-application = get_wsgi_application()
-logging.getLogger("django").handlers = [PrintedMail(include_html=True)]
-for settings.DEBUG in (False, True):
-    request = dict(os.environ)  # as runserver does
-    wsgiref.util.setup_testing_defaults(request)
-    print(*application(request, lambda *arguments: None))
-"""
+SETTINGS = program_source(__file__, "error_reports_settings")
+FAILING_SITE = program_source(__file__, "error_reports_failing_site")
 
 
 def test_the_error_mail_and_the_debug_page_hide_the_nodes_secrets(tmp_path):

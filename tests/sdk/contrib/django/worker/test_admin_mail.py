@@ -42,6 +42,7 @@ from tests.support.databases import private_database
 from tests.support.deadlines import end_current_leases
 from tests.support.fixtures import copy_schema, migrated_database
 from tests.support.mail_server import MailServer
+from tests.support.programs import program_source
 from tests.support.sdk.backend import BACKEND, fresh_tasks, settings_of
 from tests.support.sdk.mounted_project import PASSWORD, mount_site
 from tests.support.sdk.node_project import (
@@ -260,34 +261,7 @@ def test_the_projects_logging_decides_which_failed_attempts_django_mails(
     assert ["Traceback" in message.body for message in mail.outbox] == [True] * count
 
 
-FAILING_TASKS = """
-import os
-from orbit_sdk import App, Config, RetryPolicy, Unknown
-from orbit_sdk.contrib.django import task
-from orbit_sdk.contrib.django.worker.admin_mail import AdminMail
-
-app = App(Config(outbox=True))
-
-@task(retry=RetryPolicy.safe(2, initial_backoff_ms=100))
-def broken():
-    raise ValueError
-
-@task(process=True)
-def apart():
-    raise ValueError
-
-@app.task(queue="default")
-def of_app():
-    raise ValueError
-
-@task
-def unsure():
-    raise Unknown("NO_ANSWER")
-
-# The worker looks for failures as soon as all have happened.
-send = AdminMail.send_failures
-AdminMail.send_failures = lambda self: send(self) if os.path.exists("failed") else 0.1
-"""
+FAILING_TASKS = program_source(__file__, "admin_mail_failing_tasks")
 
 
 @pytest.mark.slow

@@ -4,20 +4,13 @@ from contextlib import ExitStack
 
 import pytest
 
+from tests.support.programs import program_source
 from tests.support.sdk.celery_project import celery_project
 from tests.support.sdk.node_project import SECONDS
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.database, pytest.mark.processes]
-TASKS = """
-import os, time
-from orbit_sdk.contrib.django import task
-
-@task
-def render(number):
-    while not os.path.exists("release"):
-        time.sleep(0.1)
-"""
+TASKS = program_source(__file__, "bursts_are_shared_tasks")
 WORKERS = "SELECT COUNT(*) FROM orbit_worker_session WHERE connection_id IS NOT NULL AND capacity = 10"
 RUNNING = "SELECT COUNT(*) FROM orbit_task WHERE state = 'RUNNING' GROUP BY session_id"
 

@@ -10,6 +10,7 @@ from orbit_project.config.database_urls import parse_database_url
 from tests.support import engine, psycopg2_driver
 from tests.support.databases import private_database
 from tests.support.fixtures import copy_schema
+from tests.support.programs import program_source
 from tests.support.proxies import proxy_to
 from tests.support.sdk.node_project import SECONDS, execute, project_on
 from tests.support.server import ROOT
@@ -17,23 +18,7 @@ from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.database, pytest.mark.timeout(900)]
 PROGRAM = "tests.sdk.contrib.django.programs.failover_program"
-OUTAGE_TASKS = """
-from django.db import connection
-from orbit_sdk import RetryPolicy
-from orbit_sdk.worker.databases import guard
-from orbit_sdk.worker.handling import atomic
-
-guard.TASK_WAIT_SECONDS = atomic.PAUSE_SECONDS_MAX = 0
-
-@task(retry=2)
-def safe(name):
-    with open(f"{name}.runs", "a") as runs:
-        runs.write("x")
-    held.call("outage")
-    connection.cursor().execute("SELECT 1")
-
-unsafe = safe.using(retry=RetryPolicy.never())
-"""
+OUTAGE_TASKS = program_source(__file__, "failover_outage_tasks")
 
 
 @pytest.mark.parametrize(

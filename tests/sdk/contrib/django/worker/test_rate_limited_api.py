@@ -10,26 +10,12 @@ import pytest
 
 from tests.support.databases import private_database
 from tests.support.fixtures import copy_schema
+from tests.support.programs import program_source
 from tests.support.sdk.node_project import SECONDS, project_on
 
 pytestmark = [pytest.mark.slow, pytest.mark.database, pytest.mark.postgresql_only("is what most projects use")]
 
-TASKS = """
-import os, requests
-from orbit_sdk import Snooze
-from orbit_sdk.contrib.django import task
-
-@task(retry=5)
-def call():
-    response = requests.get(os.environ["API"], timeout=60)
-    if response.status_code == 429:
-        raise Snooze(response.headers.get("Retry-After", 30), hold="queue")
-    response.raise_for_status()
-
-def main():
-    results = [call.enqueue() for _ in range(300)]
-    print(*{result.wait(200).status for result in results})
-"""
+TASKS = program_source(__file__, "rate_limited_api_tasks")
 
 
 class Api(ThreadingHTTPServer):

@@ -4,30 +4,12 @@ import pytest
 
 from tests.sdk.shell import Shell
 from tests.support.deadlines import DAY_SECONDS, age_leases
+from tests.support.programs import program_source
 from tests.support.sdk.django_project import Project
 
 pytestmark = pytest.mark.processes
-TASKS = """
-import uuid
-from orbit_sdk.contrib.django import task
-
-@task(takes_context=True, steps=True)
-async def checkout(context):
-    from shop import bank  # The process that is asked has not imported it.
-    return await context.step("charge", bank.charge, uuid.uuid4().hex, once=True, reconcile=bank.find)
-"""
-BANK = """
-import os, signal
-from orbit_sdk import Done, NotDone
-from orbit_sdk.contrib.django.models import OutboxEntry
-
-def charge(reference):
-    open(f"{reference}.charge", "x").close()
-    os.kill(os.getpid(), signal.SIGKILL)
-
-async def find(reference):
-    return Done([reference, await OutboxEntry.objects.acount()]) if os.path.exists(f"{reference}.charge") else NotDone()
-"""
+TASKS = program_source(__file__, "reconciled_steps_tasks")
+BANK = program_source(__file__, "reconciled_steps_bank")
 
 
 def test_another_process_reconciles_the_step_with_the_async_orm(orbit_server, tmp_path):

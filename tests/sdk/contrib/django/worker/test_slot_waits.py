@@ -7,43 +7,11 @@ import pytest
 from orbit_sdk import App, Config, WaitTimeout
 from orbit_sdk.testing import InMemoryOrbit
 from tests.sdk.shell import Shell
+from tests.support.programs import program_source
 from tests.support.sdk.django_project import Project
 
 WARNING = re.compile(r"(\w+) keeps its worker slot .*gather\(\)")
-TASKS = """
-from contextlib import suppress
-from orbit_sdk import App, Config, WaitTimeout
-from orbit_sdk.contrib.django import task
-
-app = App(Config(outbox=True))
-
-@task
-def other(): ...
-
-@app.task
-def other_of_app(): ...
-
-@task
-def blocking():
-    other.enqueue().wait()
-
-@task
-async def coroutine():
-    await (await other.aenqueue()).wait_async()
-
-@task(process=True)
-def in_child():
-    other.enqueue().wait()
-
-@app.task
-def of_app():
-    other_of_app.delay().get()
-
-@task
-def only_looks():
-    with suppress(WaitTimeout):
-        other.enqueue().wait(0)
-"""
+TASKS = program_source(__file__, "slot_waits_tasks")
 RUN = """
 from shop.tasks import *
 results = [one.enqueue() for one in (blocking, blocking, blocking, coroutine, in_child, only_looks)]

@@ -1,0 +1,98 @@
+import time
+from types import SimpleNamespace
+from unittest import mock
+
+from django.db import connection, transaction
+from django.test.utils import CaptureQueriesContext
+
+from orbit_sdk.contrib.celery import deliveries, revocations
+from orbit_sdk.contrib.celery.deliveries import Ending
+from orbit_sdk.contrib.celery.identity import Identity, this_process
+from orbit_sdk.contrib.celery.models import Delivery, State
+from orbit_sdk.shared.version import VERSION
+
+this_process.identity = Identity("celery@host", 1)
+ATTEMPT = SimpleNamespace(task=SimpleNamespace(task_id="task"), attempt=1, fencing_token="1")
+
+
+def ending(state, outcome):
+    return lambda row: deliveries.end(row, Ending(state, outcome))
+
+
+EVENTS = {
+    "start_first": lambda row: deliveries.start_first(ATTEMPT, row.pk),
+    "start": lambda row: deliveries.start(ATTEMPT, row),
+    "retry": ending(State.WAITING, "Retry in 1s"),
+    "requeue": ending(State.WAITING, "requeued"),
+    "succeed": ending(State.SUCCESS, {"purged_at": None}),  # A result may look like a mark.
+    "fail": ending(State.FAILURE, {"code": "ValueError"}),
+    "revoke": ending(State.REVOKED, "revoked"),
+    "ignore": ending(State.IGNORED, None),
+    "move": ending(State.MOVED, "moved"),
+    "reopen": lambda row: deliveries.reopen(row, "replay"),
+    "link": lambda row: deliveries.link(row, "task"),
+    "abandon": deliveries.abandon,
+    "purge": lambda row: deliveries.purge([row]),
+    "cancel": lambda row: deliveries.leave_queue([row]),
+    "end_canceled": lambda row: deliveries.end_canceled([row], {row.pk: "task"}),
+}
+if VERSION == "1.7.0":
+    EVENTS |= {
+        "purge": lambda row: [deliveries.purge(one) for one in deliveries.waiting().filter(pk=row.pk)],
+        "cancel": lambda row: deliveries.leave_queue(Delivery.objects.filter(pk=row.pk)),
+        "end_canceled": lambda row: [EVENTS[event](row) for event in ("link", "revoke")],
+    }
+stopped_clock = mock.patch.object(time, "time", lambda: 1000.5)
+
+
+@stopped_clock
+@transaction.atomic
+def prepare(paths):
+    Delivery.objects.all().delete()
+    for name, events in paths.items():
+        Delivery.objects.create(reference=name, queue="celery", starts_at=0, origin_at=0, check_at=0)
+        for event in events:
+            EVENTS[event](Delivery.objects.get(pk=name))
+
+
+@stopped_clock
+@transaction.atomic
+def apply(event):
+    refused, repeated = [], []
+    for row in Delivery.objects.order_by("pk"):
+        try:
+            EVENTS[event](row)
+        except RuntimeError:
+            refused.append(row.pk)
+        if row.is_repeated:
+            repeated.append(row.pk)
+    return {"refused": refused, "repeated": repeated}
+
+
+def read():
+    rows = Delivery.objects.order_by("pk")
+    return {
+        "rows": [{**row, "pid": bool(row["pid"])} for row in rows.values()],
+        "in_queue": sorted(row.pk for row in deliveries.waiting()),
+        "to_discard": [row.pk for row in rows if revocations.revoked_at(row, {})],
+    }
+
+
+def stages():
+    from orbit_sdk.contrib.celery.stages import stage_of
+
+    return {row.pk: stage_of(row).name for row in Delivery.objects.all()}
+
+
+def apply_without_transitions(event):
+    from orbit_sdk.contrib.celery.stages import TRANSITIONS
+
+    with mock.patch.dict(TRANSITIONS, {step: {} for step in TRANSITIONS}):
+        return apply(event)
+
+
+def count_statements(event, name):
+    row = Delivery.objects.get(pk=name)
+    with CaptureQueriesContext(connection) as queries:
+        EVENTS[event](row)
+    return len(queries)

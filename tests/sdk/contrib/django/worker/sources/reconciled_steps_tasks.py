@@ -1,0 +1,9 @@
+import uuid
+from orbit_sdk.contrib.django import task
+
+
+@task(takes_context=True, steps=True)
+async def checkout(context):
+    from shop import bank  # The process that is asked has not imported it.
+
+    return await context.step("charge", bank.charge, uuid.uuid4().hex, once=True, reconcile=bank.find)

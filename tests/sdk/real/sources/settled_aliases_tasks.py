@@ -1,0 +1,9 @@
+from orbit_sdk.contrib.django import task
+
+
+@task(backend="billing", on_settled="shop.tasks.settled")
+def charge(): ...
+
+
+@task(backend="billing")
+def settled(outcome): ...

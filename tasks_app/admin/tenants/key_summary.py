@@ -12,7 +12,7 @@ from tasks_app.admin.tenants.limit_forms import usage_text
 from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import reading
 from tasks_app.domain.limits import key_gates
-from tasks_app.domain.limits.key_gates import KeyGate, KeyHold
+from tasks_app.domain.limits.key_gates import ClosedReason, KeyGate
 from tasks_app.domain.reports import keys, statistics
 from tasks_app.instants import US_PER_MS, duration_text
 from tasks_app.models import FairnessKey, Queue, Task
@@ -22,10 +22,10 @@ SHOWN_MAX: Final = 10
 HAS_SETTINGS: Final = Q(expires_at=None)  # The other rows only record a hold, or the use of a start rate.
 _STATUSES: Final = {
     None: ("success", _("Active")),
-    KeyHold.PAUSED: ("warning", _("Paused")),
-    KeyHold.HELD: ("info", _("On hold")),
-    KeyHold.LIMIT: ("info", _("At concurrency limit")),
-    KeyHold.START_RATE: ("info", _("At start rate")),
+    ClosedReason.PAUSED: ("warning", _("Paused")),
+    ClosedReason.HELD: ("info", _("On hold")),
+    ClosedReason.LIMIT: ("info", _("At concurrency limit")),
+    ClosedReason.START_RATE: ("info", _("At start rate")),
 }
 
 
@@ -98,7 +98,7 @@ def _rows(queue: Queue, reports: Sequence[keys.KeyReport]) -> list[KeyRow]:
 
 
 def _status(gate: KeyGate, now_us: int) -> str:
-    return columns.badge(*_STATUSES[gate.hold(now_us)])
+    return columns.badge(*_STATUSES[gate.closed_reason(now_us)])
 
 
 def _wait_text(waited_ms: int | None) -> str:

@@ -270,7 +270,7 @@ def _advance_round_robin(changes: QueueChanges, snapshot: _Snapshot, now_us: int
 
 def opens_at(gate: KeyGate, now_us: int) -> int:
     """Returns the value of the column `opens_at` for a key with this gate."""
-    return OPEN if gate.hold(now_us) is None else gate.next_start_at(now_us) or CLOSED
+    return OPEN if gate.closed_reason(now_us) is None else gate.next_start_at(now_us) or CLOSED
 
 
 # -- Writing

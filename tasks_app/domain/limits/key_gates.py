@@ -38,7 +38,7 @@ class KeySettings(NamedTuple):
     paused: bool = False
 
 
-class KeyHold(Enum):
+class ClosedReason(Enum):
     """Why no further task of a key may start."""
 
     PAUSED = "KEY_PAUSED"
@@ -88,23 +88,27 @@ class KeyGate(NamedTuple):
             free.append(-self.running)
         return min(free, default=None)
 
-    def hold(self, now_us: int) -> KeyHold | None:
+    def closed_reason(self, now_us: int) -> ClosedReason | None:
         """Returns why no further task may be claimed, or None if one may."""
         if self.paused:
-            return KeyHold.PAUSED
+            return ClosedReason.PAUSED
         if self.held_until > now_us:
-            return KeyHold.HELD
+            return ClosedReason.HELD
         if self.max_running is not None and self.running >= self.max_running:
-            return KeyHold.LIMIT
+            return ClosedReason.LIMIT
         if self.budget is not None and self.budget.left(now_us) <= self.reserved:
-            return KeyHold.START_RATE
+            return ClosedReason.START_RATE
         return None
 
     def next_start_at(self, now_us: int) -> int | None:
         """Returns when a hold or the start rate allows the next claim, or None if the key does not wait for a time."""
-        if self.hold(now_us) is KeyHold.HELD:
+        if self.closed_reason(now_us) is ClosedReason.HELD:
             return self.held_until
-        if self.budget is None or self.hold(now_us) is not KeyHold.START_RATE or self.reserved >= self.budget.starts:
+        if (
+            self.budget is None
+            or self.closed_reason(now_us) is not ClosedReason.START_RATE
+            or self.reserved >= self.budget.starts
+        ):
             return None
         return self.budget.next_at(now_us, self.reserved + 1)
 

@@ -119,7 +119,7 @@ def wanted_permits(task_ids: Sequence[str]) -> dict[str, tuple[int, int]]:
     return {task_id: (resource_ref, limit - held) for task_id, resource_ref, limit, held in rows}
 
 
-def hold_back(tx: Tx, task_id: str) -> None:
+def hide_from_claims(tx: Tx, task_id: str) -> None:
     """Hides a locked KEYED task whose key turned out to be busy. The key must be locked."""
     _set_lane(tx, [task_id], Lane.KEYED, Lane.HELD)
 
@@ -219,7 +219,7 @@ def _first_waiters(tx: Tx, resource_ref: int, group: Group, count: int) -> list[
 def _not_held_back(tx: Tx, queue_id: str, waiters: Sequence[_Waiter]) -> list[_Waiter]:
     """Returns the waiters whose fairness keys allow them to run. Tasks without such a key need no query."""
     gates = key_gates.read(tx, queue_id, {waiter.fairness_key for waiter in waiters if waiter.fairness_key is not None})
-    held = {key for key, gate in gates.items() if gate.hold(tx.now_us) is not None}
+    held = {key for key, gate in gates.items() if gate.closed_reason(tx.now_us) is not None}
     return [waiter for waiter in waiters if waiter.fairness_key not in held]
 
 

@@ -88,7 +88,9 @@ def _is_oldest_not_held(
 
 def _is_any_not_held(tx: Tx, queue_id: str, keys: Collection[str | None]) -> bool:
     named = {key for key in keys if key is not None}
-    return None in keys or any(gate.hold(tx.now_us) is None for gate in key_gates.read(tx, queue_id, named).values())
+    return None in keys or any(
+        gate.closed_reason(tx.now_us) is None for gate in key_gates.read(tx, queue_id, named).values()
+    )
 
 
 def _has_task_not_held(tx: Tx, queue_id: str, priority: int, due_by: int, paused: Collection[int] = ()) -> bool:
@@ -106,7 +108,7 @@ def _has_task_not_held(tx: Tx, queue_id: str, priority: int, due_by: int, paused
     after = ""
     while rows := tx.rows(f"{overdue} AND fairness_key > %s ORDER BY fairness_key LIMIT {SEEK_ROWS}", [*params, after]):
         gates = key_gates.read(tx, queue_id, {key for (key,) in rows})
-        if any(gate.hold(tx.now_us) is None for gate in gates.values()):
+        if any(gate.closed_reason(tx.now_us) is None for gate in gates.values()):
             return True
         (after,) = rows[-1]
     return False

@@ -78,8 +78,8 @@ def _read_keys_and_tasks(
     extra_rows = 0
     for _ in range(_READS_MAX):
         first = yield from read_first_keys(ledger, queue_id, seeks, wide, tried, skipped, extra_rows)
-        held = [backlog for backlog in first.backlogs if backlog.gate.hold(tx.now_us) is not None]
-        usable = [backlog for backlog in first.backlogs if backlog.gate.hold(tx.now_us) is None]
+        held = [backlog for backlog in first.backlogs if backlog.gate.closed_reason(tx.now_us) is not None]
+        usable = [backlog for backlog in first.backlogs if backlog.gate.closed_reason(tx.now_us) is None]
         contenders = {backlog.key: _contender(backlog, tx.now_us) for backlog in usable}
         wanted = _wanted(first, usable, contenders, capacity, wide)
         tasks, empty = yield from _read_tasks(
@@ -187,6 +187,6 @@ def _note_next_start(capacity: Capacity, found: Sequence[Backlog], chosen: Count
     for backlog in found:
         if (budget := backlog.gate.budget) is not None:
             gate = backlog.gate.after(running=chosen[backlog.key], reserved=chosen[backlog.key])
-            if gate.hold(now_us) is key_gates.KeyHold.START_RATE:
+            if gate.closed_reason(now_us) is key_gates.ClosedReason.START_RATE:
                 # If the whole bucket is reserved, the refill begins when those tasks start, and no hint announces that.
                 capacity.retry_by(gate.next_start_at(now_us) or now_us + budget.per_us // budget.starts)

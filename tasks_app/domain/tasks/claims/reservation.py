@@ -107,7 +107,7 @@ class ResourcePermits:
         if free is None:
             return False
         if free == 0:
-            resource_keys.hold_back(self._tx, task.task_id)
+            resource_keys.hide_from_claims(self._tx, task.task_id)
             return False
         self._free[task.resource_ref] = free - 1
         return True

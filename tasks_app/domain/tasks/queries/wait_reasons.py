@@ -16,7 +16,7 @@ from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import Tx, database_now_us, reading
 from tasks_app.domain.limits import key_gates, paused_handlers
 from tasks_app.domain.limits.gates import Gate
-from tasks_app.domain.limits.key_gates import KeyHold
+from tasks_app.domain.limits.key_gates import ClosedReason
 from tasks_app.domain.tasks.ordering import sequences
 from tasks_app.domain.tenants.applications import budget_of
 from tasks_app.domain.tenants.handlers import pause_of
@@ -186,15 +186,15 @@ def _by_fairness_key(task: Task, now_us: int) -> Waiting | None:
         return None
     with reading() as tx:
         gate = key_gates.read(tx, task.queue_id, [key])[key]
-    match gate.hold(now_us):
-        case KeyHold.PAUSED:
+    match gate.closed_reason(now_us):
+        case ClosedReason.PAUSED:
             return Waiting(Reason.KEY_PAUSED, {"fairness_key": key})
-        case KeyHold.HELD:
+        case ClosedReason.HELD:
             return Waiting(Reason.KEY_HELD, {"fairness_key": key, "next_at": gate.held_until})
-        case KeyHold.LIMIT:
+        case ClosedReason.LIMIT:
             detail = {"fairness_key": key, "running": gate.running, "max_running": gate.max_running}
             return Waiting(Reason.KEY_LIMIT, detail)
-        case KeyHold.START_RATE if gate.budget is not None:
+        case ClosedReason.START_RATE if gate.budget is not None:
             # If reserved tasks will use the whole bucket, it begins to refill when they start: now at the earliest.
             next_at = gate.next_start_at(now_us) or now_us + gate.budget.per_us // gate.budget.starts
             return Waiting(Reason.KEY_START_RATE, {"fairness_key": key, "next_at": next_at})

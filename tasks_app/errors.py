@@ -1,6 +1,7 @@
 """The errors of the domain, each with a stable code.
 
-`api/errors.py` maps codes to HTTP statuses, `workers_app/protocol/closing.py` to close codes; the SDK mirrors the tree.
+`api/responses/errors.py` maps codes to HTTP statuses, `workers_app/protocol/closing.py` to close codes.
+The SDK mirrors the tree.
 """
 
 from collections.abc import Sequence

@@ -1,6 +1,6 @@
 """States of a task, their groups, and the table of allowed transitions.
 
-Only `domain/tasks/transitions.py` changes a task's state.
+Only `domain/tasks/ledger/transitions.py` changes a task's state.
 """
 
 from django.db import models

@@ -22,7 +22,7 @@ _CLAIM_ORDER = ("tier", "dispatch_at", "available_at", "task_id")  # The order i
 
 
 class Task(models.Model):
-    """One stored call of a handler. Only `domain/tasks/transitions.py` changes its state.
+    """One stored call of a handler. Only `domain/tasks/ledger/transitions.py` changes its state.
 
     The task's admin page lists its fields in the order in which they are declared.
     """

@@ -39,8 +39,8 @@ class TaskAdmin(SubmitPage, TaskExport, TaskList, TaskPage, UnknownOutcomePages,
         HaltedSequencePages   halted-sequences/    sequences that a failed task has halted
 
     Reconciliation is called "Resolve" on these pages. It is in `admin/task_actions/`: `resolve_actions.py` resolves one
-    task, and `resolve_selection.py` resolves many. The rules are in `domain/tasks/reconciliation.py`, which the HTTP
-    API also uses.
+    task, and `resolve_selection.py` resolves many. The rules are in `domain/tasks/unknown/reconciliation.py`, which the
+    HTTP API also uses.
 
     `UnknownOutcomePages` must come before `DeadLetterPages`, because `bulk/<action>/` also matches `bulk/resolve/`.
     """

@@ -12,6 +12,8 @@ if TYPE_CHECKING:
 
 
 class OrbitCeleryConfig(AppConfig):
+    """Registers the broker `orbit://` with Celery, and the adapter's system checks with Django."""
+
     name = "orbit_sdk.contrib.celery"
     label = "orbit_celery"
     verbose_name = "Celery on Orbit"
@@ -36,6 +38,7 @@ class OrbitCeleryConfig(AppConfig):
         register(checks.check_libraries, Tags.compatibility)
 
     def orbit_library(self, alias: str) -> "TaskLibrary | None":
+        """Return the Celery tasks for the worker of the backend `alias`, or None if another backend carries them."""
         from orbit_sdk.contrib.celery.project import orbit_backend
         from orbit_sdk.contrib.celery.worker.library import CeleryTasks
 

@@ -1,4 +1,8 @@
-"""Makes beat wait for the database. Every scheduler records a run before it sends it, and only logs a failure."""
+"""Makes `celery beat` wait for the database during an outage.
+
+Every scheduler records a run before it sends the task, and only logs a failure to send. Without the wait, the runs that
+are due during an outage would be lost. A *tick* is one call of `Scheduler.tick()`, which sends a due task.
+"""
 
 import logging
 import time
@@ -16,13 +20,17 @@ from orbit_sdk.contrib.django.outbox import entries
 
 _log = logging.getLogger("orbit_sdk.celery")
 RETRY_SECONDS = 1.0
-REFUSALS_MAX = 60  # by a database that answers. A message that it never accepts must not stop the other schedules.
+# How often a database that answers may refuse a write. A message that it never accepts must not stop other schedules.
+REFUSALS_MAX = 60
 _OUTAGES = (OperationalError, InterfaceError, InternalError)  # A read-only PostgreSQL raises the last one.
 _is_ticking: ContextVar[bool] = ContextVar("orbit_celery_is_ticking", default=False)
 
 
 def pause_during_outages(scheduler: Scheduler) -> None:
-    """A run stays due during the pause, so it also survives a restart of beat."""
+    """Make the scheduler wait for the database before each tick.
+
+    A run stays due during the pause, so it also survives a restart of beat.
+    """
     internals.surround_ticks(scheduler, _tick_when_available)
 
 
@@ -36,8 +44,13 @@ def _tick_when_available(tick: Callable[[], object]) -> object:
 
 
 def retrying(write: Callable[[], None], repeat: Callable[[], None]) -> None:
-    """Like `reconnecting`, but in beat it also outlasts an outage that begins during a tick."""
-    for _ in range(REFUSALS_MAX if _is_ticking.get() else 0):
+    """Call `write` as `reconnecting` does. During a tick of beat, also wait out an outage and try again.
+
+    Later tries call `repeat`, which must allow for an earlier try that has committed.
+    """
+    if not _is_ticking.get():
+        return reconnecting(write, repeat)
+    for _ in range(REFUSALS_MAX):
         try:
             return reconnecting(write, repeat)
         except _OUTAGES as error:
@@ -63,6 +76,7 @@ def _ping() -> None:
 
 
 def _pause(error: Exception) -> None:
+    """Log the outage, close the connection, and sleep until the next try."""
     _log.warning("Beat is waiting for the database, and will send due tasks late: %s", error)
     with suppress(DatabaseError):  # mysqlclient refuses to close a connection twice. Django drops it anyway.
         connections[entries.database()].close()  # After a failover, only a new connection reaches the primary.

@@ -6,6 +6,7 @@ SCHEME = "orbit"
 
 
 def uses_orbit(app: Celery) -> bool:
+    """Return whether the app sends its tasks to Orbit."""
     return _is_orbit(app, app.conf.broker_write_url)
 
 
@@ -14,7 +15,12 @@ def reads_from_orbit(app: Celery) -> bool:
 
 
 def _is_orbit(app: Celery, urls: object) -> bool:
-    """Celery takes a list of URLs for failover, and `broker_transport` overrides their scheme."""
-    first = urls[0] if urls and isinstance(urls, list | tuple) else urls
+    """Return whether a broker setting selects Orbit.
+
+    Celery takes a list of URLs for failover, of which the first counts here. `broker_transport` overrides their scheme.
+    """
     transport = app.conf.broker_transport
-    return bool(transport == SCHEME) if transport else str(first).startswith(f"{SCHEME}://")
+    if transport:
+        return bool(transport == SCHEME)
+    first_url = urls[0] if urls and isinstance(urls, list | tuple) else urls
+    return str(first_url).startswith(f"{SCHEME}://")

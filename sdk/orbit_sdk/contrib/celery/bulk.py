@@ -1,7 +1,7 @@
-"""Changes many deliveries at once, without deadlocks.
+"""Changes many `Delivery` rows at once, without deadlocks. Revokes, purges and the follower use it.
 
 The project's transactions lock deliveries in any order. A bulk change therefore takes the rows that are free, and then
-waits for each of the others in a transaction of its own.
+waits for each of the others in a transaction of its own. A *reference* is a delivery's primary key.
 """
 
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -19,13 +19,17 @@ Action = Callable[[list[Delivery]], list[Delivery]]
 
 
 def change(references: Collection[str], act: Action, *, only_waiting: bool = False) -> list[Delivery]:
-    """Call `act` with parts of the deliveries while they are locked. Return all that it returns."""
+    """Lock the deliveries part by part, and call `act` with each part. Return all that those calls return.
+
+    With `only_waiting`, leave out the deliveries whose state is not WAITING.
+    """
     return [delivery for part in change_parts(references, act, only_waiting=only_waiting) for delivery in part]
 
 
 def change_parts(references: Collection[str], act: Action, *, only_waiting: bool) -> Iterator[list[Delivery]]:
-    """Like `change`, but yield after each transaction."""
-    connection, left = connections[entries.database()], set(references)
+    """Work like `change`, but yield the result of `act` after each transaction."""
+    connection = connections[entries.database()]
+    remaining = set(references)
     lock = "FOR UPDATE" if connection.features.has_select_for_update else ""
     skip = "SKIP LOCKED" if connection.features.has_select_for_update_skip_locked else ""
     condition = "AND (state = 'WAITING') IS TRUE" if only_waiting else ""  # This form cannot use the index of states.
@@ -34,24 +38,28 @@ def change_parts(references: Collection[str], act: Action, *, only_waiting: bool
         with read_committed():
             entries.begin_writing(connection.alias)
             locked = _read(part, f"{condition} ORDER BY reference {locking}")
-            left.difference_update(delivery.reference for delivery in locked)
+            remaining.difference_update(delivery.reference for delivery in locked)
             return act(locked)
 
-    if left:
+    if remaining:
         yield change_part(references, f"{lock} {skip}")
-    if left:
-        for busy in _read(left, f"{condition} ORDER BY reference"):
+    if remaining:
+        for busy in _read(remaining, f"{condition} ORDER BY reference"):
             yield change_part([busy.reference], lock)
 
 
 def update(locked: list[Delivery], **fields: Any) -> list[Delivery]:
-    """Set columns, and return `locked`. A dictionary has a value for each reference."""
+    """Set columns of the locked rows in one statement, and return `locked`. The objects keep their old values.
+
+    A field's value is either one for all rows, or a dictionary with a value for each reference.
+    """
     references = [delivery.reference for delivery in locked]
     assignments, values = [], []
     for name, value in fields.items():
         if isinstance(value, dict):
             assignments.append(f"{name} = CASE reference {'WHEN %s THEN %s ' * len(references)}END")
-            values += [part for reference in references for part in (reference, value[reference])]
+            for reference in references:
+                values += [reference, value[reference]]
         else:
             assignments.append(f"{name} = %s")
             values.append(value)
@@ -60,15 +68,17 @@ def update(locked: list[Delivery], **fields: Any) -> list[Delivery]:
     return locked
 
 
-def _read(references: Collection[str], rest: str) -> list[Delivery]:
-    rows = _execute(f"SELECT {_COLUMNS} FROM {_table()} {_where(references)} {rest}", list(references))
+def _read(references: Collection[str], clauses: str) -> list[Delivery]:
+    """Select the deliveries. `clauses` is the SQL that follows the condition on their references."""
+    rows = _execute(f"SELECT {_COLUMNS} FROM {_table()} {_where(references)} {clauses}", list(references))
     return [Delivery(*row) for row in rows]
 
 
 def _table() -> str:
-    """With another index or a scan, MySQL would lock further rows."""
-    is_mysql = connections[entries.database()].vendor == "mysql"
-    return f"{Delivery._meta.db_table}{' FORCE INDEX (PRIMARY)' if is_mysql else ''}"
+    """Return the table's name. On MySQL, force the primary key, so that no further rows are locked."""
+    if connections[entries.database()].vendor == "mysql":
+        return f"{Delivery._meta.db_table} FORCE INDEX (PRIMARY)"
+    return Delivery._meta.db_table
 
 
 def _where(references: Collection[str]) -> str:

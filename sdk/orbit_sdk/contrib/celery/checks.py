@@ -1,4 +1,7 @@
-"""Reports the parts of a project's Celery configuration that do not work on Orbit, without a query or a connection."""
+"""System checks for the parts of a project's Celery configuration that do not work on Orbit.
+
+`apps.py` registers them. They run no query and open no connection.
+"""
 
 import os
 from collections.abc import Iterator, Mapping
@@ -40,12 +43,14 @@ from orbit_sdk.internals.checking import ADVICE
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.submission_rules import check_submission
 
+# The settings that must keep their defaults, each with its check's code and hint.
 _NEED_DEFAULT = {
     "task_protocol": ("E011", "Remove it to use protocol 2."),
     "worker_consumer": ("E013", "Move the code to a bootstep, or to a signal such as worker_ready."),
     "worker_direct": ("E017", "Give each worker its own queue with `celery worker -Q`."),
     "beat_enable_remote_control": ("E018", "Remove it, and let your process manager watch beat."),
 }
+# The same for the attributes of a task that name a class of Celery's own worker.
 _TASK_CLASSES = {
     "Request": ("E014", "Move the code to the task's hooks, such as on_failure, or to signals."),
     "Strategy": ("E015", "Use an ordinary task, which runs once for each message."),
@@ -53,6 +58,7 @@ _TASK_CLASSES = {
 
 
 def check_celery(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
+    """Check the project's Celery app, its tasks and its settings. Errors are warnings while Orbit is not in use."""
     try:
         app = celery_app()
     except ConfigError as error:
@@ -72,26 +78,32 @@ def check_celery(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
 
 
 def check_libraries(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
+    """Warn if the installed Celery is unsupported, or lacks a private name that the adapter uses."""
     for problem in library_problems():
         yield Warning(f"Workers may fail: {problem}.", hint=ADVICE, id="orbit_celery.W010")
 
 
 def _other_broker(app: Celery) -> CheckMessage:
-    """Name the source that Celery prefers, but not its value, which can hold a password."""
+    """Return the warning for an app that sends to another broker.
+
+    Its hint names the setting that overrides `broker_url`, but not the value, which can contain a password.
+    """
     overrides = {
         "the setting broker_transport": app.conf.broker_transport,
         "the environment variable CELERY_BROKER_WRITE_URL": os.environ.get("CELERY_BROKER_WRITE_URL"),
         "the setting broker_write_url": app.conf.get("broker_write_url"),
         "the environment variable CELERY_BROKER_URL": os.environ.get("CELERY_BROKER_URL"),
     }
-    if source := next((name for name, value in overrides.items() if value), None):
-        hint = f"Remove {source}, which overrides broker_url."
+    sources = [name for name, value in overrides.items() if value]  # in the order in which Celery prefers them
+    if sources:
+        hint = f"Remove {sources[0]}, which overrides broker_url."
     else:
         hint = f"Set its broker_url to '{SCHEME}://'. If this is the wrong app, set CELERY_APP in the OPTIONS of TASKS."
     return Warning(f"The Celery app {app.main!r} does not send its tasks to Orbit.", hint=hint, id="orbit_celery.W001")
 
 
 def _check_storage() -> Iterator[CheckMessage]:
+    """Check that TASKS has an `OrbitBackend`, and that the routers put the adapter's tables beside the outbox."""
     try:
         orbit_backend()
     except ConfigError as error:
@@ -106,6 +118,7 @@ def _check_storage() -> Iterator[CheckMessage]:
 
 
 def _check_tasks(app: Celery) -> Iterator[CheckMessage]:
+    """Check the names of the tasks and queues, and each task's options and classes."""
     try:
         tasks = dict(all_tasks(app))
     except ConfigError:
@@ -125,11 +138,13 @@ def _check_tasks(app: Celery) -> Iterator[CheckMessage]:
     yield from check_packages(app, tasks)
     for attribute, (code, hint) in _TASK_CLASSES.items():
         defaults = (getattr(Task, attribute), symbol_by_name(getattr(Task, attribute)))
-        if custom := sorted(name for name, task in tasks.items() if getattr(type(task), attribute) not in defaults):
+        custom = sorted(name for name, task in tasks.items() if getattr(type(task), attribute) not in defaults)
+        if custom:
             yield _unsupported(code, f"the custom {attribute} of {', '.join(custom)}", hint)
 
 
 def _check_options(task: Task) -> Iterator[CheckMessage]:
+    """Check the options in the task's attribute `orbit`."""
     try:
         options = options_of(task)
     except ConfigError as error:
@@ -145,7 +160,10 @@ def _check_options(task: Task) -> Iterator[CheckMessage]:
 
 
 def _check_unused_options(app: Celery, tasks: Mapping[str, Task]) -> Iterator[CheckMessage]:
-    """Celery accepts any keyword in a decorator, and any name in an annotation."""
+    """Warn about options that seem meant for Orbit, but have no effect where they are written.
+
+    Celery accepts any keyword in a decorator, and any task name in an annotation.
+    """
     for task in tasks.values():
         for name, value in vars(type(task)).items():
             is_retry_method = name == "retry" and callable(value)
@@ -153,7 +171,9 @@ def _check_unused_options(app: Celery, tasks: Mapping[str, Task]) -> Iterator[Ch
                 hint = f"If it is meant for Orbit, write orbit={{{name!r}: ...}}."
                 yield Warning(f"{task.name}: Orbit ignores the attribute {name}.", hint=hint, id="orbit_celery.W006")
     for annotation in app.annotations:
-        for name, attributes in annotation.items() if isinstance(annotation, Mapping) else ():
+        if not isinstance(annotation, Mapping):
+            continue
+        for name, attributes in annotation.items():
             if "orbit" in attributes and name != "*" and name not in tasks:
                 problem = f"task_annotations has Orbit's options for {name!r}, but there is no such task."
                 yield Warning(problem, hint="Use the task's exact name.", id="orbit_celery.W006")
@@ -167,6 +187,7 @@ def _is_rate(value: object) -> bool:
 
 
 def _check_app(app: Celery) -> Iterator[CheckMessage]:
+    """Check the app's transport options, result backend, settings, exchanges, bootsteps and control class."""
     try:
         priority_order(app)
         tenant_headers(app)
@@ -181,8 +202,9 @@ def _check_app(app: Celery) -> Iterator[CheckMessage]:
         if name in DEFAULTS and (app.conf[name] or DEFAULTS[name]) != DEFAULTS[name]:
             yield _unsupported(code, f"Celery's setting {name}", hint)
     for queue in configured_queues(app):
-        for exchange in filter(None, (queue.exchange, *(binding.exchange for binding in queue.bindings))):
-            if exchange.type not in EXCHANGE_TYPES:
+        exchanges = [queue.exchange, *(binding.exchange for binding in queue.bindings)]
+        for exchange in exchanges:
+            if exchange and exchange.type not in EXCHANGE_TYPES:
                 feature = f"the {exchange.type} exchange of the queue {queue.alias or queue.name!r}"
                 yield _unsupported("E012", feature, "Use a direct exchange, and send the task to each queue.")
     for step in bootsteps.in_order([*app.steps["worker"], *app.steps["consumer"]]):

@@ -1,4 +1,7 @@
-"""The `celery` program imports this plugin at its start. Most of its commands never load Django's apps."""
+"""A plugin of the `celery` program, which exists so that the program registers `orbit://` at its start.
+
+The Django app does that too, but most of Celery's commands never load Django's apps.
+"""
 
 import click
 

@@ -1,4 +1,8 @@
-"""Answers Celery's remote control commands from the project's database."""
+"""Answers Celery's remote control commands, such as `revoke()` and `ping()`, from the project's database.
+
+No message goes to a worker. `revocations.py` carries out the revokes, and `inspection.py` answers the questions. Other
+commands raise `Unsupported`. A *node* is Celery's term for the name of a worker, such as celery@host.
+"""
 
 import signal
 import sys
@@ -32,6 +36,8 @@ _ADVICE = {
 
 
 class OrbitControl(Control):
+    """The class of `app.control` for an app whose broker is Orbit."""
+
     def broadcast(
         self,
         command: str,
@@ -47,6 +53,7 @@ class OrbitControl(Control):
         matcher: str | None = None,
         **more: Any,
     ) -> Replies | None:
+        """Carry out a command. With `reply`, return the answers of the selected nodes in Celery's format."""
         arguments = {**(arguments or {}), **more}
         if connection is not None and connection.transport.driver_type != SCHEME:
             raise unsupported("commands on a connection to another broker", "Use a Celery app that has that broker")
@@ -60,19 +67,23 @@ class OrbitControl(Control):
         answers = outside_event_loop(partial(reconnecting, partial(_execute, self.app, command, arguments)))
         if not reply:
             return None
-        replies = [
-            {node: answer}
-            for node, answer in answers.items()
-            if (not destination or node in destination) and (not pattern or match(node, pattern, matcher))
-        ][: limit or None]
+        replies = []
+        for node, answer in answers.items():
+            if destination and node not in destination:
+                continue
+            if pattern and not match(node, pattern, matcher):
+                continue
+            replies.append({node: answer})
+        if limit:
+            replies = replies[:limit]
         if callback is not None:
-            for one in replies:
-                callback(one)
+            for node_reply in replies:
+                callback(node_reply)
         return replies
 
 
 def _execute(app: Celery, command: str, arguments: dict[str, Any]) -> dict[str, Any]:
-    """Return the answer of each worker by its node name."""
+    """Carry out a command, and return each node's answer by the node's name."""
     from orbit_sdk.contrib.celery import inspection  # It needs Django's apps.
 
     if command in _REVOKING:
@@ -84,6 +95,7 @@ def _execute(app: Celery, command: str, arguments: dict[str, Any]) -> dict[str, 
 
 
 def _revoke(app: Celery, command: str, arguments: dict[str, Any]) -> str:
+    """Carry out one of the revoking commands, and return the text with which Celery's worker would answer."""
     from orbit_sdk.contrib.celery import revocations  # It needs Django's apps.
 
     terminates = command == "terminate" or arguments.get("terminate")
@@ -93,24 +105,32 @@ def _revoke(app: Celery, command: str, arguments: dict[str, Any]) -> str:
         is_terminated = bool(revocations.revoke_stamps(app, stamps, number))
         return f"headers {stamps} {'revoked' if is_terminated else 'flagged as revoked, but not terminated'}"
     given = arguments["task_id"]
-    ids = [str(one) for one in (given if isinstance(given, list | tuple | set) else [given]) if one is not None]
+    if not isinstance(given, list | tuple | set):
+        given = [given]
+    ids = [str(celery_id) for celery_id in given if celery_id is not None]
     revocations.revoke(app, ids, number)
     return f"tasks {ids} flagged as revoked"
 
 
 def _stamps_in(headers: object) -> Mapping[str, Any]:
+    """Return the stamps to revoke as a mapping. The command line gives them as a list of "name=value"."""
     if isinstance(headers, Mapping):
         return headers
-    if not isinstance(headers, list | tuple) or not all(isinstance(one, str) and "=" in one for one in headers):
+    if not isinstance(headers, list | tuple) or not all(isinstance(pair, str) and "=" in pair for pair in headers):
         raise ValueError(f"headers must be a dictionary, or a list of 'name=value' strings, not {headers!r}")
     stamps: dict[str, list[str]] = {}
-    for name, value in (one.split("=", 1) for one in headers):
+    for pair in headers:
+        name, value = pair.split("=", 1)
         stamps.setdefault(name, []).append(value)
     return stamps
 
 
 def _signal_number(given: str | int) -> int:
-    """The signal is for the worker's system. POSIX fixes the numbers of SIGTERM and SIGKILL, but not of SIGUSR1."""
+    """Return the number of a signal that `revoke()` supports. Raises Unsupported for any other.
+
+    The number is for the worker's system. POSIX fixes those of SIGTERM and SIGKILL, but not that of SIGUSR1, so a
+    caller on Windows cannot know it.
+    """
     numbers = {"SIGTERM": 15, "SIGKILL": 9}
     if sys.platform != "win32":
         numbers["SIGUSR1"] = int(signal.SIGUSR1)

@@ -1,4 +1,4 @@
-"""Reports the settings of MySQL and MariaDB with which a task's ending cannot be stored safely."""
+"""A system check for the settings of MySQL and MariaDB with which a task's outcome cannot be stored safely."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -13,7 +13,9 @@ from orbit_sdk.contrib.django.outbox import entries
 
 
 def check_database(app_configs: Any, databases: Any = None, **kwargs: Any) -> Iterator[CheckMessage]:
-    if (alias := entries.database()) not in (databases or ()):
+    """Warn about tables without transactions, and about a binary log that rules out READ COMMITTED."""
+    alias = entries.database()
+    if alias not in (databases or ()):
         return
     for model in apps.get_models():
         if model._meta.app_label in ("orbit_celery", "django_celery_results"):

@@ -1,4 +1,8 @@
-"""Changes the stage of a `Delivery`. Its row lets one attempt, or one decision, tell Celery the outcome."""
+"""Reads `Delivery` rows, and moves them between the stages that `stages.py` defines.
+
+A delivery records what Celery has been told about one message. Each change locks the row or is a guarded update. So of
+several attempts, and the follower (`worker/follower.py`), only one gets to tell Celery the outcome.
+"""
 
 import json
 import os
@@ -28,9 +32,10 @@ _SENT_BY = "attempt"  # the key, in a stored retry, of the attempt that sent it
 
 @dataclass(frozen=True)
 class Ending:
-    """How a run ended. `outcome` is a result, the arguments of a `Fail`, or the reason for a cancel.
+    """How a run of a task ended: the delivery's next state, and what to report to Orbit.
 
-    In the state WAITING, the task runs again at `due_at`, with the message `retry` if there is one.
+    `outcome` is a result, the arguments of a `Fail`, or the reason for a cancel. In the state WAITING, the task runs
+    again at `due_at`, with the message `retry` if there is one.
     """
 
     state: State
@@ -40,7 +45,10 @@ class Ending:
 
 
 def start_first(ctx: Context, reference: str) -> Delivery | None:
-    """START for a delivery that is still as it was sent, which needs no lock. Return None for any other."""
+    """Start a delivery that has never run, and return it. This common case needs no lock.
+
+    Return None for any other delivery. The caller then uses `locked` and `start`.
+    """
     running = _running(ctx)
     for source in stages.WAITING:  # The row is not read first, so the table must allow every stage that can match.
         stages.check(Step.START, source, stages.stage_in(running))
@@ -54,10 +62,11 @@ def start(ctx: Context, delivery: Delivery) -> None:
         raise _superseded()
     if stages.allows(Step.START, delivery):
         delivery.is_repeated = stage_of(delivery) in (*stages.STARTED, Stage.REQUEUED)
-        _take(Step.START, delivery, _running(ctx))
+        _take_step(Step.START, delivery, _running(ctx))
 
 
 def _running(ctx: Context) -> dict[str, object]:
+    """Return the column values of a delivery that this attempt runs."""
     return {
         "state": State.RUNNING,
         "task_id": ctx.task.task_id,
@@ -70,7 +79,10 @@ def _running(ctx: Context) -> dict[str, object]:
 
 
 def end(delivery: Delivery, ending: Ending) -> bool:
-    """The object keeps its state, so that the caller can try again if its transaction fails."""
+    """Store the ending in the delivery's row. Return False if someone else has changed the row since it was read.
+
+    The object keeps its old state, so that the caller can try again if its transaction fails.
+    """
     fields: dict[str, object] = {"state": ending.state, "outcome": as_text(ending.outcome)}
     if ending.state is State.WAITING:
         fields["starts_at"] = ending.due_at or time.time()
@@ -78,31 +90,39 @@ def end(delivery: Delivery, ending: Ending) -> bool:
         fields.update(has_ended=True, has_succeeded=delivery.has_succeeded or ending.state is State.SUCCESS)
     if ending.retry is not None:
         fields["retry"] = json.dumps({**ending.retry.as_payload(delivery.reference), _SENT_BY: delivery.attempt})
-    return _update_row(Step.END if stages.allows(Step.END, delivery) else Step.OVERRULE, delivery, fields)
+    step = Step.END if stages.allows(Step.END, delivery) else Step.OVERRULE
+    return _update_row(step, delivery, fields)
 
 
 def reopen(delivery: Delivery, task_id: str) -> bool:
-    """A replay starts with the original message."""
+    """Queue the delivery again for the replay `task_id`. Return False if the row has changed.
+
+    The stored retry is dropped, because a replay starts with the original message.
+    """
     fresh = {"state": State.WAITING, "attempt": 0, "fencing_token": 0, "retry": None, "outcome": None}
-    return _take(Step.REOPEN, delivery, {**fresh, "task_id": task_id, "is_urgent": True, "check_at": 0.0})
+    return _take_step(Step.REOPEN, delivery, {**fresh, "task_id": task_id, "is_urgent": True, "check_at": 0.0})
 
 
 def link(delivery: Delivery, task_id: str) -> bool:
-    return _take(Step.LINK, delivery, {"task_id": task_id})
+    """Store the ID of Orbit's task in a delivery that no attempt has started. Return False if the row has changed."""
+    return _take_step(Step.LINK, delivery, {"task_id": task_id})
 
 
 def purge(locked: list[Delivery]) -> list[Delivery]:
-    """PURGE for those that are still in their queues, which it returns."""
+    """Mark the deliveries that are still queued as purged, and return them."""
     return _update_allowed(Step.PURGE, locked, stages.purged_mark(time.time()))
 
 
 def leave_queue(locked: list[Delivery]) -> None:
-    """CANCEL for those that are still in their queues."""
+    """Mark the deliveries that are still queued as canceled, so that their queues' lengths leave them out."""
     _update_allowed(Step.CANCEL, locked, stages.CANCELED_MARK)
 
 
 def end_canceled(locked: list[Delivery], task_ids: dict[str, str]) -> None:
-    """LINK and END in one statement. `task_ids` is by reference."""
+    """End the deliveries as REVOKED and store their task IDs, in one statement.
+
+    `task_ids` has the ID of Orbit's task for each reference.
+    """
     revoked = {"state": State.REVOKED.value, "outcome": as_text("revoked"), "has_ended": True}
     for delivery in locked:
         _check(Step.LINK, delivery, {"task_id": task_ids[delivery.reference]})
@@ -111,25 +131,29 @@ def end_canceled(locked: list[Delivery], task_ids: dict[str, str]) -> None:
 
 
 def abandon(delivery: Delivery) -> bool:
-    return _take(Step.ABANDON, delivery, stages.ABANDONED_MARK)
+    """Record that the delivery's attempt was lost. Return False if the row has changed."""
+    return _take_step(Step.ABANDON, delivery, stages.ABANDONED_MARK)
 
 
-def _take(step: Step, delivery: Delivery, fields: Mapping[str, object]) -> bool:
-    if is_taken := _update_row(step, delivery, fields):
+def _take_step(step: Step, delivery: Delivery, fields: Mapping[str, object]) -> bool:
+    """Update the row as `_update_row` does, and the object too if that succeeds."""
+    is_taken = _update_row(step, delivery, fields)
+    if is_taken:
         vars(delivery).update(fields)
     return is_taken
 
 
 def _update_row(step: Step, delivery: Delivery, fields: Mapping[str, object]) -> bool:
-    """Return False if someone else has taken a step since the row was read."""
+    """Write `fields` to the row. Return False if someone else has taken a step since the row was read."""
     _check(step, delivery, fields)
-    same = {name: getattr(delivery, name) for name in ("reference", "task_id", "fencing_token", "state")}
+    as_read = {name: getattr(delivery, name) for name in ("reference", "task_id", "fencing_token", "state")}
     if step is Step.ABANDON:  # It changes none of those, and only one follower may report the loss.
-        same["worker"] = delivery.worker
-    return statements.update(Delivery, fields, where=same)
+        as_read["worker"] = delivery.worker
+    return statements.update(Delivery, fields, where=as_read)
 
 
 def _update_allowed(step: Step, locked: list[Delivery], fields: Mapping[str, object]) -> list[Delivery]:
+    """Write `fields` to those deliveries whose stage allows the step, and return them."""
     allowed = [delivery for delivery in locked if stages.allows(step, delivery)]
     for delivery in allowed:
         _check(step, delivery, fields)
@@ -137,12 +161,13 @@ def _update_allowed(step: Step, locked: list[Delivery], fields: Mapping[str, obj
 
 
 def _check(step: Step, delivery: Delivery, fields: Mapping[str, object]) -> None:
+    """Raise RuntimeError unless the step may lead to the stage that the delivery has with `fields`."""
     stages.check(step, stage_of(delivery), stages.stage_in({**vars(delivery), **fields}))
 
 
 @contextmanager
 def locked(ctx: Context, reference: str) -> Iterator[Delivery]:
-    """Hold the attempt's delivery in a transaction. Raises Fail."""
+    """Open a transaction, and yield the attempt's delivery with its row locked. Create a missing row. Raises Fail."""
     if statements.find(Delivery, reference) is None:
         _recreate(ctx, reference)
     row = Delivery.objects.filter(reference=reference)
@@ -152,7 +177,10 @@ def locked(ctx: Context, reference: str) -> Iterator[Delivery]:
 
 
 def _recreate(ctx: Context, reference: str) -> None:
-    """For a task that another project or an operator has submitted, or that a restore has brought back."""
+    """Create the missing delivery of a running task. Raises Fail if this attempt is no longer the current one.
+
+    A task has no row if another project or an operator has submitted it, or if a restore has brought it back.
+    """
     client = AttemptState(ctx).publisher.client
     task = client.get_task(ctx.task.task_id)
     if task.state is not TaskState.RUNNING or task.attempts != ctx.attempt:  # The row was deleted after a success.
@@ -176,7 +204,7 @@ def _superseded() -> Fail:
 
 
 def has_ended_as(delivery: Delivery, ending: Ending) -> bool:
-    """After a commit that raised an error, whether it took effect."""
+    """Return whether the row has this ending's state, which shows if a commit that raised an error took effect."""
     same_attempt = {"task_id": delivery.task_id, "fencing_token": delivery.fencing_token}
     return Delivery.objects.filter(reference=delivery.reference, state=ending.state, **same_attempt).exists()
 
@@ -186,16 +214,24 @@ def ending_of(delivery: Delivery) -> Ending:
 
 
 def attempt_that_retried(delivery: Delivery) -> int | None:
-    """None if there is no retry, or a worker before 1.8.0 has sent it."""
+    """Return the number of the attempt that sent the stored retry.
+
+    Return None if there is no retry, or if a worker before 1.8.0 has sent it.
+    """
     number: int | None = json.loads(delivery.retry or "{}").get(_SENT_BY)
     return number
 
 
 def message_of(delivery: Delivery, payload: Any) -> Message:
-    """The message to run next. `payload` is that of the task. Raises Fail."""
+    """Return the message to run next. Raises Fail if there is no valid one.
+
+    That is the latest retry, or else the message in `payload`, which is that of Orbit's task, or else the row's copy.
+    """
     # A call that has joined a unique task is not in that task's payload.
     is_in_payload = reference_in(payload) == delivery.reference and has_message(payload)
-    stored = delivery.retry or (None if is_in_payload else delivery.message)
+    stored = delivery.retry or None
+    if stored is None and not is_in_payload:
+        stored = delivery.message
     if stored is None and not is_in_payload:
         raise Fail("INVALID_PAYLOAD", "the message is neither in the payload nor in this project's database")
     try:
@@ -205,11 +241,12 @@ def message_of(delivery: Delivery, payload: Any) -> Message:
 
 
 def waiting() -> QuerySet[Delivery]:
+    """Return the deliveries that are in their queues, whether they are due or not."""
     return Delivery.objects.filter(stages.IS_IN_QUEUE)
 
 
 def queue_length(queue: str) -> int:
-    """The number of tasks that are due and have not started, including those in the outbox."""
+    """Return the number of tasks that are due and have not started, including those in the outbox."""
     if not has_table(entries.database(), Delivery._meta.db_table):
         return 0  # A project's system check may ask before the first `migrate`.
     return waiting().filter(queue=queue, starts_at__lte=time.time()).count()

@@ -1,4 +1,4 @@
-"""Says which Celery worker this process belongs to. A child has the identity of its worker."""
+"""Records which Celery worker this process belongs to. A child process has the identity of its worker."""
 
 import os
 from dataclasses import dataclass
@@ -9,11 +9,14 @@ from celery.utils.nodenames import default_nodename
 
 @dataclass(frozen=True)
 class Identity:
+    """A worker's name, and those of its options that its child processes need."""
+
     hostname: str  # the node name, as `celery worker -n` sets it
     pid: int
-    time_limit: float | None = None  # Both apply to the tasks that have none.
+    time_limit: float | None = None  # Both limits apply to the tasks that have none of their own.
     soft_time_limit: float | None = None
-    has_celery_defaults: bool = False  # Its command is `celery worker`. See docs/reference/celery-worker.md.
+    # True under `celery worker`, and False under `manage.py orbit`. See docs/reference/celery-worker.md.
+    has_celery_defaults: bool = False
 
     @property
     def name(self) -> str:
@@ -22,6 +25,8 @@ class Identity:
 
 @dataclass
 class _ThisProcess:
+    """What `worker/controller.py`, `worker/program.py` and `worker/loading.py` record when a process starts."""
+
     identity: Identity | None = None
     app: Celery | None = None  # the one that `celery --app` names
 
@@ -30,5 +35,5 @@ this_process = _ThisProcess()
 
 
 def this_worker() -> Identity:
-    """A process that runs tasks without a worker, such as a test, has Celery's default name."""
+    """Return the identity of this process's worker. Without a worker, as in a test, it has Celery's default name."""
     return this_process.identity or Identity(str(default_nodename(None)), os.getpid())

@@ -1,4 +1,7 @@
-"""Warns about Celery's settings that concern only another broker, Celery's own worker or its events."""
+"""System checks for Celery's settings that have no effect on Orbit. `checks.py` runs them.
+
+Such settings concern only another broker, Celery's own worker or its events.
+"""
 
 from collections.abc import Iterator
 from fnmatch import fnmatchcase
@@ -14,6 +17,7 @@ from orbit_sdk.contrib.celery.project import configured_queues
 _WORKER, _BROKER, _EVENTS, _SIGNALS = (f"orbit_celery.W00{number}" for number in (2, 3, 4, 5))
 _USES_DATABASE = "Remove it. Messages go to your database, through the connection in DATABASES."
 _HAS_PRIORITIES = "Remove it. Every queue has the priorities 0 to 9."
+_HAS_OWN_LIMITS = "Use a task's `expires`, or `manage.py orbit_cli queue limits`."
 _HAS_NO_EVENTS = "Remove it, and monitor tasks with Orbit's admin site, /metrics or webhooks."
 
 # These work, or have their own check.
@@ -25,7 +29,8 @@ _EXEMPT = (
     *("worker_concurrency", "worker_max_*_per_child", "worker_pool", "worker_pool_start_method"),
     *("worker_soft_shutdown_timeout", "worker_redirect_stdouts_level", "worker_disable_prefetch"),
 )
-# The first match counts. The broad patterns also cover the settings that later versions of Celery add.
+# Patterns of ignored settings, each with its check's ID and hint. The first match counts. The broad patterns also
+# cover the settings that later versions of Celery add.
 _IGNORED = {
     "*_send_*_event*": (_EVENTS, _HAS_NO_EVENTS),
     "event_*": (_EVENTS, _HAS_NO_EVENTS),
@@ -47,9 +52,17 @@ _UNSENT_SIGNALS = {
 
 
 def check_ignored(app: Celery) -> Iterator[Warning]:
-    """No message shows a value, which could hold a password."""
+    """Warn about each ignored setting, queue argument and signal. No warning shows a value, which may be a password."""
+    yield from _check_settings(app)
+    yield from _check_queue_arguments(app)
+    for name, hint in _UNSENT_SIGNALS.items():
+        if internals.has_receivers(getattr(signals, name)):
+            yield _ignored(f"the receivers of Celery's signal {name}", _SIGNALS, hint)
+
+
+def _check_settings(app: Celery) -> Iterator[Warning]:
     for name, default in {**DEFAULTS, "CELERY_DB_REUSE_MAX": None}.items():
-        pattern = next((one for one in (*_EXEMPT, *_IGNORED) if fnmatchcase(name, one)), "")
+        pattern = _first_matching_pattern(name)
         if pattern in _IGNORED and app.conf.get(name, default) != default:
             yield _ignored(f"Celery's setting {name}", *_IGNORED[pattern])
     if app.conf.worker_pool in ("gevent", "eventlet", "custom"):
@@ -60,18 +73,23 @@ def check_ignored(app: Celery) -> Iterator[Warning]:
     for name in app.conf.broker_transport_options:
         if name not in ("priority_order", "tenant_headers"):
             yield _ignored(f"{name!r} in broker_transport_options", _BROKER, _USES_DATABASE)
-    for queue in configured_queues(app) if app.conf.task_queues else ():
+
+
+def _first_matching_pattern(setting: str) -> str:
+    for pattern in (*_EXEMPT, *_IGNORED):
+        if fnmatchcase(setting, pattern):
+            return pattern
+    return ""
+
+
+def _check_queue_arguments(app: Celery) -> Iterator[Warning]:
+    if not app.conf.task_queues:
+        return
+    for queue in configured_queues(app):
         limits = [name for name in ("expires", "message_ttl", "max_length", "max_length_bytes") if getattr(queue, name)]
         for name in (*limits, *(queue.queue_arguments or ()), *(queue.consumer_arguments or ())):
-            hint = (
-                _HAS_PRIORITIES
-                if name == "x-max-priority"
-                else "Use a task's `expires`, or `manage.py orbit_cli queue limits`."
-            )
+            hint = _HAS_PRIORITIES if name == "x-max-priority" else _HAS_OWN_LIMITS
             yield _ignored(f"the argument {name!r} of the queue {queue.name!r}", _BROKER, hint)
-    for name, hint in _UNSENT_SIGNALS.items():
-        if internals.has_receivers(getattr(signals, name)):
-            yield _ignored(f"the receivers of Celery's signal {name}", _SIGNALS, hint)
 
 
 def _ignored(subject: str, check_id: str, hint: str) -> Warning:

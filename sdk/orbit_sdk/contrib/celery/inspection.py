@@ -1,4 +1,8 @@
-"""Answers the commands of `control.inspect()`. The workers of one host answer as one node."""
+"""Answers the commands of `control.inspect()` from the `Worker` and `Delivery` tables. `control.py` calls it.
+
+`QUESTIONS`, at the end, has the function for each command. A *node* is Celery's term for the name of a worker, such as
+celery@host. Workers with the same name answer as one node.
+"""
 
 import json
 import logging
@@ -27,12 +31,14 @@ from orbit_sdk.worker.outcomes import Fail
 
 _log = logging.getLogger("orbit_sdk.celery")
 _MASK = "********"
-SILENCE_SECONDS_MAX = 15.0
+SILENCE_SECONDS_MAX = 15.0  # A worker without a heartbeat for this long is no longer listed.
 _TIMER_PRIORITY = 6  # Celery reports this for every scheduled task.
 
 
 @dataclass
 class Node:
+    """The live workers that share a node name, with their descriptions combined."""
+
     name: str
     workers: list[str] = field(default_factory=list)
     queues: set[str] = field(default_factory=set)
@@ -40,40 +46,50 @@ class Node:
     concurrency: int = 0
     processes: list[int] = field(default_factory=list)
     uptime: int = 0
-    in_hooks: dict[str, tuple[float, int]] = field(default_factory=dict)  # See `slow_hooks.review`.
+    # The start time and process ID of each delivery whose hooks are still running, by reference.
+    in_hooks: dict[str, tuple[float, int]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
 class Call:
+    """A delivery, together with the message that it runs."""
+
     delivery: Delivery
     message: Message
     is_sensitive: bool
 
 
 def nodes() -> list[Node]:
+    """Return the nodes of the workers that have recently recorded a heartbeat, ordered by the workers' names."""
     found: dict[str, Node] = {}
     for worker in Worker.objects.filter(seen_at__gt=time.time() - SILENCE_SECONDS_MAX).order_by("name"):
         if heartbeat_file_of(worker.name).has_stopped(SILENCE_SECONDS_MAX):
             continue
-        name, description = worker.name.rpartition(":")[0], json.loads(worker.description)
+        name = worker.name.rpartition(":")[0]
+        description = json.loads(worker.description)
         node = found.setdefault(name, Node(name))
         node.workers.append(worker.name)
         node.queues.update(description["queues"])
         node.tasks.update(description["tasks"])
         node.concurrency += description["concurrency"]
-        node.processes += description.get("processes", ())  # A worker of 1.6.0 records neither.
-        node.uptime = max(node.uptime, round(time.time() - description.get("started_at", worker.seen_at)))
+        # A worker of 1.6.0 records neither its processes nor its start.
+        node.processes += description.get("processes", ())
+        started_at = description.get("started_at", worker.seen_at)
+        node.uptime = max(node.uptime, round(time.time() - started_at))
         node.in_hooks.update(description.get("in_hooks", {}))
     return list(found.values())
 
 
 def heartbeat_file_of(worker_name: str) -> HeartbeatFile:
+    """Return the file in which a worker records its heartbeats if the database is SQLite."""
     return HeartbeatFile(router.db_for_write(Worker), f"worker {worker_name}")
 
 
 def calls(found: Iterable[Delivery]) -> Iterator[Call]:
+    """Yield each delivery with its message, read from the outbox or else from Orbit. Skip the unreadable ones."""
     for delivery in found:
-        if (entry := entries.find(delivery.reference)) is not None:
+        entry = entries.find(delivery.reference)
+        if entry is not None:
             submission = decode(entry.request)
             payload, is_sensitive = submission.get("payload"), bool(submission.get("sensitive"))
         else:
@@ -86,12 +102,16 @@ def calls(found: Iterable[Delivery]) -> Iterator[Call]:
 
 
 def _running(node: Node) -> QuerySet[Delivery]:
+    """Return the deliveries that the node is running, including those whose slow hooks have not returned."""
     running = Q(state=State.RUNNING, worker__in=node.workers) | Q(reference__in=list(node.in_hooks))
     return Delivery.objects.filter(running).order_by("starts_at")
 
 
 def _waiting(node: Node) -> QuerySet[Delivery]:
-    """No worker holds these tasks, so the first node that serves a queue lists them."""
+    """Return the waiting deliveries that the node lists.
+
+    They belong to no worker yet, so the first node, by name, that serves a queue lists its tasks.
+    """
     queues = node.queues.difference(*(other.queues for other in nodes() if other.name < node.name))
     return deliveries.waiting().filter(queue__in=queues).order_by("starts_at")
 
@@ -101,7 +121,7 @@ def _active(node: Node, arguments: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def _reserved(node: Node, arguments: dict[str, Any]) -> list[dict[str, Any]]:
-    """As many due tasks as Celery's worker would prefetch."""
+    """Describe as many due tasks as Celery's worker would prefetch."""
     prefetch_count = node.concurrency * int(celery_app().conf.worker_prefetch_multiplier)
     due = _waiting(node).filter(starts_at__lte=time.time())[: prefetch_count or None]
     return [_describe(call, node, arguments) for call in calls(due)]
@@ -120,19 +140,24 @@ def _scheduled(node: Node, arguments: dict[str, Any]) -> list[dict[str, Any]]:
 
 def _query_task(node: Node, arguments: dict[str, Any]) -> dict[str, list[object]]:
     ids = arguments.get("ids") or ()
-    digests = [reference_of(str(one)) for one in ([ids] if isinstance(ids, str) else ids)]
+    if isinstance(ids, str):
+        ids = [ids]
+    digests = [reference_of(str(celery_id)) for celery_id in ids]
     found = calls((_waiting(node) | _running(node)).filter(id_digest__in=digests))
     return {call.message.id: [_stage_of(call.delivery, node), _describe(call, node, arguments)] for call in found}
 
 
 def _stage_of(delivery: Delivery, node: Node) -> str:
+    """Return Celery's word for the list that the delivery appears in."""
     if delivery.state == State.RUNNING or delivery.reference in node.in_hooks:
         return "active"
     return "scheduled" if delivery.starts_at > time.time() else "reserved"
 
 
 def _describe(call: Call, node: Node, arguments: dict[str, Any]) -> dict[str, Any]:
-    delivery, message, is_running = call.delivery, call.message, _stage_of(call.delivery, node) == "active"
+    """Describe a call in the format of Celery's `Request.info()`, without the arguments of a sensitive task."""
+    delivery, message = call.delivery, call.message
+    is_running = _stage_of(delivery, node) == "active"
     started_at, pid = node.in_hooks.get(delivery.reference, (delivery.starts_at, delivery.pid))
     received = message.as_kombu(celery_app().conf.accept_content)
     args, kwargs = message.headers.get("argsrepr"), message.headers.get("kwargsrepr")
@@ -161,17 +186,19 @@ def _active_queues(node: Node, arguments: dict[str, Any]) -> list[dict[str, Any]
 
 
 def _registered(node: Node, arguments: dict[str, Any]) -> list[str]:
+    """List the node's task names, each with the attributes that the caller asks for."""
     names = set(node.tasks)
     if arguments.get("builtins"):
         names.update(name for name in all_tasks(celery_app()) if name.startswith("celery."))
-    attributes = [one for one in map(str, arguments.get("taskinfoitems") or ()) if not one.startswith("_")]
+    requested = map(str, arguments.get("taskinfoitems") or ())
+    attributes = [attribute for attribute in requested if not attribute.startswith("_")]
     return [_with_attributes(name, attributes) if attributes else name for name in sorted(names)]
 
 
 def _with_attributes(name: str, attributes: list[str]) -> str:
     task = find_task(celery_app(), name)
-    values = {one: name if one == "name" else getattr(task, one, None) for one in attributes}
-    shown = " ".join(f"{one}={value}" for one, value in values.items() if value is not None)
+    values = {attribute: name if attribute == "name" else getattr(task, attribute, None) for attribute in attributes}
+    shown = " ".join(f"{attribute}={value}" for attribute, value in values.items() if value is not None)
     return f"{name} [{shown}]" if shown else name
 
 
@@ -181,18 +208,25 @@ def _stats(node: Node, arguments: dict[str, Any]) -> dict[str, Any]:
 
 
 def _conf(node: Node, arguments: dict[str, Any]) -> dict[str, object]:
-    """Celery's own table would include all of Django's settings, and miss some of their secrets."""
-    conf, names = celery_app().conf, sorted({*DEFAULTS, "deprecated_settings"})
-    is_secret = {name for name in names if HIDDEN_SETTINGS.search(name) or name.endswith("connection_string")}
-    return {name: _MASK if name in is_secret else _masked(getattr(conf, name, None)) for name in names}
+    """Return Celery's settings, with secrets masked.
+
+    Celery's own table would include all of Django's settings, and miss some of their secrets.
+    """
+    conf = celery_app().conf
+    shown: dict[str, object] = {}
+    for name in sorted({*DEFAULTS, "deprecated_settings"}):
+        is_secret = HIDDEN_SETTINGS.search(name) or name.endswith("connection_string")
+        shown[name] = _MASK if is_secret else _masked(getattr(conf, name, None))
+    return shown
 
 
 def _masked(value: object) -> object:
+    """Return a setting's value with the address of each URL masked. Mask a value of any unknown type as a whole."""
     if isinstance(value, str):
         scheme, separator, address = value.partition("://")
         return f"{scheme}{separator}{address and _MASK}"
     if isinstance(value, list | tuple | set):
-        return [_masked(one) for one in value]
+        return [_masked(item) for item in value]
     if isinstance(value, timedelta):
         return value.total_seconds()
     return value if value is None or isinstance(value, int | float) else _MASK

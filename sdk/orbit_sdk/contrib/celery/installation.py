@@ -1,4 +1,7 @@
-"""Makes `orbit://` known to Celery. This needs no Django, and an app with another broker behaves as before."""
+"""Makes the broker `orbit://` known to Celery. The Django app and the plugin in `command.py` call it.
+
+This needs no Django, and an app with another broker behaves as before.
+"""
 
 from functools import cache
 from typing import Any, NoReturn
@@ -25,6 +28,7 @@ BACKEND_ADVICE = "Set result_backend to another, such as a Redis URL, or 'django
 
 @cache
 def install() -> None:
+    """Register the transport, and hook into Celery's control class, worker class and beat. It acts only once."""
     require(internals.INSTALLATION_NAMES)
     TRANSPORT_ALIASES[SCHEME] = "orbit_sdk.contrib.celery.transport:Transport"
     BACKEND_ALIASES[SCHEME] = f"{__name__}:refuse_result_backend"
@@ -43,10 +47,12 @@ def control_for(app: Celery) -> Control:
 
 
 def refuse_result_backend(**options: object) -> NoReturn:
+    """Raise Unsupported. Celery calls this in place of a class if `result_backend` is `orbit://`."""
     raise unsupported(f"the result_backend {SCHEME}://", BACKEND_ADVICE)
 
 
 def _prepare_beat(sender: Any, **kwargs: object) -> None:
+    """Make a starting beat wait out database outages, if its tasks go to Orbit."""
     if uses_orbit(sender.app) and not sender.app.conf.task_always_eager:
         from orbit_sdk.contrib.celery.project import require_django
 
@@ -57,6 +63,7 @@ def _prepare_beat(sender: Any, **kwargs: object) -> None:
 
 
 def _worker_for(app: Celery) -> str | None:
+    """Set Django up and return the path of Orbit's worker class, or return None for an app with another broker."""
     if not uses_orbit(app):
         return None
     from orbit_sdk.contrib.celery.project import require_django
@@ -72,7 +79,11 @@ def _worker_for(app: Celery) -> str | None:
 
 
 def _refuse_other_worker(sender: object = None, **kwargs: object) -> None:
-    """SystemExit would end a test run that calls `start_worker()`, and make a parallel one hang."""
+    """Fail the creation of a worker with Celery's own consumer, if its app's broker is Orbit.
+
+    The error is an ordinary exception. SystemExit would end a test run that calls `start_worker()`, and make a parallel
+    one hang.
+    """
     if isinstance(sender, WorkController) and issubclass(sender.Blueprint, Blueprint) and uses_orbit(sender.app):
         advice = (
             "Install orbit-sdk with pip, and run `celery worker` or app.Worker(). "

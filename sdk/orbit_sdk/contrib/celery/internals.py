@@ -1,4 +1,9 @@
-"""Everything that relies on names or behavior that Celery, kombu and billiard do not document."""
+"""Everything that relies on names or behavior that Celery, kombu and billiard do not document.
+
+The tables at the top list those names, and they are checked at startup, so that an upgrade fails loudly. The *tracer*
+is the function that Celery builds for each task. It calls the task and its hooks, sends its signals, and stores its
+result.
+"""
 
 import os
 import threading
@@ -32,7 +37,7 @@ _DEFAULT_CONTROL = "celery.app.control:Control"
 _around: ContextVar[Around] = ContextVar("orbit_celery_around")
 _hidden_methods: ContextVar[tuple[str, ...]] = ContextVar("orbit_celery_hidden_methods", default=())
 _interceptors: ContextVar[dict[tuple[int, str], Interceptor]] = ContextVar("orbit_celery_interceptors")
-_held_errbacks: ContextVar[list[Callable[[], object]]] = ContextVar("orbit_celery_held_errbacks")
+_deferred_errbacks: ContextVar[list[Callable[[], object]]] = ContextVar("orbit_celery_held_errbacks")
 _installing = threading.Lock()
 
 INSTALLATION_NAMES = (
@@ -66,17 +71,21 @@ _OTHER_NAMES = (
 
 
 def check_project() -> None:
+    """Log a warning if Celery lacks a private name that the project's processes may use."""
     expect(_project_names())
 
 
 def check_worker() -> None:
-    """Raises ConfigError."""
+    """Check the private names that a worker uses. Raises ConfigError if an essential one is missing."""
     require(_WORKER_NAMES)
     expect([_WORKER_CLASS])
 
 
 def library_problems() -> list[str]:
-    """For the system check. pip enforces the range of versions only if the SDK is installed with its extra."""
+    """Describe the missing names, and an unsupported version of Celery, for the system check.
+
+    pip enforces the range of versions only if the SDK is installed with its extra.
+    """
     problems = problems_in([*_project_names(), *_WORKER_NAMES, _WORKER_CLASS])
     if not (5, 3, 6) <= celery.VERSION[:3] < (6,):
         problems.append(f"celery {celery.__version__} is outside the supported range, >=5.3.6,<6")
@@ -84,7 +93,10 @@ def library_problems() -> list[str]:
 
 
 def _project_names() -> Iterator[Names]:
-    """It looks at one of the project's apps, because creating an app has side effects."""
+    """Yield the names to check in every process.
+
+    Instance attributes are looked up on one of the project's apps, because creating an app has side effects.
+    """
     yield from _OTHER_NAMES
     if apps := all_apps():
         yield Names("celery.app.base:Celery", ("_fixups", "_tasks"), lambda kind: apps[0])
@@ -102,20 +114,21 @@ def current_app() -> Celery:
 
 
 def is_fallback(app: Celery) -> bool:
-    """Celery creates this app if something asks for the current one before the project has any."""
+    """Return whether this is the app that Celery creates if the current one is asked for before any exists."""
     return app.main == "default" and not app.set_as_current and not app._fixups
 
 
 def registered_task(app: Celery, name: str) -> Task | None:
-    """Reading `app.tasks` would finalize the app."""
+    """Return the app's task with this name, or None. Unlike `app.tasks`, this does not finalize the app."""
     return app._tasks.get(name)
 
 
 def let_pools_grow(transport: str) -> None:
     """Make kombu's pools for this transport add a producer or a connection when they have none free.
 
-    Their holders wait for the database, so a caller that has a database connection or a lock must not wait for them.
-    `broker_pool_limit = 0` would rebuild both for every message, and for every other broker in the process too.
+    The threads that have the pool's members wait for the database, so a caller that has a database connection or a lock
+    must not wait for them. `broker_pool_limit = 0` would rebuild both for every message, and for every other broker in
+    the process too.
     """
 
     def create(original: Callable[..., Resource], connection: Connection, limit: int) -> Resource:
@@ -131,7 +144,10 @@ def let_pools_grow(transport: str) -> None:
 
 
 def fail_creation(worker: Any, error: Exception) -> None:
-    """For a receiver of `worker_init`, whose own exception Celery would only log. The blueprint is created next."""
+    """Make the worker's constructor raise `error` at its next step, the creation of the blueprint.
+
+    This is for a receiver of `worker_init`, whose own exception Celery would only log.
+    """
 
     def fail(**options: object) -> None:
         raise error
@@ -149,7 +165,10 @@ def replace_default_control(path: str) -> None:
 
 
 def choose_worker_class(path_for: Callable[[Celery], str | None]) -> None:
-    """`celery worker` starts `app.Worker`. Unlike the app's other classes, that one has no setting."""
+    """Make `app.Worker` the class that `path_for` names for the app, or Celery's own if it returns None.
+
+    `celery worker` starts `app.Worker`. Unlike the app's other classes, that one has no setting.
+    """
 
     def worker_class(app: Celery) -> Any:
         return app.subclass_with_self(path_for(app) or "celery.apps.worker:Worker")
@@ -159,33 +178,40 @@ def choose_worker_class(path_for: Callable[[Celery], str | None]) -> None:
 
 
 def import_tasks(app: Celery) -> None:
-    """Import what a worker imports. Celery would also set Django up again, and run its system checks."""
-    for one in all_apps():  # In Celery 5.3, a fixup also reacts to the imports of other apps.
-        for fixup in _django_fixups(one):
+    """Import the modules that a worker imports, but keep Celery from setting Django up and checking it again."""
+    for any_app in all_apps():  # In Celery 5.3, a fixup also reacts to the imports of other apps.
+        for fixup in _django_fixups(any_app):
             fixup.validate_models = lambda: None
     app.loader.import_default_modules()
 
 
 def adopt_shared_tasks(app: Celery) -> None:
-    """An app copies the tasks of other apps once. Orbit's system check causes that before later checks import more."""
+    """Add to the app the shared tasks that were defined after it was finalized.
+
+    An app copies such tasks only once. Orbit's system check makes it do so before later checks import more of them.
+    """
     with warnings.catch_warnings():  # Celery also defines its built-in tasks again, and keeps the first ones.
         warnings.filterwarnings("ignore", r"Task name 'celery\.\w+' is already registered")
         _state._announce_app_finalized(app)
 
 
 def leave_connections_to_orbit() -> None:
-    """Orbit resets the database connections between tasks, so Celery must leave them alone."""
-    for one in all_apps():
-        for fixup in _django_fixups(one):
+    """Keep Celery from closing database connections between tasks, because Orbit resets them itself."""
+    for app in all_apps():
+        for fixup in _django_fixups(app):
             fixup.install = lambda: None
 
 
 def prepare_tracing(app: Celery, hostname: str) -> None:
+    """Apply the optimizations that Celery's worker sets up before it runs tasks."""
     trace.setup_worker_optimizations(app, hostname)
 
 
 def set_up_child_logging(app: Celery, hostname: str) -> None:
-    """A forked child has its worker's setup, unless the name of the log file contains the child's index."""
+    """Set up Celery's logging in a child process, from the variables that its worker has exported.
+
+    A forked child keeps its worker's setup, unless the name of the log file contains the child's index.
+    """
     path = os.environ.get("CELERY_LOG_FILE") or None
     if path and "%i" in path.lower():
         app.log.already_setup = False
@@ -196,12 +222,13 @@ def set_up_child_logging(app: Celery, hostname: str) -> None:
 
 
 def name_child(name: str, index: int) -> None:
-    """Celery's log formats and the names of its log files take these from billiard."""
+    """Give this process a name and an index in billiard, where Celery's log formats and file names read them."""
     process = billiard.current_process()
     process.name, process.index = name, index
 
 
 def forbid_waiting_for_results() -> None:
+    """Make `AsyncResult.get()` raise an error in this process, as it does in a task of Celery's worker."""
     _state._set_task_join_will_block(True)
 
 
@@ -210,7 +237,7 @@ def _django_fixups(app: Celery) -> list[Any]:
 
 
 def surround_ticks(scheduler: Any, around: Around) -> None:
-    """No signal precedes a tick of beat."""
+    """Pass each call of the beat scheduler's `tick()` through `around`. Celery sends no signal before a tick."""
     tick = scheduler.tick
     scheduler.tick = lambda *args, **kwargs: around(partial(tick, *args, **kwargs))
 
@@ -219,7 +246,7 @@ def surround_ticks(scheduler: Any, around: Around) -> None:
 
 
 class ChannelHooks(ABC):
-    """Gives names of Orbit's own to the private methods of kombu's virtual channel, which it precedes as a base."""
+    """Gives public names to the private methods of kombu's virtual channel. List it first among the bases."""
 
     _lookup: Callable[[str, str], Iterable[str]]
 
@@ -243,7 +270,7 @@ class ChannelHooks(ABC):
 
 
 def remember_declared(attribute: str) -> None:
-    """Keep the value that a task declares, which `task_annotations` would overwrite."""
+    """Make every task keep its declared value of `attribute` for `values_of`, before annotations overwrite it."""
     original = Task.annotate.__func__
 
     def annotate(kind: type[Task]) -> None:
@@ -254,7 +281,10 @@ def remember_declared(attribute: str) -> None:
 
 
 def values_of(task: Task, attribute: str) -> list[object]:
-    """The values from the annotation "*", from the task's definition and from its own annotation, in that order."""
+    """Return the values that a task is given for `attribute`, from the weakest to the strongest.
+
+    They come from the annotation "*", from the task's definition, and from its own annotation.
+    """
     for_all = annotations._first_match_any(task.app.annotations) or {}
     declared = getattr(task, f"_declared_{attribute}", getattr(task, attribute, None))
     for_task = annotations._first_match(task.app.annotations, task) or {}
@@ -265,7 +295,10 @@ def values_of(task: Task, attribute: str) -> list[object]:
 
 
 def run_tracer(request: Request, around: Around, *, is_start: bool) -> tuple[str | None, Any]:
-    """Run a task with its hooks and signals. Unless it succeeded, return its state and its exception."""
+    """Run a task with its hooks and signals, and pass the call of its function through `around`.
+
+    Return the task's state and exception, or two Nones if it succeeded. `before_start` is called only with `is_start`.
+    """
     tracer = _tracer(request.task, request.hostname, is_start)
     with _set(_around, around):
         traced = tracer(request.id, request.args, request.kwargs, request.request_dict)
@@ -273,7 +306,10 @@ def run_tracer(request: Request, around: Around, *, is_start: bool) -> tuple[str
 
 
 def build_tracers(app: Celery, hostname: str) -> None:
-    """A process that traces in several threads calls this before they start. A child builds each between two tasks."""
+    """Build the tracers of all tasks, which a process must do before it runs tasks in several threads.
+
+    Building one changes its task for a moment. A child process can instead build each between two tasks.
+    """
     _wrap_celery()
     for task in app.tasks.values():
         for is_start in (True, False):
@@ -282,7 +318,10 @@ def build_tracers(app: Celery, hostname: str) -> None:
 
 @cache
 def _tracer(task: Task, hostname: str, is_start: bool) -> Any:
-    """A tracer keeps the function that it finds when it is built, so the task is changed only for that moment."""
+    """Build a tracer that calls the task's function through the `around` of `run_tracer`.
+
+    A tracer keeps the function that it finds when it is built, so the task is changed only for that moment.
+    """
     _wrap_celery()
     has_own_call = trace.task_has_custom(task, "__call__")
     hidden = ("__call__",) if is_start else ("__call__", "before_start")
@@ -295,11 +334,12 @@ def _tracer(task: Task, hostname: str, is_start: bool) -> Any:
 
 
 def context_of(request: Request) -> Context:
-    """What a task sees as `self.request`."""
+    """Return the object that a task sees as `self.request`."""
     return Context(request.request_dict, called_directly=False)
 
 
 def ignores_result(request: Request) -> bool:
+    """Return the option `ignore_result` of the call, or else that of its task."""
     of_call = request.request_dict.get("ignore_result")
     return bool(request.task.ignore_result if of_call is None else of_call)
 
@@ -309,7 +349,7 @@ def has_receivers(signal: Any) -> bool:
 
 
 def received_format() -> str:
-    """Projects may replace it."""
+    """Return the format of Celery's log line for a received task. It is read each time, as projects may replace it."""
     return str(trace.LOG_RECEIVED)
 
 
@@ -329,11 +369,15 @@ def intercepting(backend: Backend, **interceptors: Interceptor) -> AbstractConte
 
 
 def intercepting_storage(backend: Backend, store: Interceptor, **others: Interceptor) -> AbstractContextManager[None]:
-    """`store` surrounds the write of an encoded result, whatever intercepts `store_result`."""
+    """Work like `intercepting`, and also pass the backend's write of an encoded result through `store`.
+
+    That write lies below `store_result`, so another interceptor of that method does not displace this one.
+    """
     return intercepting(backend, _store_result=store, **others)
 
 
 def _wrap_method(backend: Backend, name: str) -> None:
+    """Replace a method of the backend with one that calls the current context's interceptor, if there is one."""
     own = vars(backend).get(name)
 
     def call(*args: object, **kwargs: object) -> object:
@@ -346,25 +390,29 @@ def _wrap_method(backend: Backend, name: str) -> None:
 
 @contextmanager
 def holding_errbacks(backend: Backend, send: Interceptor) -> Iterator[list[Callable[[], object]]]:
-    """Collect the errbacks that Celery would call directly. `send` surrounds the sending of the others."""
+    """Defer the errbacks that Celery would call directly in the block, and yield the list that collects them.
+
+    Celery sends the other errbacks as tasks. `send` intercepts the backend's method that does both.
+    """
     _wrap_celery()
-    held: list[Callable[[], object]] = []
-    with _set(_held_errbacks, held), intercepting(backend, _call_task_errbacks=send):
-        yield held
+    deferred: list[Callable[[], object]] = []
+    with _set(_deferred_errbacks, deferred), intercepting(backend, _call_task_errbacks=send):
+        yield deferred
 
 
 @cache
 def _wrap_celery() -> None:
+    """Patch Celery once, so that a context can defer errbacks and hide a task's methods from a new tracer."""
     has_custom, call_signature = trace.task_has_custom, Signature.__call__
 
-    def call_or_hold(signature: Signature, /, *args: object, **kwargs: object) -> object:
-        held = _held_errbacks.get(None)
-        if held is None or not args or not isinstance(args[0], Context):
+    def call_or_defer(signature: Signature, /, *args: object, **kwargs: object) -> object:
+        deferred = _deferred_errbacks.get(None)
+        if deferred is None or not args or not isinstance(args[0], Context):  # An errback gets the request first.
             return call_signature(signature, *args, **kwargs)
-        held.append(partial(call_signature, signature, *args, **kwargs))
+        deferred.append(partial(call_signature, signature, *args, **kwargs))
         return None
 
-    Signature.__call__ = call_or_hold
+    Signature.__call__ = call_or_defer
     trace.task_has_custom = lambda task, name: name not in _hidden_methods.get() and has_custom(task, name)
 
 
@@ -379,7 +427,7 @@ def _set(variable: ContextVar[Any], value: object) -> Iterator[None]:
 
 @contextmanager
 def replaced(owner: object, **attributes: object) -> Iterator[None]:
-    """Only for an object that no other thread is using."""
+    """Set attributes of `owner` for the block, and then restore them. No other thread may be using the object."""
     own = vars(owner)
     previous = {name: own[name] for name in attributes if name in own}
     own.update(attributes)

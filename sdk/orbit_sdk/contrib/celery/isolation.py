@@ -14,7 +14,10 @@ from orbit_sdk.contrib.django.outbox import entries
 
 @contextmanager
 def read_committed() -> Iterator[None]:
-    """An atomic block on the outbox's database. Inside a caller's transaction, it has that one's level."""
+    """Open an atomic block on the outbox's database, at READ COMMITTED.
+
+    Inside a caller's transaction, the block has that transaction's level.
+    """
     connection = connections[entries.database()]
     must_set = connection.get_autocommit() and _may_be_stricter(connection) and not is_forbidden(connection)
     with transaction.atomic(using=connection.alias):
@@ -25,7 +28,7 @@ def read_committed() -> Iterator[None]:
 
 
 def is_forbidden(connection: BaseDatabaseWrapper) -> bool:
-    """With a binary log of statements, InnoDB refuses to write at READ COMMITTED."""
+    """Return whether READ COMMITTED cannot be used. With a binary log of statements, InnoDB refuses to write in it."""
     if connection.vendor != "mysql" or not _may_be_stricter(connection):
         return False
     with connection.cursor() as cursor:
@@ -34,6 +37,7 @@ def is_forbidden(connection: BaseDatabaseWrapper) -> bool:
 
 
 def _may_be_stricter(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether the connection's isolation level may differ from READ COMMITTED."""
     if connection.vendor == "mysql":
         return bool(connection.settings_dict["OPTIONS"].get("isolation_level", "read committed") != "read committed")
     return connection.vendor == "postgresql"  # There, Django keeps the default of the role or the database.

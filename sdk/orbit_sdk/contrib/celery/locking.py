@@ -1,4 +1,7 @@
-"""Recognizes the tasks whose `delay()` takes a lock outside the database, which a rollback does not release."""
+"""Recognizes the tasks whose `delay()` takes a lock outside the database, which a rollback does not release.
+
+They are those of the packages celery-singleton and celery-once. `package_checks.py` and `transactions.py` ask.
+"""
 
 from celery import Task
 from celery.canvas import Signature
@@ -8,11 +11,14 @@ PACKAGES = (SINGLETON, "celery_once")
 
 
 def takes_lock(work: Task | Signature | None) -> bool:
+    """Return whether sending the task, or any task of the signature or canvas, takes such a lock."""
     if isinstance(work, Signature):
-        return any(map(takes_lock, getattr(work, "tasks", None) or [work.app.tasks.get(work.task)]))
+        members = getattr(work, "tasks", None) or [work.app.tasks.get(work.task)]
+        return any(map(takes_lock, members))
     return any(is_based_on(package, work) for package in PACKAGES)
 
 
 def is_based_on(package: str, task: Task | None) -> bool:
+    """Return whether the task's class, or one of its bases, comes from `package`."""
     bases = task.__class__.__mro__  # A shared task is a proxy, which `type()` would not see through.
     return any(base.__module__.startswith(f"{package}.") for base in bases)

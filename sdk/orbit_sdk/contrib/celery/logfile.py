@@ -19,19 +19,28 @@ class _Fallback(WatchedFileHandler):
 
 
 class LogFile:
+    """The file that `--logfile` names. Without that flag, `path` is empty."""
+
     def __init__(self, name: object, hostname: str | None) -> None:
         self.path = ""
         if name and isinstance(name, str):  # A program can also pass a stream.
             self.path = os.path.realpath(node_format(name, default_nodename(hostname)))
 
     def connect(self) -> None:
-        """Call this again whenever the project may have configured logging."""
+        """Make Orbit's warnings reach the file, by adding a handler unless one already writes to it.
+
+        Call this again whenever the project may have configured logging.
+        """
         enable_loggers()
-        for earlier in [one for one in _package_log.handlers if isinstance(one, _Fallback)]:
-            _package_log.removeHandler(earlier)
-            earlier.close()
-        handlers = _package_log.handlers + (logging.getLogger().handlers if _package_log.propagate else [])
-        written = [os.path.realpath(one.baseFilename) for one in handlers if isinstance(one, logging.FileHandler)]
+        for handler in list(_package_log.handlers):
+            if isinstance(handler, _Fallback):
+                _package_log.removeHandler(handler)
+                handler.close()
+        handlers = list(_package_log.handlers)
+        if _package_log.propagate:
+            handlers += logging.getLogger().handlers
+        file_handlers = [handler for handler in handlers if isinstance(handler, logging.FileHandler)]
+        written = [os.path.realpath(handler.baseFilename) for handler in file_handlers]
         if not self.path or self.path in written:
             return
         try:
@@ -45,6 +54,7 @@ class LogFile:
 
     @contextmanager
     def recording_crash(self) -> Iterator[None]:
+        """Write an exception that leaves the block to the file, and let it pass."""
         try:
             yield
         except Exception as error:
@@ -55,7 +65,10 @@ class LogFile:
 
 
 def enable_loggers() -> None:
-    """`celery` imports Orbit before the project, so `disable_existing_loggers` would silence the whole worker."""
+    """Enable Orbit's loggers again.
+
+    `celery` imports Orbit before the project, so `disable_existing_loggers` would silence the whole worker.
+    """
     for logger in all_loggers():
         if logger.name.partition(".")[0] == _package_log.name:
             logger.disabled = False

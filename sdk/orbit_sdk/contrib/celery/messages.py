@@ -36,8 +36,10 @@ _OPTIONAL_HEADERS = ("shadow", "eta", "expires", "group", "group_index", "parent
 
 
 class Secrecy(enum.StrEnum):
-    HIDDEN = "hidden"  # by `argsrepr` or `kwargsrepr`
-    SENSITIVE = "sensitive"
+    """How a message's arguments are protected. `secrecy.py` decides that when the message is sent."""
+
+    HIDDEN = "hidden"  # The caller has hidden arguments with `argsrepr` or `kwargsrepr`.
+    SENSITIVE = "sensitive"  # It has the arguments of a task with Orbit's option `sensitive`.
 
 
 @dataclass(frozen=True)
@@ -67,7 +69,10 @@ class Message:
         return maybe_make_aware(maybe_iso8601(text), zone).astimezone(UTC) if text else None
 
     def as_kombu(self, accept: list[str], *, redelivered: bool = False) -> kombu.Message:
-        """Its `payload` raises ContentDisallowed unless `accept` has the content type or the serializer's name."""
+        """Return the message as a consumer would receive it from kombu.
+
+        Its `payload` raises ContentDisallowed unless `accept` has the content type or the serializer's name.
+        """
         return kombu.Message(
             self.body,
             content_type=self.content_type,
@@ -79,18 +84,22 @@ class Message:
         )
 
     def as_payload(self, reference: str) -> dict[str, Any]:
-        headers = {name: one for name, one in self.headers.items() if one is not None or name not in _OPTIONAL_HEADERS}
-        # The site's searches rely on the order of these members.
+        """Return the payload that contains the whole message, in the first or second shape."""
+        headers = {
+            name: value for name, value in self.headers.items() if value is not None or name not in _OPTIONAL_HEADERS
+        }
+        # The admin site's searches rely on the order of these members.
         members = {"reference": reference, "hidden": self.secrecy is not None, "headers": headers}
         own = json.loads(kombu_json.dumps({**members, "properties": self.properties}))
-        if (parts := self._readable_body()) is not None:
+        parts = self._readable_body()
+        if parts is not None:
             args, kwargs, embed = parts
             return {"args": args, "kwargs": kwargs, "celery": {**own, "embed": embed}}
         own.update(content_type=self.content_type, content_encoding=self.content_encoding)
         return {"celery": {**own, "body": base64.b64encode(self.body).decode()}}
 
     def as_summary(self, reference: str) -> dict[str, Any]:
-        """The payload of a message that exceeds Orbit's limits."""
+        """Return the payload in the third shape, for a message that exceeds Orbit's limits."""
         own = {"reference": reference, "id": self.id}
         for name in celery_calls.REPRS:
             text = printable(str(self.headers.get(name, "…")))
@@ -98,7 +107,10 @@ class Message:
         return {"celery": own}
 
     def _readable_body(self) -> list[Any] | None:
-        """A project can register its own serializer as JSON, so the body must be restorable byte for byte."""
+        """Return the body as [args, kwargs, embed] if it is plain JSON, or else None.
+
+        A project can register its own serializer as JSON, so the body must be restorable byte for byte.
+        """
         if (self.content_type, self.content_encoding) != (JSON, "utf-8") or self.headers.get("compression"):
             return None
         try:
@@ -110,6 +122,7 @@ class Message:
 
     @classmethod
     def of_payload(cls, payload: dict[str, Any]) -> Self:
+        """Rebuild the message from the result of `as_payload`."""
         own = payload["celery"]
         headers, properties = kombu_json.loads(as_text([own["headers"], own["properties"]]))
         if "body" in own:
@@ -119,7 +132,7 @@ class Message:
 
 
 def reference_in(payload: object) -> str | None:
-    """The reference of the payload's `Delivery`, or None if this is not the payload of a Celery task."""
+    """Return the reference of the payload's `Delivery`, or None if this is not the payload of a Celery task."""
     match payload:
         case {"celery": {"reference": str(reference)}} if len(reference) == 32 and reference.isalnum():
             return reference if reference.isascii() else None  # A database may be unable to look up other letters.
@@ -127,11 +140,12 @@ def reference_in(payload: object) -> str | None:
 
 
 def has_message(payload: dict[str, Any]) -> bool:
+    """Return whether the payload contains the whole message, and not only its summary."""
     return "headers" in payload["celery"]
 
 
 def fits_orbit(value: object, bytes_max: int = PAYLOAD_BYTES_MAX) -> bool:
-    """Whether Orbit accepts this JSON value, and returns it unchanged."""
+    """Return whether Orbit would accept this JSON value, and give it back unchanged."""
     try:
         text = encode_text(value, level=_ENVELOPE_LEVELS)
         return len(text.encode()) <= bytes_max and as_text(decode(text)) == as_text(value)
@@ -140,5 +154,5 @@ def fits_orbit(value: object, bytes_max: int = PAYLOAD_BYTES_MAX) -> bool:
 
 
 def as_text(value: object) -> str:
-    """Write a value from Orbit as Celery would. Orbit reads some numbers as Decimal."""
+    """Return the JSON text that Celery would write for a value from Orbit, which reads some numbers as Decimal."""
     return json.dumps(value, default=float)

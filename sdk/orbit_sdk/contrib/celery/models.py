@@ -21,6 +21,8 @@ M = TypeVar("M", bound=models.Model)
 
 
 class InOutboxDatabase(models.Manager[M]):
+    """A manager that always uses the outbox's database, so that these rows commit together with its entries."""
+
     def get_queryset(self) -> models.QuerySet[M]:
         return super().get_queryset().using(router.db_for_write(apps.get_model("orbit_outbox", "OutboxEntry")))
 
@@ -28,7 +30,7 @@ class InOutboxDatabase(models.Manager[M]):
 class State(models.TextChoices):
     """What Celery has been told about a message. `stages.py` divides WAITING and RUNNING further."""
 
-    WAITING = "WAITING"  # It waits for its first run or for a retry.
+    WAITING = "WAITING"  # The task waits for its first run or for a retry.
     RUNNING = "RUNNING"
     SUCCESS = "SUCCESS"
     FAILURE = "FAILURE"
@@ -41,7 +43,11 @@ UNFINISHED = (State.WAITING, State.RUNNING)
 
 
 class Delivery(models.Model):
-    """One message, with its retries and replays. The row is deleted when its task has succeeded or is pruned."""
+    """One Celery message, with its retries and replays. It connects Orbit's task with Celery's result.
+
+    The row is written together with the message's outbox entry, and has the same reference. `deliveries.py` changes its
+    state. It is deleted when its task has succeeded or is pruned.
+    """
 
     reference: Text = models.CharField(max_length=32, primary_key=True, help_text="of the outbox entry")
     id_digest: Text = models.CharField(max_length=32, help_text="a digest of Celery's task ID")

@@ -28,7 +28,10 @@ _SAFE_TO_REPEAT = (CHORD_UNLOCK, "celery.accumulate", "celery.backend_cleanup")
 
 
 def options_of(task: Task) -> TaskOptions:
-    """The options in `orbit`. Each annotation changes only those that it names. Raises ConfigError."""
+    """Return the options in the task's attribute `orbit`. Raises ConfigError.
+
+    An entry of `task_annotations` changes only the options that it names.
+    """
     try:
         options = TaskOptions(**_merged(task))
         options.check_for(task.run, takes_context=False)
@@ -40,7 +43,10 @@ def options_of(task: Task) -> TaskOptions:
 
 
 def submission_options(task: Task) -> TaskOptions:
-    """`options_of`, with the retry policy that makes a task run again after a crash if it asks Celery for that."""
+    """Return the options to submit the task with.
+
+    They are those of `options_of`, plus a safe retry policy if Celery would run the task again after a crash.
+    """
     options = options_of(task)
     may_repeat = task.acks_late or getattr(task, "retry_on_worker_lost", False) or task.name in _SAFE_TO_REPEAT
     if may_repeat and options.retry is None and options.reconcile is None:
@@ -49,9 +55,14 @@ def submission_options(task: Task) -> TaskOptions:
 
 
 def is_sensitive(task: Task) -> bool:
-    """Unlike `options_of`, this does not let the invalid options of a later step stop the task that carries it."""
-    given = [one for one in internals.values_of(task, "orbit") if isinstance(one, Mapping) and "sensitive" in one]
-    return bool(given and given[-1]["sensitive"])
+    """Return the task's option `sensitive`, without validating its other options.
+
+    The invalid options of a later step in a canvas must not stop the task whose message carries that step.
+    """
+    for given in reversed(internals.values_of(task, "orbit")):
+        if isinstance(given, Mapping) and "sensitive" in given:
+            return bool(given["sensitive"])
+    return False
 
 
 def _merged(task: Task) -> dict[str, Any]:

@@ -1,4 +1,7 @@
-"""Passes the time when a canvas was sent on to its later steps. That time decides which revocations apply to them."""
+"""Passes the time when a canvas (a chain, group or chord) was sent on to its later steps.
+
+That time is stored as `Delivery.origin_at`, and decides which revocations apply to the steps.
+"""
 
 import time
 from collections.abc import Iterator
@@ -12,7 +15,7 @@ _continued: ContextVar[Delivery | None] = ContextVar("orbit_celery_continued", d
 
 @contextmanager
 def continuing(delivery: Delivery) -> Iterator[None]:
-    """The messages that the block writes belong to the canvas of `delivery`."""
+    """Make the messages that the block writes belong to the canvas of `delivery`."""
     reset_token = _continued.set(delivery)
     try:
         yield
@@ -21,5 +24,6 @@ def continuing(delivery: Delivery) -> Iterator[None]:
 
 
 def current() -> float:
+    """Return the `origin_at` for a new message: that of the canvas that it continues, or else the current time."""
     delivery = _continued.get()
     return time.time() if delivery is None else delivery.origin_at

@@ -1,4 +1,7 @@
-"""Warns about packages that take the broker for Redis or RabbitMQ, or that expect `delay()` to be final."""
+"""System checks for other packages that do not work on Orbit as they are configured. `checks.py` runs them.
+
+Such a package takes the broker's URL for that of Redis or RabbitMQ, or expects that no rollback undoes `delay()`.
+"""
 
 from collections.abc import Iterator, Mapping
 from importlib.util import find_spec
@@ -23,7 +26,8 @@ def check_packages(app: Celery, tasks: Mapping[str, Task]) -> Iterator[Warning]:
         problem = f"{subject} uses the URL {SCHEME}://, which works only as Celery's broker."
         yield Warning(problem, hint=hint, id="orbit_celery.W008")
     for package in PACKAGES:
-        if names := sorted(task.name for task in tasks.values() if is_based_on(package, task)):
+        names = sorted(task.name for task in tasks.values() if is_based_on(package, task))
+        if names:
             problem = (
                 f"{package} takes a lock during delay() of {', '.join(names)}. A rollback removes the message but "
                 "not the lock, so later calls are dropped."
@@ -32,12 +36,13 @@ def check_packages(app: Celery, tasks: Mapping[str, Task]) -> Iterator[Warning]:
 
 
 def _users_of_broker_url(app: Celery, tasks: Mapping[str, Task]) -> Iterator[tuple[str, str]]:
+    """Yield each setting or package that would connect to `orbit://` itself, with a hint."""
     own = {name: getattr(settings, name) for name in dir(settings) if name.isupper() and settings.is_overridden(name)}
     for name, value in {**app.conf.changes, **own}.items():
         if _has_url({name: value}):
             yield f"The setting {name}", "Give it the URL of its own server, instead of the broker's."
     singletons = [task.singleton_config for task in tasks.values() if is_based_on(SINGLETON, task)]
-    if any(_has_url(one.backend_url) for one in singletons) and not app.conf.get("singleton_backend_class"):
+    if any(_has_url(config.backend_url) for config in singletons) and not app.conf.get("singleton_backend_class"):
         yield SINGLETON, "Set Celery's singleton_backend_url to a Redis URL."
     redbeat_url = app.conf.first("redbeat_redis_url", "REDBEAT_REDIS_URL") or app.conf.broker_url
     if _has_url(redbeat_url) and find_spec("redbeat"):  # `celery beat -S` can choose it without a setting.
@@ -47,12 +52,15 @@ def _users_of_broker_url(app: Celery, tasks: Mapping[str, Task]) -> Iterator[tup
 
 
 def _has_url(value: Any, parents: tuple[int, ...] = ()) -> bool:
-    """The broker's own settings do not count, and the result backend has its own check."""
+    """Return whether a value contains the URL `orbit://`, at any depth. `parents` guards against cycles.
+
+    Keys that name the broker do not count, and the result backend has its own check.
+    """
     kind = type(value)  # `isinstance` would evaluate a lazy setting.
     if issubclass(kind, str):
         return bool(value.startswith(f"{SCHEME}://"))
     if id(value) in parents or not issubclass(kind, dict | list | tuple):
         return False
     items = value.items() if issubclass(kind, dict) else enumerate(value)
-    names = (str(name).lower() for name, one in items if _has_url(one, (*parents, id(value))))
+    names = (str(name).lower() for name, item in items if _has_url(item, (*parents, id(value))))
     return any("broker" not in name and "result_backend" not in name for name in names)

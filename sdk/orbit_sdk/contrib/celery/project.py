@@ -34,20 +34,29 @@ def require_django() -> None:
 
 
 def orbit_backend() -> SendsToOrbit:
-    """The backend that has the option CELERY_APP, or else the main one. Raises ConfigError."""
+    """Return the backend that has the option CELERY_APP, or else the main one. Raises ConfigError."""
     backends = list(orbit_backends().values())
     if not backends:
         raise ConfigError(f"{APP!r} needs an OrbitBackend in the setting TASKS")
-    return next((one for one in backends if "CELERY_APP" in one.options), backends[0])
+    for backend in backends:
+        if "CELERY_APP" in backend.options:
+            return backend
+    return backends[0]
 
 
 def celery_app() -> Celery:
-    """The app of `celery worker`, or else the one that CELERY_APP names, or the current one. Raises ConfigError."""
+    """Return the Celery app whose settings and tasks Orbit uses. Raises ConfigError.
+
+    In order of preference, that is the app of `celery worker`, the one that CELERY_APP names, one whose broker is
+    Orbit, and Celery's current app.
+    """
     if this_process.app is not None:
         return this_process.app
-    if (name := _app_name()) is not None:
+    name = _app_name()
+    if name is not None:
         return _named_app(name)
-    if uses_orbit(current := internals.current_app()):
+    current = internals.current_app()
+    if uses_orbit(current):
         return current
     if apps.ready:
         autodiscover_modules("tasks")  # Some projects import their app only there.
@@ -69,9 +78,13 @@ def unclear_choice(chosen: Celery, candidates: list[Celery]) -> str | None:
 
 
 def warn_about_choice(chosen: Celery) -> None:
-    """A web server runs no system checks, and it may import an app that they never see."""
+    """Log the problem that `unclear_choice` finds, once for each process.
+
+    A system check reports it too, but a web server runs no checks, and it may import an app that they never see.
+    """
     in_use = [app for app in internals.all_apps() if app.configured]
-    if (problem := unclear_choice(chosen, in_use)) and "orbit_celery.W007" not in settings.SILENCED_SYSTEM_CHECKS:
+    problem = unclear_choice(chosen, in_use)
+    if problem and "orbit_celery.W007" not in settings.SILENCED_SYSTEM_CHECKS:
         _warn_once(problem)
 
 
@@ -81,6 +94,7 @@ def _warn_once(problem: str) -> None:
 
 
 def _app_name() -> object:
+    """Return the option CELERY_APP, or None."""
     return orbit_backend().options.get("CELERY_APP") if orbit_backends() else None
 
 
@@ -97,7 +111,7 @@ def _named_app(name: object) -> Celery:
 
 @cache
 def all_tasks(app: Celery) -> Mapping[str, Task]:
-    """The app's registry, with every task that a worker would import. Raises ConfigError."""
+    """Import every module that a worker would import, and return the app's registry of tasks. Raises ConfigError."""
     return _import_tasks(app)
 
 
@@ -111,7 +125,10 @@ def _import_tasks(app: Celery) -> Mapping[str, Task]:
 
 
 def find_task(app: Celery, name: str) -> Task | None:
-    """`send_task()` may name a task that this process has not imported, and its options must still apply."""
+    """Return the task with this name, or None. Import the project's tasks if it is not registered yet.
+
+    `send_task()` may name a task that this process has not imported, and its options must still apply.
+    """
     if name in app.tasks or not apps.models_ready:
         return app.tasks.get(name)
     tasks = all_tasks(app) if apps.ready else _import_tasks(app)  # A later `ready()` may add modules.
@@ -120,18 +137,23 @@ def find_task(app: Celery, name: str) -> Task | None:
 
 def _task_of_other_app(name: str) -> Task | None:
     for app in internals.all_apps():
-        if (task := internals.registered_task(app, name)) is not None and uses_orbit(app):
+        task = internals.registered_task(app, name)
+        if task is not None and uses_orbit(app):
             return task
     return None
 
 
 def configured_queues(app: Celery) -> list[Queue]:
-    """Reading `app.amqp.queues` in a system check would make Celery ignore later changes of the settings."""
+    """Return the queues that the setting `task_queues` defines, or the default queue.
+
+    This avoids `app.amqp.queues`. Reading that in a system check would make Celery ignore later changes of the
+    settings.
+    """
     return list(app.amqp.Queues(app.conf.task_queues).values())
 
 
 def declared_queues(app: Celery) -> set[str]:
-    """The queues that the settings and the tasks name. Routing functions and calls can name others."""
+    """Return the names of the queues in the settings and the tasks. Routing functions and calls can name others."""
     found = [
         app.conf.task_default_queue,
         *(queue for queue in configured_queues(app) if not isinstance(queue, Broadcast)),  # Its name is random.
@@ -143,7 +165,9 @@ def declared_queues(app: Celery) -> set[str]:
 
 
 def _static_routes(app: Celery) -> Iterator[object]:
+    """Yield the routes that `task_routes` gives as data, and leave out routing functions."""
     given = app.conf.task_routes
-    for router in given if isinstance(given, list | tuple) else [given]:
+    routers = given if isinstance(given, list | tuple) else [given]
+    for router in routers:
         if isinstance(router, Mapping | list | tuple):
             yield from dict(router).values()

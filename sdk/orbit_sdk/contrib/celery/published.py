@@ -1,4 +1,7 @@
-"""Keeps the body of the message that Celery is publishing, which a transport gets only after serialization."""
+"""Remembers the body of the message that Celery is publishing, as it was before serialization.
+
+A transport gets only the serialized body, and `secrecy.py` needs the original objects.
+"""
 
 from contextvars import ContextVar
 from typing import Any
@@ -9,14 +12,21 @@ _published: ContextVar[tuple[str, Any] | None] = ContextVar("orbit_celery_publis
 
 
 def watch() -> None:
+    """Connect the receivers that remember each body while it is published."""
     signals.before_task_publish.connect(_remember)
     signals.after_task_publish.connect(_forget)
 
 
 def body_of(celery_id: str) -> Any:
-    """None if the message bypassed the signal, or if a receiver has published another one meanwhile."""
+    """Return the body of the message with this ID that is being published.
+
+    Return None if the message bypassed `before_task_publish`, or if a receiver has published another one meanwhile.
+    """
     published = _published.get()
-    return published[1] if published is not None and published[0] == celery_id else None
+    if published is None:
+        return None
+    published_id, body = published
+    return body if published_id == celery_id else None
 
 
 def _remember(body: object = None, headers: dict[str, Any] | None = None, **kwargs: object) -> None:

@@ -1,4 +1,7 @@
-"""Manages the database connection for callers outside a request, as a broker's client manages its own."""
+"""Replaces a lost database connection for callers of Celery, as a broker's client replaces its own.
+
+Django does that only between requests, and beat or a script may send tasks for days without one.
+"""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -20,14 +23,14 @@ _UNDEFINED_IN_SQLITE = ("no such table", "no such column", "has no column named"
 def reconnecting(function: Callable[[], T], repeat: Callable[[], T] | None = None) -> T:
     """Call `function`. If that finds the connection lost outside a transaction, call it, or `repeat`, on a new one."""
     connection = connections[entries.database()]
-    before = connection.connection
-    may_reconnect = before is not None and connection.autocommit and not connection.in_atomic_block
+    initial_connection = connection.connection  # the driver's, or None
+    may_reconnect = initial_connection is not None and connection.autocommit and not connection.in_atomic_block
     try:
         return function()
     except DatabaseError as error:
-        if needs_migration(error):  # The class stays, because code that runs before the first `migrate` catches it.
+        if needs_migration(error):  # The error keeps its class, which code that runs before `migrate` may catch.
             error.add_note("The broker orbit:// keeps its messages in your database. Run `manage.py migrate`.")
-        if not may_reconnect or (connection.connection is before and connection.is_usable()):
+        if not may_reconnect or (connection.connection is initial_connection and connection.is_usable()):
             raise
         with suppress(DatabaseError):  # mysqlclient refuses to close a connection twice. Django drops it anyway.
             connection.close()
@@ -35,10 +38,11 @@ def reconnecting(function: Callable[[], T], repeat: Callable[[], T] | None = Non
     finally:
         # A web server may fork after loading the project, and a thread that ends returns nothing to its pool.
         must_close = not apps.ready or connection.settings_dict["OPTIONS"].get("pool")
-        if before is None and connection.autocommit and must_close:
+        if initial_connection is None and connection.autocommit and must_close:
             connection.close()
 
 
 def needs_migration(error: Exception) -> bool:
+    """Return whether a database error says that a table or a column is missing."""
     codes = (getattr(error.__cause__, "sqlstate", None), getattr(error.__cause__, "pgcode", None), *error.args[:1])
     return any(code in _UNDEFINED for code in codes) or any(words in str(error) for words in _UNDEFINED_IN_SQLITE)

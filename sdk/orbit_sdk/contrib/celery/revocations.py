@@ -1,4 +1,8 @@
-"""Revokes and purges tasks. Both cancel Orbit's task, and commit with the caller's transaction."""
+"""Revokes and purges Celery tasks. Both cancel Orbit's task through the outbox, in the caller's transaction.
+
+A revoke also stores a `Revocation`, which an attempt looks for before it starts, so that it reaches messages that are
+sent later too. The follower (`worker/follower.py`) stores Celery's results for the canceled tasks.
+"""
 
 import logging
 import math
@@ -27,13 +31,19 @@ from orbit_sdk.shared.outbox.commands import CANCELS_MAX
 _log = logging.getLogger("orbit_sdk.celery")
 # A revocation applies to each call or canvas that is sent up to this long after it, however late its steps run.
 KEEP_SECONDS = 3 * 3600
-BATCH_MIN = 20  # The outbox has no index of task IDs, so for fewer cancels the follower asks Orbit about each.
+# From this many cancels on, the follower reads their messages from the outbox in one batch. The outbox has no index of
+# task IDs, so for fewer it asks Orbit about each.
+BATCH_MIN = 20
 RELAY_SECONDS = 60.0  # how long the follower leaves a batch of unsent tasks to the relay
 
 
 def revoke(app: Celery, celery_ids: Collection[str], signal: int) -> None:
-    """`signal` is for a task that is running. With 0, it finishes."""
-    alias, ordered = entries.database(), sorted(set(celery_ids), key=reference_of)
+    """Record the IDs as revoked, and cancel their unfinished tasks.
+
+    A task that is already running gets `signal`. With 0, it is left to finish.
+    """
+    alias = entries.database()
+    ordered = sorted(set(celery_ids), key=reference_of)
     with read_committed():
         entries.begin_writing(alias)
         for start in range(0, len(ordered), CANCELS_MAX):
@@ -42,17 +52,23 @@ def revoke(app: Celery, celery_ids: Collection[str], signal: int) -> None:
             found = Delivery.objects.filter(id_digest__in=by_digest).only("id_digest", "state", "task_id")
             unfinished = [delivery for delivery in found if delivery.state in UNFINISHED]
             _cancel(unfinished, "revoked")
-            if others := [by_digest[digest] for digest in by_digest.keys() - {one.id_digest for one in unfinished}]:
+            other_digests = by_digest.keys() - {delivery.id_digest for delivery in unfinished}
+            if other_digests:
+                others = [by_digest[digest] for digest in other_digests]
                 transaction.on_commit(partial(_mark_unsent, app, others), using=alias)
 
 
 def _record(digests: Collection[str], signal: int) -> None:
-    """Without a signal, a revocation keeps that of a recent one."""
+    """Insert or renew a `Revocation` for each digest. If `signal` is 0, a recent revocation keeps its signal."""
     now, features = time.time(), connections[entries.database()].features
     earlier = Revocation.objects.filter(pk__in=digests)
-    signals = {one.pk: one.signal for one in earlier if one.revoked_at >= now - KEEP_SECONDS}
+    recent_signals = {row.pk: row.signal for row in earlier if row.revoked_at >= now - KEEP_SECONDS}
+    rows = [
+        Revocation(id_digest=digest, signal=signal or recent_signals.get(digest, 0), revoked_at=now)
+        for digest in sorted(digests)
+    ]
     Revocation.objects.bulk_create(
-        [Revocation(id_digest=one, signal=signal or signals.get(one, 0), revoked_at=now) for one in sorted(digests)],
+        rows,
         update_conflicts=True,
         update_fields=["signal", "revoked_at"],
         unique_fields=["id_digest"] if features.supports_update_conflicts_with_target else None,
@@ -60,7 +76,10 @@ def _record(digests: Collection[str], signal: int) -> None:
 
 
 def _mark_unsent(app: Celery, celery_ids: Collection[str]) -> None:
-    """No worker will store the result of a later step before its turn."""
+    """Store the result REVOKED for the IDs that have no delivery, such as the later steps of a chain.
+
+    No worker would store it before the step is sent.
+    """
     by_digest = {reference_of(celery_id): celery_id for celery_id in celery_ids}
     sent = Delivery.objects.filter(id_digest__in=by_digest).values_list("id_digest", flat=True)
     for digest in by_digest.keys() - set(sent):
@@ -76,7 +95,10 @@ def _mark_if_pending(app: Celery, celery_id: str) -> None:
 
 
 def revoke_stamps(app: Celery, stamps: Mapping[str, Any], signal: int) -> list[str]:
-    """Return the IDs of the running tasks that get `signal`."""
+    """Record the stamps as revoked.
+
+    With a `signal`, also revoke the running tasks that have one of the stamps, and return their IDs.
+    """
     alias, digests = entries.database(), _digests_of(stamps)
     with read_committed():
         entries.begin_writing(alias)
@@ -90,24 +112,29 @@ def revoke_stamps(app: Celery, stamps: Mapping[str, Any], signal: int) -> list[s
 
 
 def _digests_of(stamps: Mapping[str, Any]) -> set[str]:
-    return {
-        reference_of(kombu_json.dumps(["stamp", header, value], sort_keys=True))
-        for header, given in stamps.items()
-        for value in (given if isinstance(given, list | tuple | set) else [given])
-        if value is not None
-    }
+    """Return a digest for each value of each stamp. A `Revocation` stores it in place of the digest of an ID."""
+    digests = set()
+    for header, given in stamps.items():
+        values = given if isinstance(given, list | tuple | set) else [given]
+        for value in values:
+            if value is not None:
+                digests.add(reference_of(kombu_json.dumps(["stamp", header, value], sort_keys=True)))
+    return digests
 
 
 def purge(queue: str) -> int:
     """Cancel the Celery tasks that wait in a queue, and return their number."""
-    waiting, due_by = deliveries.waiting().filter(queue=queue).order_by("starts_at"), math.inf  # as workers take them
-    if any(queue in node.queues for node in inspection.nodes()):  # Celery's worker would hold the scheduled ones.
+    waiting = deliveries.waiting().filter(queue=queue).order_by("starts_at")  # the order in which workers take them
+    due_by = math.inf
+    # A running worker of Celery's own would have fetched the tasks with an ETA, so a purge would not reach them.
+    if any(queue in node.queues for node in inspection.nodes()):
         due_by = time.time()
         waiting = waiting.filter(starts_at__lte=due_by)
 
     def purge_locked(locked: list[Delivery]) -> list[Delivery]:
         joined = _joined_started_tasks(locked)
-        purged = deliveries.purge([one for one in locked if one.starts_at <= due_by and one.reference not in joined])
+        due = [delivery for delivery in locked if delivery.starts_at <= due_by]
+        purged = deliveries.purge([delivery for delivery in due if delivery.reference not in joined])
         _cancel(purged, "purged")
         return purged
 
@@ -117,8 +144,11 @@ def purge(queue: str) -> int:
 
 
 def _joined_started_tasks(waiting: list[Delivery]) -> set[str]:
-    """The references of the duplicate calls of unique tasks, which wait while those tasks run."""
-    task_ids = {one.reference: one.task_id for one in waiting if one.message is not None}
+    """Return the references of the calls that have joined a unique task that has already started.
+
+    Their deliveries stay WAITING while that task runs, but canceling them would cancel it.
+    """
+    task_ids = {delivery.reference: delivery.task_id for delivery in waiting if delivery.message is not None}
     sent = cancels.find_entries([reference for reference, task_id in task_ids.items() if not task_id])
     task_ids |= {reference: entry.task_id for reference, entry in sent.items()}
     sharing = Delivery.objects.filter(task_id__in=set(task_ids.values()) - {""})
@@ -127,11 +157,12 @@ def _joined_started_tasks(waiting: list[Delivery]) -> set[str]:
 
 
 def _cancel(unfinished: list[Delivery], reason: str) -> None:
+    """Write a cancel to the outbox for each delivery's task."""
     targets = [delivery.task_id or delivery.reference for delivery in unfinished]
     for start in range(0, len(targets), CANCELS_MAX):  # Any number of calls can share an ID.
         part = targets[start : start + CANCELS_MAX]
         found = cancels.find_entries(part)
-        # No event follows if Orbit refuses the placeholder of an unsent entry.
+        # The follower must check the unsent entries unprompted: no event follows if Orbit refuses their placeholders.
         unsent = [reference for reference, entry in found.items() if entry.state != OutboxState.SENT]
         check_at = 0.0 if len(unsent) < BATCH_MIN else time.time() + RELAY_SECONDS
         bulk.change(unsent, partial(bulk.update, is_urgent=True, check_at=check_at))
@@ -139,21 +170,25 @@ def _cancel(unfinished: list[Delivery], reason: str) -> None:
 
 
 def is_relay_behind() -> bool:
-    """Whether more commands are due than the relay delivers in one round."""
+    """Return whether the outbox has more due commands than the relay delivers in one round."""
     own = OutboxCommand.objects.using(entries.database()).filter(destination=destination_of(orbit_backend().alias))
     return own.filter(state=OutboxState.PENDING, next_attempt_at__lte=timezone.now())[CANCELS_MAX:].exists()
 
 
 def revoked_at(delivery: Delivery, stamps: Mapping[str, Any]) -> float | None:
-    """When the delivery was last purged, or revoked by its ID or a stamp."""
+    """Return when the delivery was last purged, or revoked by its ID or a stamp. Return None if it never was."""
     times = [stages.purged_at(delivery)]
-    if digests := _digests_of(stamps) | ({delivery.id_digest} if delivery.may_be_revoked else set()):
+    digests = _digests_of(stamps)
+    if delivery.may_be_revoked:
+        digests.add(delivery.id_digest)
+    if digests:
         applying = Revocation.objects.filter(pk__in=digests, revoked_at__gte=delivery.origin_at - KEEP_SECONDS)
         times += applying.values_list("revoked_at", flat=True)
     return max(filter(None, times), default=None)
 
 
 def find(celery_id: object) -> Revocation | None:
+    """Return the revocation of a Celery ID, or None. One that is older than KEEP_SECONDS comes without its signal."""
     revocation = statements.find(Revocation, reference_of(str(celery_id)))
     if revocation is not None and revocation.revoked_at < time.time() - KEEP_SECONDS:
         revocation.signal = 0  # It was not meant for a later task with the same ID.
@@ -161,7 +196,10 @@ def find(celery_id: object) -> Revocation | None:
 
 
 def prune() -> None:
-    """A delivery that has ended counts too, because its replay continues its chain."""
+    """Delete the revocations that are too old to apply to any delivery.
+
+    A delivery that has ended counts too, because its replay continues its chain.
+    """
     old = Revocation.objects.filter(revoked_at__lt=time.time() - KEEP_SECONDS)
     if old.exists():
         origin_at = Delivery.objects.aggregate(first=Min("origin_at", default=time.time()))["first"]

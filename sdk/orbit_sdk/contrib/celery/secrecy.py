@@ -1,4 +1,9 @@
-"""Marks a message that is being sent as sensitive, or as one whose caller has hidden arguments."""
+"""Marks a message that is being sent as sensitive, or as one whose caller has hidden its arguments.
+
+`sending.py` calls it, and `worker/concealing.py` acts on the mark when the task runs. The *reprs* are the headers
+`argsrepr` and `kwargsrepr`, which Celery shows in place of the arguments. A caller hides arguments by setting them. A
+message's body is [args, kwargs, embed], where `embed` has the signatures that follow in its canvas.
+"""
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -22,11 +27,15 @@ _running: ContextVar[dict[str, Any]] = ContextVar("orbit_celery_secret_request")
 
 
 def classified(app: Celery, message: Message) -> Message:
-    """A message has the arguments of the signatures that it carries, so it is as secret as they are."""
+    """Return the message with its `Secrecy` property and safe reprs, or unchanged if nothing in it is secret.
+
+    A message contains the arguments of the signatures that it carries, so it is as secret as they are.
+    """
     body = _body_of(message)
     earlier = _continued_request(message)
     inherited = (earlier.get("properties") or {}).get(SECRECY)
-    tasks = (find_task(app, name) for name in {message.task_name, *(one["task"] for one in signatures_in(body))})
+    task_names = {message.task_name, *(signature["task"] for signature in signatures_in(body))}
+    tasks = (find_task(app, name) for name in task_names)
     if inherited == Secrecy.SENSITIVE or any(task is not None and is_sensitive(task) for task in tasks):
         return _marked(message, Secrecy.SENSITIVE, MASKED_REPRS)
     if has_hiding_signature(body[:2]):  # Celery's description of a signature has its real arguments.
@@ -35,15 +44,17 @@ def classified(app: Celery, message: Message) -> Message:
         return _marked(message, Secrecy.HIDDEN, {})
     if inherited:  # `self.retry()` drops the caller's descriptions.
         return _marked(message, Secrecy.HIDDEN, {name: earlier.get(name) for name in REPRS})
-    return _marked(message, Secrecy.HIDDEN, {}) if has_hiding_signature(body[2:]) else message
+    if has_hiding_signature(body[2:]):  # The reprs do not describe the later steps, so they can stay.
+        return _marked(message, Secrecy.HIDDEN, {})
+    return message
 
 
 def masking_errors_of(message: Message) -> AbstractContextManager[None]:
-    """Surround the sending of a classified message."""
+    """Return a context that masks a sensitive message's arguments in reports of errors from sending it."""
     if message.secrecy != Secrecy.SENSITIVE:
         return nullcontext()
     body = _body_of(message)
-    carried = [[one.get("args"), one.get("kwargs")] for one in signatures_in(body)]
+    carried = [[signature.get("args"), signature.get("kwargs")] for signature in signatures_in(body)]
     return masking_errors([body[:2], carried], when=True)
 
 
@@ -58,6 +69,7 @@ def passing_on(request: dict[str, Any]) -> Iterator[None]:
 
 
 def _body_of(message: Message) -> list[Any]:
+    """Return the message's body as Python objects, or an empty list if it cannot be decoded."""
     try:
         body = published.body_of(message.id) or message.as_kombu([message.content_type]).payload
     except DecodeError:  # The worker reports that.
@@ -66,7 +78,7 @@ def _body_of(message: Message) -> list[Any]:
 
 
 def _continued_request(message: Message) -> dict[str, Any]:
-    """The running task's request, if the message is its retry or a part of its replacement."""
+    """Return the running task's request if the message is its retry or a part of its replacement, or else {}."""
     request = _running.get({})
     nesting = "replaced_task_nesting"
     is_replacement = (message.headers.get(nesting) or 0) > (request.get(nesting) or 0)
@@ -74,6 +86,7 @@ def _continued_request(message: Message) -> dict[str, Any]:
 
 
 def _has_own_reprs(app: Celery, message: Message, body: list[Any]) -> bool:
+    """Return whether the caller has set the reprs, which then differ from those that Celery would write."""
     levels = app.conf.get("task_repr_maxlevels", 3)  # Older versions of Celery have no such setting.
     sizes = (app.amqp.argsrepr_maxsize, app.amqp.kwargsrepr_maxsize)
     return any(

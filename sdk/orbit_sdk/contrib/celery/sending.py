@@ -1,4 +1,8 @@
-"""Writes a Celery message to the outbox, together with its `Delivery`."""
+"""Turns a Celery message into a submission, and writes it to the outbox together with its `Delivery`.
+
+The transport calls `send` for every message. While a task runs, `worker/tracing.py` defers some messages through
+`holding`, and writes them later, in the transaction that stores the task's outcome.
+"""
 
 import json
 import logging
@@ -35,12 +39,12 @@ from orbit_sdk.tasks.parameters import parameters_of
 from orbit_sdk.tasks.submission_rules import check_submission
 
 _log = logging.getLogger("orbit_sdk.celery")
-FIRST_CHECK_SECONDS = 60.0
+FIRST_CHECK_SECONDS = 60.0  # until the follower first compares a delivery with Orbit's task
 
 
 @dataclass(frozen=True)
 class Outgoing:
-    """A valid message that is not written yet."""
+    """A valid message that is not written yet, with the idempotency key and the submission for its outbox entry."""
 
     message: Message
     key: str
@@ -55,16 +59,22 @@ _hold: ContextVar[Callable[[Outgoing], bool]] = ContextVar("orbit_celery_hold", 
 
 
 def send(message: Message, queue: str) -> None:
-    """Write the message in the current transaction, if there is one. Raises ConfigError."""
+    """Validate the message and write it, in the current transaction if there is one. Raises ConfigError."""
     outgoing = outside_event_loop(partial(reconnecting, partial(_prepare, message, queue)))
-    if not _hold.get()(outgoing):
-        with masking_errors_of(outgoing.message):
-            outside_event_loop(partial(beat.retrying, partial(write, outgoing), partial(_write_if_missing, outgoing)))
+    is_deferred = _hold.get()(outgoing)
+    if is_deferred:
+        return
+    write_with_retries = partial(beat.retrying, partial(write, outgoing), partial(_write_if_missing, outgoing))
+    with masking_errors_of(outgoing.message):
+        outside_event_loop(write_with_retries)
 
 
 @contextmanager
 def holding(hold: Callable[[Outgoing], bool]) -> Iterator[None]:
-    """Offer each message of the block to `hold`. If it returns True, it must see to `write`."""
+    """Offer each message that the block sends to `hold`.
+
+    If that returns True, the message is deferred, and the caller must pass it to `write` later.
+    """
     reset_token = _hold.set(hold)
     try:
         yield
@@ -73,8 +83,10 @@ def holding(hold: Callable[[Outgoing], bool]) -> Iterator[None]:
 
 
 def write(outgoing: Outgoing) -> None:
+    """Insert the message's delivery and its outbox entry, in one transaction."""
     task, reference = outgoing.task, reference_of(outgoing.key)
-    may_join = task.unique_key is not None  # No attempt runs for a call that joins another task.
+    # A call with a unique key may join another task. Then no attempt runs for it, so the follower checks it at once.
+    may_join = task.unique_key is not None
     delivery = Delivery(
         reference=reference,
         id_digest=reference_of(outgoing.message.id),
@@ -85,7 +97,7 @@ def write(outgoing: Outgoing) -> None:
         is_urgent=may_join,
     )
     fits = fits_orbit(task.payload)
-    if may_join or task.sensitive or not fits:
+    if may_join or task.sensitive or not fits:  # Orbit's task may never have the message, or may erase it.
         delivery.message = json.dumps(task.payload)
     if not fits:
         task = replace(task, payload=outgoing.message.as_summary(reference))
@@ -96,15 +108,17 @@ def write(outgoing: Outgoing) -> None:
 
 
 def _write_if_missing(outgoing: Outgoing) -> None:
-    """The commit may have worked before the connection was lost."""
+    """Write the message unless an earlier try did, whose commit may have worked before the connection was lost."""
     if entries.find(reference_of(outgoing.key)) is None:
         write(outgoing)
 
 
 def _prepare(message: Message, queue: str) -> Outgoing:
+    """Classify and validate the message, and give it a new idempotency key. Raises ConfigError."""
     if "orbit" in message.properties:
         raise unsupported("the option orbit in a call", "Set it in the task's decorator or in task_annotations")
-    app, key = celery_app(), new_outbox_key(label=message.id)  # Celery runs a task again if its ID is used again.
+    app = celery_app()
+    key = new_outbox_key(label=message.id)  # The ID alone will not do: Celery runs a task again if its ID is reused.
     warn_about_choice(app)
     message = classified(app, message)
     with masking_errors_of(message):
@@ -112,6 +126,7 @@ def _prepare(message: Message, queue: str) -> Outgoing:
 
 
 def _submission(app: Celery, message: Message, queue: str, key: str) -> SubmitTask:
+    """Build the submission for a message, with Orbit's options for its task if this process knows the task."""
     submission = SubmitTask(
         queue=queue,
         handler=message.task_name,
@@ -121,7 +136,8 @@ def _submission(app: Celery, message: Message, queue: str, key: str) -> SubmitTa
         available_at=message.eta(app.timezone),
         sensitive=message.secrecy == Secrecy.SENSITIVE,
     )
-    if (task := find_task(app, message.task_name)) is not None:
+    task = find_task(app, message.task_name)
+    if task is not None:
         options = submission_options(task)
         if options.depends_on_arguments:
             args, kwargs, _ = message.as_kombu([message.content_type]).payload
@@ -133,7 +149,7 @@ def _submission(app: Celery, message: Message, queue: str, key: str) -> SubmitTa
 
 
 def priority_order(app: Celery) -> str | None:
-    """The broker whose order of priorities the project expects, if it has said so. Raises ConfigError."""
+    """Return the broker whose order of priorities the project expects, if it has said so. Raises ConfigError."""
     order: str | None = app.conf.broker_transport_options.get("priority_order")
     if order not in (None, "redis", "rabbitmq"):
         raise ConfigError(f"broker_transport_options: priority_order must be 'redis' or 'rabbitmq', not {order!r}")
@@ -141,6 +157,7 @@ def priority_order(app: Celery) -> str | None:
 
 
 def _level(app: Celery, priority: int | str) -> int:
+    """Convert Celery's priority to Orbit's, and warn once about each way in which the order may surprise."""
     try:
         level = max(0, min(int(priority), AGED_PRIORITY_MAX))
     except (TypeError, ValueError):

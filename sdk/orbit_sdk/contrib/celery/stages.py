@@ -1,7 +1,10 @@
-"""The stages of a `Delivery`, the steps between them, and how its row stores them.
+"""The state machine of a `Delivery`: its stages, the steps between them, and how its row stores them.
+
+`deliveries.py` takes the steps. Some are those of the follower (`worker/follower.py`), the job that compares deliveries
+with Orbit's tasks.
 
 Processes of 1.7.0 may share the rows, and know only the values of `State`. Four stages are therefore stored as WAITING
-or RUNNING, with a mark in another column.
+or RUNNING, with a *mark*, which is a special value in another column.
 """
 
 import enum
@@ -15,6 +18,8 @@ from orbit_sdk.contrib.celery.models import Delivery, State
 
 
 class Stage(enum.Enum):
+    """Where a delivery stands. This is finer than the `State` in its row."""
+
     QUEUED = enum.auto()  # It waits for its first run, a retry or a replay.
     REQUEUED = enum.auto()  # A run has returned its message, so the next run is a redelivery.
     PURGED = enum.auto()  # It has left its queue. An attempt that begins before Orbit has the cancel discards it.
@@ -29,6 +34,8 @@ class Stage(enum.Enum):
 
 
 class Step(enum.Enum):
+    """An event that can change a delivery's stage."""
+
     START = enum.auto()  # An attempt begins, perhaps after one that was lost.
     END = enum.auto()  # The task ends, or waits for its next run.
     OVERRULE = enum.auto()  # Orbit's final state differs from what Celery was told.
@@ -58,10 +65,12 @@ TRANSITIONS: dict[Step, dict[Stage, tuple[Stage, ...]]] = {
 
 
 def allows(step: Step, delivery: Delivery) -> bool:
+    """Return whether the step may happen in the delivery's stage."""
     return stage_of(delivery) in TRANSITIONS[step]
 
 
 def check(step: Step, source: Stage, target: Stage) -> None:
+    """Raise RuntimeError unless the step may lead from `source` to `target`."""
     if target not in TRANSITIONS[step].get(source, ()):
         raise RuntimeError(f"{step.name} cannot take a delivery from {source.name} to {target.name}")
 
@@ -82,6 +91,7 @@ def stage_of(delivery: Delivery) -> Stage:
 
 
 def stage_in(columns: Mapping[str, Any]) -> Stage:
+    """Return the stage that these column values stand for."""
     if columns["state"] == State.RUNNING:
         return Stage.ABANDONED if columns["worker"] == ABANDONED_MARK["worker"] else Stage.RUNNING
     if columns["state"] != State.WAITING:
@@ -93,10 +103,11 @@ def stage_in(columns: Mapping[str, Any]) -> Stage:
 
 
 def purged_mark(moment: float) -> dict[str, str]:
+    """Return the column values that mark a waiting delivery as purged at `moment`."""
     return {"outcome": json.dumps({_PURGED_AT: moment})}
 
 
 def purged_at(delivery: Delivery) -> float | None:
-    """START keeps this time, so that the attempt can discard the task."""
+    """Return when the delivery was purged, or None. START keeps the time, so that the attempt can discard the task."""
     outcome = json.loads(delivery.outcome or "null")
     return outcome.get(_PURGED_AT) if isinstance(outcome, dict) else None

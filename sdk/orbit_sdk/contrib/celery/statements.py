@@ -1,4 +1,7 @@
-"""Runs the statements that every Celery task needs. The ORM takes longer to build them than a short task runs."""
+"""Runs as plain SQL the statements that every Celery task needs.
+
+The ORM takes longer to build them than a short task runs. They all use the outbox's database.
+"""
 
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, TypeVar
@@ -13,15 +16,17 @@ M = TypeVar("M", bound=models.Model)
 
 
 def insert(row: models.Model) -> None:
-    connection, names = connections[entries.database()], _columns(type(row))
-    columns, placeholders = ", ".join(map(connection.ops.quote_name, names)), ", ".join(["%s"] * len(names))
+    connection = connections[entries.database()]
+    names = _columns(type(row))
+    columns = ", ".join(map(connection.ops.quote_name, names))
+    placeholders = ", ".join(["%s"] * len(names))
     values = [_plain(getattr(row, name)) for name in names]
     with connection.cursor() as cursor:
         cursor.execute(f"INSERT INTO {row._meta.db_table} ({columns}) VALUES ({placeholders})", values)
 
 
 def find(model: type[M], key: str) -> M | None:
-    """The row with this primary key. MySQL returns its flags as 0 and 1."""
+    """Return the row with this primary key, or None. On MySQL, its boolean fields are 0 and 1."""
     connection = connections[entries.database()]
     columns = ", ".join(map(connection.ops.quote_name, _columns(model)))
     with connection.cursor() as cursor:
@@ -31,7 +36,7 @@ def find(model: type[M], key: str) -> M | None:
 
 
 def update(model: type[models.Model], fields: Mapping[str, object], *, where: Mapping[str, object]) -> bool:
-    """Return whether a row had the values in `where`."""
+    """Set `fields` in the rows that have the values in `where`. Return whether there was one."""
     connection = connections[entries.database()]
     with connection.cursor() as cursor:
         cursor.execute(_update_sql(connection, model, fields, where), _values(fields, where))
@@ -39,14 +44,20 @@ def update(model: type[models.Model], fields: Mapping[str, object], *, where: Ma
 
 
 def delete(model: type[models.Model], keys: Collection[str]) -> None:
-    """The ORM would add a transaction, and read every row if the project has a receiver for all deletions."""
+    """Delete the rows with these primary keys.
+
+    The ORM would add a transaction, and read every row if the project has a receiver for all deletions.
+    """
     table, placeholders = model._meta.db_table, ", ".join(["%s"] * len(keys))
     with connections[entries.database()].cursor() as cursor:
         cursor.execute(f"DELETE FROM {table} WHERE {model._meta.pk.name} IN ({placeholders})", list(keys))
 
 
 def claim(fields: Mapping[str, object], *, where: Mapping[str, object]) -> Delivery | None:
-    """Update a delivery, read it, and look for its revocation. PostgreSQL does that in one statement."""
+    """Set `fields` in the delivery that matches `where` and return it, or return None if there is none.
+
+    Its `may_be_revoked` says whether its ID has a revocation. PostgreSQL does all this in one statement.
+    """
     connection, table = connections[entries.database()], Delivery._meta.db_table
     is_revoked = f"EXISTS (SELECT 1 FROM {Revocation._meta.db_table} r WHERE r.id_digest = {table}.id_digest)"
     columns = ", ".join([*map(connection.ops.quote_name, _columns(Delivery)), is_revoked])
@@ -58,7 +69,9 @@ def claim(fields: Mapping[str, object], *, where: Mapping[str, object]) -> Deliv
         else:
             cursor.execute(f"SELECT {columns} FROM {table} WHERE {_pairs(connection, where, ' AND ')}", _values(where))
         row = cursor.fetchone()
-    if row is None or not (can_return or update(Delivery, fields, where=where)):
+    if row is None:
+        return None
+    if not can_return and not update(Delivery, fields, where=where):  # The row has changed since it was read.
         return None
     *stored, may_be_revoked = row
     delivery = Delivery(*stored)
@@ -74,6 +87,7 @@ def _update_sql(
 
 
 def _pairs(connection: BaseDatabaseWrapper, names: Iterable[str], separator: str) -> str:
+    """Return the SQL `name = %s` for each name, joined by `separator`."""
     return separator.join(f"{connection.ops.quote_name(name)} = %s" for name in names)
 
 
@@ -86,4 +100,5 @@ def _columns(model: type[models.Model]) -> list[str]:
 
 
 def _plain(value: object) -> Any:
+    """Return the value of a `Choices` member, and any other value as it is."""
     return value.value if isinstance(value, models.Choices) else value

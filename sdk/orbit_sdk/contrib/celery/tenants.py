@@ -1,4 +1,7 @@
-"""Keeps the calls of different tenants from joining each other's unique tasks."""
+"""Keeps the calls of different tenants from joining each other's unique tasks.
+
+These are the project's own tenants, not Orbit's. A message names its tenant in a header.
+"""
 
 from dataclasses import replace
 
@@ -14,10 +17,14 @@ SCHEMA_HEADER = "_schema_name"  # of tenant-schemas-celery
 
 
 def within_tenant(submission: SubmitTask, message: Message, app: Celery) -> SubmitTask:
-    """Other headers do not count, because tracing changes them for each call. The key's format must never change."""
+    """Return the submission with the message's tenant mixed into its unique key, if it has both.
+
+    Other headers do not count, because tracing changes them for each call. The key's format must never change.
+    """
     if submission.unique_key is None:
         return submission
-    tenant = {name: value for name in tenant_headers(app) if (value := message.headers.get(name)) is not None}
+    headers = message.headers
+    tenant = {name: headers[name] for name in tenant_headers(app) if headers.get(name) is not None}
     if not tenant:
         return submission
     digest = reference_of(json.dumps([submission.unique_key, tenant], sort_keys=True))
@@ -25,7 +32,7 @@ def within_tenant(submission: SubmitTask, message: Message, app: Celery) -> Subm
 
 
 def tenant_headers(app: Celery) -> list[str]:
-    """Raises ConfigError."""
+    """Return the names of the headers that identify a tenant. Raises ConfigError."""
     names = app.conf.broker_transport_options.get("tenant_headers", ())
     if not isinstance(names, list | tuple) or not all(isinstance(name, str) for name in names):
         raise ConfigError(f"broker_transport_options: tenant_headers must be a list of header names, not {names!r}")

@@ -1,4 +1,7 @@
-"""Lets async code call `delay()` and `revoke()`, which block on any broker. Django refuses queries in an event loop."""
+"""Lets async code call `delay()` and `revoke()`, as it can with any other broker.
+
+Django refuses queries in an event loop, so such a call runs in another thread while the loop waits.
+"""
 
 import os
 from collections.abc import Callable, Iterator
@@ -28,11 +31,12 @@ def outside_event_loop(function: Callable[[], T]) -> T:
 
 @cache
 def _executor(pid: int) -> ThreadPoolExecutor:
-    """One for each process, because a fork has none of its parent's threads."""
+    """Return this process's thread pool. Each process needs its own, as a fork has none of its parent's threads."""
     return ThreadPoolExecutor(thread_name_prefix="orbit-celery")
 
 
 def _like_a_request(function: Callable[[], T]) -> T:
+    """Call `function`, and close old connections before and after it, as Django does around a request."""
     with _without_pools():
         close_old_connections()
         try:
@@ -47,8 +51,12 @@ def _like_a_request(function: Callable[[], T]) -> T:
 
 @contextmanager
 def _without_pools() -> Iterator[None]:
-    """The event loop waits for this thread, and the requests that hold a pool's connections wait for the loop."""
-    pooled = {alias: one for alias, one in connections.settings.items() if one["OPTIONS"].get("pool")}
+    """Make this thread's connections bypass Django's connection pools for the block.
+
+    Waiting for a pool could deadlock: the event loop waits for this thread, and the requests that have the pool's
+    connections wait for the loop.
+    """
+    pooled = {alias: database for alias, database in connections.settings.items() if database["OPTIONS"].get("pool")}
     for alias, database in pooled.items():
         connections[alias].settings_dict = {**database, "OPTIONS": {**database["OPTIONS"], "pool": False}}
     try:

@@ -1,4 +1,7 @@
-"""Adapts Celery to messages that are sent only when their transaction commits."""
+"""Adapts Celery to messages that are sent only when their transaction commits.
+
+Waiting for a result inside the transaction that sent the task would never end, so it raises an error instead.
+"""
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -29,7 +32,10 @@ _CANNOT_WAIT = (
 
 @cache
 def install() -> None:
-    """Programs create results from Celery's own classes, so a subclass would not be used."""
+    """Make Celery's waiting methods refuse such a wait, and register its classes with `sends_through_outbox`.
+
+    The classes are patched, because programs create results from Celery's own classes and would not use a subclass.
+    """
     for kind, names in ((AsyncResult, ("get", "wait")), (ResultSet, ("join", "join_native", "iter_native"))):
         for name in names:
             setattr(kind, name, _refusing_to_wait_forever(getattr(kind, name)))
@@ -38,6 +44,7 @@ def install() -> None:
 
 
 def _only_writes_to_outbox(work: Any) -> bool:
+    """Return whether sending this task or signature has no effect that would survive a rollback."""
     return isinstance(work, Task | Signature) and uses_orbit(work.app) and not takes_lock(work)
 
 
@@ -52,12 +59,15 @@ class _Uncommitted:
 
 
 def note_sent(celery_id: str) -> None:
+    """Remember that the open transaction, if there is one, has sent the message with this ID."""
     connection = connections[entries.database()]
     if connection.in_atomic_block and runs_commit_hooks(connection):
         connection.on_commit(_Uncommitted(celery_id))
 
 
 def _refusing_to_wait_forever(wait: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a waiting method so that it raises an error if the result needs an uncommitted message."""
+
     @wraps(wait)
     def checked(result: ResultBase, *args: Any, **kwargs: Any) -> Any:
         if not getattr(result, "ignored", False) and _is_uncommitted(result):
@@ -68,6 +78,7 @@ def _refusing_to_wait_forever(wait: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _is_uncommitted(result: ResultBase) -> bool:
+    """Return whether the result depends on a message that the open transaction has sent."""
     connection = connections[entries.database()]
     if not connection.in_atomic_block or not result.app or not uses_orbit(result.app):
         return False
@@ -79,12 +90,12 @@ def _is_uncommitted(result: ResultBase) -> bool:
 
 
 def _ids_behind(result: ResultBase) -> Iterator[str]:
-    """The tasks that must run before `result` is ready."""
+    """Yield the IDs of the tasks that must run before `result` is ready."""
     pending, seen = [result], set()
     while pending:
-        one = pending.pop()
-        if one is not None and id(one) not in seen:
-            seen.add(id(one))
-            pending += [one.parent, *getattr(one, "results", ())]
-            if isinstance(one, AsyncResult):
-                yield str(one.id)
+        current = pending.pop()
+        if current is not None and id(current) not in seen:
+            seen.add(id(current))
+            pending += [current.parent, *getattr(current, "results", ())]
+            if isinstance(current, AsyncResult):
+                yield str(current.id)

@@ -37,6 +37,8 @@ class QueueLengths:
 
 
 class Channel(ChannelHooks, virtual.Channel):
+    """Writes Celery's messages to the outbox, and counts and purges queues. It refuses to consume."""
+
     client = QueueLengths()
 
     def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **options: object) -> None:
@@ -56,6 +58,7 @@ class Channel(ChannelHooks, virtual.Channel):
         sending.send(sent, queue)
 
     def _queue_for(self, exchange: str, routing_key: str) -> str:
+        """Return the one queue that the exchange and the routing key lead to. Raises ConfigError."""
         if not exchange:
             if not routing_key:
                 raise ConfigError("a task that is sent to an exchange also needs a routing_key or a queue")
@@ -72,6 +75,7 @@ class Channel(ChannelHooks, virtual.Channel):
         return str(queues[0])
 
     def queue_declare(self, queue: str = "", passive: bool = False, **options: object) -> queue_declare_ok_t:
+        """Answer with the queue's length if the caller seems to want it. Nothing is created."""
         # Celery declares queues as it publishes, and does not need their lengths then. Only kombu passes `nowait`.
         is_question = passive or "nowait" not in options
         return queue_declare_ok_t(queue, self.count_messages(queue) if is_question else 0, 0)
@@ -98,6 +102,7 @@ class Channel(ChannelHooks, virtual.Channel):
 
 
 def _refuse_other_message(exchange: str, routing_key: str) -> None:
+    """Raise Unsupported for a message that is not a task. Only the event `task.sent` is dropped silently."""
     conf = celery_app().conf
     if exchange != conf.event_exchange:
         advice = "Leave task_protocol at 2, and give other messages a connection to their own broker"
@@ -107,6 +112,8 @@ def _refuse_other_message(exchange: str, routing_key: str) -> None:
 
 
 class Transport(virtual.Transport):
+    """The class that kombu loads for the URL `orbit://`."""
+
     Channel = Channel
     driver_type = driver_name = SCHEME
     default_connection_params: dict[str, object] = {}  # kombu would warn that the URL has no host.

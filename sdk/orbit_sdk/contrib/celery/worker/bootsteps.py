@@ -1,4 +1,8 @@
-"""Runs a project's bootsteps. Orbit takes the place of Celery's own, so requiring one of those only sets the order."""
+"""Runs a project's bootsteps, which are Celery's plugins for the start and stop of a worker.
+
+`controller.py` uses this in place of Celery's blueprint. Celery's built-in steps never run, because Orbit does their
+work, so requiring one of them only sets the order.
+"""
 
 import logging
 import threading
@@ -62,15 +66,18 @@ class Bootsteps:
 
     def start(self, parent: Any, only: Callable[[Step], bool] = lambda step: True) -> None:
         """Start the steps that no earlier call has started. Raises Unsupported."""
-        for step in [one for one in parent.steps if one not in self._visited and only(one)]:
+        pending = [step for step in parent.steps if step not in self._visited and only(step)]
+        for step in pending:
             self._visited.append(step)
             with _naming(type(step)):
                 step.start(parent)
                 self._started.append(step)
 
     def stop(self, parent: Any, *methods: str) -> None:
+        """Call each of `methods` on the started steps, and log their errors. All but `close` go in reverse order."""
         for method in methods:
-            for step in self._started if method == "close" else reversed(self._started):
+            steps = self._started if method == "close" else reversed(self._started)
+            for step in steps:
                 try:
                     if hasattr(step, method):
                         getattr(step, method)(parent)
@@ -83,17 +90,18 @@ class Bootsteps:
 
 
 def in_order(steps: Iterable[type[Step] | str]) -> list[type[Step]]:
-    """The project's steps, each after those that it requires."""
+    """Return the classes of the project's steps, each after those that it requires. Leave out Celery's own."""
     required: dict[type[Step], list[type[Step]]] = {}
     pending = sorted(map(symbol_by_name, steps), key=str)
     for kind in pending:
         if kind not in required:
-            required[kind] = [symbol_by_name(one) for one in kind.requires]
+            required[kind] = [symbol_by_name(requirement) for requirement in kind.requires]
             pending.extend(required[kind])
     return [kind for kind in TopologicalSorter(required).static_order() if not kind.__module__.startswith("celery.")]
 
 
 def unmet_need(kind: type[Step]) -> str | None:
+    """Describe what the step needs that Orbit's worker does not have, or return None."""
     if issubclass(kind, ConsumerStep):
         return "a connection to a broker"
     return "Celery's event loop" if hasattr(kind, "register_with_event_loop") else None
@@ -101,6 +109,7 @@ def unmet_need(kind: type[Step]) -> str | None:
 
 @contextmanager
 def _naming(kind: type[Step]) -> Iterator[None]:
+    """Turn an error in the block into an Unsupported that names the step. Only log it if E013 is silenced."""
     try:
         yield
     except Exception as error:
@@ -111,10 +120,14 @@ def _naming(kind: type[Step]) -> Iterator[None]:
 
 
 def run_timer(timer: Timer, stopping: threading.Event) -> None:
-    """A background job. The timer has no thread of its own, so steps can use it before the template is forked."""
+    """Run the timer's entries when they are due, until `stopping` is set. This is a background job.
+
+    The timer has no thread of its own, so steps can use it before the template process is forked.
+    """
     for delay, entry in timer:
         if entry is not None:
             timer.apply_entry(entry)
             release_connections()
-        if stopping.wait(0.0 if entry else min(delay or TIMER_SECONDS_MAX, TIMER_SECONDS_MAX)):
+        pause = 0.0 if entry else min(delay or TIMER_SECONDS_MAX, TIMER_SECONDS_MAX)
+        if stopping.wait(pause):
             return

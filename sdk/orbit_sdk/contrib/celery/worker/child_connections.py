@@ -1,4 +1,7 @@
-"""Decides which database connections a child holds between tasks."""
+"""Decides which database connections a child process keeps open between tasks.
+
+`controller.py` gives both functions to the pool of children.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -11,7 +14,10 @@ from orbit_sdk.worker.reporting.observers import errors_printed
 
 @contextmanager
 def around_task() -> Iterator[None]:
-    """Close the pools after each task, as Celery does. A session that is kept for the next task survives its pool."""
+    """Reset the connections around a task, and then close Django's connection pools, as Celery does.
+
+    A connection that only Orbit has used is kept for the next task, and survives its pool.
+    """
     with fresh_connections(keeps_own=True):
         yield
     with errors_printed("closing the database pools"):
@@ -19,6 +25,7 @@ def around_task() -> Iterator[None]:
 
 
 def on_idle() -> None:
+    """Close an idle child's connections: all under `celery worker`, and the expired ones under `manage.py orbit`."""
     if this_worker().has_celery_defaults:
         release_connections()
     else:

@@ -1,4 +1,8 @@
-"""Keeps `--burst` from leaving a chord whose members have ended, if the result backend makes Celery poll for that."""
+"""Keeps a `--burst` worker from exiting just before a chord's body is sent.
+
+With some result backends, Celery finds out that a chord's members have ended by polling: the task `chord_unlock`
+retries itself until they have. Between two polls, nothing is due, and the worker would see no work left.
+"""
 
 import time
 from collections.abc import Iterator
@@ -17,7 +21,10 @@ PAUSE_SECONDS = 0.1
 
 
 def wait_for_next(client: OrbitClient) -> None:
-    """Let each `chord_unlock` run once more. Waiting for its end would also wait for members that are not due."""
+    """Wait until each `chord_unlock` that is due soon has run once more.
+
+    Waiting for it to end would also mean waiting for members that are not due.
+    """
     ends_at = time.monotonic() + WAIT_SECONDS_MAX
     for poll in list(_due_soon(client)):
         while time.monotonic() < ends_at and not _has_run_since(poll, client.get_task(poll.task_id)):
@@ -25,13 +32,16 @@ def wait_for_next(client: OrbitClient) -> None:
 
 
 def _due_soon(client: OrbitClient) -> Iterator[Task]:
+    """Yield the waiting `chord_unlock` tasks that are due within DUE_SECONDS_MAX of now."""
     now = time.time()
     soon = Delivery.objects.filter(state=State.WAITING, starts_at__range=(now - DUE_SECONDS_MAX, now + DUE_SECONDS_MAX))
     for task_id, reference in soon.values_list("task_id", "reference"):
         with suppress(NotFound):  # It is still in the outbox.
-            if (task := client.get_task(task_id or reference)).handler == CHORD_UNLOCK:
+            task = client.get_task(task_id or reference)
+            if task.handler == CHORD_UNLOCK:
                 yield task
 
 
 def _has_run_since(before: Task, now: Task) -> bool:
+    """Return whether the task has ended, or has finished another attempt, between two readings of it."""
     return now.ended or (now.attempts > before.attempts and now.state is not TaskState.RUNNING)

@@ -1,4 +1,7 @@
-"""Stores an ending in one transaction: the delivery's new state, Celery's result and the messages that follow."""
+"""Stores how a run ended in one transaction: the delivery's new state, Celery's result and the messages that follow.
+
+The guarded update of the `Delivery` comes first, so only one process stores the result and continues the canvas.
+"""
 
 import logging
 from collections.abc import Callable, Sequence
@@ -22,7 +25,7 @@ _log = logging.getLogger("orbit_sdk.celery")
 
 @dataclass
 class Commit:
-    """Whoever succeeds with `write` calls `call_errbacks` next."""
+    """Everything to write for one ending. A caller whose `write` succeeds calls `call_errbacks` next."""
 
     request: Request
     delivery: Delivery
@@ -33,7 +36,10 @@ class Commit:
     _errbacks: list[Callable[[], object]] = field(default_factory=list, init=False)
 
     def write(self) -> bool:
-        """Write nothing and return False if the delivery has changed. After an error, this can be called again."""
+        """Write the ending, and return True. If the delivery has changed, write nothing and return False.
+
+        After an error, this can be called again.
+        """
         connection = connections[entries.database()]
         with own_statements(), nullcontext() if self._is_one_statement else read_committed():
             if not deliveries.end(self.delivery, self.ending):
@@ -49,10 +55,12 @@ class Commit:
         return True
 
     def call_errbacks(self) -> None:
+        """Call the errbacks that Celery would have called during `write`, inside its transaction."""
         for errback in self._errbacks:
             call_hook(errback)
 
     def _tell_celery(self) -> None:
+        """Write the chord counters, the messages and the result, after clearing the results that are in the way."""
         if self.delivery.state == State.SUCCESS:  # Most backends refuse to overwrite a success.
             forget_result(self.request.task, self.request.id)
         if self.ending.state in (State.FAILURE, State.REVOKED):
@@ -64,13 +72,19 @@ class Commit:
         self.store_result()
 
     def _forget_revoked_members(self) -> None:
-        """Celery would take a later step that `revoke()` has marked for one that its chord has counted."""
-        for options in (step["options"] for step in self.request.request_dict.get("chain") or ()):
+        """Delete the REVOKED results of the chain's later steps that are members of a chord.
+
+        `revoke()` stores such a result before the step is sent. Celery would conclude that the chord has counted the
+        step.
+        """
+        for step in self.request.request_dict.get("chain") or ():
+            options = step["options"]
             if options.get("chord") and revocations.find(options.get("task_id")):
                 forget_result(self.request.task, options["task_id"])
 
     @property
     def _is_one_statement(self) -> bool:
+        """Whether the update of the delivery is the only write, so that it needs no transaction."""
         request = self.request
         if self.ending.state is not State.SUCCESS or self.messages or self.chord_counters:
             return False
@@ -80,7 +94,7 @@ class Commit:
 
 
 def _send_errbacks(send: Callable[..., object], *args: object, **kwargs: object) -> None:
-    """An errback whose message is invalid must not undo the outcome."""
+    """Send the errbacks in a savepoint, and log a failure. An invalid errback must not undo the outcome."""
     try:
         with transaction.atomic(using=entries.database()):
             send(*args, **kwargs)
@@ -89,7 +103,7 @@ def _send_errbacks(send: Callable[..., object], *args: object, **kwargs: object)
 
 
 def call_hook(hook: Callable[..., object], *args: object, **kwargs: object) -> None:
-    """Call the project's code after a commit, whose outcome it cannot change."""
+    """Call the project's code after a commit, and log its errors, which can no longer change the outcome."""
     try:
         with project_statements():
             hook(*args, **kwargs)
@@ -98,5 +112,6 @@ def call_hook(hook: Callable[..., object], *args: object, **kwargs: object) -> N
 
 
 def forget_result(task: Task, celery_id: str) -> None:
+    """Delete a result from the task's result backend, so that it reads as PENDING."""
     with suppress(NotImplementedError):  # The project has no result backend.
         task.backend.forget(celery_id)

@@ -1,6 +1,7 @@
-"""Masks a sensitive task's arguments in errors, logs and Celery's result backend.
+"""Masks a sensitive task's arguments in errors, logs and Celery's result backend, while the worker handles it.
 
-Arguments that `argsrepr` or `kwargsrepr` hides are masked only in the worker's reports to Orbit.
+`secrecy.py` has marked the message as SENSITIVE or HIDDEN when it was sent. Arguments that the caller has only hidden,
+with `argsrepr` or `kwargsrepr`, are masked only in the worker's reports to Orbit.
 """
 
 import copy
@@ -26,7 +27,7 @@ _CANVAS = ("chain", "chord", "callbacks", "errbacks")
 
 @contextmanager
 def concealing(request: Request) -> Iterator[None]:
-    """Surround whatever runs the project's code for the request, or stores its result."""
+    """Mask the request's secret arguments in the block. Use it to run the project's code or store the result."""
     secrecy = request.message.properties.get(SECRECY)
     if secrecy == Secrecy.SENSITIVE or masks_logging():  # The sender may not have known the task's options.
         request.request_dict.update(MASKED_REPRS)
@@ -46,6 +47,8 @@ def concealing(request: Request) -> Iterator[None]:
 
 
 def concealed(function: Callable[Concatenate[Request, P], T]) -> Callable[Concatenate[Request, P], T]:
+    """Decorate a function whose first argument is a request, so that it runs inside `concealing`."""
+
     @wraps(function)
     def call(request: Request, /, *args: P.args, **kwargs: P.kwargs) -> T:
         with concealing(request):
@@ -55,13 +58,16 @@ def concealed(function: Callable[Concatenate[Request, P], T]) -> Callable[Concat
 
 
 def _calls(request: Request) -> Iterator[tuple[list[Any], Mapping[str, Any]]]:
-    """The arguments and the options of the task, and of each call that it carries."""
+    """Yield [args, kwargs] and the options of the task, and of each signature that its message carries."""
     yield [request.args, request.kwargs], request.request_dict
-    for one in signatures_in([request.request_dict.get(name) for name in _CANVAS]):
-        yield [one.get("args"), None if one.get("subtask_type") else one.get("kwargs")], one["options"]
+    for signature in signatures_in([request.request_dict.get(name) for name in _CANVAS]):
+        # The kwargs of a chain, group or chord are its members, which are yielded separately.
+        kwargs = None if signature.get("subtask_type") else signature.get("kwargs")
+        yield [signature.get("args"), kwargs], signature["options"]
 
 
 def _hidden_values(request: Request) -> Iterator[str]:
+    """Yield the argument values that `argsrepr` and `kwargsrepr` leave out."""
     for arguments, options in _calls(request):
         for given, described in zip(arguments, map(options.get, REPRS), strict=True):
             if described is not None:
@@ -69,7 +75,7 @@ def _hidden_values(request: Request) -> Iterator[str]:
 
 
 def _mask_data(record: logging.LogRecord) -> bool:
-    """The tracer repeats the exception and its traceback in `extra`."""
+    """Mask a log record's `data`, in which Celery's tracer repeats the exception and its traceback."""
     if masks_logging() and hasattr(record, "data"):
         record.data = masked_json(record.data)
     return True
@@ -78,7 +84,7 @@ def _mask_data(record: logging.LogRecord) -> bool:
 def _store(
     store: Callable[..., object], celery_id: str, result: object, state: str, traceback: object = None, **options: Any
 ) -> object:
-    """With `result_extended`, a backend stores the arguments of the request."""
+    """Store a result with its traceback masked, and without the arguments that `result_extended` would add."""
     if options.get("request") is not None:
         options["request"] = copy.copy(options["request"])
         vars(options["request"]).update(args=[], kwargs={})
@@ -86,6 +92,7 @@ def _store(
 
 
 def _prepare_exception(prepare: Callable[..., Any], *args: object, **kwargs: object) -> object:
+    """Prepare an exception for the result backend, with its arguments and attributes masked."""
     prepared = prepare(*args, **kwargs)
     if isinstance(prepared, dict):
         return {**prepared, "exc_message": masked_json(list(prepared["exc_message"]))}

@@ -1,4 +1,7 @@
-"""Carries context variables from one task of a thread to the next, as Celery does. Django keeps its caches in one."""
+"""Carries context variables from one task of a thread to the next, as Celery does. Django keeps its caches in one.
+
+Orbit runs each attempt in a context of its own, so a task's variables would otherwise end with it.
+"""
 
 import threading
 from contextvars import copy_context
@@ -13,10 +16,14 @@ _UNSET = object()
 
 
 def keeping_variables(run: HandlerFunction, ctx: Context, payload: Any) -> object:
-    """Each attempt has a context of its own, and the variables that Orbit sets there must end with it."""
+    """Call `run` with the variables that the thread's previous task left, and keep those that this one leaves.
+
+    This applies only under `celery worker`. The variables that Orbit sets for an attempt must end with it, so they are
+    not kept.
+    """
     if not this_worker().has_celery_defaults:
         return run(ctx, payload)
-    of_attempt = copy_context()
+    initial = copy_context()
     for variable, value in getattr(_thread, "kept", ()):
         variable.set(value)
     try:
@@ -25,5 +32,5 @@ def keeping_variables(run: HandlerFunction, ctx: Context, payload: Any) -> objec
         _thread.kept = [
             (variable, value)
             for variable, value in copy_context().items()
-            if value is not of_attempt.get(variable, _UNSET) and not variable.name.startswith("orbit_")
+            if value is not initial.get(variable, _UNSET) and not variable.name.startswith("orbit_")
         ]

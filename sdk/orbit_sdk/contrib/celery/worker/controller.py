@@ -1,6 +1,10 @@
 """Starts and stops a process as Celery's worker does: its settings, signals, logging, bootsteps and children.
 
 Celery's own class reads the options and sends the first signals. Orbit's worker replaces its consumer and its pool.
+`program.Worker` is the subclass for `celery worker`, and `ManagedController` that for `manage.py orbit`.
+
+The *template* is a process that is forked before the worker has threads or connections. It forks the children, which
+run the tasks.
 """
 
 import logging
@@ -53,7 +57,10 @@ class Shutdown(NamedTuple):
 
 
 class Controller(CeleryWorker):
-    """The sender of `worker_init`, and the parent of the worker's bootsteps. Raises ConfigError."""
+    """Celery's worker without its consumer and pool. Creating it raises ConfigError if it cannot run here.
+
+    It is the sender of `worker_init`, and the parent of the worker's bootsteps.
+    """
 
     Blueprint = Bootsteps
     app_path: str | Celery | None = None  # the value of `celery --app`, which older versions replace with the app
@@ -85,11 +92,14 @@ class Controller(CeleryWorker):
         return True
 
     def install_platform_tweaks(self, worker: object) -> None:
-        """Celery's signal handlers would act on its own consumer."""
+        """Install nothing, because Celery's signal handlers would act on its own consumer."""
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Enter the block before Orbit starts a thread or guards a connection, because the template is forked here."""
+        """Start the worker's bootsteps, the template and the timer, and stop them after the block.
+
+        Enter it before Orbit starts a thread or guards a connection, because the template is forked here.
+        """
         with ExitStack() as stack:
             self.on_start()
             if self.app.conf.task_always_eager:
@@ -105,6 +115,7 @@ class Controller(CeleryWorker):
             yield
 
     def start_processes(self, stack: ExitStack) -> None:
+        """Fork the template, unless the children must be spawned or there are none. `stack` closes it."""
         can_fork = sys.platform != "darwin"  # The libraries of macOS do not survive a fork.
         if self.has_children and can_fork and getattr(self, "pool_start_method", "fork") == "fork":
             signals.worker_before_create_process.send(sender=self)
@@ -121,7 +132,7 @@ class Controller(CeleryWorker):
 
     @contextmanager
     def serving(self, worker: ExtensibleWorker, client: OrbitClient) -> Iterator[None]:
-        """Surround the run of Orbit's worker."""
+        """Surround the run of Orbit's worker: give it its pool, list it for pings, and send Celery's signals."""
         if self.has_children:
             worker.use_pool(VERSION, self._pool_options(self._children_kept_ready(worker)))
         self.presence = Presence(self.app, worker, client)
@@ -162,40 +173,48 @@ class Controller(CeleryWorker):
         )
 
     def _watch_template(self, stopping: threading.Event) -> None:
+        """Raise JobFailed, which drains the worker, if the template dies. This is a background job."""
         while self._template is not None and not stopping.wait(TEMPLATE_SECONDS):
             if not self._template.is_alive:
                 raise JobFailed(f"the template process {self._template.pid}, which forks the children, has died")
 
     def _send_signals(self, worker: ExtensibleWorker, ending: threading.Event, stopping: threading.Event) -> None:
-        beat_at = 0.0
+        """Send `worker_ready`, `heartbeat_sent` and `worker_shutting_down` when due. This is a background job.
+
+        `ending` is set when the worker begins to drain, and wakes the job early. `stopping` ends it.
+        """
+        heartbeat_at = 0.0
         while True:
             if not ending.is_set():
-                ending.wait(min(max(WATCH_SECONDS, beat_at - time.monotonic()), PAUSE_SECONDS_MAX))
+                until_heartbeat = max(WATCH_SECONDS, heartbeat_at - time.monotonic())
+                ending.wait(min(until_heartbeat, PAUSE_SECONDS_MAX))
             else:
                 stopping.wait(WATCH_SECONDS)
             if stopping.is_set():
                 return
             if worker.is_draining:
                 self._announce_shutdown()
-            if worker.connected and self.presence.is_listed and time.monotonic() >= beat_at:
-                beat_at = time.monotonic() + self.heartbeat_seconds
+            if worker.connected and self.presence.is_listed and time.monotonic() >= heartbeat_at:
+                heartbeat_at = time.monotonic() + self.heartbeat_seconds
                 self.announce_ready()
                 signals.heartbeat_sent.send(sender=self.consumer)
             release_connections()
 
     def announce_ready(self) -> None:
+        """Send `worker_ready`, unless that has been done."""
         if not self._is_ready:
             self._is_ready = True
             self.ready_callback(self.consumer)
 
     def _announce_shutdown(self) -> None:
+        """Send `worker_shutting_down`, once for each kind of shutdown that has been requested."""
         if self._announced != self.shutdown:
             self._announced = self.shutdown
             signals.worker_shutting_down.send(sender=self.hostname, **self.shutdown._asdict())
 
 
 def _limit(setting: int | str | None) -> int | None:
-    """A setting that comes from the environment is a string."""
+    """Return a per-child limit as a number, or None for no limit. A setting from the environment is a string."""
     return int(setting or 0) or None
 
 
@@ -206,7 +225,7 @@ class ManagedController(Controller):
         super().__init__(app, concurrency=concurrency, pool="prefork", redirect_stdouts=False)
 
     def on_before_init(self, **options: object) -> None:
-        """Celery would also refuse to accept pickle as root."""
+        """Prepare tracing and send `celeryd_init`. Celery's version would also refuse to accept pickle as root."""
         self.quiet = True
         internals.prepare_tracing(self.app, self.hostname)
         signals.celeryd_init.send(sender=self.hostname, instance=self, conf=self.app.conf, options={})
@@ -221,7 +240,10 @@ class ManagedController(Controller):
                 _log.warning("`manage.py orbit` ignores %s, and uses %s. `celery worker` follows it.", name, used)
 
     def _children_kept_ready(self, worker: ExtensibleWorker) -> int:
-        """Children start on demand if each must load the project, or if no Celery task is expected."""
+        """Return how many children to start in advance.
+
+        They start on demand instead if each must load the project, or if no Celery task is expected.
+        """
         served = {worker.credentials.queue_name(queue_id) for queue_id in worker.queue_ids}
         expects_tasks = worker.adopts_queues or not served.isdisjoint(declared_queues(self.app))
         return worker.concurrency if expects_tasks and self._template is not None else 0
@@ -231,7 +253,7 @@ class ManagedController(Controller):
 
 
 def set_up_logging(app: Celery) -> None:
-    """Celery's setup, at the level of the project's root logger."""
+    """Set up Celery's logging at the level of the project's root logger."""
     if not events.configured_level():  # The worker would take Celery's handler for a wish to see only warnings.
         events.logger.setLevel(logging.INFO)
     app.log.setup(logging.getLogger().level, hostname=this_worker().hostname)

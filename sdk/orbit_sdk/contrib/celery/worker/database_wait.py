@@ -24,7 +24,7 @@ T = TypeVar("T")
 STEP_SECONDS = 2
 PAUSE_SECONDS_MAX = 30
 CONNECT_SECONDS = 10
-# These match text, because libpq has no code for a failure to connect, and the node's error comes from its output.
+# These match text, because libpq has no code for a failure to connect, and the server's error comes from its output.
 _NOT_CONNECTED = re.compile(
     r"connection (failed|is bad|timeout|to server)|could not connect|(resolve|translate) host"
     r"|\((1040|1053|2002|2003|2005|2006|2013), "
@@ -33,7 +33,7 @@ _MISCONFIGURED = re.compile(r"does not exist|pg_hba\.conf|no password supplied|p
 
 
 class DatabaseWait:
-    """All steps of one start share the retries that Celery's settings allow."""
+    """Repeats the steps of one start while a database is down. They share the retries that Celery's settings allow."""
 
     def __init__(self, app: Celery) -> None:
         self._app = app
@@ -47,7 +47,10 @@ class DatabaseWait:
             _log.warning("Not waiting for the database: %s", str(error).strip())
 
     def retrying(self, step: Callable[[], T], pidfile: str | None = None) -> T:
-        """Repeat `step` while a database is down. `celery multi stop` needs the `pidfile` meanwhile."""
+        """Call `step`, and repeat it while a database is down.
+
+        The `pidfile` exists during the wait, because `celery multi stop` needs it.
+        """
         with ExitStack() as stack:
             while True:
                 try:
@@ -66,20 +69,24 @@ class DatabaseWait:
                     time.sleep(seconds)
 
     def _retries_max(self) -> float:
+        """Return how many retries Celery's settings allow for connecting to a broker at startup."""
         conf = self._app.conf
-        on_startup = conf.broker_connection_retry_on_startup
-        if not (conf.broker_connection_retry if on_startup is None else on_startup):
+        may_retry = conf.broker_connection_retry_on_startup
+        if may_retry is None:
+            may_retry = conf.broker_connection_retry
+        if not may_retry:
             return 0
         return math.inf if conf.broker_connection_max_retries is None else float(conf.broker_connection_max_retries)
 
 
 def _is_down(error: Exception) -> bool:
+    """Return whether the error shows a database that cannot be reached, rather than wrong settings."""
     text = str(error)
     return bool(_NOT_CONNECTED.search(text)) and not refuses_login(error) and not _MISCONFIGURED.search(text)
 
 
 def _connect() -> None:
-    """A pool would hide the reason of a failure."""
+    """Open and close a connection to the outbox's database. Bypass any pool, which would hide why that fails."""
     probe = connections.create_connection(entries.database())
     if probe.vendor in ("postgresql", "mysql"):
         options = {name: value for name, value in probe.settings_dict["OPTIONS"].items() if name != "pool"}
@@ -90,12 +97,13 @@ def _connect() -> None:
 
 @contextmanager
 def _exiting_on_signals() -> Iterator[None]:
-    """Unwind the start, with the exit status that a running worker has after the same signal."""
+    """Raise SystemExit in the block on a stop signal, with the status that a running worker would exit with."""
 
     def leave(number: int, frame: object = None) -> None:
         raise SystemExit(int(number != signal.SIGTERM))
 
     with stop_signals(lambda: leave(received[-1])) as received, ExitStack() as stack:
         if threading.current_thread() is threading.main_thread():
-            stack.callback(signal.signal, signal.SIGQUIT, signal.signal(signal.SIGQUIT, leave))
+            previous_handler = signal.signal(signal.SIGQUIT, leave)
+            stack.callback(signal.signal, signal.SIGQUIT, previous_handler)
         yield

@@ -1,6 +1,7 @@
-"""Decides when the `Delivery` of a sensitive task that did not succeed is deleted, with its messages and its error.
+"""Helps `settling.py` decide when to delete the `Delivery` of a sensitive task that did not succeed.
 
-Such a row has a copy of its message, because Orbit may erase the payload before Celery has been told the outcome.
+Such a row has a copy of its message, because Orbit may erase the payload before Celery has been told the outcome. The
+row is deleted, with its messages and its error, once the task cannot run again.
 """
 
 import json
@@ -14,12 +15,13 @@ from orbit_sdk.errors import NotFound
 
 
 def holds_secrets(delivery: Delivery) -> bool:
+    """Return whether the row stores a sensitive message or retry."""
     stored = (text for text in (delivery.message, delivery.retry) if text and SECRECY in text)
     return any(Message.of_payload(json.loads(text)).secrecy == Secrecy.SENSITIVE for text in stored)
 
 
 def may_run_again(client: OrbitClient, delivery: Delivery) -> bool:
-    """Whether its entry can be resent, or its first or its latest task can be replayed."""
+    """Return whether the delivery's outbox entry can be resent, or its first or its latest task can be replayed."""
     entry = None if delivery.task_id else entries.find(delivery.reference)
     if entry is not None and entry.state != OutboxState.SENT:
         return entry.error_code != CANCELED

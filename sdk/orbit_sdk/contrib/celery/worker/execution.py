@@ -1,4 +1,9 @@
-"""Runs one attempt of a Celery task, and turns its ending into what the worker reports."""
+"""Runs one attempt of a Celery task, and turns its ending into what the worker reports to Orbit.
+
+`run_attempt` is the handler of every Celery task. It claims the message's `Delivery`, discards a revoked task, makes an
+early one wait, and lets `runs.Run` call the function. Like any handler, it reports by returning a result, or by raising
+`Fail` or, for a wait, `Suspended`.
+"""
 
 import time
 from collections.abc import Iterator
@@ -31,6 +36,7 @@ from orbit_sdk.worker.outcomes import Fail, Suspended
 
 
 def run_attempt(task: Task, options: TaskOptions, ctx: Context, payload: Any) -> object:
+    """Run the message in `payload`. If an earlier attempt has stored its ending, only report that."""
     with _waiting_out_errors(ctx):
         try:
             delivery = _claim(task, ctx, payload)
@@ -46,24 +52,29 @@ def run_attempt(task: Task, options: TaskOptions, ctx: Context, payload: Any) ->
 
 
 def _run_request(ctx: Context, options: TaskOptions, request: Request, delivery: Delivery) -> object:
+    """Run the task and report its ending, unless it is revoked or expired, or must wait."""
     task = request.task
     with _waiting_out_errors(ctx):
-        if (ending := _discard_if_revoked(ctx, request, delivery)) is None:
+        ending = _discard_if_revoked(ctx, request, delivery)
+        if ending is None:
             _wait_if_early(ctx, request, delivery)
     if ending is not None:
         return _report(ctx, ending)
     _announce(request)
     run = Run(ctx, options, request, delivery)
-    with origins.continuing(delivery) if task.name == CHORD_UNLOCK else nullcontext():  # It sends the body itself.
+    continues_canvas = task.name == CHORD_UNLOCK  # Its function sends the chord's body.
+    with origins.continuing(delivery) if continues_canvas else nullcontext():
         ending = run.to_end()
     return _report(ctx, ending, run.retry_of)
 
 
 def _claim(task: Task, ctx: Context, payload: Any) -> Delivery:
+    """Give the payload's delivery to this attempt unless it has ended, and return it. A replay reopens it first."""
     reference = reference_in(payload)
     if reference is None:
         raise Fail("INVALID_PAYLOAD", "the payload is not a Celery message. Send the task with delay() or send_task()")
-    if (first := deliveries.start_first(ctx, reference)) is not None:
+    first = deliveries.start_first(ctx, reference)
+    if first is not None:
         return first
     with deliveries.locked(ctx, reference) as delivery:
         is_replay = delivery.task_id != ctx.task.task_id and (delivery.task_id or delivery.has_ended)
@@ -75,7 +86,10 @@ def _claim(task: Task, ctx: Context, payload: Any) -> Delivery:
 
 @contextmanager
 def _waiting_out_errors(ctx: Context) -> Iterator[None]:
-    """The function has not begun, so any task may wait and try again."""
+    """Postpone the task if the block fails with an error that may pass, such as an outage.
+
+    The task's function has not begun, so that is safe for any task.
+    """
     try:
         with own_statements():
             yield
@@ -88,6 +102,7 @@ def _waiting_out_errors(ctx: Context) -> Iterator[None]:
 
 
 def _discard_if_revoked(ctx: Context, request: Request, delivery: Delivery) -> Ending | None:
+    """End a task that is revoked or expired, and return that ending. Return None if the task may run."""
     # A deadline in Orbit would also stop a running task, which `expires` does not.
     is_expired = request.expires is not None and request.expires < datetime.now(UTC)
     if not is_expired and not _is_revoked(ctx, request, delivery):
@@ -97,18 +112,22 @@ def _discard_if_revoked(ctx: Context, request: Request, delivery: Delivery) -> E
 
 
 def _wait_if_early(ctx: Context, request: Request, delivery: Delivery) -> None:
+    """Raise Suspended if the task's retry is not due yet, or if its `rate_limit` makes it wait."""
     if not is_in_worker():
         return
-    if (due_at := _unreported_wait(ctx, request, delivery)) is not None:
+    due_at = _unreported_wait(ctx, request, delivery)
+    if due_at is not None:
         deliveries.end(delivery, Ending(State.WAITING, due_at=due_at))
         cause = Fail("Retry", "an earlier attempt asked for a retry, and then lost its worker")
         raise Suspended(_until(due_at), retry_of=None if request.task.name == CHORD_UNLOCK else cause)
-    if (turn := rate_limits.take_start(request.task)) is not None:
+    ask_again_at = rate_limits.take_start(request.task)
+    if ask_again_at is not None:
         deliveries.end(delivery, Ending(State.WAITING))  # It is still due, so its queue's length includes it.
-        raise Suspended(_until(turn), is_postponed=True)
+        raise Suspended(_until(ask_again_at), is_postponed=True)
 
 
 def _is_revoked(ctx: Context, request: Request, delivery: Delivery) -> bool:
+    """Return whether a revoke or a purge applies to the task. A replay that was made after it is exempt."""
     revoked_at = revocations.revoked_at(delivery, request.request_dict.get("stamps") or {})
     if revoked_at is None:
         return False
@@ -117,7 +136,10 @@ def _is_revoked(ctx: Context, request: Request, delivery: Delivery) -> bool:
 
 
 def _unreported_wait(ctx: Context, request: Request, delivery: Delivery) -> float | None:
-    """When a retry is due, if its worker was lost before Orbit learned that."""
+    """Return when the stored retry is due, if Orbit has started it early by mistake. Otherwise return None.
+
+    That happens if a worker is lost after it has stored a retry, and before it has reported the wait.
+    """
     if delivery.retry is None or request.eta is None:
         return None
     due_at: float = request.eta.timestamp()
@@ -126,19 +148,25 @@ def _unreported_wait(ctx: Context, request: Request, delivery: Delivery) -> floa
 
 
 def _was_retry_reported(ctx: Context, delivery: Delivery) -> bool:
-    """If Orbit knows of the retry and starts it early, an operator has asked to run it now."""
+    """Return whether Orbit knows of the retry. If so, an early start means that an operator has asked for it."""
     sent_by = deliveries.attempt_that_retried(delivery) or ctx.attempt - 1
     attempts = AttemptState(ctx).publisher.client.task_attempts(ctx.task.task_id)
-    return any(one.attempt >= sent_by and one.state == "WAITING" and one.error is not None for one in attempts)
+    since_retry = (record for record in attempts if record.attempt >= sent_by)
+    return any(record.state == "WAITING" and record.error is not None for record in since_retry)
 
 
 def _announce(request: Request) -> None:
+    """Log that the task was received and send `task_received`, as Celery's consumer does."""
     records.received(request)
     if internals.has_receivers(signals.task_received):
         signals.task_received.send(sender=Consumer(request.app, request.hostname), request=request)
 
 
 def _report(ctx: Context, ending: Ending, retry_of: Fail | None = None) -> object:
+    """Return the ending's result, or raise the exception that makes Orbit fail, cancel or suspend the task.
+
+    `retry_of` is the error that caused a retry, which Orbit records with the attempt.
+    """
     if ending.state in (State.SUCCESS, State.IGNORED):
         return ending.outcome
     if ending.state in (State.REVOKED, State.MOVED):
@@ -151,7 +179,10 @@ def _report(ctx: Context, ending: Ending, retry_of: Fail | None = None) -> objec
 
 
 def _cancel(ctx: Context, ending: Ending, retry_of: Fail | None) -> NoReturn:
-    """A worker cannot report CANCELED unasked, but a task that waits after a cancel request ends as that."""
+    """End the running task as CANCELED in Orbit.
+
+    A worker cannot report that state unasked. So this requests a cancel and then waits, which ends the task.
+    """
     try:
         DirectControl(AttemptState(ctx).publisher.client, ctx.task.task_id).cancel(ending.outcome)
     except PermissionDenied as error:
@@ -164,11 +195,12 @@ def _cancel(ctx: Context, ending: Ending, retry_of: Fail | None) -> NoReturn:
 
 
 def _until(moment: float) -> dict[str, str]:
+    """Return the argument of `Suspended` for a wait until `moment`."""
     return {"until": format_instant(datetime.fromtimestamp(moment, UTC))}
 
 
 def reconciler_for(task: Task, options: TaskOptions) -> HandlerFunction | None:
-    """Raises ConfigError."""
+    """Return the handler that calls the task's `reconcile` function, or None if it has none. Raises ConfigError."""
     function = options.load_reconcile(task.run, takes_context=False)
     if function is None:
         return None

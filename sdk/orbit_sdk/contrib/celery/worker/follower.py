@@ -1,7 +1,15 @@
-"""Finds the deliveries that may disagree with their tasks in Orbit, and has them settled.
+"""The follower: a background job that keeps Celery's results in step with Orbit's tasks.
 
-The event feed shows most of them at once. Every delivery is also checked at growing intervals, which covers entries
-that Orbit refused and events that no worker read.
+An attempt normally stores its own result. After a cancel, a crash or an operator's decision, none does. The follower
+finds the `Delivery` rows that may disagree with their tasks, and has `settling.py` *settle* each: compare it with the
+task, and tell Celery what is missing. It also deletes the rows that are no longer needed.
+
+Orbit's event feed shows most of them at once, and makes their checks *urgent*. Every delivery also gets *routine*
+checks at growing intervals, which cover outbox entries that Orbit refused and events that no worker read. Many cancels
+at once are handled as a *batch*, by `mass_cancels.py`.
+
+A follower *claims* a delivery by setting its `check_at` to a time in the future. The claim lasts while the row has that
+exact value, so it ends when a new event resets the column. If the follower dies, the check becomes due again.
 """
 
 import logging
@@ -35,11 +43,11 @@ from orbit_sdk.states import ENDS, EventType, TaskState
 from orbit_sdk.tasks.settled import pause_after, read_feed
 
 _log = logging.getLogger("orbit_sdk.celery")
-POSITION_ID = 2**33  # above those that `on_settled` uses
+POSITION_ID = 2**33  # the key of the follower's `FeedPosition`, above those that `on_settled` uses
 WAIT_MS = 1000
 URGENT_PER_ROUND = 50
 ROUTINE_PER_ROUND = 25
-ROUTINE_SECONDS = 10.0  # between two such rounds, so that a large backlog costs little
+ROUTINE_SECONDS = 10.0  # between two rounds of routine checks, so that a large backlog costs little
 BATCH_SECONDS = 300.0  # after which a batch that lost its process is settled one by one
 YIELD_SECONDS = 1.0  # between two rounds, while new tasks wait for the relay to deliver a mass cancel
 PRUNE_SECONDS = 3600.0
@@ -55,7 +63,7 @@ _PAUSES = {
 
 
 class Follower:
-    """A background job of each worker. One at a time has the lease, but several can run at once."""
+    """The job in one worker. A lease lets one worker at a time follow, but it is safe if several do."""
 
     def __init__(self, app: Celery, client: OrbitClient) -> None:
         self._app = app
@@ -63,25 +71,29 @@ class Follower:
         self._lease = Lease(lambda: job_name("celery", client.credentials, app.tasks))
         self._routine_at = 0.0
         self._prune_at = 0.0
-        # The outbox entries of canceled tasks, by reference, and their claim.
+        # Each batch has the IDs of its outbox entries by reference, and the `check_at` with which it is claimed.
         self._batches: deque[tuple[dict[str, int], float]] = deque()
 
     def run(self, stopping: threading.Event) -> None:
+        """Follow the event feed and run the due checks, until `stopping` is set."""
+
         def check() -> float:
             is_behind = self._settle_due(stopping)
             is_behind |= bool(self._batches)
-            events = self._read_events(wait_ms=None if is_behind else WAIT_MS)
+            event_count = self._read_events(wait_ms=None if is_behind else WAIT_MS)
             must_yield = bool(self._batches) and revocations.is_relay_behind()
-            if events < PAGE_LIMIT_MAX:  # Storing results is slow, so all canceled tasks leave their queues first.
+            if event_count < PAGE_LIMIT_MAX:  # Storing results is slow, so all canceled tasks leave their queues first.
                 self._settle_batch()
             if must_yield:
                 return YIELD_SECONDS
-            return 0.0 if is_behind else pause_after(events)
+            return 0.0 if is_behind else pause_after(event_count)
 
         def check_in_turn() -> float:
             pause = in_turn(self._lease, check)
-            # No other process knows the batches that this one has claimed.
-            return 0.0 if self._lease.is_standby and self._settle_batch() else pause
+            # No other process knows the batches that this one has claimed, so it finishes them without the lease.
+            if self._lease.is_standby and self._settle_batch():
+                return 0.0
+            return pause
 
         with closing(self._lease):
             poll(
@@ -93,6 +105,7 @@ class Follower:
             )
 
     def catch_up(self) -> None:
+        """Read events and settle deliveries until nothing urgent is left."""
         while (
             self._read_events(wait_ms=None) >= PAGE_LIMIT_MAX
             or self._settle_batch()
@@ -101,6 +114,7 @@ class Follower:
             pass
 
     def _read_events(self, *, wait_ms: int | None) -> int:
+        """Handle the next page of the event feed, store the new position, and return the number of events."""
         positions = FeedPosition.objects.using(entries.database())
         cursor = positions.get_or_create(pk=POSITION_ID)[0].cursor
         release_pooled_connections()
@@ -112,6 +126,10 @@ class Follower:
         return len(page.items)
 
     def _note(self, events: Sequence[Event]) -> None:
+        """Act on the events of tasks that have ended or become UNKNOWN.
+
+        Delete the deliveries that agree with a success, and make an urgent check due for the others.
+        """
         latest = {event.task_id: event for event in events}
         canceled = {task_id for task_id, event in latest.items() if event.type is EventType.CANCELED}
         if len(canceled) >= revocations.BATCH_MIN:
@@ -125,17 +143,22 @@ class Follower:
         }
         doubtful = {reference for reference, _, _ in known} - agreed
         for task_id in latest.keys() - {task_id for _, task_id, _ in known}:
-            if (reference := self._reference_if_never_begun(latest[task_id])) is not None:
+            reference = self._reference_if_never_begun(latest[task_id])
+            if reference is not None:
                 doubtful.add(reference)
         if agreed:
             statements.delete(Delivery, agreed)
         bulk.change(doubtful, partial(bulk.update, is_urgent=True, check_at=0.0))
 
     def _add_batch(self, task_ids: set[str]) -> set[str]:
-        """Take canceled tasks out of their queues. Return the IDs of those that need no check of their own."""
+        """Take canceled tasks out of their queues, and claim their deliveries as a batch for `_settle_batch`.
+
+        Return the IDs of the tasks that need no check of their own.
+        """
         rows = _outbox().filter(task_id__in=task_ids).values_list("pk", "key", "task_id", named=True)
-        sent, claim = {reference_of(one.key): one for one in rows}, time.time() + BATCH_SECONDS
-        covered = {one.task_id for one in sent.values()}  # It includes Django tasks, which have no delivery.
+        sent = {reference_of(row.key): row for row in rows}
+        claim = time.time() + BATCH_SECONDS
+        covered = {row.task_id for row in sent.values()}  # It includes Django tasks, which have no delivery.
 
         def claim_waiting(locked: list[Delivery]) -> list[Delivery]:
             waiting = []
@@ -148,12 +171,14 @@ class Follower:
             deliveries.leave_queue(waiting)
             return bulk.update(waiting, is_urgent=True, check_at=claim)
 
-        if claimed := bulk.change(sent, claim_waiting):
-            self._batches.append(({one.reference: sent[one.reference].pk for one in claimed}, claim))
+        claimed = bulk.change(sent, claim_waiting)
+        if claimed:
+            entry_ids = {delivery.reference: sent[delivery.reference].pk for delivery in claimed}
+            self._batches.append((entry_ids, claim))
         return covered
 
     def _settle_batch(self) -> bool:
-        """Store the results of a batch. Return False if there is none."""
+        """Store the results of the oldest batch. Return False if there is none."""
         if not self._batches:
             return False
         entry_ids, claim = self._batches.popleft()
@@ -166,31 +191,40 @@ class Follower:
         return True
 
     def _reference_if_never_begun(self, event: Event) -> str | None:
-        """A delivery learns its task's ID from the first attempt."""
+        """Return the delivery's reference from the payload of the event's task, if that may have had no attempt.
+
+        A delivery learns its task's ID from the first attempt, so until then it cannot be found by that ID.
+        """
         if event.type is not EventType.SUCCEEDED and "superseded_by" not in (event.data or {}):
             with suppress(NotFound):  # The task was pruned.
                 return reference_in(task_with_payload(self._client, event.task_id).payload)
         return None
 
     def _settle_due(self, stopping: threading.Event) -> bool:
-        """Return whether more urgent checks may be due."""
+        """Settle some deliveries whose checks are due, and prune revocations. Return whether more may be urgent."""
         due = Delivery.objects.filter(check_at__lte=time.time()).order_by("check_at").values_list("pk", "check_at")
-        batch = list(due.filter(is_urgent__in=[True])[:URGENT_PER_ROUND])  # SQLite needs a comparison for its index.
-        is_behind = len(batch) == URGENT_PER_ROUND
+        checks = list(due.filter(is_urgent__in=[True])[:URGENT_PER_ROUND])  # SQLite needs a comparison for its index.
+        is_behind = len(checks) == URGENT_PER_ROUND
         if time.monotonic() >= self._routine_at:
             self._routine_at = time.monotonic() + ROUTINE_SECONDS
-            batch += due.filter(is_urgent__in=[False])[:ROUTINE_PER_ROUND]
+            checks += due.filter(is_urgent__in=[False])[:ROUTINE_PER_ROUND]
         if time.monotonic() >= self._prune_at:
             self._prune_at = time.monotonic() + PRUNE_SECONDS
             revocations.prune()
-        for reference, check_at in batch:
+        for reference, check_at in checks:
             if not stopping.is_set():
                 self._settle(reference, check_at)
         return is_behind
 
     def _settle(self, reference: str, check_at: float) -> None:
-        row, claim = Delivery.objects.filter(reference=reference), time.time() + CLAIM_SECONDS
-        if not row.filter(check_at=check_at).update(check_at=claim) or (delivery := row.first()) is None:
+        """Claim and settle one delivery. Then delete it, or schedule its next check."""
+        row = Delivery.objects.filter(reference=reference)
+        claim = time.time() + CLAIM_SECONDS
+        is_claimed = row.filter(check_at=check_at).update(check_at=claim)
+        if not is_claimed:
+            return
+        delivery = row.first()
+        if delivery is None:
             return
         try:
             next_check = Settlement(self._app, self._client, delivery).run()
@@ -203,8 +237,9 @@ class Follower:
             row.filter(task_id=delivery.task_id).delete()
             return
         shortest, longest = _PAUSES[next_check]
-        pause = min(max(shortest, abs(time.time() - delivery.starts_at) / 2), longest)
-        # An event that was read meanwhile has replaced the claim.
+        age = abs(time.time() - delivery.starts_at)
+        pause = min(max(shortest, age / 2), longest)
+        # If an event was read meanwhile, it has replaced the claim, and its urgent check must stay.
         row.filter(check_at=claim).update(check_at=time.time() + pause, is_urgent=next_check is NextCheck.SOON)
 
 
@@ -213,12 +248,18 @@ def _outbox() -> QuerySet[OutboxEntry]:
 
 
 def _end_claim(claim: float, locked: list[Delivery]) -> list[Delivery]:
-    claimed = [one for one in locked if one.check_at == claim]  # A later event replaces the claim.
-    check_at = time.time() + _PAUSES[NextCheck.AFTER_RETENTION][0]
-    bulk.update([one for one in claimed if _is_settled(one)], is_urgent=False, check_at=check_at)
-    return bulk.update([one for one in claimed if not _is_settled(one)], check_at=0.0)
+    """Schedule the next checks of a batch: after retention for the settled deliveries, and now for the others."""
+    claimed = [delivery for delivery in locked if delivery.check_at == claim]  # A later event replaces the claim.
+    settled = [delivery for delivery in claimed if _is_settled(delivery)]
+    unsettled = [delivery for delivery in claimed if not _is_settled(delivery)]
+    after_retention, _ = _PAUSES[NextCheck.AFTER_RETENTION]
+    bulk.update(settled, is_urgent=False, check_at=time.time() + after_retention)
+    return bulk.update(unsettled, check_at=0.0)
 
 
 def _is_settled(canceled: Delivery) -> bool:
-    """A delivery with secrets needs further checks, which must notice an erasure."""
+    """Return whether a canceled delivery needs no check before its task is pruned.
+
+    One with secrets needs further checks, which must notice an erasure.
+    """
     return canceled.state == State.REVOKED and SECRECY not in (canceled.message or "")

@@ -1,6 +1,8 @@
-"""Records the ending of a task that outlives its lease.
+"""Lets a task keep running after its lease is lost, and records how it ends.
 
-Orbit accepts only a late success. Any other ending must reach the delivery, from which the follower resolves the task.
+This applies to a *plain* task, which nothing would repeat or reconcile, so that stopping it would only destroy its
+work. Orbit makes it UNKNOWN, and accepts only a success as a late report. Any other ending must reach the `Delivery`,
+from which the follower (`follower.py`) resolves the task.
 """
 
 import json
@@ -28,23 +30,31 @@ PROBE_SECONDS = 1.0
 
 
 def is_plain(task: Task) -> bool:
-    """Whether nothing would repeat or reconcile the task, so that stopping it would only destroy its work."""
+    """Return whether the task has no safe retry policy, no `atomic` and no `reconcile`."""
     options = submission_options(task)
     is_safe = options.retry is not None and options.retry.mode == RetryMode.SAFE
     return not (is_safe or options.atomic or options.reconcile)
 
 
 def outlives_lease(task: Task, ctx: Context) -> bool:
-    """Orbit repeats a call by the options that it was sent with, which a deploy may have changed since."""
+    """Return whether this attempt may go on without its lease.
+
+    The call's own flags count too. Orbit repeats a call by the options that it was sent with, and a deploy may have
+    changed the task's options since.
+    """
     return is_plain(task) and not (ctx.task.repeatable or ctx.task.exclusive)
 
 
 def should_stop(task: Task, ctx: Context) -> bool:
+    """Return whether the attempt is canceled, for any reason but the loss of a lease that it may outlive."""
     return ctx.cancelled and not (ctx.cancel_reason == "LEASE_LOST" and outlives_lease(task, ctx))
 
 
 def wait_out_outage(ended_at: float) -> bool:
-    """Return whether the database was unavailable. `ended_at` is the monotonic time at which the task ended."""
+    """Wait until the database answers, and return whether it was unavailable.
+
+    The wait ends OUTAGE_SECONDS_MAX after `ended_at`, the monotonic time at which the task ended.
+    """
     was_unavailable = False
     while time.monotonic() < ended_at + OUTAGE_SECONDS_MAX:
         try:
@@ -59,7 +69,10 @@ def wait_out_outage(ended_at: float) -> bool:
 
 
 def alert_follower(ctx: Context) -> None:
-    """The follower may already have found the task UNKNOWN, and no further event would bring it back."""
+    """Make the follower check the delivery at once, if the attempt has lost its lease.
+
+    The follower may already have found the task UNKNOWN, and no further event would bring it back.
+    """
     if ctx.cancel_reason != "LEASE_LOST":
         return
     try:
@@ -70,7 +83,7 @@ def alert_follower(ctx: Context) -> None:
 
 
 def record_kill(task: Task, ctx: Context, report: Report) -> None:
-    """After a hard time limit or `terminate`, store the ending if its report may come too late."""
+    """Store the ending of a task that a hard time limit or `terminate` has killed, if its report may come too late."""
     try:
         if wait_out_outage(time.monotonic()) or ctx.cancel_reason == "LEASE_LOST":
             with own_statements():
@@ -88,7 +101,7 @@ def _store_kill(task: Task, ctx: Context, report: Report) -> None:
     if delivery is None:  # An operator has decided meanwhile.
         return
     request = requests.request_for(task, delivery, deliveries.message_of(delivery, ctx.task.payload))
-    if report.details is not None:
+    if report.details is not None:  # Only the report of a time limit has details.
         requests.fail(request, delivery, TimeLimitExceeded(json.loads(report.details)["seconds"]))
     elif (revocation := revocations.find(request.id)) is not None:
         requests.revoke(request, delivery, "terminated", revocation.signal)

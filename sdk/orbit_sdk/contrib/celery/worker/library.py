@@ -33,7 +33,7 @@ _log = logging.getLogger("orbit_sdk.celery")
 
 
 class CeleryTasks:
-    """See `TaskLibrary`. Raises ConfigError."""
+    """The `TaskLibrary` for Celery tasks. That protocol describes the methods, which may raise ConfigError."""
 
     version = VERSION
     advice = "Add its module to Celery's setting `imports`, or deploy the code that defines it, and restart the worker."
@@ -44,7 +44,10 @@ class CeleryTasks:
         queues: Iterable[str] = (),
         through: Callable[..., object] | None = None,
     ) -> None:
-        """`celery worker` passes its running controller, its queues, and what calls the tasks of its solo pool."""
+        """Only `celery worker` passes arguments: its running controller, its queues and, for the solo pool, `through`.
+
+        `through` gets each handler with its arguments, and calls it in the main thread.
+        """
         self._controller = controller
         self._queues = set(queues)
         self._through = through
@@ -95,7 +98,9 @@ class CeleryTasks:
             yield
 
     def _warn_about_long_tasks(self, drain_timeout: float) -> None:
+        """Warn if the longest time limit of any task exceeds the time that a shutdown waits."""
         limits = {name: task.time_limit or task.soft_time_limit or 0 for name, task in self._app.tasks.items()}
+        # Among equal limits, the warning names one of the project's tasks rather than a built-in one.
         longest = max(limits, key=lambda name: (float(limits[name]), not name.startswith("celery.")))
         if float(limits[longest]) > drain_timeout:
             message = "The time limit of %s is %s s, but a shutdown stops tasks after %g s. Raise --drain-timeout."

@@ -1,4 +1,8 @@
-"""Prepares a child process as Celery's prefork pool does. A spawned child imports this before Django is set up."""
+"""Prepares a child process as Celery's prefork pool does.
+
+A forked child inherits the loaded project, and needs only `set_up`. A spawned child is a new program, and imports this
+module before Django is set up, so modules that need models are imported inside functions.
+"""
 
 import logging
 import multiprocessing
@@ -25,11 +29,13 @@ from orbit_sdk.worker.running.django_project import load_django_project
 
 
 def set_up(index: int, kind: str = "Fork") -> None:
+    """Give the child its name, signal handlers and logging, and send `worker_process_init`."""
     from orbit_sdk.contrib.celery.worker import time_limits
 
     app, hostname = celery_app(), this_worker().hostname
     app.set_current()
-    multiprocessing.current_process().name = name = f"{kind}PoolWorker-{index + 1}"
+    name = f"{kind}PoolWorker-{index + 1}"
+    multiprocessing.current_process().name = name
     internals.name_child(name, index)
     platforms.set_mp_process_title("celeryd", hostname=hostname)
     guard_connections()
@@ -45,7 +51,10 @@ def set_up(index: int, kind: str = "Fork") -> None:
 
 
 def set_up_spawned(worker: Identity, app_path: str | Celery | None, modules: Iterable[str], index: int) -> None:
-    """As in Celery, the signals of the worker's startup are not sent again."""
+    """Load the project and its tasks in a spawned child, and then call `set_up`.
+
+    As in Celery, the signals of the worker's startup are not sent again.
+    """
     this_process.identity = worker
     this_process.app = find_app(app_path) if app_path else None
     load_django_project()
@@ -84,6 +93,7 @@ def prepare_tasks(app: Celery) -> None:
 
 @cache
 def load_in_child(name: str) -> HandlerFunction:
+    """Return the handler of the Celery task `name`, in the child process that runs it."""
     from orbit_sdk.contrib.celery.worker.execution import run_attempt
 
     if this_process.identity is None:  # After an upgrade in place, a worker of 1.6.0 has spawned this child.

@@ -1,4 +1,7 @@
-"""Decides what the worker reports for a Celery task whose child process has reported nothing."""
+"""Decides what the worker reports for a Celery task whose child process has reported nothing.
+
+The child may have failed to start, died, or been killed by a shutdown. The task's `Delivery` shows how far it had come.
+"""
 
 from celery import Celery
 from django.db import Error as DatabaseError
@@ -20,6 +23,12 @@ from orbit_sdk.worker.running.pool import Loss, report_of_loss
 
 
 def report(app: Celery, ctx: Context, loss: Loss, message: str, *, fails_plain_tasks: bool) -> Report | None:
+    """Return the report for an attempt whose child is lost, or None to let its lease expire.
+
+    The task is postponed if it was not running, or if a shutdown interrupted it and it is safe to repeat. With
+    `fails_plain_tasks`, a task that nothing would repeat or reconcile fails when its child dies, as it does in Celery.
+    Any other loss is reported as for a task of Orbit's own.
+    """
     try:
         was_running = loss is not Loss.NOT_STARTED and _was_running(ctx)
     except DatabaseError as error:
@@ -28,18 +37,22 @@ def report(app: Celery, ctx: Context, loss: Loss, message: str, *, fails_plain_t
     options = submission_options(app.tasks[ctx.task.handler])
     is_safe = options.retry is not None and options.retry.mode == RetryMode.SAFE
     may_repeat = is_safe or (options.atomic and options.retry is None)
-    if not was_running or (loss is Loss.INTERRUPTED and may_repeat and options.reconcile is None):
+    repeats_after_shutdown = loss is Loss.INTERRUPTED and may_repeat and options.reconcile is None
+    if not was_running or repeats_after_shutdown:
         if was_running:
             _requeue(ctx)
         return report_of_exception(postponed(ctx, message), asked_to_stop=False, with_traceback=False)
-    fails = fails_plain_tasks and is_plain(app.tasks[ctx.task.handler])
-    if loss is Loss.DIED and fails and ctx.cancel_reason != "LEASE_LOST":
+    fails_on_death = fails_plain_tasks and is_plain(app.tasks[ctx.task.handler])
+    if loss is Loss.DIED and fails_on_death and ctx.cancel_reason != "LEASE_LOST":
         return failure("WORKER_LOST", f"{message}. The task may have taken effect", retryable=True)
     return report_of_loss(ctx, loss, message)
 
 
 def _requeue(ctx: Context) -> None:
-    """Count the task in its queue's length again, from which an autoscaler learns that it needs a worker."""
+    """Mark the delivery as waiting again.
+
+    Its queue's length then counts it, from which an autoscaler learns that it needs a worker.
+    """
     attempt = {"task_id": ctx.task.task_id, "fencing_token": int(ctx.fencing_token)}
     running = Delivery(reference=reference_in(ctx.task.payload), state=State.RUNNING, **attempt)
     try:
@@ -52,7 +65,10 @@ def _requeue(ctx: Context) -> None:
 
 
 def _was_running(ctx: Context) -> bool:
-    """If not, the task has not begun, or has committed an ending that its next attempt only reports."""
+    """Return whether the delivery is RUNNING under this attempt.
+
+    If not, the task has not begun, or has committed an ending that its next attempt only reports.
+    """
     row = Delivery.objects.filter(reference=reference_in(ctx.task.payload))
     try:
         with own_statements(), read_committed():

@@ -13,16 +13,19 @@ from orbit_sdk.worker.running.system.forks import guarded_forks
 
 
 class MainThread:
+    """A queue of calls, which other threads fill with `call` and the main thread works off with `serve`."""
+
     def __init__(self) -> None:
         self._calls: queue.SimpleQueue[tuple[Callable[[], Any], Future[Any]]] = queue.SimpleQueue()
 
     def call(self, function: Callable[..., Any], *args: Any) -> Any:
-        """Another thread waits here until `serve` has made the call."""
+        """Have the main thread call `function` in this context. Wait, and return its value or raise its error."""
         outcome: Future[Any] = Future()
         self._calls.put((partial(contextvars.copy_context().run, function, *args), outcome))
         return outcome.result()
 
     def serve(self, is_needed: Callable[[], bool]) -> None:
+        """Make the queued calls for as long as `is_needed` returns True."""
         while is_needed():
             try:
                 function, outcome = self._calls.get(timeout=SIGNAL_POLL_SECONDS)

@@ -1,4 +1,7 @@
-"""Stores the results of many canceled tasks, with the messages that the outbox has."""
+"""Stores Celery's results for a batch of canceled tasks. The follower (`follower.py`) calls it.
+
+It reads the messages from the outbox instead of asking Orbit for each, and stores many results per transaction.
+"""
 
 from collections.abc import Sequence
 
@@ -26,7 +29,11 @@ RESULTS_PER_TRANSACTION = 50
 
 
 def settle(app: Celery, client: OrbitClient, entry_ids: Sequence[int], claim: float) -> None:
-    """End the entries' waiting deliveries whose `check_at` is still `claim`. Raises what the result backend does."""
+    """End the waiting deliveries of these outbox entries as REVOKED, and send `task_revoked` for each.
+
+    It skips those whose `check_at` is no longer `claim`, the value with which the follower has claimed them. Errors of
+    the result backend pass through.
+    """
     connection = connections[entries.database()]
     sent = OutboxEntry.objects.using(connection.alias).filter(pk__in=entry_ids)
     columns = ("key", "task_id", "request", "created_at")
@@ -37,13 +44,14 @@ def settle(app: Celery, client: OrbitClient, entry_ids: Sequence[int], claim: fl
     requests: dict[str, Request] = {}
 
     def end_locked(locked: list[Delivery]) -> list[Delivery]:
+        """End the claimed deliveries that are in no canvas. Return all claimed ones whose messages are readable."""
         for delivery in locked:
             submission = decode(rows[delivery.reference].request)
             is_claimed = delivery.check_at == claim and delivery.task_id in ("", task_ids[delivery.reference])
             if is_claimed and reference_in(submission.get("payload")) is not None:  # It may have been erased.
                 requests[delivery.reference] = Settlement(app, client, delivery).request_in(submission)
-        readable = [one for one in locked if one.reference in requests]
-        alone = [one for one in readable if not _is_in_canvas(requests[one.reference])]
+        readable = [delivery for delivery in locked if delivery.reference in requests]
+        alone = [delivery for delivery in readable if not _is_in_canvas(requests[delivery.reference])]
         deliveries.end_canceled(alone, task_ids)
         with internals.replaced(connection, close=lambda: None):  # See `Commit.write`.
             for delivery in alone:
@@ -52,8 +60,9 @@ def settle(app: Celery, client: OrbitClient, entry_ids: Sequence[int], claim: fl
         return readable
 
     def finish(committed: list[Delivery]) -> None:
+        """After the commit, send the signals of the ended deliveries, and end each one that is in a canvas."""
         # An error in a canvas must not cost the others their signals, so they come first.
-        for delivery in sorted(committed, key=lambda one: _is_in_canvas(requests[one.reference])):
+        for delivery in sorted(committed, key=lambda delivery: _is_in_canvas(requests[delivery.reference])):
             request = requests.pop(delivery.reference)
             with inheriting(restore_tokens[delivery.reference]):
                 if _is_in_canvas(request):
@@ -71,7 +80,10 @@ def settle(app: Celery, client: OrbitClient, entry_ids: Sequence[int], claim: fl
 
 
 def _is_in_canvas(request: Request) -> bool:
-    """Its ending may lock a chord's counter or send messages, so it needs its own transaction."""
+    """Return whether the task is in a chain or a chord.
+
+    Its ending may then lock a chord's counter or send messages, so it needs its own transaction.
+    """
     return bool(request.request_dict.get("chain") or request.request_dict.get("chord"))
 
 

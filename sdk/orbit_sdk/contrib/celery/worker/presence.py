@@ -29,6 +29,8 @@ FORGET_SECONDS = 3600.0  # after which the row of a killed worker is deleted
 
 
 class Presence:
+    """Keeps this worker's `Worker` row up to date. `run` is a background job, which `controller.py` starts."""
+
     def __init__(self, app: Celery, worker: ExtensibleWorker, client: OrbitClient) -> None:
         self._app = app
         self._worker = worker
@@ -48,6 +50,7 @@ class Presence:
             poll(stopping, self._check, "answer pings")
 
     def _check(self) -> float:
+        """Record the worker if that is due or its slow hooks have changed. Return the seconds until the next check."""
         earlier, self._in_hooks = self._in_hooks, slow_hooks.review()
         if not self._worker.connected:
             return CONNECT_SECONDS
@@ -65,8 +68,12 @@ class Presence:
             _log.warning("control.ping() does not list this worker yet: %s", error)
 
     def _record(self) -> None:
+        """Record a heartbeat and the worker's description.
+
+        On SQLite, heartbeats go to a file. The row is then dated ahead, and written only if it has changed or run out.
+        """
         if not self._queue_names.keys() >= set(self._worker.queue_ids):
-            self._queue_names = {one: self._queue_name(one) for one in self._worker.queue_ids}
+            self._queue_names = {queue_id: self._queue_name(queue_id) for queue_id in self._worker.queue_ids}
         description = {
             "queues": list(self._queue_names.values()),
             "tasks": [name for name in self._app.tasks if not name.startswith("celery.")],
@@ -83,6 +90,7 @@ class Presence:
         self._recorded_at = time.monotonic()
 
     def _store(self, description: str, *, seen_at: float) -> None:
+        """Update the worker's row. If there is none, delete the rows of workers that were killed, and insert it."""
         if Worker.objects.filter(name=self._name).update(description=description, seen_at=seen_at):
             return
         for killed in Worker.objects.filter(seen_at__lt=time.time() - FORGET_SECONDS):
@@ -95,6 +103,7 @@ class Presence:
         return self._client.get_queue(queue_id).name if name == queue_id else name
 
     def end(self) -> None:
+        """Remove the worker from the list."""
         try:
             with own_statements():
                 Worker.objects.filter(name=self._name).delete()

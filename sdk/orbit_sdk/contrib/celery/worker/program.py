@@ -1,4 +1,8 @@
-"""`celery worker`. Celery parses the flags and starts this class, which runs the service of `manage.py orbit`."""
+"""Implements `celery worker` for an app whose broker is Orbit.
+
+Celery parses the flags, and creates and starts `Worker`. That runs `_Service`, which is the command `manage.py orbit`
+with Celery's options. The *node* is the Orbit server that this command may start as its child.
+"""
 
 import logging
 import math
@@ -61,7 +65,8 @@ class Worker(Controller):
 
     def __init__(self, app: Celery | None = None, hostname: str | None = None, **options: Any) -> None:
         this_process.app = app = app or self.app
-        if (context := click.get_current_context(silent=True)) is not None:
+        context = click.get_current_context(silent=True)
+        if context is not None:
             self.app_path = context.find_root().params.get("app")
         self.autoscale = options.get("autoscale")
         self._has_named_queues = bool(options.get("queues"))
@@ -84,6 +89,7 @@ class Worker(Controller):
         return self.pool_name == "prefork"
 
     def start(self) -> None:
+        """Run until the worker is stopped. After SIGHUP, restart the program, as Celery does."""
         with _exiting_on_errors(self.log_file):
             _Service(self).run()
         self.exitcode = self.shutdown.exitcode
@@ -110,10 +116,12 @@ class Worker(Controller):
         )
         if node_to_start(orbit_backend().alias) is not None:  # Any other worker can start without the database.
             self.database_wait.until_connected()
-        if replacements := [text for is_given, text in self._replacements() if is_given]:
+        replacements = [text for is_given, text in self._replacements() if is_given]
+        if replacements:
             _log.warning("On Orbit, %s.", "; ".join(replacements))
 
     def _replacements(self) -> Iterator[tuple[object, str]]:
+        """Yield each flag that works differently on Orbit, as whether it was given and the text for the warning."""
         yield self.autoscale, f"--autoscale keeps its maximum of {self.concurrency}"
         yield self.prefetch_multiplier != 4, "--prefetch-multiplier has no effect, as only short tasks are prefetched"
         yield self.optimization == "fair", "-O has no effect, as a task always goes to a free child"
@@ -123,6 +131,7 @@ class Worker(Controller):
             yield self.options.get(f"without_{name}"), f"--without-{name} has no effect, as workers exchange no events"
 
     def start_processes(self, stack: ExitStack) -> None:
+        """Fork the template and, for `--beat`, the scheduler. Without children, prepare this process to run tasks."""
         super().start_processes(stack)
         if self.options.get("beat"):
             close_before_fork()
@@ -138,11 +147,12 @@ class Worker(Controller):
             signals.worker_process_init.send(sender=self.hostname)
 
     def served_queues(self) -> list[str]:
-        """Those that Celery would consume. Without -Q, also those of the project's Django tasks."""
+        """Return the queues that Celery would consume. Without -Q, add those of the project's Django tasks."""
         names = set(self.app.amqp.queues.consume_from)
         if not self._has_named_queues:
             names.update(ProjectTasks(orbit_backend().alias, libraries=[]).queues)
-        if not (served := sorted(names - self._excluded)):
+        served = sorted(names - self._excluded)
+        if not served:
             raise ConfigError("--exclude-queues must leave the worker at least one queue")
         return served
 
@@ -175,9 +185,11 @@ class _Service(orbit.Command):
             yield [CeleryTasks(self._controller, options["queue"], through)]
 
     def run_worker(self, worker: ExtensibleWorker, options: dict[str, Any]) -> None:
+        """Run Orbit's worker until it stops. Meanwhile, this thread makes the calls that need the main thread."""
         worker.name = this_worker().name[-NAME_LENGTH_MAX:]
         worker.before_connecting(partial(self._main_thread.call, self._announce_ready))
-        stops, status = Stops(self._controller, worker), 1
+        stops = Stops(self._controller, worker)
+        status = 1
         with collecting_zombies():
             orphan_guard = guard_against_orphans()
             worker.start()
@@ -186,7 +198,8 @@ class _Service(orbit.Command):
         try:
             if not worker.join():
                 orphan_guard.close()
-                status = self._controller.shutdown.exitcode if stops.is_requested and not self._has_node_failed else 1
+                if stops.is_requested and not self._has_node_failed:
+                    status = self._controller.shutdown.exitcode
         except WorkerStuck as error:
             if stops.is_requested:
                 raise OrbitError(str(error)) from None
@@ -199,7 +212,10 @@ class _Service(orbit.Command):
 
     @contextmanager
     def run_node(self, options: dict[str, Any]) -> Iterator[None]:
-        """The node can have a database of its own, which only it connects to."""
+        """Run the server for the block, and repeat its start while its database is down.
+
+        The server can have a database of its own, which only it connects to.
+        """
         node = partial(
             production_node,
             options["backend"],
@@ -212,8 +228,10 @@ class _Service(orbit.Command):
             yield
 
     def _on_node_output(self, line: str) -> None:
+        """Print a line of the server's output, and copy it to the log file at the level that it names."""
         if self._controller.log_file.path:
-            level = found[1].upper() if (found := _NODE_LEVEL.search(line)) else "WARNING"
+            found = _NODE_LEVEL.search(line)
+            level = found[1].upper() if found else "WARNING"
             _node_log.log(logging.getLevelNamesMapping()[level], "%s", line)
         click.echo(line, file=sys.__stderr__)
 
@@ -221,7 +239,10 @@ class _Service(orbit.Command):
         self._has_node_failed = True
 
     def _keeps_running(self, worker: ExtensibleWorker) -> bool:
-        """A warm shutdown has no time limit, so it would wait forever to report results to a node that has failed."""
+        """Return whether the worker is still running, and limit its shutdown if the server has failed.
+
+        A warm shutdown has no time limit, so it would wait forever to report results to that server.
+        """
         if self._has_node_failed and worker.is_draining and not worker.has_running_tasks:
             worker.drain_within(LAST_REPORTS_SECONDS)
         return worker.is_running
@@ -245,11 +266,14 @@ class _Service(orbit.Command):
 
 
 def _run_checks(log_file: LogFile) -> None:
-    """As in Celery, the checks load the project, and its own errors do not stop the worker. Orbit's do."""
+    """Run Django's system checks and print Orbit's messages. Raises ConfigError if one of those is an error.
+
+    As in Celery, the checks load the project, and the project's own errors do not stop the worker.
+    """
     if os.environ.get("CELERY_SKIP_CHECKS"):
         return
     messages = run_checks(databases=[])  # Django 6.1 would connect to all of them.
-    own = [one for one in messages if str(one.id).startswith("orbit_") and not one.is_silenced()]
+    own = [message for message in messages if str(message.id).startswith("orbit_") and not message.is_silenced()]
     log_file.connect()
     for message in own:
         if log_file.path:
@@ -260,6 +284,7 @@ def _run_checks(log_file: LogFile) -> None:
 
 
 def _name_of(pool: type) -> str:
+    """Return the name of a pool class. Raises Unsupported unless it is one of POOLS."""
     for name in POOLS:
         if pool is concurrency.get_implementation(name):
             return name
@@ -268,6 +293,7 @@ def _name_of(pool: type) -> str:
 
 @contextmanager
 def _exiting_on_errors(log_file: LogFile) -> Iterator[None]:
+    """Print and log an expected error from the block, and exit with its status. Log any other to the file."""
     with log_file.recording_crash():
         try:
             with orbit.command_errors():

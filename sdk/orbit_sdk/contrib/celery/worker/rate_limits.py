@@ -1,4 +1,9 @@
-"""Spaces the starts of a task evenly, across all workers."""
+"""Enforces Celery's `rate_limit` by spacing the starts of a task evenly, across all workers.
+
+Each limited task has a `RateLimit` row, whose `next_start` is the earliest time for another start. An attempt that
+comes too early is given a *turn*, a time at which to ask again, and waits in Orbit until then. Turns are one interval
+apart, so that a backlog does not ask all at once.
+"""
 
 import threading
 import time
@@ -26,28 +31,34 @@ ADVANCED_MANY = 100  # More tasks are probably waiting than one request can adva
 
 
 def take_start(task: Task) -> float | None:
-    """Return None once the task may start, or else the time at which it should ask again."""
-    if not (interval := _interval(task)):
+    """Take the task's next start, sleep until then, and return None. If it is too far off, return a turn instead."""
+    interval = _interval(task)
+    if not interval:
         return None
     digest = reference_of(task.name)
     row = RateLimit.objects.filter(name_digest=digest)
     RateLimit.objects.bulk_create([RateLimit(name_digest=digest)], ignore_conflicts=True)
     with read_committed():
         entries.begin_writing(row.db)
-        limit, now = row.select_for_update().get(), time.time()
+        limit = row.select_for_update().get()
+        now = time.time()
         start = _next_start(limit, interval, now)
         if start > now + SLEEP_SECONDS_MAX:
             turn = min(max(start, limit.next_turn), now + WAIT_SECONDS_MAX)
             row.update(next_turn=turn + interval)
             return turn
         was_idle = now > limit.next_start + LATE_SECONDS_MAX
-        row.update(next_start=start + interval, next_turn=min(limit.next_turn, now) if was_idle else limit.next_turn)
+        next_turn = min(limit.next_turn, now) if was_idle else limit.next_turn
+        row.update(next_start=start + interval, next_turn=next_turn)
     time.sleep(max(0.0, start - time.time()))
     return None
 
 
 def shorten_waits(app: Celery, worker: Worker, client: OrbitClient, stopping: threading.Event) -> None:
-    """A background job. A task's turn is too late if its limit was raised or removed, or tasks ahead were canceled."""
+    """Keep asking Orbit to wake waiting tasks earlier if their limits allow it. This is a background job.
+
+    A task's turn is too late if its limit was raised or removed, or if tasks ahead of it were canceled.
+    """
     tasks = {reference_of(name): task for name, task in app.tasks.copy().items()}
 
     def check() -> float:
@@ -62,6 +73,7 @@ def shorten_waits(app: Celery, worker: Worker, client: OrbitClient, stopping: th
 
 
 def _advance(task: Task, limit: RateLimit, worker: Worker, client: OrbitClient) -> int:
+    """Ask Orbit to move the task's waiting calls up to the next free starts. Return how many it has moved."""
     interval, now = _interval(task), time.time()
     start = _next_start(limit, interval, now)
     if 0 <= now - limit.next_start < LATE_SECONDS_MAX:  # A task is probably on its way to this start.
@@ -79,12 +91,15 @@ def _advance(task: Task, limit: RateLimit, worker: Worker, client: OrbitClient) 
 
 
 def _interval(task: Task) -> float:
-    """The seconds between two starts, or 0 without a limit."""
+    """Return the seconds between two starts, or 0 without a limit."""
     per_second = 0 if task.app.conf.worker_disable_rate_limits else rate(task.rate_limit)
     return 1 / per_second if per_second else 0.0
 
 
 def _next_start(limit: RateLimit, interval: float, now: float) -> float:
-    """A start that is more than an interval away was set under a lower limit."""
+    """Return the earliest time at which the task may start.
+
+    A stored start that is more than an interval away was set under a lower limit, and is ignored.
+    """
     is_outdated = not interval or limit.next_start > now + interval + CLOCK_SKEW_SECONDS_MAX
     return now if is_outdated else max(now, limit.next_start)

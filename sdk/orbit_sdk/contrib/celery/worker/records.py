@@ -1,4 +1,4 @@
-"""Writes the log records of Celery's consumer, on which alerts and error trackers rely."""
+"""Writes the log records that Celery's own consumer would write, because alerts and error trackers rely on them."""
 
 import logging
 
@@ -26,9 +26,11 @@ def hard_limit_exceeded(seconds: float, name: str, celery_id: str) -> None:
 
 
 def failed_outside_tracer(request: Request, error: Exception) -> None:
+    """Log a failure that Celery's tracer has not logged, such as a hard time limit or a lost worker."""
     data = {"id": request.id, "name": request.name}
     _request_log.error("Task handler raised error: %r", error, exc_info=error, extra={"data": data})
 
 
 def failed_without_result(name: str, task_id: str, reason: str) -> None:
+    """Log a failure that Celery's result backend does not show, such as that of an invalid payload."""
     _request_log.error("Task %s (%s in Orbit) failed: %s", name, task_id, reason)

@@ -1,4 +1,8 @@
-"""Builds Celery's request for a delivery, and tells Celery about the endings that its tracer does not see."""
+"""Builds Celery's `Request` for a delivery, and tells Celery about the endings that its tracer does not see.
+
+The tracer is Celery's wrapper around a task's function, which stores the result and calls the hooks. For a revoke, a
+hard time limit or a lost worker, `revoke` and `fail` do that instead.
+"""
 
 from contextlib import suppress
 from typing import Any
@@ -24,7 +28,7 @@ EXPIRED = "expired"
 
 
 def request_for(task: Task, delivery: Delivery, message: Message) -> Request:
-    """Raises Fail if the message cannot be decoded, or if `accept_content` forbids that."""
+    """Build the request for a message. Raises Fail if it cannot be decoded, or if `accept_content` forbids that."""
     received = message.as_kombu(task.app.conf.accept_content, redelivered=delivery.is_repeated)
     try:
         request = Request(received, app=task.app, task=task, hostname=this_worker().hostname)
@@ -36,12 +40,17 @@ def request_for(task: Task, delivery: Delivery, message: Message) -> Request:
 
 
 def request_without_body(task: Task, message: Message) -> Request:
+    """Build a request with no arguments and no canvas, which is enough to store an unreadable message's result."""
     empty: tuple[object, ...] = ((), {}, {})
     return Request(message.as_kombu([]), app=task.app, task=task, body=empty, decoded=True)
 
 
 def _drop_completed_canvas(request: dict[str, Any], delivery: Delivery) -> None:
-    """A chord counts each member once, even if it failed. A failure counts for the rest of its chain too."""
+    """Remove from the request the parts of its canvas that an earlier run has dealt with.
+
+    A success has sent the chain and the callbacks. A chord counts each member once, even if it failed, and a failure
+    counts for the rest of the member's chain too.
+    """
     if delivery.has_succeeded:
         request.update(chain=None, callbacks=None)
     if delivery.has_ended:
@@ -51,23 +60,30 @@ def _drop_completed_canvas(request: dict[str, Any], delivery: Delivery) -> None:
 
 
 def reopen(task: Task, payload: Any, delivery: Delivery, task_id: str) -> None:
-    """Give the delivery to the replay `task_id`."""
+    """Give the delivery to the replay `task_id`, and clear the results of the earlier run."""
     with read_committed():
         if deliveries.reopen(delivery, task_id):
             _forget_outcome(task, payload, delivery)
 
 
 def _forget_outcome(task: Task, payload: Any, delivery: Delivery) -> None:
-    """Make a replayed task and the rest of its chain PENDING again. A chord would not end with a pending member."""
+    """Make a replayed task and the rest of its chain PENDING again.
+
+    Results in a chord are left alone, because the chord would not end with a pending member.
+    """
     with suppress(Fail):  # The replay itself reports an invalid message.
         request = request_for(task, Delivery(), deliveries.message_of(delivery, payload))
-        chain = [] if delivery.has_succeeded else [one["options"] for one in request.request_dict.get("chain") or ()]
-        if not any(one.get("chord") for one in (request.request_dict, *chain)):
-            for celery_id in filter(None, (request.id, *(options.get("task_id") for options in chain))):
+        later_steps = () if delivery.has_succeeded else request.request_dict.get("chain") or ()
+        step_options = [step["options"] for step in later_steps]
+        if any(options.get("chord") for options in (request.request_dict, *step_options)):
+            return
+        for celery_id in (request.id, *(options.get("task_id") for options in step_options)):
+            if celery_id:
                 forget_result(task, celery_id)
 
 
 def failure_of(error: BaseException) -> Ending:
+    """Return the FAILURE ending for an exception, with its code, message and traceback."""
     report = report_of_exception(error, asked_to_stop=False, with_traceback=False)
     details = {"traceback": truncated_traceback(error)}
     return Ending(State.FAILURE, {"code": report.code, "message": clean_message(report.message), "details": details})
@@ -75,6 +91,7 @@ def failure_of(error: BaseException) -> Ending:
 
 @concealed
 def fail(request: Request, delivery: Delivery, error: Exception) -> None:
+    """Store the task's failure, and then call its errbacks, hooks and receivers. Do nothing if the row has changed."""
     commit = Commit(request, delivery, failure_of(error), lambda: store_failure(request, error))
     if commit.write():
         with slow_hooks.watching(request, delivery.reference):
@@ -91,7 +108,7 @@ def store_failure(request: Request, error: Exception) -> None:
 def announce_failure(request: Request, error: Exception) -> None:
     """Call the hooks and receivers that Celery's worker calls after a hard time limit or `Reject`."""
     task, args, kwargs = request.task, request.args, request.kwargs
-    try:
+    try:  # `ExceptionInfo` describes the exception that is being handled.
         raise error
     except Exception:
         info = ExceptionInfo()
@@ -108,7 +125,10 @@ def announce_failure(request: Request, error: Exception) -> None:
 
 @concealed
 def revoke(request: Request, delivery: Delivery, reason: str, signal: int | None = None) -> Ending:
-    backend, context, ending = request.task.backend, internals.context_of(request), Ending(State.REVOKED, reason)
+    """Store the task as REVOKED and send `task_revoked`, unless the row has changed. Return the ending either way."""
+    backend = request.task.backend
+    context = internals.context_of(request)
+    ending = Ending(State.REVOKED, reason)
 
     def store() -> None:
         common = {"request": context, "store_result": request.store_errors}

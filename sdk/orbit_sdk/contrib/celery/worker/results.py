@@ -23,7 +23,10 @@ IGNORED = {_MARK: "ignored"}
 
 
 def stored(request: Request, value: object) -> Any:
-    """Never raises: Orbit's limits must not fail a task that has done its work."""
+    """Return the result as JSON for Orbit, or a note if it is too large or cannot be serialized.
+
+    This raises no error for either, because Orbit's limits must not fail a task that has done its work.
+    """
     has_successor = any(request.request_dict.get(name) for name in ("chain", "callbacks", "chord"))
     if value is None or (internals.ignores_result(request) and not has_successor):
         return None
@@ -44,7 +47,10 @@ def stored(request: Request, value: object) -> Any:
 
 
 def restored(request: Request, result: Any) -> Any:
-    """End as the function did whose result is stored. Raises Ignore or Fail."""
+    """Return the value that `stored` has converted.
+
+    Raises Ignore if the task's function did, and Fail if Orbit has only a note in place of the value.
+    """
     if result == IGNORED:
         raise Ignore()
     require_complete(result)
@@ -56,6 +62,7 @@ def restored(request: Request, result: Any) -> Any:
 
 
 def require_complete(result: Any) -> None:
+    """Raise Fail if `stored` has replaced the value with a note."""
     match result:
         case {"__celery__": {"omitted": reason}}:
             raise Fail(NOT_KEPT, f"Orbit cannot keep the task's result, which is {reason}")

@@ -1,4 +1,8 @@
-"""Calls a task's function with its limits and options, and stores its ending despite short outages."""
+"""Calls a task's function with its time limits and Orbit's options, and stores its ending despite short outages.
+
+`execution.py` creates a `Run` for each attempt. Its base class, in `tracing.py`, decides what the ending is and when to
+store it.
+"""
 
 import time
 from collections.abc import Callable
@@ -35,17 +39,20 @@ CANNOT_BE_STORED = (EncodeError, DataError, TypeError, ValueError)
 
 
 class Run(Trace):
+    """An attempt's pass through Celery's tracer."""
+
     def __init__(self, ctx: Context, options: TaskOptions, request: Request, delivery: Delivery) -> None:
         super().__init__(request, delivery)
         self._ctx = ctx
         self._options = options
 
     def to_end(self) -> Ending:
+        """Run the task and return its ending. Raises Unknown if a retry or a replacement could not be stored."""
         try:
             with waiting_for_database(partial(late_endings.should_stop, self._request.task, self._ctx)):
                 ending = self.run()
         except time_limits.Terminated:
-            time.sleep(time_limits.KILL_SECONDS_MAX)
+            time.sleep(time_limits.KILL_SECONDS_MAX)  # The worker is about to kill this process.
             raise
         finally:
             close_caches()
@@ -55,7 +62,7 @@ class Run(Trace):
         return ending
 
     def _store_progress(self, state: str, store: Callable[[], object]) -> None:
-        """Nothing depends on STARTED or RETRY, so the task continues if the backend cannot store them."""
+        """Store STARTED or RETRY, and only log a failure, because nothing depends on those states."""
         connection = connections[entries.database()]
         try:
             with transaction.atomic(using=connection.alias) if connection.in_atomic_block else own_statements():
@@ -64,23 +71,30 @@ class Run(Trace):
             self._ctx.log.warning("storing the state %s for Celery failed: %r", state, error)
 
     def _result_of(self, function: Callable[[], object]) -> object:
+        """Call the function under its time limits. Turn an error that Orbit's policy will retry into PolicyRetry."""
         task = self._request.task
         drops_timeout = getattr(task, "acks_on_timeout", task.acks_on_failure_or_timeout)
         retries_timeout = self._retries_failures or bool(task.acks_late and not drops_timeout)
         limited = partial(time_limits.call_limited, self._request, function, retries_timeout=retries_timeout)
         try:
-            return self._call_atomic(self._options.atomic, limited) if self._options.atomic else limited()
+            if self._options.atomic:
+                return self._call_atomic(self._options.atomic, limited)
+            return limited()
         except (TaskPredicate, Fail):
             raise
         except Exception as error:
             if self._retries_failures:
                 wait_after_error(self._ctx, self._options, error)
-            if self._retries_failures and self._has_attempts_left():
-                raise PolicyRetry("Retry by Orbit's policy", exc=error) from error
+                if self._has_attempts_left():
+                    raise PolicyRetry("Retry by Orbit's policy", exc=error) from error
             raise
 
     def _call_atomic(self, database: bool | str, function: Callable[[], object]) -> object:
-        returned: list[tuple[Any, object]] = []
+        """Call the function in a transaction that also records its result, and return the value that was committed.
+
+        If an earlier attempt has committed, the function is not called, and the value is restored from that record.
+        """
+        returned: list[tuple[Any, object]] = []  # Orbit's copy and the original of each value that a call returns
 
         def call() -> object:
             try:
@@ -103,7 +117,7 @@ class Run(Trace):
 
     @property
     def _retries_failures(self) -> bool:
-        """`acks_late` and `atomic` repeat a task only after a crash."""
+        """Whether Orbit retries the task after an exception. `acks_late` and `atomic` repeat it only after a crash."""
         return self._options.retry is not None and self._options.retry.mode == RetryMode.SAFE
 
     def _has_attempts_left(self) -> bool:
@@ -115,7 +129,10 @@ class Run(Trace):
             return True
 
     def _write(self, commit: Commit) -> bool:
-        """If this gives up, Orbit still gets the outcome, and the follower passes it on later."""
+        """Write the commit, with several tries. Return whether it took effect.
+
+        If this gives up, Orbit still gets the outcome, and the follower passes it on to Celery later.
+        """
         if not is_in_worker():
             return commit.write()
         connection = connections[entries.database()]
@@ -130,8 +147,9 @@ class Run(Trace):
             try:
                 if commit.write():
                     return True
+                is_repeated = bool(pause)  # An earlier try may have committed although it raised an error.
                 with own_statements():
-                    return bool(pause) and deliveries.has_ended_as(self._delivery, commit.ending)
+                    return is_repeated and deliveries.has_ended_as(self._delivery, commit.ending)
             except CANNOT_BE_STORED:
                 raise  # The tracer fails the task with this error.
             except Exception as error:  # Each result backend has its own errors.
@@ -141,5 +159,5 @@ class Run(Trace):
 
 
 def is_in_worker() -> bool:
-    """The in-memory Orbit skips waits, and runs tasks on the connections of a test."""
+    """Return False under `orbit_in_memory()`, which skips waits and runs tasks on the connections of a test."""
     return borrowed_blocks(entries.database()) is None

@@ -1,4 +1,9 @@
-"""Makes Celery's result agree with Orbit's task after a cancel, a time limit, a crash, a replay or a decision."""
+"""Makes Celery's result agree with Orbit's task after a cancel, a time limit, a crash, a replay or a decision.
+
+The follower (`follower.py`) runs a `Settlement` for each `Delivery` that is due for a check. Orbit's final state wins
+over what Celery was told. Only for an UNKNOWN task does the delivery decide, if the lost attempt has stored its ending
+there.
+"""
 
 import enum
 import json
@@ -37,6 +42,7 @@ from orbit_sdk.worker.outcomes import Fail
 
 _log = logging.getLogger("orbit_sdk.celery")
 ORPHAN_SECONDS = 30 * 86_400  # how long a delivery outlives its task, which `orbit_recover` may submit again
+# For each final state of Orbit's task, the states of a delivery that need no correction.
 _AGREEING = {
     TaskState.SUCCEEDED: (State.SUCCESS,),
     TaskState.FAILED: (State.FAILURE, State.REVOKED),
@@ -48,6 +54,8 @@ _RECORDED = "The attempt recorded its outcome in the project's database."
 
 
 class NextCheck(enum.Enum):
+    """When the follower checks a delivery again. NEVER makes it delete the row."""
+
     SOON = enum.auto()
     ROUTINE = enum.auto()
     AFTER_RETENTION = enum.auto()  # Until then, the task can be replayed.
@@ -56,7 +64,7 @@ class NextCheck(enum.Enum):
 
 
 class Settlement:
-    """One comparison of a delivery with its task."""
+    """One comparison of a delivery with its task, and the changes that make them agree."""
 
     def __init__(self, app: celery.Celery, client: OrbitClient, delivery: Delivery) -> None:
         self._app = app
@@ -64,13 +72,16 @@ class Settlement:
         self._delivery = delivery
 
     def run(self) -> NextCheck:
-        next_check, delivery = self._compare(), self._delivery
+        """Settle the delivery, and return when to check it next. One with secrets is kept only while it may run."""
+        delivery = self._delivery
+        next_check = self._compare()
         has_lost_task = next_check is NextCheck.ROUTINE and delivery.state not in UNFINISHED
         if (next_check is NextCheck.AFTER_RETENTION or has_lost_task) and erasure.holds_secrets(delivery):
             return NextCheck.UNTIL_ERASED if erasure.may_run_again(self._client, delivery) else NextCheck.NEVER
         return next_check
 
     def _compare(self) -> NextCheck:
+        """Find the delivery's current task, act on its state, and return when to check again."""
         delivery = self._delivery
         entry = None if delivery.task_id else entries.find(delivery.reference)
         if entry is not None and entry.state != OutboxState.SENT:
@@ -81,7 +92,8 @@ class Settlement:
         if not delivery.task_id and not delivery.has_ended:
             # The task is read again, because an event that came before this update did not find the delivery.
             return self._compare() if deliveries.link(delivery, task.task_id) else NextCheck.SOON
-        if (current_id := task.replayed_as or task.task_id) != delivery.task_id:
+        current_id = task.replayed_as or task.task_id
+        if current_id != delivery.task_id:
             requests.reopen(self._celery_task(task.handler), task.payload, delivery, current_id)
             return NextCheck.SOON
         if task.state is TaskState.UNKNOWN:
@@ -98,6 +110,7 @@ class Settlement:
             requests.revoke(request, delivery, "revoked")
 
     def request_in(self, submission: dict[str, Any]) -> Request:
+        """Build the delivery's request from the submission in its outbox entry."""
         return self._request(submission["handler"], submission["payload"])
 
     def _find(self, task_id: str) -> Task | None:
@@ -107,6 +120,7 @@ class Settlement:
             return None
 
     def _settle_unsent(self, entry: OutboxEntry) -> NextCheck:
+        """Settle a delivery whose outbox entry has not reached Orbit. End it if that was canceled or refused."""
         delivery = self._delivery
         if is_pending(entry) or entry.error_code == CANCELING:
             return NextCheck.SOON if delivery.is_urgent else NextCheck.ROUTINE
@@ -120,7 +134,10 @@ class Settlement:
         return NextCheck.AFTER_RETENTION
 
     def _resolve_unknown(self, task: Task) -> None:
-        """If the lost attempt has committed its ending, no operator needs to find out what happened."""
+        """Reconcile an UNKNOWN task with the ending that its lost attempt has stored, so that no operator has to.
+
+        If it has stored none, mark the delivery as abandoned and log the loss once.
+        """
         delivery, ending = self._delivery, deliveries.ending_of(self._delivery)
         if ending.state is State.RUNNING:
             was_active = stage_of(delivery) is Stage.RUNNING
@@ -143,6 +160,7 @@ class Settlement:
             _log.warning("Task %s ended as %s, but Orbit did not take that: %s", task.task_id, ending.state, error)
 
     def _settle_ended(self, task: Task) -> NextCheck:
+        """Tell Celery the final state of Orbit's task, unless the delivery already agrees with it."""
         delivery = self._delivery
         if delivery.state in (*_AGREEING[task.state], *_LEFT_TO_OTHERS):
             return NextCheck.NEVER if task.state is TaskState.SUCCEEDED else NextCheck.AFTER_RETENTION
@@ -158,11 +176,18 @@ class Settlement:
             return NextCheck.NEVER if _KnownSuccess(request, delivery, task.result).tell() else NextCheck.SOON
         if task.state is TaskState.FAILED:
             requests.fail(request, delivery, _exception_of(task))
-        elif delivery.state == State.RUNNING and (revocation := revocations.find(request.id)) and revocation.signal:
-            requests.revoke(request, delivery, "terminated", revocation.signal)
+        elif signal := self._terminating_signal(request):
+            requests.revoke(request, delivery, "terminated", signal)
         else:
             requests.revoke(request, delivery, requests.EXPIRED if task.state is TaskState.EXPIRED else "revoked")
         return NextCheck.SOON  # A late attempt may have changed the delivery first.
+
+    def _terminating_signal(self, request: Request) -> int:
+        """Return the signal of a `revoke(terminate=True)` that applies to the running delivery, or else 0."""
+        if self._delivery.state != State.RUNNING:
+            return 0
+        revocation = revocations.find(request.id)
+        return 0 if revocation is None else revocation.signal
 
     def _request(self, name: str, payload: Any) -> Request:
         task, message = self._celery_task(name), deliveries.message_of(self._delivery, payload)
@@ -172,7 +197,7 @@ class Settlement:
             return requests.request_without_body(task, message)
 
     def _celery_task(self, name: str) -> celery.Task:
-        """A task that this code does not define can be canceled too."""
+        """Return the task with this name, or a stand-in, because a task that this code lacks can be canceled too."""
         return self._app.tasks.get(name) or type(name, (self._app.Task,), {"name": name})()
 
 
@@ -185,7 +210,7 @@ class _KnownSuccess(Trace):
         self._error: Exception | None = None
 
     def tell(self) -> bool:
-        """Return False if the delivery has changed."""
+        """Store the success and continue the canvas. Return False if the delivery has changed."""
         with project_statements(), concealing(self._request):
             self.run(is_start=False)
         if self._error is not None:
@@ -200,6 +225,10 @@ class _KnownSuccess(Trace):
             store()
 
     def _write(self, commit: Commit) -> bool:
+        """Write the commit, and keep any error for `tell` to raise, so that the follower tries again later.
+
+        A failure in the tracer counts as such an error, unless the cause is that Orbit could not keep the result.
+        """
         ending = commit.ending
         try:
             if ending.state is State.FAILURE and ending.outcome["code"] != results.NOT_KEPT:
@@ -211,11 +240,15 @@ class _KnownSuccess(Trace):
 
 
 def _is_restored(task: Task) -> bool:
-    """Its delivery may be from the backup too, and know nothing of later runs."""
+    """Return whether a restore has made the task UNKNOWN.
+
+    Its delivery may then be from the backup too, and know nothing of later runs.
+    """
     return task.error is not None and task.error.code == "RESTORED"
 
 
 def _exception_of(task: Task) -> Exception:
+    """Return the exception to store in Celery's result for a task that has failed in Orbit."""
     error = task.error
     if error is None:
         found = TaskError("the task failed")

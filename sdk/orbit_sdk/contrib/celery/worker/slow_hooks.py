@@ -1,4 +1,8 @@
-"""Tracks the hooks, signals and errbacks that follow a task's ending, which no time limit stops.
+"""Tracks the hooks, signal receivers and errbacks that run after a task's ending, which no time limit stops.
+
+`presence.py` calls `review`, so that `inspect().active()` lists a task with slow hooks, and the log names one that
+overruns its limit. A child process tells its worker about its hooks through an `Overseer`, an object that the worker
+calls several times a second until the attempt ends.
 
 After an upgrade in place, an older worker imports this module to read a spawned child's `_Watch`.
 """
@@ -23,6 +27,8 @@ SILENCE_SECONDS = 1.0  # without a call of its overseer, after which a child's a
 
 @dataclass(eq=False)
 class _Watch:
+    """The running hooks of one delivery."""
+
     reference: str
     label: str
     pid: int
@@ -32,8 +38,9 @@ class _Watch:
     ends_at: float = math.inf
 
     def __call__(self, ctx: object, pid: int) -> None:
-        """As an `Overseer`, it stands for a child's hooks in the worker's process."""
-        if (now := time.time()) >= self.slow_at:
+        """List a child's slow hooks in the worker's process, for as long as the worker keeps calling this overseer."""
+        now = time.time()
+        if now >= self.slow_at:
             self.ends_at = now + SILENCE_SECONDS
             _watches.add(self)
 
@@ -43,7 +50,7 @@ _watches: set[_Watch] = set()
 
 @contextmanager
 def watching(request: Request, reference: str, started_at: float | None = None) -> Iterator[None]:
-    """Surround the hooks. The task's function must have ended, because this replaces its overseer."""
+    """Track the hooks that run in the block. The task's function must have ended, as this replaces its overseer."""
     now, label = time.time(), f"{request.type}[{request.id}]"
     watch = _Watch(reference, label, os.getpid(), started_at or now, now + SLOW_SECONDS, _limit_of(request))
     set_overseer(watch)
@@ -55,7 +62,10 @@ def watching(request: Request, reference: str, started_at: float | None = None) 
 
 
 def review() -> dict[str, tuple[float, int]]:
-    """Log the hooks that have passed their limit. Return the start and the process of each delivery with slow ones."""
+    """Log the hooks that have passed their time limit, and return the deliveries whose hooks are slow.
+
+    The result has the task's start time and process ID for each reference.
+    """
     now, slow = time.time(), {}
     for watch in _watches.copy():
         if now >= watch.ends_at:
@@ -70,7 +80,11 @@ def review() -> dict[str, tuple[float, int]]:
 
 
 def _limit_of(request: Request) -> float:
-    """The hard limit, or else the soft one. A task that has failed for an invalid limit still calls its hooks."""
-    (hard, soft), task, worker = request.time_limits or (None, None), request.task, this_worker()
+    """Return the task's hard time limit, or else its soft one, or else infinity.
+
+    Invalid limits are skipped, because a task that has failed for such a limit still calls its hooks.
+    """
+    hard, soft = request.time_limits or (None, None)
+    task, worker = request.task, this_worker()
     limits = (hard, task.time_limit, worker.time_limit, soft, task.soft_time_limit, worker.soft_time_limit)
     return next((limit for limit in limits if limit and isinstance(limit, int | float)), math.inf)

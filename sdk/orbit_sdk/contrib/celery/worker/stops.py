@@ -14,7 +14,10 @@ DISCONNECT_SECONDS = 3.0
 
 
 class Stops:
-    """A warm stop waits for running tasks. A cold one kills their children after `worker_soft_shutdown_timeout`."""
+    """Handles the signals that stop the worker.
+
+    A warm stop waits for running tasks. A cold one kills their processes after `worker_soft_shutdown_timeout`.
+    """
 
     def __init__(self, controller: Controller, worker: ExtensibleWorker) -> None:
         self._controller = controller
@@ -22,7 +25,7 @@ class Stops:
         self._received: dict[int, DuplicateFilter] = {}  # Signals differ in meaning, so each has its own filter.
 
     def install(self) -> None:
-        """The worker must be running."""
+        """Install the signal handlers. The worker must already be running."""
         numbers = [*STOP_SIGNALS, signal.SIGQUIT]
         if not os.isatty(1):  # Closing a terminal must not restart the worker in the background.
             numbers.append(signal.SIGHUP)
@@ -38,19 +41,21 @@ class Stops:
     def _handle(self, number: int, frame: object) -> None:
         is_remapped = number == signal.SIGTERM and os.environ.get("REMAP_SIGTERM") == "SIGQUIT"
         is_second_interrupt = number == signal.SIGINT and number in self._received
-        is_first, name = not self.is_requested, signal.Signals(number).name
+        is_first = not self.is_requested
+        name = signal.Signals(number).name
         if not self._received.setdefault(number, DuplicateFilter()).admit():
             return
         if number == signal.SIGQUIT or is_remapped or is_second_interrupt:
             self._stop_cold(name)
         elif is_first or self._controller.shutdown.sig == "SIGHUP":
-            self._controller.shutdown = Shutdown(name, "Warm", int(number == signal.SIGINT))
+            self._controller.shutdown = Shutdown(name, "Warm", exitcode=int(number == signal.SIGINT))
             self._worker.drain()
 
     def _stop_cold(self, name: str) -> None:
+        """Begin a cold stop, or end the tasks at once if one has begun. Without children, the first only drains."""
         controller = self._controller
         is_repeated = controller.shutdown.how == "Cold"
-        controller.shutdown = Shutdown(name, "Cold", 1)
+        controller.shutdown = Shutdown(name, "Cold", exitcode=1)
         if controller.has_children:
             soft_seconds = float(controller.app.conf.get("worker_soft_shutdown_timeout") or 0)
             self._worker.drain_within(0.0 if is_repeated else soft_seconds)
@@ -60,7 +65,10 @@ class Stops:
             self._worker.drain()
 
     def _exit_with_tasks(self) -> None:
-        """Exit from the signal handler, because a task of the solo pool occupies the main thread."""
+        """End the process and its running tasks.
+
+        This exits from the signal handler, because a task of the solo pool occupies the main thread.
+        """
         self._worker.drain_within(0.0)
         try:
             self._worker.join(DISCONNECT_SECONDS)

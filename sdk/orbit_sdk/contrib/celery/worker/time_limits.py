@@ -1,4 +1,8 @@
-"""Enforces time limits and `revoke(terminate=True)` from the worker, so that a task that holds the GIL stops too."""
+"""Enforces time limits and `revoke(terminate=True)` from the worker, so that a task that holds the GIL stops too.
+
+The child that runs a task sends an `_Overseer` to its worker. That signals the child: SIGUSR1 raises
+SoftTimeLimitExceeded in the task, and SIGUSR2 raises `Terminated`, shortly before the worker kills the process.
+"""
 
 import math
 import os
@@ -27,8 +31,8 @@ EXIT_SECONDS = 1.0  # for a task's `finally` blocks, before its process is kille
 KILL_SECONDS_MAX = 30.0  # how long the process waits for that
 LOOKUP_SECONDS = 1.0
 
-_interruptible = threading.Event()
-_terminated = threading.Event()
+_interruptible = threading.Event()  # set while a task's function runs
+_terminated = threading.Event()  # set once Terminated has been raised in it
 
 
 class Terminated(SystemExit):
@@ -36,7 +40,10 @@ class Terminated(SystemExit):
 
 
 def handle_signals() -> None:
-    """Celery uses SIGTERM where this has SIGUSR2. A service manager sends SIGTERM to every process."""
+    """Install a child's handlers, which interrupt a task only while its function runs.
+
+    Celery terminates with SIGTERM. This uses SIGUSR2, because a service manager sends SIGTERM to every process.
+    """
 
     def interrupt(number: int, frame: object) -> None:
         if not _interruptible.is_set():
@@ -51,12 +58,22 @@ def handle_signals() -> None:
 
 
 def call_limited(request: Request, function: Callable[[], object], *, retries_timeout: bool) -> object:
-    """Call a task's function. After Terminated, the caller must wait until the worker kills this process."""
+    """Call a task's function under its time limits. `retries_timeout` makes a hard timeout retryable.
+
+    After Terminated, the caller must wait until the worker kills this process.
+    """
     hard, soft = request.time_limits
     hard = hard or request.task.time_limit or this_worker().time_limit or math.inf
     soft = soft or request.task.soft_time_limit or this_worker().soft_time_limit or math.inf
     started_at = time.monotonic()
-    overseer = _Overseer(str(request.id), started_at + soft, started_at + hard, hard, retries_timeout, soft)
+    overseer = _Overseer(
+        celery_id=str(request.id),
+        soft_at=started_at + soft,
+        hard_at=started_at + hard,
+        hard_seconds=hard,
+        retries_timeout=retries_timeout,
+        soft_seconds=soft,
+    )
     _terminated.clear()
     try:
         _interruptible.set()
@@ -71,7 +88,7 @@ def call_limited(request: Request, function: Callable[[], object], *, retries_ti
 
 @dataclass
 class _Overseer:
-    """Runs in the worker's process. See `Overseer`."""
+    """Watches one task from the worker's process, which calls it several times a second. See `Overseer`."""
 
     celery_id: str
     soft_at: float
@@ -85,6 +102,7 @@ class _Overseer:
     kill_at: float = math.inf
 
     def __call__(self, ctx: Context, pid: int) -> Report | None:
+        """Signal the child if a limit or a revoke requires it. Return a report once the child is to be killed."""
         now = time.monotonic()
         if self.report is None and now >= self.hard_at:
             message = f"the task exceeded its time limit of {self.hard_seconds:g} s"
@@ -101,6 +119,7 @@ class _Overseer:
         return self.report if now >= self.kill_at else None
 
     def _follow_revocation(self, ctx: Context, pid: int) -> None:
+        """Look up the task's revocation, and act on its signal unless that has been done."""
         try:
             with own_statements():
                 revocation = revocations.find(self.celery_id)
@@ -121,6 +140,7 @@ class _Overseer:
             self._terminate(pid, Report("CANCELED"))
 
     def _terminate(self, pid: int, report: Report) -> None:
+        """Make the task unwind, and have its process killed with `report` after EXIT_SECONDS."""
         self.report, self.kill_at = report, time.monotonic() + EXIT_SECONDS
         _send(pid, signal.SIGUSR2)
 

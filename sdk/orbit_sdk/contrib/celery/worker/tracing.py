@@ -1,7 +1,9 @@
 """Runs Celery's tracer so that a run's result, its successors and its `Delivery` commit together.
 
-The tracer sends a chain's next task, and only then stores the result. Here such messages are held until it calls the
-result backend, and one transaction surrounds that call. Hooks and signals follow the commit.
+The *tracer* is Celery's wrapper around a task's function. It sends the *successors* (a chain's next task and the
+callbacks), and only then stores the result. Here such messages are deferred until it calls the result backend, and one
+transaction surrounds that call. So are the task's *own* messages: its retry, or the tasks that replace it. Hooks and
+signals follow the commit.
 """
 
 import abc
@@ -44,15 +46,17 @@ class _Abandoned(BaseException):
 
 
 class _Phase(enum.Enum):
-    TRACER = enum.auto()
-    FUNCTION = enum.auto()
-    RETURNED = enum.auto()
+    """How far a pass has come, which decides what happens to a message or a call of the result backend."""
+
+    TRACER = enum.auto()  # before the function, or after it has raised an exception
+    FUNCTION = enum.auto()  # The task's function is running.
+    RETURNED = enum.auto()  # The function has returned, so what the tracer sends now is a successor.
     COMMITTING = enum.auto()
     COMMITTED = enum.auto()
 
 
 class Trace(abc.ABC):
-    """One pass through the tracer: an attempt's `Run`, or the follower's `_KnownSuccess`."""
+    """One pass through the tracer. The subclasses are an attempt's `Run`, and the follower's `_KnownSuccess`."""
 
     def __init__(self, request: Request, delivery: Delivery) -> None:
         self._request = request
@@ -67,7 +71,10 @@ class Trace(abc.ABC):
         self._hook_watch = ExitStack()
 
     def run(self, *, is_start: bool = True) -> Ending:
-        """Only a start calls `before_start`, which could refuse a task whose result is already known."""
+        """Run the tracer and return the ending. `is_committed` then says whether that was stored.
+
+        Only with `is_start` is the hook `before_start` called, which could refuse a task whose result is already known.
+        """
         methods = {name: partial(self._intercept, state) for name, state in _BACKEND_METHODS.items()}
         backend_calls = internals.intercepting(
             self._request.task.backend, apply_chord=self._hold_chord, store_result=self._intercept_store, **methods
@@ -100,14 +107,15 @@ class Trace(abc.ABC):
 
     @abc.abstractmethod
     def _write(self, commit: Commit) -> bool:
-        """Return whether the commit took effect."""
+        """Write the commit, and return whether it took effect."""
 
     def _write_own_messages(self) -> None:
-        """For an atomic task that is about to commit."""
+        """Write the deferred retries and replacements now, for an atomic task that is about to commit."""
         while self._own:
             sending.write(self._own.pop(0))
 
     def _call(self, function: Callable[[], object]) -> object:
+        """Get the function's result for the tracer, and keep track of the phase."""
         self._phase = _Phase.FUNCTION
         try:
             value = self._result_of(function)
@@ -120,11 +128,15 @@ class Trace(abc.ABC):
         return value
 
     def _watch_hooks(self) -> None:
+        """Start timing the hooks, or restart that. See `slow_hooks.py`."""
         self._hook_watch.close()
         self._hook_watch.enter_context(slow_hooks.watching(self._request, self._delivery.reference, self._started_at))
 
     def _hold(self, outgoing: Outgoing) -> bool:
-        """`retry()` and `replace()` raise an exception, which would roll their message back inside `atomic()`."""
+        """Keep a successor or one of the task's own messages for the commit. Return False for any other message.
+
+        `retry()` and `replace()` raise an exception, which would otherwise roll their message back inside `atomic()`.
+        """
         if self._phase is _Phase.RETURNED:
             held = self._successors
         elif self._phase in (_Phase.TRACER, _Phase.FUNCTION) and self._is_own(outgoing):
@@ -137,13 +149,17 @@ class Trace(abc.ABC):
         return True
 
     def _hold_chord(self, apply_chord: Callable[..., object], *args: Any, **kwargs: Any) -> None:
-        """django-celery-results cannot create a chord's counter twice, so that belongs to the commit."""
+        """Keep the creation of a successor chord's counter for the commit. Create any other counter at once.
+
+        django-celery-results cannot create a counter twice, so it must not outlast a run that is not committed.
+        """
         if self._phase is _Phase.RETURNED and uses_orbit(self._request.app):
             self._chords.append(partial(apply_chord, *args, **kwargs))
         else:
             apply_chord(*args, **kwargs)
 
     def _is_own(self, outgoing: Outgoing) -> bool:
+        """Return whether the message is the task's retry or replacement. All messages of `chord_unlock` count too."""
         request, message = self._request, outgoing.message
         is_replacement = (message.headers.get("replaced_task_nesting") or 0) > (request.replaced_task_nesting or 0)
         return message.id == str(request.id) or is_replacement or request.type == CHORD_UNLOCK
@@ -151,6 +167,7 @@ class Trace(abc.ABC):
     def _intercept_store(
         self, method: Callable[..., object], task_id: str, result: object, state: str, *args: Any, **kwargs: Any
     ) -> object:
+        """Intercept the backend's `store_result`, and pass the tracer's STARTED and RETRY to `_store_progress`."""
         store = partial(method, task_id, result, state, *args, **kwargs)
         if state not in (states.STARTED, states.RETRY) or self._phase is _Phase.FUNCTION:
             return store()
@@ -158,6 +175,10 @@ class Trace(abc.ABC):
         return result
 
     def _intercept(self, state: str, method: Callable[..., object], *args: Any, **kwargs: Any) -> object:
+        """Intercept one of the backend's `mark_as_…` methods, and commit the ending that the call stands for.
+
+        Calls by the task's function, by the commit itself or about another task pass through.
+        """
         store = partial(method, *args, **kwargs)
         if self._phase in (_Phase.FUNCTION, _Phase.COMMITTING) or len(args) < 2 or args[0] != self._request.id:
             return store()
@@ -172,6 +193,7 @@ class Trace(abc.ABC):
         return None
 
     def _end_without_backend(self, state: str | None, error: Exception) -> None:
+        """Commit the ending of a run for which the tracer has returned without storing an outcome."""
         if state == states.RETRY:  # The task ignores its result.
             self._end_with_retry(error, lambda: None)
         elif state in (states.IGNORED, None):  # None is due to worker_deduplicate_successful_tasks.
@@ -182,8 +204,12 @@ class Trace(abc.ABC):
             self._fail(error)
 
     def _end_with_retry(self, retry: Any, store: Callable[[], object]) -> None:
-        """The same task of Orbit waits and runs again, so the retry cannot start before this attempt has ended."""
-        sent = next((one for one in reversed(self._own) if one.message.id == str(self._request.id)), None)
+        """Commit the ending of a run that has raised Retry.
+
+        For a retry in the same queue, the same task of Orbit waits and runs again, so the retry cannot start before
+        this attempt has ended.
+        """
+        sent = self._last_retry()
         if self._request.type != CHORD_UNLOCK or retry.exc is not None:  # Otherwise, it only waits for the members.
             self.retry_of = _cause_of(retry)
         if isinstance(retry, PolicyRetry):
@@ -197,18 +223,29 @@ class Trace(abc.ABC):
         else:
             self._end(Ending(State.WAITING, str(retry), retry=sent.message, due_at=sent.due_at), store)
 
+    def _last_retry(self) -> Outgoing | None:
+        """Return the latest deferred message that has the task's own ID."""
+        for outgoing in reversed(self._own):
+            if outgoing.message.id == str(self._request.id):
+                return outgoing
+        return None
+
     def _fail(self, error: Exception) -> None:
+        """Commit a failure that the tracer has not handled, and call its hooks."""
         self._end(requests.failure_of(error), partial(requests.store_failure, self._request, error))
         requests.announce_failure(self._request, error)
         records.failed_outside_tracer(self._request, error)
 
     def _end(self, ending: Ending, store: Callable[[], object]) -> None:
+        """Commit the ending with the deferred messages and `store`. Raises _Abandoned if that does not take effect."""
         successors, chords = (self._successors, self._chords) if ending.state is State.SUCCESS else ([], [])
+        # A retry in the same queue is stored in the delivery, and is not sent as a new task.
         messages = [outgoing for outgoing in (*self._own, *successors) if outgoing.message is not ending.retry]
         commit = Commit(self._request, self._delivery, ending, store, messages, chords)
         self._ending, self._phase = ending, _Phase.COMMITTING
         try:
-            if is_committed := self._write(commit):
+            is_committed = self._write(commit)
+            if is_committed:
                 self._watch_hooks()
                 commit.call_errbacks()
         finally:
@@ -219,7 +256,7 @@ class Trace(abc.ABC):
 
 
 def _cause_of(retry: Retry) -> Fail:
-    """The exception that the task has passed to `retry()`, or else the one that it was handling."""
+    """Return as a Fail the exception that the task has passed to `retry()`, or else the one that it was handling."""
     cause = retry.exc if isinstance(retry.exc, BaseException) else retry
     if retry.__context__ is not None and isinstance(cause, Retry | UnpickleableExceptionWrapper):
         cause = retry.__context__

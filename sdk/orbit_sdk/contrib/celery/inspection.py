@@ -144,10 +144,10 @@ def _query_task(node: Node, arguments: dict[str, Any]) -> dict[str, list[object]
         ids = [ids]
     digests = [reference_of(str(celery_id)) for celery_id in ids]
     found = calls((_waiting(node) | _running(node)).filter(id_digest__in=digests))
-    return {call.message.id: [_stage_of(call.delivery, node), _describe(call, node, arguments)] for call in found}
+    return {call.message.id: [_listed_as(call.delivery, node), _describe(call, node, arguments)] for call in found}
 
 
-def _stage_of(delivery: Delivery, node: Node) -> str:
+def _listed_as(delivery: Delivery, node: Node) -> str:
     """Return Celery's word for the list that the delivery appears in."""
     if delivery.state == State.RUNNING or delivery.reference in node.in_hooks:
         return "active"
@@ -157,7 +157,7 @@ def _stage_of(delivery: Delivery, node: Node) -> str:
 def _describe(call: Call, node: Node, arguments: dict[str, Any]) -> dict[str, Any]:
     """Describe a call in the format of Celery's `Request.info()`, without the arguments of a sensitive task."""
     delivery, message = call.delivery, call.message
-    is_running = _stage_of(delivery, node) == "active"
+    is_running = _listed_as(delivery, node) == "active"
     started_at, pid = node.in_hooks.get(delivery.reference, (delivery.starts_at, delivery.pid))
     received = message.as_kombu(celery_app().conf.accept_content)
     args, kwargs = message.headers.get("argsrepr"), message.headers.get("kwargsrepr")

@@ -55,13 +55,13 @@ class Outgoing:
         return time.time() if self.task.available_at is None else self.task.available_at.timestamp()
 
 
-_hold: ContextVar[Callable[[Outgoing], bool]] = ContextVar("orbit_celery_hold", default=lambda outgoing: False)
+_defer: ContextVar[Callable[[Outgoing], bool]] = ContextVar("orbit_celery_hold", default=lambda outgoing: False)
 
 
 def send(message: Message, queue: str) -> None:
     """Validate the message and write it, in the current transaction if there is one. Raises ConfigError."""
     outgoing = outside_event_loop(partial(reconnecting, partial(_prepare, message, queue)))
-    is_deferred = _hold.get()(outgoing)
+    is_deferred = _defer.get()(outgoing)
     if is_deferred:
         return
     write_with_retries = partial(beat.retrying, partial(write, outgoing), partial(_write_if_missing, outgoing))
@@ -70,16 +70,16 @@ def send(message: Message, queue: str) -> None:
 
 
 @contextmanager
-def holding(hold: Callable[[Outgoing], bool]) -> Iterator[None]:
-    """Offer each message that the block sends to `hold`.
+def holding(defer: Callable[[Outgoing], bool]) -> Iterator[None]:
+    """Offer each message that the block sends to `defer`.
 
     If that returns True, the message is deferred, and the caller must pass it to `write` later.
     """
-    reset_token = _hold.set(hold)
+    reset_token = _defer.set(defer)
     try:
         yield
     finally:
-        _hold.reset(reset_token)
+        _defer.reset(reset_token)
 
 
 def write(outgoing: Outgoing) -> None:
@@ -132,7 +132,7 @@ def _submission(app: Celery, message: Message, queue: str, key: str) -> SubmitTa
         handler=message.task_name,
         handler_version=VERSION,
         payload=message.as_payload(reference_of(key)),
-        priority=_level(app, message.properties["priority"]),
+        priority=_orbit_level(app, message.properties["priority"]),
         available_at=message.eta(app.timezone),
         sensitive=message.secrecy == Secrecy.SENSITIVE,
     )
@@ -156,7 +156,7 @@ def priority_order(app: Celery) -> str | None:
     return order
 
 
-def _level(app: Celery, priority: int | str) -> int:
+def _orbit_level(app: Celery, priority: int | str) -> int:
     """Convert Celery's priority to Orbit's, and warn once about each way in which the order may surprise."""
     try:
         level = max(0, min(int(priority), AGED_PRIORITY_MAX))

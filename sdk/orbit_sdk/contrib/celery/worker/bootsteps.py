@@ -56,12 +56,12 @@ class Bootsteps:
     def apply(self, parent: Any, **options: object) -> None:
         """Create the steps. Those that can be started add themselves to `parent.steps`. Raises Unsupported."""
         for kind in self._kinds:
-            with _naming(kind):
+            with _refusing_on_error(kind):
                 if need := unmet_need(kind):
                     raise TypeError(f"it needs {need}")
                 self.steps[kind.name] = kind(parent, **options)
         for step in self.steps.values():
-            with _naming(type(step)):
+            with _refusing_on_error(type(step)):
                 step.include(parent)
 
     def start(self, parent: Any, only: Callable[[Step], bool] = lambda step: True) -> None:
@@ -69,7 +69,7 @@ class Bootsteps:
         pending = [step for step in parent.steps if step not in self._visited and only(step)]
         for step in pending:
             self._visited.append(step)
-            with _naming(type(step)):
+            with _refusing_on_error(type(step)):
                 step.start(parent)
                 self._started.append(step)
 
@@ -108,7 +108,7 @@ def unmet_need(kind: type[Step]) -> str | None:
 
 
 @contextmanager
-def _naming(kind: type[Step]) -> Iterator[None]:
+def _refusing_on_error(kind: type[Step]) -> Iterator[None]:
     """Turn an error in the block into an Unsupported that names the step. Only log it if E013 is silenced."""
     try:
         yield

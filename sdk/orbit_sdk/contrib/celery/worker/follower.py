@@ -121,11 +121,12 @@ class Follower:
         with job_connection.returned():
             page, _ = read_feed(self._client, cursor or None, wait_ms=wait_ms)
         if page.next_cursor != cursor:
-            self._note([event for event in page.items if event.state in ENDS or event.state is TaskState.UNKNOWN])
+            endings = [event for event in page.items if event.state in ENDS or event.state is TaskState.UNKNOWN]
+            self._handle_endings(endings)
             positions.filter(pk=POSITION_ID, cursor=cursor).update(cursor=page.next_cursor)
         return len(page.items)
 
-    def _note(self, events: Sequence[Event]) -> None:
+    def _handle_endings(self, events: Sequence[Event]) -> None:
         """Act on the events of tasks that have ended or become UNKNOWN.
 
         Delete the deliveries that agree with a success, and make an urgent check due for the others.
@@ -213,10 +214,10 @@ class Follower:
             revocations.prune()
         for reference, check_at in checks:
             if not stopping.is_set():
-                self._settle(reference, check_at)
+                self._settle_delivery(reference, check_at)
         return is_behind
 
-    def _settle(self, reference: str, check_at: float) -> None:
+    def _settle_delivery(self, reference: str, check_at: float) -> None:
         """Claim and settle one delivery. Then delete it, or schedule its next check."""
         row = Delivery.objects.filter(reference=reference)
         claim = time.time() + CLAIM_SECONDS

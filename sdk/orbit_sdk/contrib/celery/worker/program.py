@@ -116,11 +116,11 @@ class Worker(Controller):
         )
         if node_to_start(orbit_backend().alias) is not None:  # Any other worker can start without the database.
             self.database_wait.until_connected()
-        replacements = [text for is_given, text in self._replacements() if is_given]
-        if replacements:
-            _log.warning("On Orbit, %s.", "; ".join(replacements))
+        differences = [text for is_given, text in self._flag_differences() if is_given]
+        if differences:
+            _log.warning("On Orbit, %s.", "; ".join(differences))
 
-    def _replacements(self) -> Iterator[tuple[object, str]]:
+    def _flag_differences(self) -> Iterator[tuple[object, str]]:
         """Yield each flag that works differently on Orbit, as whether it was given and the text for the warning."""
         yield self.autoscale, f"--autoscale keeps its maximum of {self.concurrency}"
         yield self.prefetch_multiplier != 4, "--prefetch-multiplier has no effect, as only short tasks are prefetched"

@@ -41,7 +41,7 @@ class PolicyRetry(Retry):
     """Shows a failure to Celery as a retry, because the task's retry policy in Orbit has attempts left."""
 
 
-class _Abandoned(BaseException):
+class _NotCommitted(BaseException):
     """Leaves the tracer without calling the hooks, which belong to whoever commits the outcome."""
 
 
@@ -75,16 +75,16 @@ class Trace(abc.ABC):
 
         Only with `is_start` is the hook `before_start` called, which could refuse a task whose result is already known.
         """
-        methods = {name: partial(self._intercept, state) for name, state in _BACKEND_METHODS.items()}
+        methods = {name: partial(self._intercept_ending, state) for name, state in _BACKEND_METHODS.items()}
         backend_calls = internals.intercepting(
-            self._request.task.backend, apply_chord=self._hold_chord, store_result=self._intercept_store, **methods
+            self._request.task.backend, apply_chord=self._defer_chord, store_result=self._intercept_store, **methods
         )
         try:
-            with sending.holding(self._hold), backend_calls, self._hook_watch:
+            with sending.holding(self._defer_message), backend_calls, self._hook_watch:
                 state, error = internals.run_tracer(self._request, self._call, is_start=is_start)
                 if self._phase is not _Phase.COMMITTED:
                     self._end_without_backend(state, error)
-        except _Abandoned:
+        except _NotCommitted:
             pass  # `is_committed` tells the caller.
         except (Exception, SystemExit):
             if not self.is_committed:
@@ -132,23 +132,23 @@ class Trace(abc.ABC):
         self._hook_watch.close()
         self._hook_watch.enter_context(slow_hooks.watching(self._request, self._delivery.reference, self._started_at))
 
-    def _hold(self, outgoing: Outgoing) -> bool:
+    def _defer_message(self, outgoing: Outgoing) -> bool:
         """Keep a successor or one of the task's own messages for the commit. Return False for any other message.
 
         `retry()` and `replace()` raise an exception, which would otherwise roll their message back inside `atomic()`.
         """
         if self._phase is _Phase.RETURNED:
-            held = self._successors
+            deferred = self._successors
         elif self._phase in (_Phase.TRACER, _Phase.FUNCTION) and self._is_own(outgoing):
-            held = self._own
+            deferred = self._own
         else:
             return False
         if outgoing.task.handler == self._request.type:  # As a unique task, it could join the one that is ending.
             outgoing = replace(outgoing, task=replace(outgoing.task, unique_key=None))
-        held.append(outgoing)
+        deferred.append(outgoing)
         return True
 
-    def _hold_chord(self, apply_chord: Callable[..., object], *args: Any, **kwargs: Any) -> None:
+    def _defer_chord(self, apply_chord: Callable[..., object], *args: Any, **kwargs: Any) -> None:
         """Keep the creation of a successor chord's counter for the commit. Create any other counter at once.
 
         django-celery-results cannot create a counter twice, so it must not outlast a run that is not committed.
@@ -174,7 +174,7 @@ class Trace(abc.ABC):
         self._store_progress(state, store)
         return result
 
-    def _intercept(self, state: str, method: Callable[..., object], *args: Any, **kwargs: Any) -> object:
+    def _intercept_ending(self, state: str, method: Callable[..., object], *args: Any, **kwargs: Any) -> object:
         """Intercept one of the backend's `mark_as_…` methods, and commit the ending that the call stands for.
 
         Calls by the task's function, by the commit itself or about another task pass through.
@@ -237,7 +237,7 @@ class Trace(abc.ABC):
         records.failed_outside_tracer(self._request, error)
 
     def _end(self, ending: Ending, store: Callable[[], object]) -> None:
-        """Commit the ending with the deferred messages and `store`. Raises _Abandoned if that does not take effect."""
+        """Commit the ending with the deferred messages and `store`, or raise _NotCommitted."""
         successors, chords = (self._successors, self._chords) if ending.state is State.SUCCESS else ([], [])
         # A retry in the same queue is stored in the delivery, and is not sent as a new task.
         messages = [outgoing for outgoing in (*self._own, *successors) if outgoing.message is not ending.retry]
@@ -251,7 +251,7 @@ class Trace(abc.ABC):
         finally:
             self._phase = _Phase.TRACER
         if not is_committed:
-            raise _Abandoned
+            raise _NotCommitted
         self._phase = _Phase.COMMITTED
 
 

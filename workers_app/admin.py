@@ -36,7 +36,7 @@ from workers_app.connected_workers import running_per_session, silent_workers, s
 from workers_app.models import WorkerSession
 from workers_app.operators import ATTEMPTS_SCANNED_MAX, Right, drain_session, lost_leases
 
-HELD_SHOWN_MAX: Final = 50
+OWNED_SHOWN_MAX: Final = 50
 HANDLERS_IN_LIST_MAX: Final = 2
 QUEUES_IN_LIST_MAX: Final = 6
 _FLOW_NOTE: Final = _("built in, runs task workflows")
@@ -307,9 +307,9 @@ class WorkerSessionAdmin(OrbitModelAdmin):
         queue_ids = json.loads(target.queue_ids)
         queues = Queue.objects.filter(namespace_id=target.namespace_id, queue_id__in=queue_ids).order_by("name")
         # Filtering by queue and state lets the query use the claim index, however many tasks are queued.
-        held = Task.objects.filter(queue_id__in=queue_ids, state__in=sorted(LEASED), session_id=target.session_id)
-        held_ids = sorted(held.values_list("pk", flat=True))  # at most the worker's capacity
-        shown = Task.objects.filter(pk__in=held_ids[:HELD_SHOWN_MAX]).order_by("pk").prefetch_related("handler")
+        owned = Task.objects.filter(queue_id__in=queue_ids, state__in=sorted(LEASED), session_id=target.session_id)
+        owned_ids = sorted(owned.values_list("pk", flat=True))  # at most the worker's capacity
+        shown = Task.objects.filter(pk__in=owned_ids[:OWNED_SHOWN_MAX]).order_by("pk").prefetch_related("handler")
         return {
             "heading": target.worker_name,
             "status": self.status(target),
@@ -322,7 +322,7 @@ class WorkerSessionAdmin(OrbitModelAdmin):
             "flow_note": _FLOW_NOTE,
             "held": calls.with_calls(calls.with_payload_start(shown, may_read=operator.may(rights.Right.READ_PAYLOAD))),
             "unknown_count": sum(task.session_id == target.pk for task in unknown_tasks(target.namespace_id)),
-            "held_count": len(held_ids),
+            "held_count": len(owned_ids),
             "last_sign": self.last_sign(target),
             "leases_lost": lost_leases([target.session_id]).get(target.session_id, 0),
             "attempts_checked": f"{ATTEMPTS_SCANNED_MAX:,}",

@@ -45,7 +45,7 @@ class TailEvent(NamedTuple):
 class Interest(NamedTuple):
     """The ids of what a node is waiting for. Each comment names the events that it needs."""
 
-    held_tasks: Collection[str] = ()  # cancellations and expiries
+    owned_tasks: Collection[str] = ()  # cancellations and expiries
     polled_tasks: Collection[str] = ()  # all
     polled_namespaces: Collection[str] = ()  # all
     waiting_queues: Collection[str] = ()  # tasks that are still ready
@@ -80,7 +80,7 @@ def read_matching(tx: Tx, after: str, interest: Interest) -> Window:
 
 def _by_task(tx: Tx, after: str, interest: Interest) -> list[Query]:
     """Planning the details costs more than the read, and stopping an attempt needs none of them."""
-    reads = [(interest.held_tasks, _NO_DETAILS, _STOPS_ATTEMPT), (interest.polled_tasks, _WITH_DETAILS, "TRUE")]
+    reads = [(interest.owned_tasks, _NO_DETAILS, _STOPS_ATTEMPT), (interest.polled_tasks, _WITH_DETAILS, "TRUE")]
     return [_of_tasks(tx, after, task_ids, columns, condition) for task_ids, columns, condition in reads if task_ids]
 
 

@@ -25,7 +25,7 @@ from tasks_app.runtime.threads import BoundedPool
 from workers_app import sessions, telemetry
 from workers_app.background import Background, logging_errors
 from workers_app.claiming.dispatcher import Admit, Dispatcher
-from workers_app.claiming.new_work import TurnsForNewWork
+from workers_app.claiming.new_work import ClaimsForNewWork
 from workers_app.claiming.rounds import Pacing
 from workers_app.claiming.scheduler import ClaimScheduler, SchedulerLimits
 from workers_app.connections.commit_queues import CommitQueues
@@ -108,7 +108,7 @@ class WorkersHub:
 
     async def start(self) -> None:
         self._relay.subscribe(self._on_local_hint)
-        self._stop_lending_turns = immediate_claim.subscribe(TurnsForNewWork(self.dispatcher))
+        self._stop_lending_turns = immediate_claim.subscribe(ClaimsForNewWork(self.dispatcher))
         self._timers = [
             asyncio.create_task(self._keep_ticking()),
             asyncio.create_task(_every(WATCH_SECONDS, self._watch, "watch")),
@@ -131,7 +131,7 @@ class WorkersHub:
 
     @property
     def attempts_running(self) -> int:
-        return sum(session.held.running for session in self._sessions())
+        return sum(session.owned.running for session in self._sessions())
 
     async def stop(self) -> None:
         self.begin_drain()
@@ -166,7 +166,7 @@ class WorkersHub:
             return False
         closing = min(
             (one for one in reversed(connections) if one.principal.application_id == most),
-            key=lambda one: 0 if one.session is None else len(one.session.held),
+            key=lambda one: 0 if one.session is None else len(one.session.owned),
         )
         closing.end(
             CloseCode.NODE_FULL,
@@ -213,7 +213,7 @@ class WorkersHub:
     def _running_by_application(self) -> Counter[str]:
         running: Counter[str] = Counter()
         for session in self._sessions():
-            running[session.offers.claimant.application_id] += session.held.running
+            running[session.offers.claimant.application_id] += session.owned.running
         return running
 
     # -- Hints
@@ -229,10 +229,10 @@ class WorkersHub:
 
     def _handle_hint(self, hint: Hint) -> None:
         if hint.kind is HintKind.CANCEL_REQUESTED:
-            for session, attempt_id in self._holders(hint):
+            for session, attempt_id in self._owners(hint):
                 session.send_cancel(attempt_id, CancelReason.REQUESTED)
         elif hint.kind is HintKind.ATTEMPT_REVOKED:
-            for session, attempt_id in self._holders(hint):
+            for session, attempt_id in self._owners(hint):
                 session.on_attempt_revoked(attempt_id, RevokeReason(hint.detail))
         elif hint.kind is HintKind.CREDENTIAL_CHANGED:
             self._background.spawn(self._watch(), "watch")
@@ -241,7 +241,7 @@ class WorkersHub:
             if hint.kind is HintKind.WORK_ADDED:
                 self._yields.work_added(hint, self._in_namespace(hint.namespace_id))
 
-    def _holders(self, hint: Hint) -> list[tuple[Session, str]]:
+    def _owners(self, hint: Hint) -> list[tuple[Session, str]]:
         """The sessions that hold the hint's attempt. Hints from other nodes name only the task."""
         if hint.session_id:
             connection = self._by_session.get(hint.session_id)
@@ -250,7 +250,7 @@ class WorkersHub:
             candidates = self._in_namespace(hint.namespace_id)
         found = []
         for session in candidates:
-            attempt = session.held.get(hint.attempt_id) or session.held.of_task(hint.task_id)
+            attempt = session.owned.get(hint.attempt_id) or session.owned.of_task(hint.task_id)
             if attempt is not None and (hint.attempt_id in ("", attempt.attempt_id)):
                 found.append((session, attempt.attempt_id))
         return found
@@ -267,7 +267,7 @@ class WorkersHub:
             await logging_errors(self._tick(), "tick")
 
     def _may_pause(self) -> bool:
-        return self.pace.is_quiet and not any(len(session.held) for session in self._sessions())
+        return self.pace.is_quiet and not any(len(session.owned) for session in self._sessions())
 
     async def _tick(self) -> None:
         self.dispatcher.measure()
@@ -275,8 +275,8 @@ class WorkersHub:
         running = reserved = 0
         for session in self._sessions():
             session.tick(now_us)
-            running += session.held.running
-            reserved += len(session.held) - session.held.running
+            running += session.owned.running
+            reserved += len(session.owned) - session.owned.running
         telemetry.RUNNING.labels(state="running").set(running)
         telemetry.RUNNING.labels(state="reserved").set(reserved)
         if running or reserved:
@@ -314,7 +314,7 @@ class WorkersHub:
 
     def _interest(self, skipped_queues: set[str]) -> Interest:
         return self.dispatcher.interest(skipped_queues=skipped_queues)._replace(
-            held_tasks=[attempt.task_id for session in self._sessions() for attempt in session.held],
+            owned_tasks=[attempt.task_id for session in self._sessions() for attempt in session.owned],
             polled_tasks=self._relay.polled_ids("task"),
             polled_namespaces=self._relay.polled_ids("events"),
         )
@@ -333,12 +333,12 @@ class WorkersHub:
         ]
         if not connected:
             return
-        queues = {attempt.queue_id for one in self._sessions() for attempt in one.held if not attempt.is_running}
+        queues = {attempt.queue_id for one in self._sessions() for attempt in one.owned if not attempt.is_running}
         self._watches += 1
         mark_seen = self._watches % sessions.SEEN_EVERY_SECONDS == 0
         inquiries = mark_seen or self._closes_inquiries or any(one.inquiries.is_enabled for one in self._sessions())
         report = await self.watch_pool.run(
-            lambda: sessions.watch(connected, held_queues=queues, mark_seen=mark_seen, inquiries=inquiries)
+            lambda: sessions.watch(connected, reserved_queues=queues, mark_seen=mark_seen, inquiries=inquiries)
         )
         self.clock.sync(report.now_us)
         if self.pace.must_poll:

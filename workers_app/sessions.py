@@ -44,7 +44,7 @@ class OpenedSession:
     session_id: str
     resumed: bool
     capabilities: dict[int, Capability]  # what it may claim, by handler reference
-    held: tuple[TaskRow, ...]
+    owned: tuple[TaskRow, ...]
     now_us: int
 
 
@@ -87,11 +87,11 @@ def open_session(principal: Principal, hello: Hello, *, node_id: str, connection
             session = WorkerSession.objects.select_for_update().filter(pk=session_id, **owner).first()
             if session is None:
                 continue
-            held = held_by_session(tx, session_id, sorted({*json.loads(session.queue_ids), *hello.queue_ids}))
+            owned = held_by_session(tx, session_id, sorted({*json.loads(session.queue_ids), *hello.queue_ids}))
             gone_for_us = 0 if session.disconnected_at is None else tx.now_us - from_datetime(session.disconnected_at)
-            if held or gone_for_us <= SESSION_RESUME_SECONDS * US_PER_SECOND:
+            if owned or gone_for_us <= SESSION_RESUME_SECONDS * US_PER_SECOND:
                 WorkerSession.objects.filter(pk=session_id).update(**announced)
-                return OpenedSession(session_id, session_id == hello.session_id, capabilities, held, tx.now_us)
+                return OpenedSession(session_id, session_id == hello.session_id, capabilities, owned, tx.now_us)
         WorkerSession.objects.create(session_id=new_id, opened_at=to_datetime(tx.now_us), **owner, **announced)
         return OpenedSession(new_id, False, capabilities, (), tx.now_us)
 
@@ -128,9 +128,9 @@ class WatchReport:
 
 
 def watch(
-    connected: Sequence[Connected], *, held_queues: Collection[str], mark_seen: bool, inquiries: bool = False
+    connected: Sequence[Connected], *, reserved_queues: Collection[str], mark_seen: bool, inquiries: bool = False
 ) -> WatchReport:
-    """Checks all connections of a node at once, which `held_queues` are paused and, optionally, the inquiries."""
+    """Checks all connections of a node at once, which `reserved_queues` are paused and, optionally, the inquiries."""
     session_ids = [one.claimant.session_id for one in connected]
     by_credential: defaultdict[str, list[str]] = defaultdict(list)
     for one in connected:
@@ -161,7 +161,11 @@ def watch(
     if mark_seen:
         _mark_seen(session_ids, now_us)
     drain_requested = frozenset(row.connection_id for row in rows if row.drain_requested_at is not None)
-    paused = Queue.objects.filter(pk__in=held_queues, paused=True).values_list("pk", flat=True) if held_queues else ()
+    paused = (
+        Queue.objects.filter(pk__in=reserved_queues, paused=True).values_list("pk", flat=True)
+        if reserved_queues
+        else ()
+    )
     newest = max((row.newest_event_id or "" for row in rows), default="")
     return WatchReport(now_us, frozenset(taken_over), unauthorised, drain_requested, frozenset(paused), due, newest)
 
@@ -238,7 +242,7 @@ def close_session(session_id: str, connection_id: str, *, unstarted: Sequence[At
         if unstarted and not closed and (resumed := session.select_for_update().first()):
             # A node keeps claiming for a connection until it detects the takeover, which takes up to a second.
             first = ids.id_floor(from_datetime(resumed.connected_at))
-            returning = [held for held in unstarted if held.attempt_id >= first]
+            returning = [ref for ref in unstarted if ref.attempt_id >= first]
         if returning:
             ledger = Ledger(tx)
             release_in(ledger, returning, wait=True)

@@ -76,13 +76,13 @@ class Yields:
         claimant, unstarted = session.offers.claimant, session.offers.reservations_that_could_yield()
         if not unstarted:
             return
-        held = [one.as_held(claimant.namespace_id) for one in reversed(unstarted)]
+        refs = [one.as_ref(claimant.namespace_id) for one in reversed(unstarted)]
         slots = session.offers.free_urgent_slots
-        limit = min(len(held), settings.ORBIT.claim_batch)
+        limit = min(len(refs), settings.ORBIT.claim_batch)
         urgent = urgent_limit(slots, [one.priority for one in unstarted])
         request = ClaimRequest(claimant, claimant.queue_ids, limit, urgent)
         yielded = await self._pool.run(
-            lambda: yields.yield_reservations(request, held, free_urgent_slots=slots), key=claimant.application_id
+            lambda: yields.yield_reservations(request, refs, free_urgent_slots=slots), key=claimant.application_id
         )
         for one in yielded:
             session.on_attempt_revoked(one.attempt_id, RevokeReason.YIELDED)

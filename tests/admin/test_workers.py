@@ -69,7 +69,7 @@ def test_the_list_says_how_many_handlers_it_leaves_out_and_the_page_has_all(worl
 
 
 def test_the_page_counts_every_held_task_and_links_to_those_it_leaves_out(world: World, viewer, monkeypatch):
-    monkeypatch.setattr(workers_admin, "HELD_SHOWN_MAX", 2)
+    monkeypatch.setattr(workers_admin, "OWNED_SHOWN_MAX", 2)
     for _ in range(3):
         world.started()
     session = world.worker_session(session_id=world.tenant.session_id)

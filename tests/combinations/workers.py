@@ -34,8 +34,8 @@ from tests.combinations.installation import LEASE_SECONDS
 from workers_app import sessions
 from workers_app.connections import commit_queues, handshake
 from workers_app.connections.attempt_messages import AttemptMessages
-from workers_app.connections.held_attempts import HeldAttempt, HeldAttempts
 from workers_app.connections.inquiry_messages import InquiryMessages
+from workers_app.connections.owned_attempts import OwnedAttempt, OwnedAttempts
 from workers_app.protocol import server_messages
 from workers_app.protocol.client_messages import parse_client_message
 
@@ -93,7 +93,7 @@ class Worker:
         self._claimant = handshake.claimant(principal, hello, opened)
         self._inquiries = InquiryMessages(principal, hello, opened, _DirectPool())
         self._messages = AttemptMessages(
-            held=HeldAttempts(),
+            owned=OwnedAttempts(),
             queues=SimpleNamespace(
                 dispatch=_DirectQueue(lambda items: run_cycle(commit_queues._with_tasks(items)).results),
                 renew=_DirectQueue(commit_queues._renew),
@@ -116,7 +116,7 @@ class Worker:
                 continue
             request = claims.ClaimRequest(self._claimant, (queue_id,), 1, starter=starter, free_slots=1)
             for offer in claims.claim(request).offers:
-                self._messages.held.add(HeldAttempt.of(offer.task, is_delivered=True))
+                self._messages.owned.add(OwnedAttempt.of(offer.task, is_delivered=True))
                 capability = self._capabilities[offer.task.handler_ref]
                 attempt = Attempt(self, decode(server_messages.offer(offer, capability, self._claimant.policy)))
                 self.attempts.append(attempt)

@@ -18,7 +18,7 @@ from tasks_app.states import Policy, TaskState
 from tests.support import wire
 from tests.workers_app.protocol.frames import hello
 from workers_app.connections.connection import WorkerConnection
-from workers_app.connections.offers import LEFTOVERS_ONLY_US
+from workers_app.connections.offers import SILENCE_US_MAX
 from workers_app.database_clock import DatabaseClock
 from workers_app.poll_pace import PollPace
 from workers_app.protocol.client_messages import Capability
@@ -159,7 +159,7 @@ async def test_running_attempt_that_loses_its_lease_ends_the_drain_without_a_rev
 ) -> None:
     connection.session.offers.deliver([offer("1")])
     await settled()
-    held = connection.session.held
+    held = connection.session.owned
     held.started(held.get("1" * 32), lease_until=LEASE_END, started_at=1)
     await drain(connection)
     assert transport.types == ["welcome", "offer", "draining"]
@@ -211,7 +211,7 @@ async def test_a_start_that_could_not_be_sent_goes_back(
     ((released, _),) = commit_queues.releases
     assert released == ["1" * 32]
     assert "offer" not in transport.types
-    assert connection.session.held.running == 0
+    assert connection.session.owned.running == 0
 
 
 async def test_only_an_offer_that_was_sent_is_revoked(connection, commit_queues, transport):
@@ -249,10 +249,10 @@ async def test_a_worker_without_heartbeats_gets_its_turns_back_a_while_after_a_l
     session.offers.deliver([offer("1", state=state)])
     await settled()
     session.tick(LEASE_END)
-    session.tick(LEASE_END + LEFTOVERS_ONLY_US - 1)
+    session.tick(LEASE_END + SILENCE_US_MAX - 1)
     await settled()
     assert told == [True]
-    session.tick(LEASE_END + LEFTOVERS_ONLY_US)
+    session.tick(LEASE_END + SILENCE_US_MAX)
     assert told == [True, False]
 
 

@@ -369,7 +369,7 @@ async def test_a_slot_that_becomes_free_during_a_claim_gets_the_slow_keys_task(
     await connection.has(1)
 
 
-class TestTurnsForNewWork:
+class TestClaimsForNewWork:
     @pytest.fixture
     async def waiting(self, dispatcher, database):
         connection = Connection(dispatcher, 2)
@@ -378,7 +378,7 @@ class TestTurnsForNewWork:
 
     async def test_an_accepting_thread_claims_for_the_waiting_worker(self, dispatcher, database, waiting, monkeypatch):
         monkeypatch.setattr(new_work, "ANSWER_SECONDS_MAX", 60)
-        turn = await asyncio.to_thread(new_work.TurnsForNewWork(dispatcher), "q", RENDER)
+        turn = await asyncio.to_thread(new_work.ClaimsForNewWork(dispatcher), "q", RENDER)
         assert dispatcher.claim_for_new_work("q", RENDER) is None  # one claim of an application at a time
         database.tasks = 1
         turn.report(database.claim(turn.request))
@@ -387,7 +387,7 @@ class TestTurnsForNewWork:
 
     async def test_a_thread_that_gives_up_leaves_no_turn_taken(self, dispatcher, waiting):
         with ThreadPoolExecutor() as thread:
-            assert thread.submit(new_work.TurnsForNewWork(dispatcher), "q", RENDER).result() is None  # blocks the loop
+            assert thread.submit(new_work.ClaimsForNewWork(dispatcher), "q", RENDER).result() is None  # blocks the loop
         await asyncio.sleep(0)
         assert not dispatcher.claims_running
 

@@ -181,7 +181,7 @@ def test_each_interest_selects_only_its_own_events(tenant: Tenant) -> None:
     ends = [(ended.task.task_id, "SUCCEEDED"), (keyed.task.task_id, "SUCCEEDED"), (expired, "EXPIRED")]
 
     assert matching(Interest()) == []
-    assert matching(Interest(held_tasks=[running, stopping, expired])) == [(stopping, "RUNNING"), (expired, "EXPIRED")]
+    assert matching(Interest(owned_tasks=[running, stopping, expired])) == [(stopping, "RUNNING"), (expired, "EXPIRED")]
     assert matching(Interest(polled_tasks=[running])) == [(running, "READY"), (running, "RUNNING")]
     assert len(matching(Interest(polled_namespaces=[tenant.namespace_id]))) == own_events
     assert matching(Interest(waiting_queues=[tenant.queue_id])) == [(ready, "READY")]
@@ -194,7 +194,7 @@ def test_each_interest_selects_only_its_own_events(tenant: Tenant) -> None:
 def test_a_held_task_that_is_canceled_frees_the_permit_that_the_node_waits_for(tail: EventTail, tenant: Tenant) -> None:
     held = factories.id_of(factories.reserved(tenant, resource_key="printer"))
     factories.cancel(tenant, held)
-    interest = Interest(held_tasks=[held], limited_applications=[tenant.application_id])
+    interest = Interest(owned_tasks=[held], limited_applications=[tenant.application_id])
     hints = tail.to_hints(tail.read(database_now_us(), interest))
     freed = [(hint.application_id, hint.resource_key) for hint in hints if hint.kind is HintKind.PERMIT_FREED]
     assert freed == [(tenant.application_id, True)]
@@ -214,7 +214,7 @@ def test_a_full_node_pays_for_neither_the_events_of_others_nor_its_own_old_ones(
 
     def read() -> None:
         with reading() as tx:
-            (event,) = read_matching(tx, after, Interest(held_tasks=[held, *"abcdefghi"])).events
+            (event,) = read_matching(tx, after, Interest(owned_tasks=[held, *"abcdefghi"])).events
         assert event.type == "CANCEL_REQUESTED"
 
     factories.submit_many(tenant, BUSY_EVENTS)

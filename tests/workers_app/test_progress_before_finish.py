@@ -12,7 +12,7 @@ from tasks_app.states import TaskState
 from tests.tasks_app import factories as f
 from workers_app.connections.attempt_messages import AttemptMessages
 from workers_app.connections.commit_queues import CommitQueues
-from workers_app.connections.held_attempts import HeldAttempt, HeldAttempts
+from workers_app.connections.owned_attempts import OwnedAttempt, OwnedAttempts
 from workers_app.database_clock import DatabaseClock
 
 
@@ -20,9 +20,9 @@ def test_a_finish_that_arrives_before_the_progress_is_committed_keeps_the_progre
     tenant: f.Tenant, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     task_id, offer = f.submit(tenant), f.run_one(tenant)
-    held, queues = HeldAttempts(), CommitQueues(threads=1)
-    held.add(HeldAttempt.of(offer.task, is_delivered=True))
-    messages = AttemptMessages(held=held, queues=queues, clock=DatabaseClock(), principal=tenant.principal,
+    owned, queues = OwnedAttempts(), CommitQueues(threads=1)
+    owned.add(OwnedAttempt.of(offer.task, is_delivered=True))
+    messages = AttemptMessages(owned=owned, queues=queues, clock=DatabaseClock(), principal=tenant.principal,
                                starter=f.starter(tenant), connection_id="c", load=Load())  # fmt: skip
     commit_renewal, commit_finish = queues.renew.run, queues.dispatch.run
     finish_arrived = asyncio.Event()

@@ -12,7 +12,7 @@ from tests.tasks_app import factories as f
 from workers_app.connections import attempt_messages
 from workers_app.connections.attempt_messages import EARLY_RENEWALS_MAX, AttemptMessages
 from workers_app.connections.commit_queues import CommitQueues
-from workers_app.connections.held_attempts import HeldAttempt, HeldAttempts
+from workers_app.connections.owned_attempts import OwnedAttempt, OwnedAttempts
 from workers_app.database_clock import DatabaseClock
 
 
@@ -23,9 +23,9 @@ def test_a_tenant_that_floods_the_node_waits_longer_and_its_progress_leaves_no_e
 ) -> None:
     load = Load(flooding=frozenset({tenant.application_id} if is_flooding else ()))
     task_id, offer = f.submit(tenant), f.run_one(tenant)
-    attempt, held, queues = HeldAttempt.of(offer.task, is_delivered=True), HeldAttempts(), CommitQueues(threads=1)
-    held.add(attempt)
-    messages = AttemptMessages(held=held, queues=queues, clock=DatabaseClock(), principal=tenant.principal,
+    attempt, owned, queues = OwnedAttempt.of(offer.task, is_delivered=True), OwnedAttempts(), CommitQueues(threads=1)
+    owned.add(attempt)
+    messages = AttemptMessages(owned=owned, queues=queues, clock=DatabaseClock(), principal=tenant.principal,
                                starter=f.starter(tenant), connection_id="c", load=load)  # fmt: skip
     renewal = [RenewItem(f.held(offer), percent=7)]
     delays: list[float] = []
@@ -52,9 +52,9 @@ def test_a_tenant_that_floods_the_node_waits_longer_and_its_progress_leaves_no_e
 def test_progress_once_a_second_is_not_delayed(tenant: f.Tenant, monkeypatch: pytest.MonkeyPatch) -> None:
     f.submit(tenant)
     offer, clock = f.run_one(tenant), DatabaseClock()
-    held, queues = HeldAttempts(), CommitQueues(threads=1)
-    held.add(HeldAttempt.of(offer.task, is_delivered=True))
-    messages = AttemptMessages(held=held, queues=queues, clock=clock, principal=tenant.principal,
+    owned, queues = OwnedAttempts(), CommitQueues(threads=1)
+    owned.add(OwnedAttempt.of(offer.task, is_delivered=True))
+    messages = AttemptMessages(owned=owned, queues=queues, clock=clock, principal=tenant.principal,
                                starter=f.starter(tenant), connection_id="c", load=Load())  # fmt: skip
     seconds = itertools.count(1_000_000, 1_000_000)
     delays: list[float] = []

@@ -458,7 +458,7 @@ def test_nothing_is_kept_of_connections_that_are_gone() -> None:
     scheduler = node.scheduler
     kept = [scheduler._connections, scheduler._waitlists, scheduler._waitlists_by_scope]
     kept += [scheduler._empty, scheduler._request_slots, scheduler._paced, scheduler._unqueued, scheduler._running]
-    assert [len(one) for one in (*kept, scheduler._turns.applications)] == [0] * 9
+    assert [len(one) for one in (*kept, scheduler._round_robin.applications)] == [0] * 9
 
 
 # -- Wake-ups and shutting down

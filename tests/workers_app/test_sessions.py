@@ -41,7 +41,7 @@ def test_session_keeps_what_the_worker_announced(tenant: Tenant) -> None:
     kept = row(opened.session_id)
     assert (kept.worker_name, kept.sdk, kept.resource_keys, kept.capacity) == ("Wörker", "sdk/1", False, 7)
     assert (kept.node_id, kept.connection_id, kept.disconnected_at) == ("node", "c" * 32, None)
-    assert (opened.resumed, opened.held) == (False, ())
+    assert (opened.resumed, opened.owned) == (False, ())
 
 
 def test_handlers_that_nobody_submitted_to_yet_are_known_afterwards(tenant: Tenant) -> None:
@@ -97,19 +97,19 @@ def test_session_that_holds_an_attempt_is_resumed_however_long_it_was_gone(tenan
     change(opened.session_id, disconnected_at=factories.now() - 3600 * SECOND)
     again = open_session(tenant, session_id=opened.session_id)
     assert again.resumed
-    assert [held.attempt_id for held in again.held] == [offer.task.attempt_id]
+    assert [held.attempt_id for held in again.owned] == [offer.task.attempt_id]
 
 
 def test_held_attempts_of_queues_that_the_new_hello_does_not_name_are_reported_too(tenant: Tenant) -> None:
     opened, offer = reserved(tenant)
     again = open_session(tenant, session_id=opened.session_id, queue_ids=(tenant.queue(),))
-    assert [held.attempt_id for held in again.held] == [offer.task.attempt_id]
+    assert [held.attempt_id for held in again.owned] == [offer.task.attempt_id]
 
 
 def test_reservation_that_has_run_out_is_not_held(tenant: Tenant) -> None:
     opened, _ = reserved(tenant)
     run_transaction(lambda tx: tx.execute("UPDATE orbit_task SET lease_until = %s", [tx.now_us - 1]))
-    assert open_session(tenant, session_id=opened.session_id).held == ()
+    assert open_session(tenant, session_id=opened.session_id).owned == ()
 
 
 # -- watch and close
@@ -122,7 +122,7 @@ def connected(opened: OpenedSession, tenant: Tenant, *, connection_id: str = "c"
 
 
 def watch(*who: Connected, queues: tuple[str, ...] = (), mark_seen: bool = False) -> sessions.WatchReport:
-    return sessions.watch(who, held_queues=queues, mark_seen=mark_seen)
+    return sessions.watch(who, reserved_queues=queues, mark_seen=mark_seen)
 
 
 def test_watch_finds_connections_that_no_longer_speak_for_their_session(tenant: Tenant) -> None:
@@ -172,7 +172,7 @@ def test_watch_finds_paused_queues_among_those_held(tenant: Tenant) -> None:
 def test_watch_takes_one_read_while_nothing_happens(tenant: Tenant) -> None:
     one = connected(open_session(tenant), tenant)
     with statements() as sent:
-        sessions.watch([one], held_queues=(), mark_seen=False, inquiries=True)
+        sessions.watch([one], reserved_queues=(), mark_seen=False, inquiries=True)
     assert len(sent) <= 1, sent
 
 
@@ -218,7 +218,7 @@ def test_unstarted_reservations_go_back_when_their_connection_is_gone(tenant: Te
     opened, offer = reserved(tenant)
     assert sessions.close_session(opened.session_id, "c" * 32, unstarted=[factories.held(offer)])
     assert factories.state(offer.task.task_id) == "READY"
-    assert open_session(tenant, session_id=opened.session_id).held == ()
+    assert open_session(tenant, session_id=opened.session_id).owned == ()
 
 
 def test_unstarted_reservations_stay_with_the_connection_that_took_the_session_over(tenant: Tenant) -> None:
@@ -227,7 +227,7 @@ def test_unstarted_reservations_stay_with_the_connection_that_took_the_session_o
     again = open_session(tenant, session_id=opened.session_id, connection_id="d" * 32)
     assert not sessions.close_session(opened.session_id, "c" * 32, unstarted=[factories.held(offer)])
     assert factories.state(offer.task.task_id) == "RESERVED"
-    assert [held.attempt_id for held in again.held] == [offer.task.attempt_id]
+    assert [held.attempt_id for held in again.owned] == [offer.task.attempt_id]
 
 
 def test_what_was_reserved_for_the_old_connection_after_the_takeover_goes_back(tenant: Tenant) -> None:

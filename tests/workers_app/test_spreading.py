@@ -104,7 +104,7 @@ class TestServers:
             there.server.signal(signal.SIGCONT)
 
 
-IDLE = Slots(held=0, total=10)
+IDLE = Slots(owned=0, total=10)
 
 
 @pytest.mark.parametrize(

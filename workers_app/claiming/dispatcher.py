@@ -311,7 +311,7 @@ class Dispatcher:
         return request
 
     def _share(self, connection: Claiming, turn: ClaimTurn) -> Share:
-        own = Slots(held=connection.slots - turn.free_slots, total=connection.slots)
+        own = Slots(owned=connection.slots - turn.free_slots, total=connection.slots)
         spreading = self._spreading[connection.connection_id]
         return spreading.for_claim(turn.queue_ids, own, time.monotonic(), prefetches=connection.reserve > 0)
 

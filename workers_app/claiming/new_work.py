@@ -9,7 +9,7 @@ from workers_app.claiming.dispatcher import Dispatcher
 ANSWER_SECONDS_MAX = 0.02  # A busy event loop must not keep a submit's transaction open.
 
 
-class TurnsForNewWork:
+class ClaimsForNewWork:
     """A `TurnSource`. Create it in the event loop, and call it from other threads."""
 
     def __init__(self, dispatcher: Dispatcher) -> None:

@@ -18,12 +18,12 @@ _CACHED_US: Final = US_PER_SECOND
 class Slots(NamedTuple):
     """The slots of one worker."""
 
-    held: int
+    owned: int
     total: int
 
     @property
     def free(self) -> int:
-        return max(0, self.total - self.held)
+        return max(0, self.total - self.owned)
 
 
 class Demand(NamedTuple):
@@ -65,19 +65,19 @@ def _can_replace(other: Worker, own: Worker, queue_ids: Collection[str]) -> bool
 
 
 def _count_tasks(
-    tx: Tx, held_in: Collection[str], waiting_in: Collection[str], *, waiting_max: int
+    tx: Tx, owned_in: Collection[str], waiting_in: Collection[str], *, waiting_max: int
 ) -> Counter[str | None]:
-    """Counts the held tasks by session, and the waiting ones under None.
+    """Counts the owned tasks by session, and the waiting ones under None.
 
     It takes one statement, so a task that another node claims meanwhile is counted exactly once.
     """
     tasks = f"FROM orbit_task{tx.dialect.force_index('task_to_claim')} WHERE queue_id IN"
-    held = f"SELECT session_id, COUNT(*) {tasks} ({placeholders(held_in)}) AND state = %s GROUP BY session_id"
+    owned = f"SELECT session_id, COUNT(*) {tasks} ({placeholders(owned_in)}) AND state = %s GROUP BY session_id"
     claimable = f"state = 'READY' AND lane IN ({Lane.OPEN.value}, {Lane.KEYED.value})"
     waiting = f"SELECT 1 AS one {tasks} ({placeholders(waiting_in)}) AND {claimable} LIMIT %s"
     rows = tx.rows(
-        f"{held} UNION ALL {held} UNION ALL SELECT NULL, COUNT(*) FROM ({waiting}) w",  # noqa: S608
-        [*held_in, "RESERVED", *held_in, "RUNNING", *waiting_in, waiting_max],
+        f"{owned} UNION ALL {owned} UNION ALL SELECT NULL, COUNT(*) FROM ({waiting}) w",  # noqa: S608
+        [*owned_in, "RESERVED", *owned_in, "RUNNING", *waiting_in, waiting_max],
     )
     counts: Counter[str | None] = Counter()
     for session_id, count in rows:

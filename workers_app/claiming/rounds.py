@@ -208,7 +208,7 @@ class Application:
         self.list_queue(queue)
 
 
-class Turns:
+class ApplicationRoundRobin:
     """Tracks which applications can be served now, and whose turn is next."""
 
     def __init__(self) -> None:

@@ -23,7 +23,15 @@ from itertools import count
 from tasks_app.limits import EMPTY_ANSWERS_MAX
 from tasks_app.rules.attempt_items import Claimant
 from tasks_app.states import Policy
-from workers_app.claiming.rounds import Application, Connection, Pacing, RequestState, Turns, Waitlist, WaitlistKey
+from workers_app.claiming.rounds import (
+    Application,
+    ApplicationRoundRobin,
+    Connection,
+    Pacing,
+    RequestState,
+    Waitlist,
+    WaitlistKey,
+)
 
 _Scope = tuple[str, str]
 
@@ -87,7 +95,7 @@ class ClaimScheduler:
 
     def __init__(self, limits: SchedulerLimits | None = None) -> None:
         self.limits = limits or SchedulerLimits()
-        self._turns = Turns()
+        self._round_robin = ApplicationRoundRobin()
         self._connections: dict[Hashable, Connection] = {}
         self._waitlists: dict[WaitlistKey, Waitlist] = {}
         self._waitlists_by_scope: dict[_Scope, dict[Waitlist, None]] = {}
@@ -107,7 +115,7 @@ class ClaimScheduler:
         """Adds a connection, without a request. Raises ValueError if the id is in use."""
         if connection_id in self._connections:
             raise ValueError(f"connection {connection_id!r} is already registered")
-        application = self._turns.application(claimant.application_id)
+        application = self._round_robin.application(claimant.application_id)
         application.connections += 1
         waitlist_sets = self._waitlist_sets(application, claimant)
         self._connections[connection_id] = Connection(connection_id, claimant, application, waitlist_sets)
@@ -126,7 +134,7 @@ class ClaimScheduler:
             for waitlist in waitlists:
                 self._drop_member(waitlist)
         connection.application.connections -= 1
-        self._turns.drop_if_unused(connection.application)
+        self._round_robin.drop_if_unused(connection.application)
         self._queue_unqueued()
 
     def set_silent(self, connection_id: Hashable, *, is_silent: bool) -> None:
@@ -212,19 +220,19 @@ class ClaimScheduler:
         Otherwise changes nothing. This is for a claim that runs in the same transaction that adds the task.
         """
         self._advance(now)
-        if self._turns.any_open or len(self._running) >= self.limits.claims_at_once:
+        if self._round_robin.any_open or len(self._running) >= self.limits.claims_at_once:
             return None
         waitlists = self._waitlists_by_scope.get(("queue", queue_id), {})
         if not any(handler_ref in waitlist.key.handler_refs and waitlist.lacks_only_work for waitlist in waitlists):
             return None
         self.clear(queue_id=queue_id, handler_ref=handler_ref)
-        return self._turn(*self._turns.first({}))
+        return self._turn(*self._round_robin.first({}))
 
     def _first(self, running_attempts: Mapping[str, int] | None) -> tuple[Waitlist, Connection] | None:
         """Returns the waitlist and connection of the next claim, or None if no claim may run now."""
-        if not self._turns.any_open or len(self._running) >= self.limits.claims_at_once:
+        if not self._round_robin.any_open or len(self._running) >= self.limits.claims_at_once:
             return None
-        return self._turns.first(running_attempts or {})
+        return self._round_robin.first(running_attempts or {})
 
     def finished(
         self,
@@ -268,8 +276,8 @@ class ClaimScheduler:
                 waitlist.expects_work = True
             elif (claimed == 0 or exhausted) and not waitlist.hinted and waitlist.members:
                 self._remember_empty(waitlist)
-        self._turns.refresh([waitlist])
-        self._turns.ended(connection.application)
+        self._round_robin.refresh([waitlist])
+        self._round_robin.ended(connection.application)
         self._request_slots.pop(connection, None)
         connection.state = RequestState.IDLE
         self._queue_unqueued()
@@ -278,10 +286,10 @@ class ClaimScheduler:
 
     def pause(self, application_id: str, *, paused: bool) -> None:
         """Pauses or resumes an application's claims. It does not accumulate turns while paused."""
-        application = self._turns.applications.get(application_id)
+        application = self._round_robin.applications.get(application_id)
         if application is not None:
             application.paused = paused
-            self._turns.refresh_application(application)
+            self._round_robin.refresh_application(application)
 
     # -- Hints
 
@@ -315,7 +323,7 @@ class ClaimScheduler:
             if work_known:
                 waitlist.expects_work = waitlist.hinted_known_work = True
             self._forget_empty(waitlist)
-            self._turns.refresh([waitlist])
+            self._round_robin.refresh([waitlist])
 
     def suspended_queues(self) -> set[str]:
         """Returns the queues that have a cached empty result."""
@@ -340,7 +348,7 @@ class ClaimScheduler:
 
         That is `now`, the start of the next cycle, or None if no request is waiting.
         """
-        if self._turns.any_open and len(self._running) < self.limits.claims_at_once:
+        if self._round_robin.any_open and len(self._running) < self.limits.claims_at_once:
             return now
         if self._cycle_began is None or not (self._request_slots or self._unqueued):
             return None
@@ -375,7 +383,7 @@ class ClaimScheduler:
         suspended = tuple(self._empty)
         for waitlist in suspended:
             self._forget_empty(waitlist)
-        self._turns.refresh(suspended)
+        self._round_robin.refresh(suspended)
         for connection in tuple(self._paced):
             self._leave(connection)
             self._enter(connection)
@@ -394,7 +402,7 @@ class ClaimScheduler:
         is expected: either the connection's last claim was full and it has freed capacity since, or a hint announced
         work for the waitlist and every claim since was full. `Pacing.LITERAL` counts every claim.
         """
-        self._turns.take(waitlist)
+        self._round_robin.take(waitlist)
         counted = self.limits.pacing is Pacing.LITERAL or not (waitlist.expects_work or connection.has_work)
         if counted:
             if connection.claims_cycle != self._cycle:
@@ -492,7 +500,7 @@ class ClaimScheduler:
             (waitlist.paced if paced else waitlist.waiting)[connection] = ticket
             if waitlist.empty:
                 self._empty.move_to_end(waitlist)
-        self._turns.refresh(connection.waitlists)
+        self._round_robin.refresh(connection.waitlists)
 
     def _leave(self, connection: Connection) -> None:
         """Takes the connection off its waitlists."""
@@ -501,7 +509,7 @@ class ClaimScheduler:
         for waitlist in waitlists:
             waitlist.waiting.pop(connection, None)
             waitlist.paced.pop(connection, None)
-        self._turns.refresh(waitlists)
+        self._round_robin.refresh(waitlists)
 
     # -- Waitlists
 
@@ -530,7 +538,7 @@ class ClaimScheduler:
         """Adds a member to the waitlist with this key, and returns it. Creates the waitlist if necessary."""
         waitlist = self._waitlists.get(key)
         if waitlist is None:
-            queue = self._turns.queue(application, (key.namespace_id, key.queue_ids))
+            queue = self._round_robin.queue(application, (key.namespace_id, key.queue_ids))
             queue.waitlists += 1
             waitlist = self._waitlists[key] = Waitlist(key, queue, self.limits.pacing)
             for scope in _scopes_of(waitlist):
@@ -564,7 +572,7 @@ class ClaimScheduler:
         if len(self._empty) > self.limits.empty_answers_max:
             oldest = next(iter(self._empty))
             self._forget_empty(oldest)
-            self._turns.refresh([oldest])
+            self._round_robin.refresh([oldest])
 
     def _forget_empty(self, waitlist: Waitlist) -> None:
         waitlist.empty = False

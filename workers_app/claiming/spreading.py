@@ -51,7 +51,7 @@ class Spreading:
             waits = [now - earlier[arrival] for arrival in arrivals if arrival in earlier]
             if waits and max(waits) >= self._patience_seconds:
                 self._suspended_until = now + SUSPENSION_SECONDS
-            may_leave = len(candidates) > own.free if prefetches else waits or _is_burst(candidates, own.held, ended)
+            may_leave = len(candidates) > own.free if prefetches else waits or _is_burst(candidates, own.owned, ended)
             if now < self._suspended_until or not may_leave:
                 return len(candidates)
             demand = self._peers.demand(tx, self._claimant, {one.queue_id for one in candidates})
@@ -70,21 +70,21 @@ class Spreading:
             self._ended_at.popleft()
 
 
-def _is_burst(candidates: Sequence[Candidate], held: int, ended: int) -> bool:
+def _is_burst(candidates: Sequence[Candidate], owned: int, ended: int) -> bool:
     """Whether tasks arrive faster than the worker finishes them. It has `ended` so many recently."""
     if len(candidates) <= ended:
         return False
-    return len(candidates) > 1 or (held >= LONG_TASKS_MIN and not candidates[0].is_urgent)
+    return len(candidates) > 1 or (owned >= LONG_TASKS_MIN and not candidates[0].is_urgent)
 
 
 def even_share(own: Slots, demand: Demand) -> int:
     """Returns how many of the waiting tasks a worker gets, if each goes to a worker that holds the fewest."""
 
     def room_below(level: int) -> int:
-        return sum(max(0, min(level, one.total) - one.held) for one in (own, *demand.peers))
+        return sum(max(0, min(level, one.total) - one.owned) for one in (own, *demand.peers))
 
     level = bisect_left(range(own.total), demand.waiting, key=room_below)
-    return max(0, level - own.held)
+    return max(0, level - own.owned)
 
 
 def prefetch_share(own: Slots, demand: Demand) -> int:

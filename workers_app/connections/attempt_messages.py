@@ -33,7 +33,7 @@ from tasks_app.rules.endings import Report
 from tasks_app.runtime.overload import Load
 from workers_app import telemetry
 from workers_app.connections.commit_queues import CommitQueue, CommitQueues
-from workers_app.connections.held_attempts import HeldAttempt, HeldAttempts
+from workers_app.connections.owned_attempts import OwnedAttempt, OwnedAttempts
 from workers_app.connections.slow_keys import SlowKeys
 from workers_app.database_clock import DatabaseClock
 
@@ -49,7 +49,7 @@ PROGRESS_INTERVAL_US = 500 * US_PER_MS  # A renewal that carries progress is on 
 class AttemptMessages:
     """Serves the attempt messages of one session. Each method returns one result per item, after the commit."""
 
-    held: HeldAttempts
+    owned: OwnedAttempts
     queues: CommitQueues
     clock: DatabaseClock
     principal: Principal
@@ -68,18 +68,18 @@ class AttemptMessages:
             self._note_start(item.ref, result)
         return results
 
-    def _note_start(self, held: AttemptRef, result: Result) -> None:
+    def _note_start(self, ref: AttemptRef, result: Result) -> None:
         lease_until = result.lease_until
         if result.answer is not Answer.STARTED or lease_until is None:
-            self._forget(held)
+            self._forget(ref)
             return
-        attempt = self.held.get(held.attempt_id)
+        attempt = self.owned.get(ref.attempt_id)
         if attempt is None:
             # Another connection started it before, or the start committed while the attempt was being revoked here.
             task_id = attempt_items.UNKNOWN_TASK
-            attempt = HeldAttempt(held.attempt_id, task_id, held.fencing_token, "", 0, True, lease_until)
-            self.held.add(attempt)
-        self.held.started(attempt, lease_until=lease_until, started_at=self.clock.now_us())
+            attempt = OwnedAttempt(ref.attempt_id, task_id, ref.fencing_token, "", 0, True, lease_until)
+            self.owned.add(attempt)
+        self.owned.started(attempt, lease_until=lease_until, started_at=self.clock.now_us())
         telemetry.attempt_started(self.starter.session_id, attempt.attempt_id, attempt.task_id)
 
     async def renew(self, items: Sequence[RenewItem]) -> list[Result]:
@@ -96,13 +96,13 @@ class AttemptMessages:
                 continue
             if item.progress_fault is not None:
                 results[index] = replace(result, message=item.progress_fault)
-            if (attempt := self.held.get(item.attempt_id)) is not None:
+            if (attempt := self.owned.get(item.attempt_id)) is not None:
                 is_progress_due = self._is_progress_due(item, attempt, now_us)
                 is_early = result.lease_until - attempt.lease_until < early_us and not is_progress_due
                 attempt.renewed_at = now_us
                 attempt.early_renewals = max(0, attempt.early_renewals + (1 if is_early else -1))
                 is_flood |= attempt.early_renewals > EARLY_RENEWALS_MAX
-                self.held.extended(attempt, lease_until=result.lease_until)
+                self.owned.extended(attempt, lease_until=result.lease_until)
         if is_flood:
             await self._delay_answer()
         return results
@@ -120,7 +120,7 @@ class AttemptMessages:
                 if self._progress_writes.get(attempt_id) is written:
                     del self._progress_writes[attempt_id]
 
-    def _is_progress_due(self, item: RenewItem, attempt: HeldAttempt, now_us: int) -> bool:
+    def _is_progress_due(self, item: RenewItem, attempt: OwnedAttempt, now_us: int) -> bool:
         """A worker that is already being delayed gets no exception: the delay itself would create the interval."""
         is_delayed = attempt.early_renewals >= EARLY_RENEWALS_MAX or self.principal.application_id in self.load.flooding
         has_waited = attempt.renewed_at > 0 and now_us - attempt.renewed_at >= PROGRESS_INTERVAL_US
@@ -160,7 +160,7 @@ class AttemptMessages:
             if (progress_written := self._progress_writes.get(item.attempt_id)) is not None:
                 await progress_written.wait()
         for item in items:
-            if (attempt := self.held.get(item.attempt_id)) is not None:
+            if (attempt := self.owned.get(item.attempt_id)) is not None:
                 item.connection_id = self.connection_id
                 item.successor_queue_id = attempt.queue_id if attempt.is_in_sequence else ""
                 if attempt.started_at is not None:
@@ -180,7 +180,7 @@ class AttemptMessages:
             if result.answer is Answer.LOST:
                 self._forget(item.ref, running=True)
             elif result.state is not None:
-                attempt = self.held.drop(item.attempt_id)
+                attempt = self.owned.drop(item.attempt_id)
                 task_id = attempt_items.UNKNOWN_TASK if attempt is None else attempt.task_id
                 telemetry.attempt_reported(self.starter.session_id, item.attempt_id, task_id, result.state.value)
             if item.next is not None and result.next is not None:
@@ -220,17 +220,17 @@ class AttemptMessages:
         results = await self._commit(self.queues.dispatch, [ReleaseItem(item.ref) for item in items])
         for item, result in zip(items, results, strict=True):
             if result.answer is Answer.RELEASED:
-                self.held.drop(item.attempt_id)
+                self.owned.drop(item.attempt_id)
             else:
                 self._forget(item.ref, running=item.ref.unsent)
         return results
 
-    async def release_unstarted(self, attempts: Sequence[HeldAttempt]) -> list[str]:
+    async def release_unstarted(self, attempts: Sequence[OwnedAttempt]) -> list[str]:
         """Releases unstarted attempts on the server's initiative. Returns the ids of the released attempts."""
-        items = [Item(attempt.as_held(self.principal.namespace_id)) for attempt in attempts]
+        items = [Item(attempt.as_ref(self.principal.namespace_id)) for attempt in attempts]
         for attempt in attempts:
             if attempt.is_running:
-                self.held.drop(attempt.attempt_id)  # Before the commit, so that its offer is not sent.
+                self.owned.drop(attempt.attempt_id)  # Before the commit, so that its offer is not sent.
         return [result.attempt_id for result in await self.release(items) if result.answer is Answer.RELEASED]
 
     async def _commit(
@@ -239,21 +239,21 @@ class AttemptMessages:
         """Commits the valid items. `malformed` is the answer to an id or token that Orbit cannot have issued."""
         refusals = [_refusal(item, malformed) for item in items]
         valid = [item for item, refusal in zip(items, refusals, strict=True) if refusal is None]
-        for held in (held for item in valid for held in item.attempts):
-            held.namespace_id, held.queue_scope = self.principal.namespace_id, self.principal.queue_scope
-            if (attempt := self.held.get(held.attempt_id)) is not None:
-                held.task_id = attempt.task_id
+        for ref in (ref for item in valid for ref in item.attempts):
+            ref.namespace_id, ref.queue_scope = self.principal.namespace_id, self.principal.queue_scope
+            if (attempt := self.owned.get(ref.attempt_id)) is not None:
+                ref.task_id = attempt.task_id
         results = iter(await queue.run(valid, application_id=self.principal.application_id) if valid else ())
         return [refusal or next(results) for refusal in refusals]
 
-    def _forget(self, held: AttemptRef, *, running: bool | None = None) -> None:
+    def _forget(self, ref: AttemptRef, *, running: bool | None = None) -> None:
         """Drops an attempt whose fencing token the database no longer accepts.
 
-        A message with another token says nothing about the attempt that is held here. Neither does a message for a
+        A message with another token says nothing about the attempt that is owned here. Neither does a message for a
         `running` attempt while it is only reserved, or the other way round: the right message may still come.
         """
-        if (attempt := self.held.find(held)) and running in (None, attempt.is_running):
-            self.held.drop(held.attempt_id)
+        if (attempt := self.owned.find(ref)) and running in (None, attempt.is_running):
+            self.owned.drop(ref.attempt_id)
 
 
 def _refusal(item: Item, malformed: Answer) -> Result | None:

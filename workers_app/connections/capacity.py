@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 
 class Capacity(NamedTuple):
-    """What a worker has announced in `hello` and `resize`. `held` is always a number of attempts that it holds."""
+    """What a worker has announced in `hello` and `resize`. `owned` is always a number of attempts that it holds."""
 
     total: int = 0  # How many attempts the worker may hold, running or not.
     reserve: int = 0  # The part of the total that is beyond the worker's slots.
@@ -15,19 +15,19 @@ class Capacity(NamedTuple):
         """How many attempts the worker runs at a time."""
         return self.total - self.reserve
 
-    def free(self, held: int) -> int:
-        return max(0, self.total - held)
+    def free(self, owned: int) -> int:
+        return max(0, self.total - owned)
 
-    def excess(self, held: int) -> int:
-        return max(0, held - self.total)
+    def excess(self, owned: int) -> int:
+        return max(0, owned - self.total)
 
-    def free_for_urgent(self, held_urgent: int) -> int | None:
+    def free_for_urgent(self, owned_urgent: int) -> int | None:
         """The free slots for priorities above 0, or None if no slots are reserved for normal priorities."""
         if not self.normal_reserved_slots:
             return None
-        return max(0, self.total - self.normal_reserved_slots - held_urgent)
+        return max(0, self.total - self.normal_reserved_slots - owned_urgent)
 
-    def worth_claiming(self, held: int) -> int:
+    def worth_claiming(self, owned: int) -> int:
         """How many tasks to request. A reserve is refilled only when it is at least half empty."""
-        free = self.total - held
+        free = self.total - owned
         return free if free > 0 and 2 * free >= self.reserve else 0

@@ -136,11 +136,11 @@ def _with_tasks(items: Sequence[T]) -> Sequence[T]:
     """Looks up the tasks of attempts that their connection does not hold. Unknown attempts are answered LOST."""
     unknown: dict[tuple[str, frozenset[str] | None], list[AttemptRef]] = defaultdict(list)
     for item in items:
-        for held in item.attempts:
-            if held.task_id == UNKNOWN_TASK:
-                unknown[held.namespace_id, held.queue_scope].append(held)
+        for ref in item.attempts:
+            if ref.task_id == UNKNOWN_TASK:
+                unknown[ref.namespace_id, ref.queue_scope].append(ref)
     for (namespace_id, queue_scope), missing in unknown.items():
-        tasks = history.locate(namespace_id, [held.attempt_id for held in missing], queue_scope)
-        for held in missing:
-            held.task_id = tasks.get(held.attempt_id, UNKNOWN_TASK)
+        tasks = history.locate(namespace_id, [ref.attempt_id for ref in missing], queue_scope)
+        for ref in missing:
+            ref.task_id = tasks.get(ref.attempt_id, UNKNOWN_TASK)
     return items

@@ -93,7 +93,7 @@ class WorkerConnection:
     @property
     def is_idle(self) -> bool:
         """Whether no attempt is running and no message is being answered."""
-        return self.session is None or not (self.session.held.running or self._answering)
+        return self.session is None or not (self.session.owned.running or self._answering)
 
     def opened(self, *, api_refusal: str | None = None) -> None:
         """Starts the timeout for `hello`.
@@ -155,13 +155,13 @@ class WorkerConnection:
         session = self.session = Session(hello, opened, connection=self, node=node)
         node.take_over(opened.session_id, self)
         telemetry.session_opened(
-            opened.session_id, hello.worker_name, resumed=opened.resumed, held=len(session.held), address=self._address
+            opened.session_id, hello.worker_name, resumed=opened.resumed, held=len(session.owned), address=self._address
         )
         if self._api_refusal is not None:
             telemetry.worker_cannot_use_api(opened.session_id, hello.worker_name, self._api_refusal)
         welcome = handshake.welcome(principal, hello, opened, node_id=node.node_id, api_refusal=self._api_refusal)
         await self.send(welcome)
-        session.repeat_cancel_requests(opened.held)  # The worker may have missed them while it was disconnected.
+        session.repeat_cancel_requests(opened.owned)  # The worker may have missed them while it was disconnected.
         # `end` may have run meanwhile. `lost` has not, because the consumer calls it only after `received` returns.
         if self.has_started_closing:
             session.offers.stop()  # `end` could not do this if it ran before the session existed.

@@ -56,7 +56,7 @@ class Drains:
     def __init__(self, connection: Closable, attempts: AttemptMessages, offers: Offers) -> None:
         self._connection = connection
         self._attempts = attempts
-        self._held = attempts.held
+        self._owned = attempts.owned
         self._offers = offers
         self._worker = WorkerDrain.NONE
         self._server = ServerDrain.NONE
@@ -71,7 +71,7 @@ class Drains:
         if self._worker is WorkerDrain.NONE:
             self._worker = WorkerDrain.REQUESTED
         self._offers.stop()
-        await self._attempts.release_unstarted(self._held.unstarted_newest_first())
+        await self._attempts.release_unstarted(self._owned.unstarted_newest_first())
 
     def worker_was_answered(self) -> None:
         if self._worker is WorkerDrain.REQUESTED:
@@ -80,7 +80,7 @@ class Drains:
     def for_shutdown(self) -> None:
         """The worker finishes or releases its attempts, and connects to another node."""
         if self._begin_server_drain():
-            unsent = [attempt for attempt in self._held if not attempt.is_delivered]
+            unsent = [attempt for attempt in self._owned if not attempt.is_delivered]
             self._background.spawn(self._connection.send(server_messages.drain()))
             self._background.spawn(self._attempts.release_unstarted(unsent))
 
@@ -100,14 +100,14 @@ class Drains:
     async def _revoke_then_close_when_empty(self) -> None:
         await self._connection.send(server_messages.drain())
         try:
-            await self._offers.revoke(self._held.unstarted_newest_first(), RevokeReason.CAPACITY)
+            await self._offers.revoke(self._owned.unstarted_newest_first(), RevokeReason.CAPACITY)
         finally:  # If the database is unavailable, the reservations expire instead.
             self._server = ServerDrain.CLOSE_WHEN_EMPTY
             self.close_if_done()
 
     def close_if_done(self) -> None:
         """Closes the connection if a drain waits for its last attempt to end, and it has."""
-        if len(self._held) or self._connection.has_started_closing:
+        if len(self._owned) or self._connection.has_started_closing:
             return
         if self._server is ServerDrain.CLOSE_WHEN_EMPTY and self._worker is WorkerDrain.NONE:
             self._connection.end(CloseCode.NODE_RESTARTS, "an operator requested a drain; reconnect")

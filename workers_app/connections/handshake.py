@@ -72,7 +72,7 @@ def welcome(principal: Principal, hello: Hello, opened: OpenedSession, *, node_i
         max_message_bytes=FRAME_BYTES_MAX,
         namespace_policy=principal.policy,
         resumed=opened.resumed,
-        held=opened.held,
+        held=opened.owned,
         log_bytes_max=LOG_BYTES_MAX if hello.logs and settings.ORBIT.retain_task_logs_days else None,
         inquiries=hello.inquiries,
         api_refusal=api_refusal,

@@ -23,15 +23,15 @@ from workers_app.claiming.dispatcher import Dispatcher
 from workers_app.connections import handshake
 from workers_app.connections.attempt_messages import AttemptMessages
 from workers_app.connections.capacity import Capacity
-from workers_app.connections.held_attempts import HeldAttempt
 from workers_app.connections.offer_queue import OfferQueue
+from workers_app.connections.owned_attempts import OwnedAttempt
 from workers_app.protocol import server_messages
 from workers_app.protocol.client_messages import Hello
 from workers_app.protocol.server_messages import RevokeReason
 from workers_app.sessions import OpenedSession
 
 # By default, a frozen worker is disconnected sooner. One that still answers pings may just be waiting for an offer.
-LEFTOVERS_ONLY_US = 60 * US_PER_SECOND
+SILENCE_US_MAX = 60 * US_PER_SECOND
 
 
 class Offers:
@@ -53,7 +53,7 @@ class Offers:
         self.capacity = Capacity(total=hello.capacity, normal_reserved_slots=hello.normal_reserved_slots)
         self._lease_lost_at: int | None = None  # None if the worker has sent a message since.
         self._attempts = attempts
-        self._held = attempts.held
+        self._owned = attempts.owned
         self._dispatcher = dispatcher
         self._send = send
         self._wait_for_reader = wait_for_reader
@@ -87,14 +87,14 @@ class Offers:
 
     def request_tasks(self) -> None:
         """Tells the dispatcher how many tasks the worker can take. Call it whenever that number may have changed."""
-        wanted = 0 if self._unsent else self.capacity.worth_claiming(len(self._held))
+        wanted = 0 if self._unsent else self.capacity.worth_claiming(len(self._owned))
         self._dispatcher.want(self.connection_id, wanted, urgent_capacity=self.free_urgent_slots)
 
     def slots_after(self, ended: int) -> int:
         """The number of tasks to claim once `ended` attempts have finished."""
         if self._unsent.is_backed_up or self.capacity.normal_reserved_slots:
             return 0
-        return self.capacity.worth_claiming(len(self._held) - ended)
+        return self.capacity.worth_claiming(len(self._owned) - ended)
 
     @property
     def slots(self) -> int:
@@ -115,7 +115,7 @@ class Offers:
     @property
     def free_urgent_slots(self) -> int | None:
         """The free slots for priorities above 0, or None if `normal_reserved_slots` reserves no slots."""
-        return self.capacity.free_for_urgent(self._held.urgent)
+        return self.capacity.free_for_urgent(self._owned.urgent)
 
     @property
     def starts_at_once(self) -> Starter | None:
@@ -146,19 +146,19 @@ class Offers:
 
         A silent worker gets its usual turns again because heartbeats are optional.
         """
-        if self._unsent.is_sending and (stale := [attempt for attempt in self._held if _is_stale(attempt, now_us)]):
+        if self._unsent.is_sending and (stale := [attempt for attempt in self._owned if _is_stale(attempt, now_us)]):
             self._background.spawn(self._release_unsent(stale))
-        if self._lease_lost_at is not None and now_us - self._lease_lost_at >= LEFTOVERS_ONLY_US:
+        if self._lease_lost_at is not None and now_us - self._lease_lost_at >= SILENCE_US_MAX:
             self._dispatcher.set_silent(self.connection_id, is_silent=False)
 
     # -- Offers
 
     def deliver(self, offers: Sequence[Offer]) -> None:
         """Offers as many claimed tasks as the worker has free slots for, and releases the rest."""
-        free_slots = 0 if self._is_stopped else self.capacity.free(len(self._held))
-        attempts = [HeldAttempt.of(offer.task, is_delivered=False) for offer in offers]
+        free_slots = 0 if self._is_stopped else self.capacity.free(len(self._owned))
+        attempts = [OwnedAttempt.of(offer.task, is_delivered=False) for offer in offers]
         for attempt in attempts:
-            self._held.add(attempt)
+            self._owned.add(attempt)
         if surplus := attempts[free_slots:]:
             telemetry.OFFERS_UNDELIVERED.inc(len(surplus))
             self._background.spawn(self._release_unsent(surplus))
@@ -167,14 +167,14 @@ class Offers:
             # This runs after sending has started, so a slow worker claims nothing until it has read these offers.
             asyncio.get_running_loop().call_soon(self.request_tasks)
 
-    async def _release_unsent(self, attempts: Sequence[HeldAttempt]) -> None:
+    async def _release_unsent(self, attempts: Sequence[OwnedAttempt]) -> None:
         """An offer can be sent before its release commits. It is then revoked."""
         await self.revoke([attempt for attempt in attempts if not attempt.is_delivered], RevokeReason.CAPACITY)
         self._on_released()
 
     async def _send_offer(self, offer: Offer) -> None:
         await self._wait_for_reader()
-        attempt = self._held.get(offer.task.attempt_id or "")
+        attempt = self._owned.get(offer.task.attempt_id or "")
         if attempt is None or self._is_stopped:
             return  # It was revoked or expired while it was queued, or a drain or a disconnect releases it.
         if attempt.cancels_sent:  # The worker has ignored a `cancel` for an attempt that it did not know.
@@ -189,24 +189,24 @@ class Offers:
 
     # -- Revoking
 
-    def reservations_that_could_yield(self) -> list[HeldAttempt]:
+    def reservations_that_could_yield(self) -> list[OwnedAttempt]:
         """The unstarted reservations of a full STRICT session. If a slot is free, an urgent task can use that."""
-        if not self._is_strict or self._is_stopped or self.capacity.free(len(self._held)):
+        if not self._is_strict or self._is_stopped or self.capacity.free(len(self._owned)):
             return []
-        return self._held.unstarted_newest_first()
+        return self._owned.unstarted_newest_first()
 
     async def revoke_excess(self) -> None:
         """Revokes unstarted reservations beyond the capacity, newest first."""
-        excess = self.capacity.excess(len(self._held))
-        await self.revoke(self._held.unstarted_newest_first()[:excess], RevokeReason.CAPACITY)
+        excess = self.capacity.excess(len(self._owned))
+        await self.revoke(self._owned.unstarted_newest_first()[:excess], RevokeReason.CAPACITY)
 
     async def revoke_paused(self, queue_ids: frozenset[str]) -> None:
         """Revokes the reservations in paused queues, because they cannot start."""
-        if unstarted := [one for one in self._held.unstarted_newest_first() if one.queue_id in queue_ids]:
+        if unstarted := [one for one in self._owned.unstarted_newest_first() if one.queue_id in queue_ids]:
             await self.revoke(unstarted, RevokeReason.QUEUE_PAUSED)
             self.request_tasks()
 
-    async def revoke(self, unstarted: Sequence[HeldAttempt], reason: RevokeReason) -> None:
+    async def revoke(self, unstarted: Sequence[OwnedAttempt], reason: RevokeReason) -> None:
         """Releases the attempts, and sends `revoke` for those that the worker was offered."""
         released = set(await self._attempts.release_unstarted(unstarted))
         for attempt in unstarted:
@@ -218,7 +218,7 @@ class Offers:
         await self._send(server_messages.revoke(attempt_id=attempt_id, reason=reason))
 
 
-def _is_stale(attempt: HeldAttempt, now_us: int) -> bool:
+def _is_stale(attempt: OwnedAttempt, now_us: int) -> bool:
     """Whether the offer is still unsent, and might reach the worker too late to be started or renewed."""
     if attempt.is_delivered:
         return False

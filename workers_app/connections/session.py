@@ -26,9 +26,9 @@ from workers_app.claiming.dispatcher import Dispatcher
 from workers_app.connections.attempt_messages import AttemptMessages
 from workers_app.connections.commit_queues import CommitQueues
 from workers_app.connections.drains import Closable, Drains
-from workers_app.connections.held_attempts import HeldAttempt, HeldAttempts
 from workers_app.connections.inquiry_messages import InquiryMessages
 from workers_app.connections.offers import Offers
+from workers_app.connections.owned_attempts import OwnedAttempt, OwnedAttempts
 from workers_app.database_clock import DatabaseClock
 from workers_app.poll_pace import PollPace
 from workers_app.protocol import client_messages, server_messages
@@ -64,13 +64,13 @@ class Session:
         self._connection = connection
         self._node = node
         self._background = Background()
-        self.held = HeldAttempts(on_first=node.pace.note_activity)
-        for task in opened.held:
-            self.held.add(HeldAttempt.of(task, is_delivered=True))
+        self.owned = OwnedAttempts(on_first=node.pace.note_activity)
+        for task in opened.owned:
+            self.owned.add(OwnedAttempt.of(task, is_delivered=True))
         principal = connection.principal
         self.inquiries = InquiryMessages(principal, hello, opened, node.commit_queues.pool)
         self._attempts = AttemptMessages(
-            held=self.held,
+            owned=self.owned,
             queues=node.commit_queues,
             clock=node.clock,
             load=node.load,
@@ -92,7 +92,7 @@ class Session:
             dispatcher=node.dispatcher,
             send=connection.send,
             wait_for_reader=connection.wait_for_reader,
-            on_released=self._held_changed,
+            on_released=self._owned_changed,
         )
         self.drains = Drains(connection, self._attempts, self.offers)
 
@@ -149,7 +149,7 @@ class Session:
             case client_messages.Drain():
                 await self.drains.for_worker()
                 self._store_capacity()
-                return server_messages.draining(re=seq, running=self.held.running)
+                return server_messages.draining(re=seq, running=self.owned.running)
 
     async def _renew(self, message: client_messages.Renew) -> list[Result]:
         results = await self._attempts.renew(message.items)
@@ -160,7 +160,7 @@ class Session:
 
     async def _append_logs(self, message: client_messages.Log) -> None:
         # A worker may only write to the logs of attempts that this connection holds.
-        own = [item for item in message.items if self.held.find(item.ref)]
+        own = [item for item in message.items if self.owned.find(item.ref)]
         if own and settings.ORBIT.retain_task_logs_days:
             lines = [logs.Lines(item.attempt_id, item.text, item.dropped) for item in own]
             await self._in_db_thread(lambda: logs.append(lines))
@@ -197,7 +197,7 @@ class Session:
     def tick(self, now_us: int) -> None:
         """Handles the leases, deadlines and timeouts that have expired by the database's clock."""
         self.offers.tick(now_us)
-        for attempt_id, reason in self.held.due(now_us):
+        for attempt_id, reason in self.owned.due(now_us):
             if isinstance(reason, RevokeReason):
                 self.on_attempt_revoked(attempt_id, reason)
             else:
@@ -205,22 +205,22 @@ class Session:
 
     def on_attempt_revoked(self, attempt_id: str, reason: RevokeReason) -> None:
         """Handles an attempt whose reservation was revoked or whose lease expired."""
-        attempt = self.held.drop(attempt_id)
+        attempt = self.owned.drop(attempt_id)
         now_us = self._node.clock.now_us()
         # An event gives the task's new state as the reason, whether its worker or a sweep ended the attempt.
         if attempt is not None and (reason is RevokeReason.LEASE_LOST or attempt.lease_until <= now_us):
             self.offers.lease_lost(now_us)
         if attempt is not None and attempt.is_delivered and not attempt.is_running:
             self._background.spawn(self.offers.send_revoke(attempt_id, reason))
-        self._held_changed()
+        self._owned_changed()
 
-    def _held_changed(self) -> None:
+    def _owned_changed(self) -> None:
         self.offers.request_tasks()
         self.drains.close_if_done()
 
     def send_cancel(self, attempt_id: str, reason: CancelReason) -> None:
         """Sends `cancel` for a running attempt, once for each reason."""
-        attempt = self.held.get(attempt_id)
+        attempt = self.owned.get(attempt_id)
         if attempt is not None and attempt.is_running and reason not in attempt.cancels_sent:
             attempt.cancels_sent |= {reason}
             telemetry.CANCEL_NOTICES.labels(reason=reason.value).inc()
@@ -242,7 +242,7 @@ class Session:
         """Releases the unstarted attempts. Running attempts keep their leases, so that the worker can resume them."""
         self.offers.stop()
         connection_id, namespace_id = self._connection.connection_id, self._connection.principal.namespace_id
-        unstarted = [attempt.as_held(namespace_id) for attempt in self.held.unstarted_newest_first()]
-        telemetry.connection_lost(session_id=self.session_id, reserved=len(unstarted), running=self.held.running)
+        unstarted = [attempt.as_ref(namespace_id) for attempt in self.owned.unstarted_newest_first()]
+        telemetry.connection_lost(session_id=self.session_id, reserved=len(unstarted), running=self.owned.running)
         close = self._in_db_thread(lambda: sessions.close_session(self.session_id, connection_id, unstarted=unstarted))
         await logging_errors(close, "closing a session")

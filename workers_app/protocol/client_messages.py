@@ -46,9 +46,9 @@ _FENCING_TOKEN: Final = re.compile(r"[1-9][0-9]{0,18}", re.ASCII)
 _FENCING_TOKEN_MAX: Final = 2**63 - 1
 _ECHO_LENGTH_MAX: Final = 64  # of a malformed `attempt_id`, which the reply echoes and must keep short
 _PERCENTS: Final = {plain_integer(percent): percent for percent in range(101)}
-_HELD: Final = ("attempt_id", "fencing_token")
-_HELD_MEMBERS: Final = frozenset(_HELD)
-_FINISH_MEMBERS: Final = _HELD_MEMBERS | {"outcome"}
+_REF_MEMBERS: Final = ("attempt_id", "fencing_token")
+_REF_MEMBER_SET: Final = frozenset(_REF_MEMBERS)
+_FINISH_MEMBERS: Final = _REF_MEMBER_SET | {"outcome"}
 _OPTIONAL_MEMBERS: Final = {"resize": ("reserve",), "answer": ("result", "error")}  # by type of message
 
 _REPORT_MEMBERS: Final = (
@@ -294,7 +294,7 @@ def _items(
 # -- Fast path for common items
 
 
-def _fast_held(value: Any, members: frozenset[str], *optional: str) -> AttemptRef | None:
+def _fast_ref(value: Any, members: frozenset[str], *optional: str) -> AttemptRef | None:
     if type(value) is not dict or value.keys() - optional != members:
         return None
     attempt_id, token = value["attempt_id"], value["fencing_token"]
@@ -305,39 +305,39 @@ def _fast_held(value: Any, members: frozenset[str], *optional: str) -> AttemptRe
 
 
 def _fast_bare_item(value: Any) -> Item | None:
-    held = _fast_held(value, _HELD_MEMBERS)
-    return None if held is None else Item(held)
+    ref = _fast_ref(value, _REF_MEMBER_SET)
+    return None if ref is None else Item(ref)
 
 
 def _fast_renew_item(value: Any) -> RenewItem | None:
-    held = _fast_held(value, _HELD_MEMBERS, "progress")
-    if held is None:
+    ref = _fast_ref(value, _REF_MEMBER_SET, "progress")
+    if ref is None:
         return None
     if "progress" not in value:
-        return RenewItem(held)
+        return RenewItem(ref)
     progress = value["progress"]
     if type(progress) is not dict or progress.keys() - {"message"} != {"percent"}:
         return None
     percent, message = _PERCENTS.get(str(progress["percent"])), progress.get("message", "")
     if percent is None or not is_plain_string(message) or _text_fault(message, limits.PROGRESS_MESSAGE_LENGTH_MAX):
         return None
-    return RenewItem(held, percent, progress.get("message"))
+    return RenewItem(ref, percent, progress.get("message"))
 
 
 def _fast_finish_item(value: Any) -> FinishItem | None:
-    held = _fast_held(value, _FINISH_MEMBERS, "result", "next")
-    if held is None or value["outcome"] != Report.SUCCEEDED or value.get("result") is not None:
+    ref = _fast_ref(value, _FINISH_MEMBERS, "result", "next")
+    if ref is None or value["outcome"] != Report.SUCCEEDED or value.get("result") is not None:
         return None
     if "next" not in value:
-        return FinishItem(held, Report.SUCCEEDED, "null")
-    following = _fast_held(value["next"], _HELD_MEMBERS)
-    return None if following is None else FinishItem(held, Report.SUCCEEDED, "null", next=following)
+        return FinishItem(ref, Report.SUCCEEDED, "null")
+    following = _fast_ref(value["next"], _REF_MEMBER_SET)
+    return None if following is None else FinishItem(ref, Report.SUCCEEDED, "null", next=following)
 
 
 # -- Full validation
 
 
-def _held(fields: Fields) -> AttemptRef:
+def _ref(fields: Fields) -> AttemptRef:
     attempt_id, token = _text(fields.required_node("attempt_id")), _text(fields.required_node("fencing_token"))
     return AttemptRef(UNKNOWN_TASK, attempt_id[:_ECHO_LENGTH_MAX], _token(token) if is_id(attempt_id) else NO_TOKEN, "")
 
@@ -348,43 +348,43 @@ def _token(text: str) -> int:
 
 
 def _bare_item(node: JsonNode) -> Item:
-    return Item(_held(read_object(node, required=_HELD)))
+    return Item(_ref(read_object(node, required=_REF_MEMBERS)))
 
 
 def _release_item(node: JsonNode) -> Item:
-    fields = read_object(node, required=_HELD, optional=("unstarted",))
-    held = _held(fields)
-    held.unsent = fields.boolean("unstarted") or False
-    return Item(held)
+    fields = read_object(node, required=_REF_MEMBERS, optional=("unstarted",))
+    ref = _ref(fields)
+    ref.unsent = fields.boolean("unstarted") or False
+    return Item(ref)
 
 
 def _renew_item(node: JsonNode) -> RenewItem:
-    fields = read_object(node, required=_HELD, optional=("progress",))
-    held = _held(fields)
+    fields = read_object(node, required=_REF_MEMBERS, optional=("progress",))
+    ref = _ref(fields)
     progress = fields.object("progress", required=("percent",), optional=("message",))
     if progress is None:
-        return RenewItem(held)
+        return RenewItem(ref)
     percent = progress.required_integer("percent")
     message = _text(progress.required_node("message")) if "message" in progress else None
     if not 0 <= percent <= 100:
-        return RenewItem(held, progress_fault="progress.percent must be 0 to 100")
+        return RenewItem(ref, progress_fault="progress.percent must be 0 to 100")
     if reason := _text_fault(message or "", limits.PROGRESS_MESSAGE_LENGTH_MAX):
-        return RenewItem(held, progress_fault=f"progress.message {reason}")
-    return RenewItem(held, percent, message)
+        return RenewItem(ref, progress_fault=f"progress.message {reason}")
+    return RenewItem(ref, percent, message)
 
 
 def _log_item(node: JsonNode) -> LogItem:
     """Parses a log item. Text that is too long is accepted, and the log keeps its end."""
-    fields = read_object(node, required=(*_HELD, "text"), optional=("dropped",))
-    held, dropped = _held(fields), _integer(fields, "dropped", 0, LOG_LINES_DROPPED_MAX)
+    fields = read_object(node, required=(*_REF_MEMBERS, "text"), optional=("dropped",))
+    ref, dropped = _ref(fields), _integer(fields, "dropped", 0, LOG_LINES_DROPPED_MAX)
     text = _text(fields.required_node("text")).replace("\0", "\ufffd")
-    return LogItem(held, text if text.endswith("\n") else f"{text}\n", dropped)
+    return LogItem(ref, text if text.endswith("\n") else f"{text}\n", dropped)
 
 
 def _step_item(node: JsonNode) -> StepItem:
-    fields = read_object(node, required=(*_HELD, "name", "event"), optional=("result", "reconcile"))
-    held, name = _held(fields), _text(fields.required_node("name"))
-    item = StepItem(held, name, _choice(fields, "event", attempt_items.StepEvent.__members__), _raw(fields, "result"))
+    fields = read_object(node, required=(*_REF_MEMBERS, "name", "event"), optional=("result", "reconcile"))
+    ref, name = _ref(fields), _text(fields.required_node("name"))
+    item = StepItem(ref, name, _choice(fields, "event", attempt_items.StepEvent.__members__), _raw(fields, "result"))
     if reconcile := fields.object("reconcile", required=("after_ms",), optional=("call",)):
         item.reconcile_after_ms, item.reconcile_call = reconcile.required_integer("after_ms"), _raw(reconcile, "call")
     if reason := printable_fault(name, length_max=limits.NAME_LENGTH_MAX):
@@ -403,8 +403,8 @@ def _step_item(node: JsonNode) -> StepItem:
 
 
 def _finish_item(node: JsonNode) -> FinishItem:
-    fields = read_object(node, required=(*_HELD, "outcome"), optional=(*_REPORT_MEMBERS, "next"))
-    item = FinishItem(_held(fields), _choice(fields, "outcome", _OUTCOMES), _raw(fields, "result"))
+    fields = read_object(node, required=(*_REF_MEMBERS, "outcome"), optional=(*_REPORT_MEMBERS, "next"))
+    item = FinishItem(_ref(fields), _choice(fields, "outcome", _OUTCOMES), _raw(fields, "result"))
     if item.outcome is Report.SUCCEEDED and item.result is None:
         item.result = "null"
     item.error = _error(fields)
@@ -417,8 +417,8 @@ def _finish_item(node: JsonNode) -> FinishItem:
     item.postponed = fields.boolean("postponed") or False
     if item.wait is not None and (item.wait.signals or item.wait.children) and (item.error or item.postponed):
         wait_fault = InvalidArgument.field("wait", "must have only until if the item has error or postponed")
-    if following := fields.object("next", required=_HELD):
-        item.next = _held(following)
+    if following := fields.object("next", required=_REF_MEMBERS):
+        item.next = _ref(following)
     if item.outcome is Report.WAITING and (
         snooze := fields.object("snooze", required=("after_ms",), optional=("hold",))
     ):

@@ -19,7 +19,7 @@ ExpiryReason = RevokeReason | CancelReason
 
 
 @dataclass(slots=True)
-class HeldAttempt:
+class OwnedAttempt:
     """One reservation (`is_running` False) or running attempt. Times use the database's clock."""
 
     attempt_id: str
@@ -59,17 +59,17 @@ class HeldAttempt:
             is_delivered=is_delivered,
         )
 
-    def as_held(self, namespace_id: str) -> AttemptRef:
+    def as_ref(self, namespace_id: str) -> AttemptRef:
         """Identifies the attempt for a release. A running attempt is released only if its offer was never sent."""
         return AttemptRef(self.task_id, self.attempt_id, self.fencing_token, namespace_id, unsent=self.is_running)
 
 
-class HeldAttempts:
+class OwnedAttempts:
     def __init__(self, on_first: Callable[[], None] = lambda: None) -> None:
         self._on_first = on_first
         self.running = 0
         self.urgent = 0  # those with a priority above 0
-        self._attempts: dict[str, HeldAttempt] = {}  # in the order of their claims
+        self._attempts: dict[str, OwnedAttempt] = {}  # in the order of their claims
         self._by_task: dict[str, str] = {}
         self._expiries: list[tuple[int, int, str, ExpiryReason]] = []  # a heap
         self._numbers = count(1)
@@ -77,21 +77,21 @@ class HeldAttempts:
     def __len__(self) -> int:
         return len(self._attempts)
 
-    def __iter__(self) -> Iterator[HeldAttempt]:
+    def __iter__(self) -> Iterator[OwnedAttempt]:
         return iter(list(self._attempts.values()))
 
-    def get(self, attempt_id: str) -> HeldAttempt | None:
+    def get(self, attempt_id: str) -> OwnedAttempt | None:
         return self._attempts.get(attempt_id)
 
-    def find(self, held: AttemptRef) -> HeldAttempt | None:
-        """The attempt, if it is held with the same fencing token."""
-        attempt = self._attempts.get(held.attempt_id)
-        return attempt if attempt is not None and attempt.fencing_token == held.fencing_token else None
+    def find(self, ref: AttemptRef) -> OwnedAttempt | None:
+        """The attempt, if it is owned with the same fencing token."""
+        attempt = self._attempts.get(ref.attempt_id)
+        return attempt if attempt is not None and attempt.fencing_token == ref.fencing_token else None
 
-    def of_task(self, task_id: str) -> HeldAttempt | None:
+    def of_task(self, task_id: str) -> OwnedAttempt | None:
         return self._attempts.get(self._by_task.get(task_id, ""))
 
-    def add(self, attempt: HeldAttempt) -> None:
+    def add(self, attempt: OwnedAttempt) -> None:
         """Replaces an attempt with the same id."""
         if not self._attempts:
             self._on_first()
@@ -105,7 +105,7 @@ class HeldAttempts:
         if attempt.is_running:
             self._watch_limits(attempt)
 
-    def drop(self, attempt_id: str) -> HeldAttempt | None:
+    def drop(self, attempt_id: str) -> OwnedAttempt | None:
         attempt = self._attempts.pop(attempt_id, None)
         if attempt is not None:
             self.running -= attempt.is_running
@@ -114,7 +114,7 @@ class HeldAttempts:
                 del self._by_task[attempt.task_id]
         return attempt
 
-    def started(self, attempt: HeldAttempt, *, lease_until: int, started_at: int) -> None:
+    def started(self, attempt: OwnedAttempt, *, lease_until: int, started_at: int) -> None:
         """Marks the attempt as running. `started_at` may be a little late, never early."""
         self.extended(attempt, lease_until=lease_until)
         if not attempt.is_running:
@@ -124,13 +124,13 @@ class HeldAttempts:
                 attempt.timeout_at = started_at + attempt.attempt_timeout_ms * 1000
             self._watch_limits(attempt)
 
-    def extended(self, attempt: HeldAttempt, *, lease_until: int) -> None:
+    def extended(self, attempt: OwnedAttempt, *, lease_until: int) -> None:
         """Updates the lease. A longer lease needs no new timer: `due` sets one when the old timer expires."""
         if lease_until < attempt.lease_until:
             self._watch(lease_until, attempt, RevokeReason.LEASE_LOST)
         attempt.lease_until = lease_until
 
-    def unstarted_newest_first(self) -> list[HeldAttempt]:
+    def unstarted_newest_first(self) -> list[OwnedAttempt]:
         """The attempts that can be released: reservations, and running attempts whose offer was never sent."""
         return [one for one in reversed(self._attempts.values()) if not (one.is_running and one.is_delivered)]
 
@@ -148,11 +148,11 @@ class HeldAttempts:
                 found.append((attempt_id, due))
         return found
 
-    def _watch_limits(self, attempt: HeldAttempt) -> None:
+    def _watch_limits(self, attempt: OwnedAttempt) -> None:
         if attempt.deadline_at is not None:
             self._watch(attempt.deadline_at, attempt, CancelReason.DEADLINE)
         if attempt.timeout_at is not None:
             self._watch(attempt.timeout_at, attempt, CancelReason.ATTEMPT_TIMEOUT)
 
-    def _watch(self, at: int, attempt: HeldAttempt, due: ExpiryReason) -> None:
+    def _watch(self, at: int, attempt: OwnedAttempt, due: ExpiryReason) -> None:
         heapq.heappush(self._expiries, (at, next(self._numbers), attempt.attempt_id, due))

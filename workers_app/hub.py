@@ -22,7 +22,7 @@ from tasks_app.instants import process_now_us
 from tasks_app.runtime.hints import Hint, HintKind
 from tasks_app.runtime.overload import Load, Use
 from tasks_app.runtime.threads import BoundedPool
-from workers_app import sessions, telemetry
+from workers_app import session_checks, telemetry
 from workers_app.background import Background, logging_errors
 from workers_app.claiming.dispatcher import Admit, Dispatcher
 from workers_app.claiming.new_work import ClaimsForNewWork
@@ -327,7 +327,7 @@ class WorkersHub:
     async def _watch(self) -> None:
         connections = self._connections.values()
         connected = [
-            sessions.Connected(one.connection_id, one.principal.credential_id, one.session.offers.claimant)
+            session_checks.Connected(one.connection_id, one.principal.credential_id, one.session.offers.claimant)
             for one in connections
             if one.session is not None and not one.is_disconnected
         ]
@@ -335,10 +335,10 @@ class WorkersHub:
             return
         queues = {attempt.queue_id for one in self._sessions() for attempt in one.owned if not attempt.is_running}
         self._watches += 1
-        mark_seen = self._watches % sessions.SEEN_EVERY_SECONDS == 0
+        mark_seen = self._watches % session_checks.SEEN_EVERY_SECONDS == 0
         inquiries = mark_seen or self._closes_inquiries or any(one.inquiries.is_enabled for one in self._sessions())
         report = await self.watch_pool.run(
-            lambda: sessions.watch(connected, reserved_queues=queues, mark_seen=mark_seen, inquiries=inquiries)
+            lambda: session_checks.watch(connected, reserved_queues=queues, mark_seen=mark_seen, inquiries=inquiries)
         )
         self.clock.sync(report.now_us)
         if self.pace.must_poll:

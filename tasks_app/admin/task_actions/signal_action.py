@@ -1,0 +1,68 @@
+"""The action that sends a signal to a task that is waiting for one."""
+
+import json
+
+from django.utils.translation import gettext_lazy as _
+
+from tasks_app import limits
+from tasks_app.admin.forms import fields
+from tasks_app.admin.forms.actions import AdminActions, FormData, Outcome, ReasonForm
+from tasks_app.admin.task_actions.task_forms import (
+    BoundedJson,
+    listed,
+    seen_state,
+)
+from tasks_app.domain.operators.rights import Operator, Right, allowed
+from tasks_app.domain.tasks.workflows.signals import signal
+from tasks_app.errors import InvalidArgument
+from tasks_app.models import Task, Wait
+from tasks_app.states import TaskState
+from tasks_app.wire.printable import printable_fault
+
+ACTIONS = AdminActions(seen=seen_state, right=Right.RECONCILE)
+
+
+def awaited_signals(task: Task) -> list[str]:
+    if task.state != TaskState.SCHEDULED:
+        return []
+    wait = Wait.objects.filter(task_id=task.task_id, attempt=task.attempts).first()
+    return [] if wait is None else list(json.loads(wait.signals))
+
+
+class SignalForm(ReasonForm):
+    field_order = ("name", "payload", "reason")
+
+    name = fields.Text(label=_("Signal"), max_length=limits.SIGNAL_NAME_LENGTH_MAX)
+    payload = BoundedJson(
+        label=_("Signal payload (JSON)"),
+        required=False,
+        help_text=_("The value that the task receives. Leave empty for null."),
+        bytes_max=limits.SIGNAL_PAYLOAD_BYTES_MAX,
+    )
+
+    def prepare(self) -> None:
+        if names := awaited_signals(self.target):
+            self.initial.setdefault("name", names[0])
+            self.fields["name"].help_text = _("The task is waiting for %(names)s.") % {"names": listed(names)}
+
+    def clean_payload(self) -> str:
+        return self.cleaned_data["payload"] or "null"
+
+
+@ACTIONS.add(
+    "signal",
+    _("Send signal"),
+    _("A signal is a named message to a task, such as an approval. A task accepts each signal name only once."),
+    form=SignalForm,
+    applies_to=lambda task: bool(awaited_signals(task)),
+)
+def _send_signal(operator: Operator, task: Task, data: FormData) -> Outcome:
+    principal, name = allowed(operator, Right.RECONCILE, task), data["name"]
+    if fault := printable_fault(name, length_max=limits.SIGNAL_NAME_LENGTH_MAX):
+        raise InvalidArgument.field("name", fault)
+    awaited = awaited_signals(task)
+    signal(principal, task.pk, name, data["payload"], key=data["key"], reason=data["reason"], actor=operator.actor)
+    if awaited and name not in awaited:
+        message = _("The signal “%(name)s” was stored, but the task is still waiting for %(names)s.")
+        return Outcome(message % {"name": name, "names": listed(awaited)}, is_warning=True)
+    return Outcome(_("The signal “%(name)s” was sent.") % {"name": name})

@@ -1,0 +1,53 @@
+"""The form field in which an operator enters the result of a step, and its validation.
+
+Orbit does not know what a step's function returns, so it takes a result of the same step in another task as an example.
+"""
+
+import json
+from typing import Final
+
+from django import forms
+from django.utils.translation import gettext_lazy as _
+
+from tasks_app import limits
+from tasks_app.admin.task_actions.task_forms import (
+    BoundedJson,
+)
+from tasks_app.models import Step, Task
+from tasks_app.states import StepState
+
+EXAMPLE_STEPS_MAX: Final = 1_000  # how many of the latest steps are searched for an example
+_STEP_RESULT_HELP: Final = _('Enter what the step\'s function returns, such as "R-77" or {"id": "R-77"}.')
+
+
+def example_result(task: Task, name: str) -> str | None:
+    """Returns a recent result of the same step in another task of the same handler."""
+    latest = Step.objects.order_by("-step_id").values_list("task_id", "name", "state", "decided_by")[:EXAMPLE_STEPS_MAX]
+    found = [task_id for task_id, *columns in latest if columns == [name, StepState.DONE, None]]
+    same = Task.objects.filter(task_id__in=found, namespace_id=task.namespace_id, handler__handler=task.handler.handler)
+    same = same.filter(is_sensitive=None)
+    steps = Step.objects.filter(name=name, task_id=same.order_by("-task_id").values_list("task_id", flat=True).first())
+    return steps.values_list("result", flat=True).first()
+
+
+def check_step_result(task: Task, name: str, result: str | None) -> None:
+    """Rejects a result whose JSON type differs from that of the same step in another task."""
+    example = example_result(task, name)
+    if example is None or "null" in (example, result):
+        return
+    if result is None:
+        missing = _("This step returned a value in other tasks. Enter its result, or null if there is none.")
+        raise forms.ValidationError({"result": missing})
+    if type(json.loads(result, parse_int=float)) is not type(json.loads(example, parse_int=float)):
+        other = _("This step returned another JSON type in other tasks. Follow the example, or enter null.")
+        raise forms.ValidationError({"result": other})
+
+
+def step_result_field(*, required: bool) -> BoundedJson:
+    return BoundedJson(
+        label=_("Result of the step (JSON)"),
+        help_text=_STEP_RESULT_HELP,
+        required=required,
+        bytes_max=limits.STEP_RESULTS_BYTES_MAX,
+        level=2,
+    )

@@ -1,7 +1,14 @@
 """Runs the claims that the scheduler allows, and hands the claimed tasks to connections.
 
-A claim runs in a thread pool, in the transaction that finishes attempts of its connection (`combined_claim`), or in
-the one that accepts the tasks that its connection is waiting for (`claim_for_new_work`).
+A *claim* is a database transaction that reserves tasks for one worker, and a *turn* is the scheduler's permission to
+run one. A claim normally runs in the claim pool. To save a commit, it can also be *lent* to another transaction: the
+one that finishes attempts of its connection (`combined_claim`), or the one that accepts the tasks that its connection
+is waiting for (`claim_for_new_work`).
+
+After an empty claim, the scheduler suspends a queue until the next scan cycle. The dispatcher remembers why claims came
+back short, and lifts the suspension as soon as that reason is gone.
+
+A worker's *reserve* is its room for prefetched tasks, beyond the slots in which it runs tasks.
 
 Only the claim itself runs in a thread; all other code here runs on the event loop. A connection never waits for a
 claim: it requests tasks with `want` and receives them through `deliver`.
@@ -57,11 +64,11 @@ class Claiming(Protocol):
 
     @property
     def slots(self) -> int:
-        """How many tasks it may hold, apart from its reserve."""
+        """How many tasks it may own, apart from its reserve."""
 
     @property
     def reserve(self) -> int:
-        """How many of the tasks that it holds may be waiting for a slot."""
+        """How many of the tasks that it owns may be waiting for a slot."""
 
     @property
     def slow_keys(self) -> frozenset[tuple[str, str | None]]:
@@ -79,7 +86,11 @@ class Claiming(Protocol):
 
 
 class Dispatcher:
-    """`running_attempts()` counts attempts by application, which breaks ties between their turns."""
+    """Connects the claim scheduler to the connections and the database. A server has one.
+
+    `admit` throttles an application's claims. `running_attempts()` counts attempts by application, which breaks ties
+    between their turns.
+    """
 
     def __init__(
         self,
@@ -112,7 +123,7 @@ class Dispatcher:
         # Queues and applications whose limit cut a claim short: a freed permit triggers a claim only for these.
         self._limited_queues: set[str] = set()
         self._limited_applications: set[str] = set()
-        self._exhausted_queues: set[str] = set()
+        self._exhausted_queues: set[str] = set()  # Their last claim wanted more tasks than there were.
         self._filling_queues: set[str] = set()  # Their last claim got all the tasks that it wanted.
         self._slow_queues: set[str] = set()  # Their next task is claimed only for a free slot (`slow_keys.py`).
         self._shared_queues: set[str] = set()  # Their last claim left tasks to other workers (`spreading.py`).
@@ -120,6 +131,7 @@ class Dispatcher:
     # -- Connections
 
     def register(self, connection: Claiming, claimant: Claimant) -> None:
+        """Adds a connection. Nothing is claimed for it until it calls `want`."""
         self._connections[connection.connection_id] = connection, claimant
         self._scheduler.register(connection.connection_id, claimant)
         self._spreading[connection.connection_id] = Spreading(claimant, self._peers, self._patience_seconds)
@@ -166,7 +178,7 @@ class Dispatcher:
     # -- Hints
 
     def hint(self, hint: Hint) -> None:
-        """Clears the cached empty results that a change, on this node or another, makes out of date."""
+        """Clears the cached empty results that a change, on this server or another, makes out of date."""
         if hint.kind is HintKind.WORK_ADDED:
             self._scheduler.clear(queue_id=hint.queue_id, handler_ref=hint.handler_ref or None)
         elif hint.kind is HintKind.CAME_DUE:
@@ -181,21 +193,24 @@ class Dispatcher:
         self._dispatch_soon()
 
     def backlogged_queues(self) -> set[str]:
-        """The queues in which the next free slot claims without waiting for a hint."""
+        """Returns the queues in which the next free slot claims without waiting for a hint."""
         return self._filling_queues - self._scheduler.suspended_queues()
 
     def interest(self, *, skipped_queues: set[str]) -> Interest:
-        """The events on other nodes that can lead to a claim, apart from new work in `skipped_queues`."""
-        waiting = [one for _, one in self._connections.values() if not skipped_queues.issuperset(one.queue_ids)]
-        queue_ids = set().union(*(one.queue_ids for one in waiting)) - skipped_queues
+        """Returns which events of other servers can lead to a claim, apart from new work in `skipped_queues`."""
+        waiting = [
+            claimant for _, claimant in self._connections.values() if not skipped_queues.issuperset(claimant.queue_ids)
+        ]
+        queue_ids = {queue_id for claimant in waiting for queue_id in claimant.queue_ids} - skipped_queues
         return Interest(
             waiting_queues=queue_ids,
-            waiting_namespaces={one.namespace_id for one in waiting if one.resource_keys},
+            waiting_namespaces={claimant.namespace_id for claimant in waiting if claimant.resource_keys},
             limited_queues=self._limited_queues & queue_ids,
-            limited_applications=self._limited_applications & {one.application_id for one in waiting},
+            limited_applications=self._limited_applications & {claimant.application_id for claimant in waiting},
         )
 
     def _permit_freed(self, hint: Hint) -> None:
+        """Resumes the claims that a limit of the queue, the application or a resource key had stopped."""
         if hint.queue_id in self._limited_queues:
             self._limited_queues.discard(hint.queue_id)
             self._scheduler.clear(queue_id=hint.queue_id)
@@ -207,11 +222,13 @@ class Dispatcher:
             self._scheduler.clear(namespace_id=hint.namespace_id, resource_key=True, work_known=False)
 
     def _slot_freed(self, claimant: Claimant) -> None:
+        """Resumes the claims in this worker's queues whose next task was waiting for a free slot."""
         for queue_id in self._slow_queues.intersection(claimant.queue_ids):
             self._slow_queues.discard(queue_id)
             self._scheduler.clear(queue_id=queue_id)
 
     def _shares_changed(self, claimant: Claimant) -> None:
+        """Resumes the claims in this worker's queues that left tasks to others, as the shares are out of date."""
         for queue_id in self._shared_queues.intersection(claimant.queue_ids):
             self._shared_queues.discard(queue_id)
             self._scheduler.clear(queue_id=queue_id)
@@ -225,24 +242,30 @@ class Dispatcher:
             asyncio.get_running_loop().call_soon(self._dispatch)
 
     def _dispatch(self) -> None:
+        """Begins every claim that the scheduler allows now, and sets the timer for the next call."""
         self._is_dispatch_scheduled = False
         now = time.monotonic()
+        wake_up_at = self._scheduler.next_wake_up(now)
+        is_claim_due = wake_up_at is not None and wake_up_at <= now
         # Counting walks over all connections, and most calls find that no connection may claim.
-        at = self._scheduler.next_wake_up(now)
-        for turn in self._scheduler.next(now, self._running_attempts() if at is not None and at <= now else {}):
+        running_attempts = self._running_attempts() if is_claim_due else {}
+        for turn in self._scheduler.next(now, running_attempts):
             self._begin(turn, self._in_pool)
+        self._schedule_wake_up(now)
+
+    def _schedule_wake_up(self, now: float) -> None:
         if self._wake_up is not None:
             self._wake_up.cancel()
             self._wake_up = None
-        at = self._scheduler.next_wake_up(now)
-        if at is not None:
-            self._wake_up = asyncio.get_running_loop().call_later(max(0.0, at - now), self._dispatch)
+        wake_up_at = self._scheduler.next_wake_up(now)
+        if wake_up_at is not None:
+            self._wake_up = asyncio.get_running_loop().call_later(max(0.0, wake_up_at - now), self._dispatch)
 
     async def _in_pool(self, request: ClaimRequest) -> ClaimOutcome:
         return await self._pool.run(lambda: self._claim(request), key=request.claimant.application_id)
 
     def combined_claim(self, ended: Mapping[str, int], successor_queues: Iterable[str] = ()) -> LentClaim | None:
-        """The next claim, if it is for one of the connections whose attempts are about to end (`ended` counts them).
+        """Lends the next claim, if it is for a connection whose attempts are about to end (`ended` counts them).
 
         The caller runs it in the transaction that ends them, answers the workers, and then sets the outcome.
         That transaction may wake the next task of a sequence in `successor_queues`.
@@ -253,27 +276,33 @@ class Dispatcher:
             _, claimant = self._connections[connection_id]
             self._spreading[connection_id].attempts_ended(ended[connection_id], time.monotonic())
             self._shares_changed(claimant)
-        return self._lend(next(filter(None, map(self._next_of, ended, ended.values())), None))
+        for connection_id, count in ended.items():
+            turn = self._next_of(connection_id, count)
+            if turn is not None:
+                return self._lend(turn)
+        return None
 
     def has_run_out(self, queue_id: str) -> bool:
         """Whether the queue's last claim wanted more tasks than there were. Any thread may ask."""
         return queue_id in self._exhausted_queues
 
     def claim_for_new_work(self, queue_id: str, handler_ref: int) -> LentClaim | None:
-        """The next claim, if a worker with a free slot is waiting for such a task."""
-        return self._lend(self._scheduler.next_for_new_work(queue_id, handler_ref, time.monotonic()))
+        """Lends the next claim, if a worker with a free slot is waiting for a task of this queue and handler."""
+        turn = self._scheduler.next_for_new_work(queue_id, handler_ref, time.monotonic())
+        return None if turn is None else self._lend(turn)
 
-    def _lend(self, turn: ClaimTurn | None) -> LentClaim | None:
-        if turn is None:
-            return None
+    def _lend(self, turn: ClaimTurn) -> LentClaim:
+        """Begins a claim that the caller runs. It counts as running until the caller sets the returned future."""
         outcome: asyncio.Future[ClaimOutcome | None] = asyncio.get_running_loop().create_future()
         return self._begin(turn, lambda request: outcome), outcome
 
     def _next_of(self, connection_id: str, ended: int) -> ClaimTurn | None:
+        """Takes the next turn if it is this connection's, counting the slots that `ended` attempts will free."""
         if connection_id not in self._connections:
             return None
         connection, claimant = self._connections[connection_id]
-        if not (slots := connection.slots_after(ended)):
+        slots = connection.slots_after(ended)
+        if not slots:
             return None
         # A finish may free the permit that a queue waits for. Its hint would come only after the commit.
         for queue_id in self._limited_queues.intersection(claimant.queue_ids):
@@ -286,31 +315,38 @@ class Dispatcher:
         return turn
 
     def _begin(self, turn: ClaimTurn, claim: Callable[[ClaimRequest], Awaitable[ClaimOutcome | None]]) -> ClaimRequest:
+        """Builds the request for a turn, passes it to `claim`, and awaits the outcome in the background."""
         connection, claimant = self._connections[str(turn.connection_id)]
         is_strict = claimant.policy is Policy.STRICT
-        allocate = Allocation(self._credits, claimant.namespace_id) if is_strict else in_order
-        leftovers = self._silent.get(connection.connection_id)
+        allocate: Allocate = Allocation(self._credits, claimant.namespace_id) if is_strict else in_order
+        silent_filter = self._silent.get(connection.connection_id)
+        if silent_filter is None:
+            choose_tasks, slow_keys, share = allocate, connection.slow_keys, self._share(connection, turn)
+        else:
+            choose_tasks = silent_filter.restrict(allocate, turn.queue_ids, time.monotonic())
+            # A claim that leaves both a slow key's task and a free slot would be repeated at once.
+            slow_keys, share = frozenset(), None
         request = ClaimRequest(
             claimant,
             turn.queue_ids,
             turn.limit,
             turn.urgent_limit,
-            allocate if leftovers is None else leftovers.restrict(allocate, turn.queue_ids, time.monotonic()),
+            choose_tasks,
             starter=connection.starts_at_once,
             starts_ahead=connection.reserve > 0,
             free_slots=turn.free_slots,
-            # A claim that leaves both a slow key's task and a free slot would be repeated at once.
-            slow_keys=connection.slow_keys if leftovers is None else frozenset(),
+            slow_keys=slow_keys,
             is_speculative=turn.counted,
-            share=self._share(connection, turn) if leftovers is None else None,
+            share=share,
         )
         self._claims.spawn(self._run(turn, allocate, connection, claim(request)), "claim")
-        # The throttle delays the next claim, not this one: a delayed claim would occupy one of the node's claim slots.
+        # The throttle delays the next claim, not this one: a delayed claim would occupy one of the few claim slots.
         self._scheduler.pause(claimant.application_id, paused=True)
         self._admit(claimant.application_id, partial(self._resume, claimant.application_id))
         return request
 
     def _share(self, connection: Claiming, turn: ClaimTurn) -> Share:
+        """Returns the function that limits this claim to its worker's share of the tasks (`spreading.py`)."""
         own = Slots(owned=connection.slots - turn.free_slots, total=connection.slots)
         spreading = self._spreading[connection.connection_id]
         return spreading.for_claim(turn.queue_ids, own, time.monotonic(), prefetches=connection.reserve > 0)
@@ -322,6 +358,7 @@ class Dispatcher:
     async def _run(
         self, turn: ClaimTurn, allocate: Allocate, connection: Claiming, claim: Awaitable[ClaimOutcome | None]
     ) -> None:
+        """Awaits a claim and reports its outcome, which is None if it failed or did not run."""
         outcome: ClaimOutcome | None = None
         began_ns = time.time_ns()
         try:
@@ -339,15 +376,16 @@ class Dispatcher:
             self._dispatch_soon()
 
     def _claimed(self, turn: ClaimTurn, connection: Claiming, outcome: ClaimOutcome, began_ns: int) -> None:
+        """Reports a committed claim to the scheduler, and delivers its tasks to the connection."""
         offers = outcome.offers
         if outcome.may_have_more:
             for queue_id in turn.queue_ids:
                 self._scheduler.clear(queue_id=queue_id, work_known=False)
-        is_short, now = 0 < len(offers) < turn.limit, time.monotonic()
+        is_short = 0 < len(offers) < turn.limit
         self._scheduler.finished(
             turn,
             len(offers),
-            now,
+            time.monotonic(),
             exhausted=is_short,
             needs_slot=outcome.needs_free_slot,
             left_to_others=outcome.left_to_others,
@@ -355,17 +393,22 @@ class Dispatcher:
         self.races.note(connection.connection_id, outcome, expected_work=not turn.counted)
         self._note_share(turn, outcome, prefetches=connection.reserve > 0)
         self._note_limits(turn, outcome)
-        if len(offers) < turn.limit and outcome.reason in (None, EmptyReason.NO_WORK):
-            self._exhausted_queues.update(turn.queue_ids)
-        else:
-            self._exhausted_queues.difference_update(turn.queue_ids)
-        if len(offers) == turn.limit:
-            self._filling_queues.update(turn.queue_ids)
-        else:
-            self._filling_queues.difference_update(turn.queue_ids)
+        self._note_backlog(turn, outcome)
         if offers:
             tracing.claimed(offers, began_ns=began_ns, ended_ns=time.time_ns(), session_id=turn.claimant.session_id)
             connection.deliver(offers)  # A connection that has closed releases them.
+
+    def _note_backlog(self, turn: ClaimTurn, outcome: ClaimOutcome) -> None:
+        """Remembers whether the claim's queues ran out of tasks, and whether they filled the claim."""
+        claimed = len(outcome.offers)
+        if claimed < turn.limit and outcome.reason in (None, EmptyReason.NO_WORK):
+            self._exhausted_queues.update(turn.queue_ids)
+        else:
+            self._exhausted_queues.difference_update(turn.queue_ids)
+        if claimed == turn.limit:
+            self._filling_queues.update(turn.queue_ids)
+        else:
+            self._filling_queues.difference_update(turn.queue_ids)
 
     def _note_share(self, turn: ClaimTurn, outcome: ClaimOutcome, *, prefetches: bool) -> None:
         """Arranges another claim for the tasks that were left to other workers, in case none takes them."""
@@ -382,8 +425,8 @@ class Dispatcher:
         """Remembers which limits may have cut the claim short, so that a freed permit triggers a claim at once."""
         is_short = 0 < len(outcome.offers) < turn.limit and not outcome.is_unlimited
         # An empty claim across several queues may hide that one of them is at its limit.
-        across = turn.claimant.policy is Policy.STRICT and not outcome.offers and not outcome.is_unlimited
-        if is_short or across or outcome.reason in _QUEUE_REASONS:
+        may_hide_limit = turn.claimant.policy is Policy.STRICT and not outcome.offers and not outcome.is_unlimited
+        if is_short or may_hide_limit or outcome.reason in _QUEUE_REASONS:
             self._limited_queues.update(turn.queue_ids)
         if is_short or outcome.reason is EmptyReason.APPLICATION_LIMIT:
             self._limited_applications.add(turn.claimant.application_id)
@@ -403,7 +446,7 @@ class Dispatcher:
     async def scan_skipped_queues(self) -> None:
         """Finds work in the queues that connections with many queues skipped in this cycle.
 
-        Hints announce accepted tasks, but not tasks that became due or were released on another node.
+        Hints announce accepted tasks, but not tasks that became due or were released on another server.
         """
         if queue_ids := self._scheduler.skipped_queues():
             self.work_found(await self._pool.run(lambda: self._with_work(queue_ids)))

@@ -1,4 +1,8 @@
-"""Lends the dispatcher's turns to the threads that accept tasks (`submission/immediate_claim.py`)."""
+"""Lets a transaction that accepts tasks also claim them for a waiting worker (`submission/immediate_claim.py`).
+
+That transaction runs in an API thread, but only the event loop may ask the scheduler for a turn. This module passes the
+question to the event loop, and the claim's outcome afterwards.
+"""
 
 import asyncio
 from concurrent.futures import Future, wait
@@ -10,29 +14,33 @@ ANSWER_SECONDS_MAX = 0.02  # A busy event loop must not keep a submit's transact
 
 
 class ClaimsForNewWork:
-    """A `TurnSource`. Create it in the event loop, and call it from other threads."""
+    """Grants claims to the threads that accept tasks. Create it in the event loop, and call it from those threads."""
 
     def __init__(self, dispatcher: Dispatcher) -> None:
         self._dispatcher = dispatcher
         self._loop = asyncio.get_running_loop()
 
     def __call__(self, queue_id: str, handler_ref: int) -> GrantedClaim | None:
+        """Returns a claim if a worker is waiting for such a task and the event loop answers in time."""
         if not self._dispatcher.has_run_out(queue_id):
             return None
         answer: Future[GrantedClaim | None] = Future()
         self._loop.call_soon_threadsafe(self._answer, answer, queue_id, handler_ref)
         wait([answer], ANSWER_SECONDS_MAX)
-        return None if answer.cancel() else answer.result()
+        if answer.cancel():  # This succeeds only if the event loop has not begun to answer.
+            return None
+        return answer.result()
 
     def _answer(self, answer: Future[GrantedClaim | None], queue_id: str, handler_ref: int) -> None:
+        """Asks the dispatcher for a claim, unless the thread has stopped waiting. Runs in the event loop."""
         if not answer.set_running_or_notify_cancel():
             return
-        turn = None
+        granted = None
         try:
             if claim := self._dispatcher.claim_for_new_work(queue_id, handler_ref):
                 request, outcome = claim
-                turn = GrantedClaim(
+                granted = GrantedClaim(
                     request, lambda claimed: self._loop.call_soon_threadsafe(outcome.set_result, claimed)
                 )
         finally:
-            answer.set_result(turn)
+            answer.set_result(granted)

@@ -1,4 +1,7 @@
-"""Reads how busy a worker's peers are: the other workers, on any node, that could run the tasks of its claim."""
+"""Reads how busy a worker's peers are: the other workers, on any server, that could run the tasks of its claim.
+
+`spreading.py` uses these figures to decide how many tasks the claim leaves to them.
+"""
 
 from collections import Counter
 from collections.abc import Collection, Sequence
@@ -18,7 +21,7 @@ _CACHED_US: Final = US_PER_SECOND
 class Slots(NamedTuple):
     """The slots of one worker."""
 
-    owned: int
+    owned: int  # reserved and running tasks
     total: int
 
     @property
@@ -27,12 +30,17 @@ class Slots(NamedTuple):
 
 
 class Demand(NamedTuple):
+    """The tasks that are waiting, and the slots that other workers have for them."""
+
     waiting: int  # ready tasks, counted up to the number that would fill every worker
     peers: Sequence[Slots]
 
 
 class Peers:
-    """Any thread may call it. The cache has no lock, because a race only makes an entry a second out of date."""
+    """Finds the peers of a worker, and caches each namespace's workers for a second.
+
+    Any thread may call it. The cache has no lock, because a race only makes an entry a second out of date.
+    """
 
     def __init__(self) -> None:
         self._workers: dict[str, tuple[int, list[Worker]]] = {}  # by namespace, with the time of the read
@@ -44,10 +52,14 @@ class Peers:
         """Returns the tasks that wait in these queues and the slots of the peers, or None if there is no peer."""
         workers = {worker.session_id: worker for worker in self._connected(tx, claimant.namespace_id)}
         own = workers.pop(claimant.session_id, None)
-        if own is None or not (peers := [one for one in workers.values() if _can_replace(one, own, queue_ids)]):
+        if own is None:
+            return None
+        peers = [worker for worker in workers.values() if _can_replace(worker, own, queue_ids)]
+        if not peers:
             return None
         served = {queue_id for peer in peers for queue_id in peer.queue_ids}
-        counts = _count_tasks(tx, served, queue_ids, waiting_max=sum(one.capacity for one in (own, *peers)))
+        total_capacity = own.capacity + sum(peer.capacity for peer in peers)
+        counts = _count_tasks(tx, served, queue_ids, waiting_max=total_capacity)
         slots = [Slots(counts[peer.session_id], peer.capacity - peer.normal_reserved_slots) for peer in peers]
         return Demand(counts[None], slots)
 
@@ -60,6 +72,7 @@ class Peers:
 
 
 def _can_replace(other: Worker, own: Worker, queue_ids: Collection[str]) -> bool:
+    """Whether `other` can run every task that `own` could claim from these queues."""
     has_features = other.resource_keys >= own.resource_keys and other.steps >= own.steps
     return has_features and other.queue_ids.issuperset(queue_ids) and other.handlers >= own.handlers
 
@@ -69,7 +82,7 @@ def _count_tasks(
 ) -> Counter[str | None]:
     """Counts the owned tasks by session, and the waiting ones under None.
 
-    It takes one statement, so a task that another node claims meanwhile is counted exactly once.
+    It takes one statement, so a task that another server claims meanwhile is counted exactly once.
     """
     tasks = f"FROM orbit_task{tx.dialect.force_index('task_to_claim')} WHERE queue_id IN"
     owned = f"SELECT session_id, COUNT(*) {tasks} ({placeholders(owned_in)}) AND state = %s GROUP BY session_id"

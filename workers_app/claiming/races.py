@@ -1,8 +1,9 @@
-"""Lets a busy node poll less often while other nodes take the new tasks first. No I/O.
+"""Lets a busy server poll for new tasks less often while other servers claim them first. It does no I/O.
 
-Every node that sees a task before its claim has committed claims too, and all but one find nothing. The more nodes
-there are and the slower the database is, the more work is wasted. A node therefore backs off until about half of its
-claims succeed. It does so only as far as all its workers lose, because no other node may serve a worker's queues.
+Every server that sees a task before its claim has committed claims too, and all but one lose the race and find nothing.
+The more servers there are and the slower the database is, the more work is wasted. A server therefore skips some ticks
+of the hub's timer, until about half of its claims succeed. It does so only as far as all its workers lose, because it
+may be the only server for a worker's queues.
 """
 
 from typing import Final
@@ -13,7 +14,7 @@ TICKS_PER_POLL_MAX: Final = 5
 
 
 class Races:
-    """The recent results of one node's claims."""
+    """Keeps a polling interval for each connection, which lost races lengthen and claimed tasks shorten."""
 
     def __init__(self) -> None:
         self._ticks_per_poll: dict[str, int] = {}  # by connection
@@ -27,7 +28,8 @@ class Races:
 
     def note(self, connection_id: str, outcome: ClaimOutcome, *, expected_work: bool) -> None:
         """Records a committed claim. Its connection may have closed meanwhile."""
-        if (ticks := self._ticks_per_poll.get(connection_id)) is None:
+        ticks = self._ticks_per_poll.get(connection_id)
+        if ticks is None:
             return
         if outcome.offers:
             self._ticks_per_poll[connection_id] = max(1, ticks - 1)
@@ -35,7 +37,8 @@ class Races:
             self._ticks_per_poll[connection_id] = min(TICKS_PER_POLL_MAX, ticks + 1)
 
     def take_poll(self) -> bool:
-        """Returns whether to read the event tail in this tick."""
-        is_due = self._skipped_ticks + 1 >= min(self._ticks_per_poll.values(), default=1)
+        """Counts a tick, and returns whether to read other servers' events in it."""
+        ticks_per_poll = min(self._ticks_per_poll.values(), default=1)
+        is_due = self._skipped_ticks + 1 >= ticks_per_poll
         self._skipped_ticks = 0 if is_due else self._skipped_ticks + 1
         return is_due

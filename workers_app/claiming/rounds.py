@@ -4,7 +4,8 @@
       queue       The queues of an application take turns. In a STRICT namespace, a session's queues count as one.
         waitlist  Connections are served in the order of their requests.
 
-A connection that would only prefetch tasks into its reserve is served after those that have a free slot.
+A connection that would only prefetch tasks into its reserve (its room beyond its slots) is served after those
+that have a free slot.
 
 Within a round, the application with fewer running attempts goes first, then the least recently served. An application
 that could not be served for a while joins the current round, and a new one joins the next. Turns therefore cannot be
@@ -95,7 +96,7 @@ class Connection:
         return self.last_full and self.freed
 
 
-Request = tuple[Connection, int]  # a waiting connection and its ticket
+Request = tuple[Connection, int]  # a waiting connection and its ticket, a number that rises with each request
 
 
 def _rank(request: Request) -> tuple[bool, int]:
@@ -107,7 +108,8 @@ def _rank(request: Request) -> tuple[bool, int]:
 def _first_of(tickets: dict[Connection, int]) -> Request | None:
     """Returns the oldest request with a free slot, or otherwise the oldest request."""
     for request in tickets.items():
-        if request[0].free_slots:
+        connection, _ticket = request
+        if connection.free_slots:
             return request
     return next(iter(tickets.items()), None)
 
@@ -130,7 +132,9 @@ class Waitlist:
 
     def serves(self, *, paced: bool) -> bool:
         """Returns whether a claim may run here. `paced` means that the connection has no claims left in this cycle."""
-        return not self.empty and (not paced or (self.expects_work and self.pacing is Pacing.WORK))
+        if self.empty:
+            return False
+        return not paced or (self.expects_work and self.pacing is Pacing.WORK)
 
     def first(self) -> Request | None:
         """Returns the first request that a claim for this waitlist may serve now, if any."""
@@ -138,19 +142,26 @@ class Waitlist:
             return None
         waiting = _first_of(self.waiting)
         paced = _first_of(self.paced) if self.serves(paced=True) else None
-        return paced if waiting is None or (paced is not None and _rank(paced) < _rank(waiting)) else waiting
+        if waiting is None or paced is None:
+            return waiting or paced
+        return min(waiting, paced, key=_rank)
 
     @property
     def lacks_only_work(self) -> bool:
         """Whether a connection with a free slot would be served at once, if work were announced."""
         application = self.queue.application
-        connections = (*self.waiting, *(self.paced if self.pacing is Pacing.WORK else ()))
-        return not (application.running or application.paused) and any(one.free_slots for one in connections)
+        if application.running or application.paused:
+            return False
+        paced = self.paced if self.pacing is Pacing.WORK else ()
+        return any(connection.free_slots for connection in (*self.waiting, *paced))
 
     @property
     def can_pass_on(self) -> bool:
         """Whether the last claim left tasks, and a connection with a free slot has not yet had its turn at them."""
-        return 0 < self.passes <= sum(one.free_slots > 0 for one in (*self.waiting, *self.paced))
+        if not self.passes:
+            return False
+        with_free_slot = sum(connection.free_slots > 0 for connection in (*self.waiting, *self.paced))
+        return self.passes <= with_free_slot
 
     def has_free_slot_besides(self, connection: Connection) -> bool:
         return any(other.free_slots and other is not connection for other in (*self.waiting, *self.paced))
@@ -222,24 +233,30 @@ class ApplicationRoundRobin:
         return bool(self._open)
 
     def application(self, name: str) -> Application:
+        """Returns the application, and adds it to the next round if it is new."""
         if name not in self.applications:
             self.applications[name] = Application(name, round=self._round + 1, last_served=next(self._numbers))
         return self.applications[name]
 
     def queue(self, application: Application, key: QueueKey) -> Queue:
+        """Returns the application's queue, and adds it if it is new."""
         if key not in application.queues:  # a new queue starts behind all others
             application.queues[key] = Queue(key, application, next(self._numbers), last_turn=application.turns)
         return application.queues[key]
 
     def first(self, running_attempts: Mapping[str, int]) -> tuple[Waitlist, Connection]:
         """Returns the waitlist and connection whose turn it is. Call it only if `any_open` is true."""
-        application = min(
-            self._open, key=lambda each: (each.round, running_attempts.get(each.name, 0), each.last_served)
-        )
-        requests = (
-            (request, waitlist) for waitlist in application.next_queue().open_waitlists if (request := waitlist.first())
-        )
-        (connection, _), waitlist = min(requests, key=lambda pair: _rank(pair[0]))
+
+        def precedence(application: Application) -> tuple[int, int, int]:
+            return application.round, running_attempts.get(application.name, 0), application.last_served
+
+        queue = min(self._open, key=precedence).next_queue()
+        first_requests = {}
+        for waitlist in queue.open_waitlists:
+            if request := waitlist.first():
+                first_requests[waitlist] = request
+        waitlist = min(first_requests, key=lambda waitlist: _rank(first_requests[waitlist]))
+        connection, _ticket = first_requests[waitlist]
         return waitlist, connection
 
     def take(self, waitlist: Waitlist) -> None:
@@ -284,6 +301,9 @@ class ApplicationRoundRobin:
             self._open[application] = None
 
     def drop_if_unused(self, application: Application) -> None:
-        # Keep it while a claim is running, so that a connection that registers meanwhile cannot start a second one.
+        """Forgets an application that has no connections.
+
+        It is kept while a claim is running, so that a connection that registers meanwhile cannot start a second one.
+        """
         if application.connections == 0 and not application.running:
             del self.applications[application.name]

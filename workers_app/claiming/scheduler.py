@@ -12,7 +12,11 @@ has only the worker D. If every queue has a backlog and the server runs one clai
     worker   A      D       C      D       B      D       C      D
 
 In the code, a tenant is an *application* and a worker is a *connection*. `rounds.py` keeps the order of turns. This
-module decides who takes part: it holds the workers' requests for tasks, and limits how often idle workers poll.
+module decides who takes part: it keeps the workers' requests for tasks, and limits how often idle workers poll.
+
+Connections for which a claim would return the same tasks share a *waitlist*. A claim that finds nothing suspends its
+waitlist until a hint arrives or the next cycle begins. A connection that has used up its speculative claims for the
+cycle is *paced*: it is served only where work is expected.
 """
 
 from collections import OrderedDict
@@ -33,7 +37,7 @@ from workers_app.claiming.rounds import (
     WaitlistKey,
 )
 
-_Scope = tuple[str, str]
+_Scope = tuple[str, str]  # what a hint is about: "queue", "namespace" or "application", and its id
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +127,7 @@ class ClaimScheduler:
     def unregister(self, connection_id: Hashable) -> None:
         """Removes a connection. Unknown ids are ignored, because a close may be reported twice.
 
-        Its running claim counts against the limits of the application and the node until `finished` is called.
+        Its running claim counts against the limits of the application and the server until `finished` is called.
         """
         connection = self._connections.pop(connection_id, None)
         if connection is None:
@@ -270,11 +274,11 @@ class ClaimScheduler:
             connection.capacity = max(0, connection.capacity - claimed)
             if connection.urgent_capacity is not None:
                 connection.urgent_capacity = max(0, connection.urgent_capacity - claimed)
-            if needs_slot and (connection.free_slots or waitlist.has_free_slot_besides(connection)):
-                waitlist.expects_work = True  # The slot became free during the claim.
-            elif waitlist.can_pass_on:
+            slot_became_free = needs_slot and (connection.free_slots or waitlist.has_free_slot_besides(connection))
+            found_nothing_more = claimed == 0 or exhausted
+            if slot_became_free or waitlist.can_pass_on:
                 waitlist.expects_work = True
-            elif (claimed == 0 or exhausted) and not waitlist.hinted and waitlist.members:
+            elif found_nothing_more and not waitlist.hinted and waitlist.members:
                 self._remember_empty(waitlist)
         self._round_robin.refresh([waitlist])
         self._round_robin.ended(connection.application)
@@ -311,13 +315,15 @@ class ClaimScheduler:
         """
         named = (("queue", queue_id), ("namespace", namespace_id), ("application", application_id))
         scopes = [(kind, name) for kind, name in named if name is not None]
-        nearest = self._waitlists_by_scope.get(scopes[0], {}) if scopes else self._waitlists.values()
-        for waitlist in tuple(nearest):
+        in_narrowest_scope = self._waitlists_by_scope.get(scopes[0], {}) if scopes else self._waitlists.values()
+        for waitlist in tuple(in_narrowest_scope):
             if waitlist.hinted_known_work and waitlist.expects_work and not waitlist.empty:
                 continue  # it expects work already; a batch sends a hint for every task
             if handler_ref is not None and handler_ref not in waitlist.key.handler_refs:
                 continue
-            if (resource_key and not waitlist.key.resource_keys) or not set(scopes).issubset(_scopes_of(waitlist)):
+            if resource_key and not waitlist.key.resource_keys:
+                continue
+            if not set(scopes).issubset(_scopes_of(waitlist)):
                 continue
             waitlist.hinted = True
             if work_known:
@@ -341,7 +347,7 @@ class ClaimScheduler:
         skipped = (waitlist for waitlist in waitlists if waitlist.first() is None)
         return frozenset(queue_id for waitlist in skipped for queue_id in waitlist.key.queue_ids)
 
-    # -- The node
+    # -- The server
 
     def next_wake_up(self, now: float) -> float | None:
         """Returns when to call `next` if no event occurs.
@@ -403,7 +409,8 @@ class ClaimScheduler:
         work for the waitlist and every claim since was full. `Pacing.LITERAL` counts every claim.
         """
         self._round_robin.take(waitlist)
-        counted = self.limits.pacing is Pacing.LITERAL or not (waitlist.expects_work or connection.has_work)
+        is_speculative = not (waitlist.expects_work or connection.has_work)
+        counted = is_speculative or self.limits.pacing is Pacing.LITERAL
         if counted:
             if connection.claims_cycle != self._cycle:
                 connection.claims, connection.claims_cycle = 0, self._cycle
@@ -435,11 +442,12 @@ class ClaimScheduler:
     # -- Requests
 
     def _queue(self, connection: Connection) -> None:
-        """Gives the connection's request one of the `requests_max` slots, which it holds until its claim ends.
+        """Gives the connection's request one of the `requests_max` slots, which it keeps until its claim ends.
 
         If all slots are taken, the request stays unqueued until the next cycle, and then goes before any later request.
         """
-        others_waited_longer = next(iter(self._unqueued.values()), self._cycle) < self._cycle
+        oldest_unqueued_cycle = next(iter(self._unqueued.values()), self._cycle)
+        others_waited_longer = oldest_unqueued_cycle < self._cycle
         if others_waited_longer or not self._find_request_slot():
             self._leave_unqueued(connection)
         else:
@@ -497,7 +505,8 @@ class ClaimScheduler:
         if paced:
             self._paced[connection] = None
         for waitlist in connection.waitlists:
-            (waitlist.paced if paced else waitlist.waiting)[connection] = ticket
+            tickets = waitlist.paced if paced else waitlist.waiting
+            tickets[connection] = ticket
             if waitlist.empty:
                 self._empty.move_to_end(waitlist)
         self._round_robin.refresh(connection.waitlists)

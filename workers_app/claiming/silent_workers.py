@@ -4,8 +4,8 @@ A worker is silent if it has lost a lease or a reservation, and has sent no mess
 task that is offered to it waits until the reservation expires. But it may be the only worker, and the protocol does not
 require it to send anything before its next offer.
 
-Every node claims for its free slots at least once per scan cycle. If a task stays claimable for a whole cycle, no other
-worker is free for it, on any node. The nodes therefore need not tell each other which workers are silent.
+Every server claims for its free slots at least once per scan cycle. If a task stays claimable for a whole cycle, no
+other worker is free for it, on any server. The servers therefore need not tell each other which workers are silent.
 """
 
 from collections.abc import Mapping, Sequence
@@ -30,7 +30,7 @@ class SilentWorkerFilter:
         def choose(
             candidates: Sequence[Candidate], limit: int, weights: Mapping[str, int], urgent_limit: int
         ) -> list[Candidate]:
-            first_seen = {one.task_id: earlier.get(one.task_id, now) for one in candidates}
+            first_seen = {candidate.task_id: earlier.get(candidate.task_id, now) for candidate in candidates}
             if any(now - seen_at >= self._cycle_seconds for seen_at in first_seen.values()):
                 return allocate(candidates, limit, weights, urgent_limit)
             self._first_seen[queue_ids] = first_seen

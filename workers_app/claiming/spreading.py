@@ -1,7 +1,11 @@
-"""Limits a claim to its worker's share of a burst (docs/internals/decisions/spreading.md).
+"""Spreads a spike of tasks over the workers, by limiting each claim to its worker's share.
 
-A worker that prefetches leaves only the tasks that would wait in its reserve while another worker has a free slot.
-Most claims are neither for a burst nor for a reserve, and this module lets them pass without a read.
+A *spike* is more tasks than the worker has finished in the last second. Without a limit, the first worker to claim
+would take them all while others stay idle. The dispatcher passes `Spreading.for_claim` to each claim, and
+docs/internals/decisions/spreading.md gives the reasons.
+
+A worker that prefetches has a *reserve* of tasks beyond its slots. It leaves only the tasks that would wait there while
+another worker has a free slot. Most claims are neither for a spike nor for a reserve, and pass without a read.
 """
 
 from bisect import bisect_left
@@ -20,20 +24,20 @@ PATIENCE_SECONDS_MAX: Final = 1.0  # How long a task is left to others, unless t
 SUSPENSION_SECONDS: Final = 5.0  # If they do not take it, the worker leaves them nothing for this long.
 BACKLOG_SECONDS: Final = 1.0  # If they have no slot for its prefetched tasks, it does not ask again for this long.
 RECENT_SECONDS: Final = 1.0
-LONG_TASKS_MIN: Final = 4  # A worker that holds this many, and has finished none recently, shares single tasks too.
+LONG_TASKS_MIN: Final = 4  # A worker that owns this many, and has finished none recently, shares single tasks too.
 
 _Arrival = tuple[str, int]  # A task and when it became available, so that a retry counts as new.
 
 
 class Spreading:
-    """The shares of one connection, whose claims run one at a time. Times are in monotonic seconds."""
+    """Computes the shares of one connection, whose claims run one at a time. Times are in monotonic seconds."""
 
     def __init__(self, claimant: Claimant, peers: Peers, patience_seconds: float) -> None:
         self._claimant = claimant
         self._peers = peers
         self._patience_seconds = patience_seconds
         self._ended_at: deque[float] = deque()
-        self._left_at: dict[tuple[str, ...], dict[_Arrival, float]] = {}  # by the claim's queues
+        self._left_at: dict[tuple[str, ...], dict[_Arrival, float]] = {}  # when a task was first left, by queues
         self._suspended_until = -inf
 
     def attempts_ended(self, count: int, now: float) -> None:
@@ -46,19 +50,28 @@ class Spreading:
         ended = len(self._ended_at)
 
         def share(tx: Tx, candidates: Sequence[Candidate]) -> int:
-            arrivals = [(one.task_id, one.available_at) for one in candidates]
-            earlier = self._left_at.pop(queue_ids, {})
-            waits = [now - earlier[arrival] for arrival in arrivals if arrival in earlier]
-            if waits and max(waits) >= self._patience_seconds:
-                self._suspended_until = now + SUSPENSION_SECONDS
-            may_leave = len(candidates) > own.free if prefetches else waits or _is_burst(candidates, own.owned, ended)
+            """Returns how many of the candidates the claim may take."""
+            arrivals = [(candidate.task_id, candidate.available_at) for candidate in candidates]
+            left_at = self._left_at.pop(queue_ids, {})
+            waits_of_left_tasks = [now - left_at[arrival] for arrival in arrivals if arrival in left_at]
+            if waits_of_left_tasks and max(waits_of_left_tasks) >= self._patience_seconds:
+                self._suspended_until = now + SUSPENSION_SECONDS  # The other workers did not take them.
+
+            if prefetches:
+                may_leave = len(candidates) > own.free
+            else:
+                may_leave = bool(waits_of_left_tasks) or _is_spike(candidates, own.owned, ended)
             if now < self._suspended_until or not may_leave:
                 return len(candidates)
-            demand = self._peers.demand(tx, self._claimant, {one.queue_id for one in candidates})
-            rule = prefetch_share if prefetches else even_share
-            count = len(candidates) if demand is None else min(len(candidates), rule(own, demand))
+
+            count = len(candidates)
+            demand = self._peers.demand(tx, self._claimant, {candidate.queue_id for candidate in candidates})
+            if demand is not None:
+                rule = prefetch_share if prefetches else even_share
+                count = min(count, rule(own, demand))
+
             if count < len(candidates):
-                self._left_at[queue_ids] = {arrival: earlier.get(arrival, now) for arrival in arrivals}
+                self._left_at[queue_ids] = {arrival: left_at.get(arrival, now) for arrival in arrivals}
             elif prefetches:
                 self._suspended_until = now + BACKLOG_SECONDS
             return count
@@ -70,19 +83,21 @@ class Spreading:
             self._ended_at.popleft()
 
 
-def _is_burst(candidates: Sequence[Candidate], owned: int, ended: int) -> bool:
-    """Whether tasks arrive faster than the worker finishes them. It has `ended` so many recently."""
+def _is_spike(candidates: Sequence[Candidate], owned: int, ended: int) -> bool:
+    """Whether tasks arrive faster than the worker finishes them. `ended` counts its recent finishes."""
     if len(candidates) <= ended:
         return False
     return len(candidates) > 1 or (owned >= LONG_TASKS_MIN and not candidates[0].is_urgent)
 
 
 def even_share(own: Slots, demand: Demand) -> int:
-    """Returns how many of the waiting tasks a worker gets, if each goes to a worker that holds the fewest."""
+    """Returns how many of the waiting tasks a worker gets, if each goes to a worker that owns the fewest."""
 
     def room_below(level: int) -> int:
-        return sum(max(0, min(level, one.total) - one.owned) for one in (own, *demand.peers))
+        """Counts the tasks that it takes to fill every worker up to `level` tasks."""
+        return sum(max(0, min(level, slots.total) - slots.owned) for slots in (own, *demand.peers))
 
+    # The lowest level at which all waiting tasks fit.
     level = bisect_left(range(own.total), demand.waiting, key=room_below)
     return max(0, level - own.owned)
 

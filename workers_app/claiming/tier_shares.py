@@ -1,7 +1,8 @@
 """Computes how many tasks of which queue a claim takes in a STRICT namespace, the highest priority first.
 
-The highest tier that a session can claim from is served first; only what is left of the claim's limit reaches the next
-tier. Inside a tier the queues that have such work share the limit by weight, in three stages:
+A *tier* is the tasks of one priority. The highest tier that a session can claim from is served first; only what is left
+of the claim's limit reaches the next tier. Inside a tier the queues that have such work share the limit by weight, in
+three stages:
 
 1. one each, while the limit allows;
 2. up to `limit × weight / Σ weight`, rounded down;
@@ -13,8 +14,8 @@ smaller queue id breaks a tie. Picks in all stages cost credit, so a queue that 
 up in the next, and over time the shares match the weights for any limit. Only stage 1 can skew the shares permanently
 (two queues weighted 3:1 with a limit of 2), so a credit is capped at the sum of the weights.
 
-The node keeps the credits. An application has at most one running claim on a node (`scheduler.py`), so the credits of
-its namespaces cannot change during a claim.
+The dispatcher keeps the credits in memory. An application has at most one running claim on a server (`scheduler.py`),
+so the credits of its namespaces cannot change during a claim.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ Credits = dict[tuple[str, int, str], int]  # by (namespace, priority, queue); a 
 
 
 class Allocation:
-    """Shares one claim among queues, as its `ClaimRequest.allocate`. The node's credits change only with `keep`."""
+    """Shares one claim among queues, as its `ClaimRequest.allocate`. The stored credits change only with `keep`."""
 
     def __init__(self, credits: Credits, namespace_id: str) -> None:
         self._credits = credits
@@ -44,8 +45,9 @@ class Allocation:
         """Picks up to `limit` candidates, at most `urgent_limit` of them with a priority above 0."""
         credits = ChainMap(self._changed, self._credits)
         picked: list[Candidate] = []
-        for priority, tier in groupby(sorted(candidates), key=lambda one: -one.tier):
-            remaining = (min(limit, urgent_limit) if priority > 0 else limit) - len(picked)
+        for priority, tier in groupby(sorted(candidates), key=lambda candidate: -candidate.tier):
+            tier_limit = min(limit, urgent_limit) if priority > 0 else limit
+            remaining = tier_limit - len(picked)
             if remaining <= 0:
                 continue
             by_queue: dict[str, list[Candidate]] = defaultdict(list)
@@ -80,7 +82,7 @@ def _share_tier(
     taken: dict[str, int] = {}
     competing = _competing(left, credit)
     total_weight = sum(weights[queue] for queue in competing)
-    bound = total_weight
+    credit_max = total_weight
     floors = {queue: limit * weights[queue] // total_weight for queue in competing}
 
     for _ in range(limit):
@@ -88,10 +90,10 @@ def _share_tier(
             break
         unserved = [queue for queue in competing if queue not in taken]
         below_floor = [queue for queue in competing if taken.get(queue, 0) < floors[queue]]
-        candidates = unserved or below_floor or competing
+        eligible = unserved or below_floor or competing  # the stages 1, 2 and 3
         for queue in competing:
             credit[queue] += weights[queue]
-        winner = min(candidates, key=lambda queue: (-credit[queue], queue))
+        winner = min(eligible, key=lambda queue: (-credit[queue], queue))
         credit[winner] -= total_weight
         taken[winner] = taken.get(winner, 0) + 1
         left[winner] -= 1
@@ -100,7 +102,7 @@ def _share_tier(
             competing = _competing(left, credit)
             total_weight = sum(weights[queue] for queue in competing)
     for queue in competing:
-        credit[queue] = max(-bound, min(bound, credit[queue]))
+        credit[queue] = max(-credit_max, min(credit_max, credit[queue]))
     return taken, credit
 
 

@@ -1,1 +1,1 @@
-"""Serves a worker's connection: its messages, the attempts that it holds and their database transactions."""
+"""Serves a worker's connection: its messages, the attempts that it owns and their database transactions."""

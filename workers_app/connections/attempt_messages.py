@@ -1,7 +1,8 @@
 """Answers a worker's `start`, `renew`, `step`, `finish` and `release` messages.
 
-Malformed items are answered here. The others go to the node's commit queues, and their results update the connection's
-record of the attempts that it holds.
+Each message has a list of *items*, one for each attempt. Malformed items are answered here. The others go to the
+server's commit queues (`commit_queues.py`), and their results update the connection's record of the attempts that it
+owns. `session.py` calls this module and sends the answers.
 """
 
 import asyncio
@@ -62,6 +63,7 @@ class AttemptMessages:
     _progress_writes: dict[str, asyncio.Event] = field(default_factory=dict)  # by attempt id
 
     async def start(self, items: Sequence[Item]) -> list[Result]:
+        """Starts reserved attempts."""
         starts = [StartItem(item.ref, self.starter) for item in items]
         results = await self._commit(self.queues.dispatch, starts, malformed=Answer.LEASE_LOST)
         for item, result in zip(items, results, strict=True):
@@ -69,6 +71,7 @@ class AttemptMessages:
         return results
 
     def _note_start(self, ref: AttemptRef, result: Result) -> None:
+        """Marks the attempt as running, or forgets it if its start was refused."""
         lease_until = result.lease_until
         if result.answer is not Answer.STARTED or lease_until is None:
             self._forget(ref)
@@ -76,18 +79,25 @@ class AttemptMessages:
         attempt = self.owned.get(ref.attempt_id)
         if attempt is None:
             # Another connection started it before, or the start committed while the attempt was being revoked here.
-            task_id = attempt_items.UNKNOWN_TASK
-            attempt = OwnedAttempt(ref.attempt_id, task_id, ref.fencing_token, "", 0, True, lease_until)
+            attempt = OwnedAttempt(
+                attempt_id=ref.attempt_id,
+                task_id=attempt_items.UNKNOWN_TASK,
+                fencing_token=ref.fencing_token,
+                queue_id="",
+                priority=0,
+                is_running=True,
+                lease_until=lease_until,
+            )
             self.owned.add(attempt)
         self.owned.started(attempt, lease_until=lease_until, started_at=self.clock.now_us())
         telemetry.attempt_started(self.starter.session_id, attempt.attempt_id, attempt.task_id)
 
     async def renew(self, items: Sequence[RenewItem]) -> list[Result]:
+        """Extends leases and stores progress. A worker that keeps renewing too early gets its answer late."""
         for item in items:
             item.with_event = self.principal.application_id not in self.load.flooding
         with self._writing_progress([item.attempt_id for item in items if item.percent is not None]):
             results = await self._commit(self.queues.renew, items)
-        early_us = settings.ORBIT.lease_ms * US_PER_MS * 3 // 10  # Longer than any delay in `_delay_answer`.
         now_us = self.clock.now_us()
         is_flood = False
         for index, (item, result) in enumerate(zip(items, results, strict=True)):
@@ -96,20 +106,28 @@ class AttemptMessages:
                 continue
             if item.progress_fault is not None:
                 results[index] = replace(result, message=item.progress_fault)
-            if (attempt := self.owned.get(item.attempt_id)) is not None:
-                is_progress_due = self._is_progress_due(item, attempt, now_us)
-                is_early = result.lease_until - attempt.lease_until < early_us and not is_progress_due
-                attempt.renewed_at = now_us
-                attempt.early_renewals = max(0, attempt.early_renewals + (1 if is_early else -1))
+            attempt = self.owned.get(item.attempt_id)
+            if attempt is not None:
+                self._note_renewal(item, attempt, lease_until=result.lease_until, now_us=now_us)
                 is_flood |= attempt.early_renewals > EARLY_RENEWALS_MAX
-                self.owned.extended(attempt, lease_until=result.lease_until)
         if is_flood:
             await self._delay_answer()
         return results
 
+    def _note_renewal(self, item: RenewItem, attempt: OwnedAttempt, *, lease_until: int, now_us: int) -> None:
+        """Records the new lease, and counts the renewal as early or on time."""
+        early_us = settings.ORBIT.lease_ms * US_PER_MS * 3 // 10  # Longer than any delay in `_delay_answer`.
+        is_progress_due = self._is_progress_due(item, attempt, now_us)
+        if lease_until - attempt.lease_until < early_us and not is_progress_due:
+            attempt.early_renewals += 1
+        else:
+            attempt.early_renewals = max(0, attempt.early_renewals - 1)
+        attempt.renewed_at = now_us
+        self.owned.extended(attempt, lease_until=lease_until)
+
     @contextmanager
     def _writing_progress(self, attempt_ids: Sequence[str]) -> Iterator[None]:
-        """Holds back the finishes of these attempts. A finish that committed first would discard their progress."""
+        """Makes the finishes of these attempts wait. One that committed first would discard their progress."""
         written = asyncio.Event()
         self._progress_writes.update(dict.fromkeys(attempt_ids, written))
         try:
@@ -121,7 +139,10 @@ class AttemptMessages:
                     del self._progress_writes[attempt_id]
 
     def _is_progress_due(self, item: RenewItem, attempt: OwnedAttempt, now_us: int) -> bool:
-        """A worker that is already being delayed gets no exception: the delay itself would create the interval."""
+        """Whether the renewal carries progress, and enough time has passed since the last one to justify it.
+
+        A worker that is already being delayed gets no exception: the delay itself would create the interval.
+        """
         is_delayed = attempt.early_renewals >= EARLY_RENEWALS_MAX or self.principal.application_id in self.load.flooding
         has_waited = attempt.renewed_at > 0 and now_us - attempt.renewed_at >= PROGRESS_INTERVAL_US
         return item.percent is not None and has_waited and not is_delayed
@@ -141,6 +162,7 @@ class AttemptMessages:
             self._delayed_answers -= 1
 
     async def step(self, items: Sequence[StepItem]) -> list[Result]:
+        """Records the events of steps. A step that was done after its lease ended is passed on as a late result."""
         results = await self._commit(self.queues.step, items)
         for item, result in zip(items, results, strict=True):
             if result.answer is Answer.LOST:
@@ -156,25 +178,30 @@ class AttemptMessages:
         return self.accepts_late_results and result.answer is Answer.LOST and is_known
 
     async def finish(self, items: Sequence[FinishItem]) -> list[Result]:
+        """Stores the outcomes of attempts, and starts the reservations that the items name as `next`."""
         for item in items:
             if (progress_written := self._progress_writes.get(item.attempt_id)) is not None:
                 await progress_written.wait()
         for item in items:
-            if (attempt := self.owned.get(item.attempt_id)) is not None:
-                item.connection_id = self.connection_id
-                item.successor_queue_id = attempt.queue_id if attempt.is_in_sequence else ""
-                if attempt.started_at is not None:
-                    self.slow_keys.task_finished(
-                        attempt.queue_id,
-                        attempt.fairness_key,
-                        started_at=attempt.started_at,
-                        now_us=self.clock.now_us(),
-                    )
-            if item.next is not None and item.next.fencing_token != attempt_items.NO_TOKEN:
-                item.starter = self.starter
-        return await self._start_remaining(items, await self._finish(items))
+            self._prepare_finish(item)
+        results = await self._finish(items)
+        return await self._start_remaining(items, results)
+
+    def _prepare_finish(self, item: FinishItem) -> None:
+        """Adds what the transaction needs to refill the freed slot, and records whether the task was slow."""
+        attempt = self.owned.get(item.attempt_id)
+        if attempt is not None:
+            item.connection_id = self.connection_id
+            item.successor_queue_id = attempt.queue_id if attempt.is_in_sequence else ""
+            if attempt.started_at is not None:
+                self.slow_keys.task_finished(
+                    attempt.queue_id, attempt.fairness_key, started_at=attempt.started_at, now_us=self.clock.now_us()
+                )
+        if item.next is not None and item.next.fencing_token != attempt_items.NO_TOKEN:
+            item.starter = self.starter
 
     async def _finish(self, items: Sequence[FinishItem]) -> list[Result]:
+        """Commits the finishes, and drops the attempts that have ended."""
         results = await self._commit(self.queues.dispatch, items)
         for item, result in zip(items, results, strict=True):
             if result.answer is Answer.LOST:
@@ -188,6 +215,7 @@ class AttemptMessages:
         return await self._accept_late(items, results)
 
     async def _accept_late(self, items: Sequence[FinishItem], results: list[Result]) -> list[Result]:
+        """Passes on the successes that arrived after their lease ended, and replaces their results."""
         late = {
             number: item
             for number, (item, result) in enumerate(zip(items, results, strict=True))
@@ -212,11 +240,13 @@ class AttemptMessages:
             if item.next is not None and result.next is None and result.answer in attempt_items.FREES_SLOT
         }
         if remaining:
-            for number, started in zip(remaining, await self.start(list(remaining.values())), strict=True):
+            starts = await self.start(list(remaining.values()))
+            for number, started in zip(remaining, starts, strict=True):
                 results[number] = replace(results[number], next=started)
         return results
 
     async def release(self, items: Sequence[Item]) -> list[Result]:
+        """Returns tasks that the worker has not run to their queues."""
         results = await self._commit(self.queues.dispatch, [ReleaseItem(item.ref) for item in items])
         for item, result in zip(items, results, strict=True):
             if result.answer is Answer.RELEASED:
@@ -231,7 +261,8 @@ class AttemptMessages:
         for attempt in attempts:
             if attempt.is_running:
                 self.owned.drop(attempt.attempt_id)  # Before the commit, so that its offer is not sent.
-        return [result.attempt_id for result in await self.release(items) if result.answer is Answer.RELEASED]
+        results = await self.release(items)
+        return [result.attempt_id for result in results if result.answer is Answer.RELEASED]
 
     async def _commit(
         self, queue: CommitQueue[AnyItem], items: Sequence[AnyItem], *, malformed: Answer = Answer.LOST
@@ -239,12 +270,20 @@ class AttemptMessages:
         """Commits the valid items. `malformed` is the answer to an id or token that Orbit cannot have issued."""
         refusals = [_refusal(item, malformed) for item in items]
         valid = [item for item, refusal in zip(items, refusals, strict=True) if refusal is None]
-        for ref in (ref for item in valid for ref in item.attempts):
-            ref.namespace_id, ref.queue_scope = self.principal.namespace_id, self.principal.queue_scope
-            if (attempt := self.owned.get(ref.attempt_id)) is not None:
-                ref.task_id = attempt.task_id
-        results = iter(await queue.run(valid, application_id=self.principal.application_id) if valid else ())
+        for item in valid:
+            for ref in item.attempts:
+                self._complete_ref(ref)
+        committed = await queue.run(valid, application_id=self.principal.application_id) if valid else ()
+        results = iter(committed)
         return [refusal or next(results) for refusal in refusals]
+
+    def _complete_ref(self, ref: AttemptRef) -> None:
+        """Adds what the worker does not send: the credential's scope, and the task if the attempt is owned here."""
+        ref.namespace_id = self.principal.namespace_id
+        ref.queue_scope = self.principal.queue_scope
+        attempt = self.owned.get(ref.attempt_id)
+        if attempt is not None:
+            ref.task_id = attempt.task_id
 
     def _forget(self, ref: AttemptRef, *, running: bool | None = None) -> None:
         """Drops an attempt whose fencing token the database no longer accepts.
@@ -252,11 +291,13 @@ class AttemptMessages:
         A message with another token says nothing about the attempt that is owned here. Neither does a message for a
         `running` attempt while it is only reserved, or the other way round: the right message may still come.
         """
-        if (attempt := self.owned.find(ref)) and running in (None, attempt.is_running):
+        attempt = self.owned.find(ref)
+        if attempt is not None and running in (None, attempt.is_running):
             self.owned.drop(ref.attempt_id)
 
 
 def _refusal(item: Item, malformed: Answer) -> Result | None:
+    """Returns the answer to a malformed item, or None if the item is valid."""
     if item.ref.fencing_token == attempt_items.NO_TOKEN:
         return Result(item.attempt_id, malformed)
     if item.fault is not None:

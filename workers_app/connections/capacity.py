@@ -1,12 +1,15 @@
-"""Calculates how many more tasks a worker can take. It does no I/O."""
+"""Calculates how many more tasks a worker can take. It does no I/O.
+
+A worker runs tasks in its *slots*. One that prefetches also has a *reserve*, in which tasks wait for a slot.
+"""
 
 from typing import NamedTuple
 
 
 class Capacity(NamedTuple):
-    """What a worker has announced in `hello` and `resize`. `owned` is always a number of attempts that it holds."""
+    """What a worker has announced in `hello` and `resize`. `owned` is always a number of attempts that it owns."""
 
-    total: int = 0  # How many attempts the worker may hold, running or not.
+    total: int = 0  # How many attempts the worker may own, running or not.
     reserve: int = 0  # The part of the total that is beyond the worker's slots.
     normal_reserved_slots: int = 0  # The slots that priorities above 0 may not use.
 
@@ -28,6 +31,6 @@ class Capacity(NamedTuple):
         return max(0, self.total - self.normal_reserved_slots - owned_urgent)
 
     def worth_claiming(self, owned: int) -> int:
-        """How many tasks to request. A reserve is refilled only when it is at least half empty."""
+        """Returns how many tasks to request. A reserve is refilled only when it is at least half empty."""
         free = self.total - owned
         return free if free > 0 and 2 * free >= self.reserve else 0

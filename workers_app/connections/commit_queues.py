@@ -82,7 +82,10 @@ CombinedClaim = Callable[[Mapping[str, int], set[str]], LentClaim | None]
 
 
 class CommitQueues:
-    """`threads` database threads for control work, and one more that only renewals use."""
+    """The three commit queues of a server (`dispatch`, `renew` and `step`), and their threads.
+
+    The control pool has `threads` database threads. One more thread is only for renewals.
+    """
 
     def __init__(self, *, threads: int, combined_claim: CombinedClaim = lambda *_: None, load: Load = UNLOADED) -> None:
         self._combined_claim = combined_claim
@@ -97,9 +100,11 @@ class CommitQueues:
         self.step: CommitQueue[StepItem] = CommitQueue(in_thread(_record_steps), self.pool, load=load)
 
     async def _cycle(self, items: Sequence[Item], pool: BoundedPool, key: Hashable) -> Sequence[Result]:
+        """Commits one batch of the dispatch loop, together with a claim if the dispatcher lends one."""
         finishes = [item for item in items if isinstance(item, FinishItem)]
         successor_queues = {item.successor_queue_id for item in finishes if item.successor_queue_id}
-        combined = self._combined_claim(Counter(item.connection_id for item in finishes), successor_queues)
+        finishes_by_connection = Counter(item.connection_id for item in finishes)
+        combined = self._combined_claim(finishes_by_connection, successor_queues)
         if combined is None:
             return await pool.run(lambda: run_cycle(_with_tasks(items)).results, key=key)
         request, claimed = combined
@@ -117,6 +122,7 @@ class CommitQueues:
 
 
 def _renew(items: Sequence[RenewItem]) -> list[Result]:
+    """Renews leases, with access to the database connection that is kept for renewals."""
     with using_reserve():
         return attempts.renew(_with_tasks(items), wait=False)
 
@@ -133,8 +139,8 @@ def _may_retry_in_parts(error: BaseException) -> bool:
 
 
 def _with_tasks(items: Sequence[T]) -> Sequence[T]:
-    """Looks up the tasks of attempts that their connection does not hold. Unknown attempts are answered LOST."""
-    unknown: dict[tuple[str, frozenset[str] | None], list[AttemptRef]] = defaultdict(list)
+    """Looks up the tasks of attempts that their connection does not own. Unknown attempts are answered LOST."""
+    unknown: dict[tuple[str, frozenset[str] | None], list[AttemptRef]] = defaultdict(list)  # by namespace and scope
     for item in items:
         for ref in item.attempts:
             if ref.task_id == UNKNOWN_TASK:

@@ -50,7 +50,7 @@ class Transport(Protocol):
 
 
 class NodeServices(Services, Protocol):
-    """The parts of the node that a connection uses."""
+    """The parts of the server that a connection uses. `WorkersHub` implements them."""
 
     node_id: str
     is_draining: bool
@@ -93,7 +93,9 @@ class WorkerConnection:
     @property
     def is_idle(self) -> bool:
         """Whether no attempt is running and no message is being answered."""
-        return self.session is None or not (self.session.owned.running or self._answering)
+        if self.session is None:
+            return True
+        return not self.session.owned.running and not self._answering
 
     def opened(self, *, api_refusal: str | None = None) -> None:
         """Starts the timeout for `hello`.
@@ -150,6 +152,7 @@ class WorkerConnection:
         await self._begin_session(hello, opened)
 
     async def _begin_session(self, hello: client_messages.Hello, opened: sessions.OpenedSession) -> None:
+        """Creates the `Session`, sends `welcome` and starts the offers."""
         node, principal = self._node, self.principal
         node.clock.sync(opened.now_us)
         session = self.session = Session(hello, opened, connection=self, node=node)
@@ -174,7 +177,10 @@ class WorkerConnection:
         await self._transport.send(text)
 
     async def wait_for_reader(self) -> None:
-        """Waits for the turn of bulk data, so that other messages never travel behind much of it."""
+        """Waits until the worker has read most of what was sent.
+
+        Call it before sending bulk data, so that other messages never queue behind much of it.
+        """
         await self._transport.wait_for_reader()
 
     def end(self, code: CloseCode, reason: str, *, in_reply_to: int | None = None) -> None:
@@ -193,6 +199,7 @@ class WorkerConnection:
         self._background.spawn(self._close(code, reason, in_reply_to))
 
     async def _close(self, code: CloseCode, reason: str, in_reply_to: int | None) -> None:
+        """Waits for pending answers, sends an `error` if the close code has one, and closes the socket."""
         if self._answering:
             await asyncio.wait(self._answering, timeout=CLOSE_WAIT_SECONDS)
         if code in closing.ERROR_CODES:
@@ -200,7 +207,7 @@ class WorkerConnection:
         await self._transport.close(code, reason)
 
     async def lost(self) -> None:
-        """Handles the disconnect, and removes the connection from the node."""
+        """Handles the disconnect, and removes the connection from the server."""
         self._state = State.CLOSED if self.has_started_closing else State.LOST
         self._hello_wait.stop()
         try:

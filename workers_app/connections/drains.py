@@ -2,9 +2,9 @@
 
     Initiator  Attempts released   The server sends          Who closes, and when
     ---------  ------------------  ------------------------  ----------------------------------------------------
-    worker     all unstarted       `draining`, `drained`     the connection, when it holds no attempts (NORMAL)
-    shutdown   those not yet sent  `drain`                   the worker, or the node later in its shutdown
-    operator   all unstarted       `drain`, then `revoke`    the connection, when it holds no attempts
+    worker     all unstarted       `draining`, `drained`     the connection, when it owns no attempts (NORMAL)
+    shutdown   those not yet sent  `drain`                   the worker, or the server later in its shutdown
+    operator   all unstarted       `drain`, then `revoke`    the connection, when it owns no attempts
                                    for each that was sent    (NODE_RESTARTS, unless the worker has drained too)
 
 The worker and the server can each request a drain, both at the same time, so each side's drain has its own state. No
@@ -27,16 +27,16 @@ class WorkerDrain(Enum):
 
     NONE = auto()
     REQUESTED = auto()  # The worker sent `drain`.
-    ANSWERED = auto()  # The server answered. It sends `drained` when the connection holds no attempts.
+    ANSWERED = auto()  # The server answered. It sends `drained` when the connection owns no attempts.
     COMPLETE = auto()  # The server is sending `drained` and then closes.
 
 
 class ServerDrain(Enum):
-    """A drain that the server requests, because the node shuts down or an operator asked for it."""
+    """A drain that the server requests, because it shuts down or an operator asked for it."""
 
     NONE = auto()
-    REQUESTED = auto()  # The server sends `drain`. At shutdown, the node closes the connection later.
-    CLOSE_WHEN_EMPTY = auto()  # An operator's drain: the connection closes when it holds no attempts.
+    REQUESTED = auto()  # The server sends `drain`. At shutdown, the server closes the connection later.
+    CLOSE_WHEN_EMPTY = auto()  # An operator's drain: the connection closes when it owns no attempts.
 
 
 class Closable(Protocol):
@@ -78,14 +78,14 @@ class Drains:
             self._worker = WorkerDrain.ANSWERED
 
     def for_shutdown(self) -> None:
-        """The worker finishes or releases its attempts, and connects to another node."""
+        """Asks the worker to finish or release its attempts, and to connect to another server."""
         if self._begin_server_drain():
             unsent = [attempt for attempt in self._owned if not attempt.is_delivered]
             self._background.spawn(self._connection.send(server_messages.drain()))
             self._background.spawn(self._attempts.release_unstarted(unsent))
 
     def for_operator(self) -> None:
-        """The worker gets the same `drain` as at a node's shutdown, so it reconnects afterwards."""
+        """Starts an operator's drain. The worker gets the same `drain` as at a shutdown, so it reconnects."""
         if self._begin_server_drain():
             self._background.spawn(self._revoke_then_close_when_empty())
 

@@ -40,6 +40,8 @@ def in_thread(work: Callable[[Sequence[Item]], Sequence[Result]]) -> Transaction
 
 @dataclass(slots=True)
 class _Request(Generic[Item, Result]):
+    """One caller's items, and the future for their results."""
+
     items: Sequence[Item]
     results: asyncio.Future[Sequence[Result]]
 
@@ -97,11 +99,10 @@ class Batcher(Generic[Item, Result]):
         return await request.results
 
     def _flush(self, queue: _Queue[Item, Result]) -> None:
+        """Starts transactions for the waiting requests, or sets a timer if they must wait for a running one."""
         while queue.waiting:
             if queue.active:
-                # On an overloaded node, running more at once would take threads from other applications.
-                wait_seconds = self._patience.seconds + (patience.SECONDS_MAX if self._load.is_heavy else 0)
-                remaining = max(queue.active.values()) + wait_seconds - time.monotonic()
+                remaining = self._seconds_until_concurrent(queue)
                 if remaining > 0:
                     self._flush_after(queue, remaining)
                     return
@@ -116,6 +117,13 @@ class Batcher(Generic[Item, Result]):
                 self._start(queue, batch, pool)
         if not queue.active and queue.timer is None and self._queues.get(queue.key) is queue:
             del self._queues[queue.key]
+
+    def _seconds_until_concurrent(self, queue: _Queue[Item, Result]) -> float:
+        """Returns how much longer to wait for the newest running transaction, before another starts beside it."""
+        wait_seconds = self._patience.seconds
+        if self._load.is_heavy:  # Running more at once would take threads from other applications.
+            wait_seconds += patience.SECONDS_MAX
+        return max(queue.active.values()) + wait_seconds - time.monotonic()
 
     def _flush_after(self, queue: _Queue[Item, Result], seconds: float) -> None:
         if queue.timer is None:
@@ -152,6 +160,7 @@ class Batcher(Generic[Item, Result]):
         self._flush(queue)
 
     async def _commit(self, batch: list[_Request[Item, Result]], pool: BoundedPool, key: Hashable) -> None:
+        """Runs one transaction, and gives each request its part of the results, or the error."""
         items = [item for request in batch for item in request.items]
         try:
             results = await self._transaction(items, pool, key)

@@ -16,6 +16,8 @@ from workers_app.sessions import OpenedSession
 
 
 class HelloState(Enum):
+    """How far the wait for `hello` has come."""
+
     NOT_OPENED = auto()
     AWAITED = auto()  # The socket is open and the timeout is running.
     OVER = auto()  # `hello` has arrived, or the connection has ended without it.

@@ -1,4 +1,9 @@
-"""Replies to a worker's `inquire` and `answer` messages."""
+"""Replies to a worker's `inquire` and `answer` messages.
+
+An *inquiry* asks a worker to find out whether an interrupted attempt took effect. The server announces that some are
+due, the worker fetches one with `inquire`, and it reports its finding with `answer`. The *subject* of an inquiry is its
+queue, handler and kind, which decide who can answer it.
+"""
 
 from collections.abc import Collection, Iterable
 
@@ -19,7 +24,10 @@ class InquiryMessages:
     def __init__(self, principal: Principal, hello: Hello, opened: OpenedSession, pool: BoundedPool) -> None:
         self.is_enabled = hello.inquiries
         self._capabilities = opened.capabilities if hello.inquiries else {}
-        self.declarations = {ref: hello.declarations.get(one, UNDECLARED) for ref, one in self._capabilities.items()}
+        self.declarations = {
+            handler_ref: hello.declarations.get(capability, UNDECLARED)
+            for handler_ref, capability in self._capabilities.items()
+        }
         self._respondent = Respondent(principal.credential_id, hello.worker_name, hello.queue_ids, self.declarations)
         self._handler_refs = frozenset(opened.capabilities)
         self._principal = principal
@@ -29,12 +37,14 @@ class InquiryMessages:
         return any(map(self._respondent.can_answer, due))
 
     def runs(self, subject: Subject) -> bool:
+        """Whether the worker serves the subject's queue and handler, even if it cannot answer inquiries."""
         return subject.queue_id in self._respondent.queue_ids and subject.handler_ref in self._handler_refs
 
     async def reply_to(self, message: Inquire | Answer) -> str:
         return await self._pool.run(lambda: self._reply_to(message), key=self._principal.application_id)
 
     def _reply_to(self, message: Inquire | Answer) -> str:
+        """Records an answer, or takes the next inquiry, and returns the reply. Runs in a database thread."""
         if isinstance(message, Answer):
             return server_messages.answered(re=message.seq, outcome=answering.answer(self._respondent, message.reply))
         question = asking.take(self._respondent)
@@ -46,7 +56,7 @@ class InquiryMessages:
 
 
 def undeclared_subjects(due: Iterable[Subject], workers: Collection[InquiryMessages]) -> list[Subject]:
-    """The subjects of restored tasks that some of the workers run, but that none of them can check."""
+    """Returns the subjects of restored tasks that some of the workers run, but that none of them can check."""
     return [
         subject
         for subject in due

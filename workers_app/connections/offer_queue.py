@@ -18,7 +18,7 @@ class OfferQueue:
         self._on_stopped = on_stopped
         self._offers: deque[Offer] = deque()
         self._is_sending = False
-        self._current: Offer | None = None  # Other code sees one only if the socket makes it wait.
+        self._current: Offer | None = None  # The offer being sent. Others see it only while the socket is blocked.
         self._background = Background()
 
     def __len__(self) -> int:

@@ -2,6 +2,9 @@
 
     request_tasks() -> the dispatcher claims tasks -> deliver(offers) -> one `offer` message for each
 
+An *offer* is the message that sends a claimed task to a worker. A worker is *silent* if it has lost a lease or a
+reservation and has sent nothing since; it then gets only tasks that others leave (`claiming/silent_workers.py`).
+
 Nothing here waits for a claim. All code runs on the event loop.
 
 - `capacity.py` calculates how many tasks the worker can take.
@@ -30,12 +33,16 @@ from workers_app.protocol.client_messages import Hello
 from workers_app.protocol.server_messages import RevokeReason
 from workers_app.sessions import OpenedSession
 
-# By default, a frozen worker is disconnected sooner. One that still answers pings may just be waiting for an offer.
+# How long a silent worker's claims are restricted. By default, a frozen worker is disconnected sooner. One that still
+# answers pings may just be waiting for an offer.
 SILENCE_US_MAX = 60 * US_PER_SECOND
 
 
 class Offers:
-    """Implements the dispatcher's `Claiming`. `on_released` is called after surplus tasks were released."""
+    """Keeps one worker supplied with tasks. It implements the dispatcher's `Claiming`.
+
+    `on_released` is called after tasks were released because they could not be offered.
+    """
 
     def __init__(
         self,
@@ -133,10 +140,12 @@ class Offers:
         return self._lease_lost_at is not None
 
     def lease_lost(self, now_us: int) -> None:
+        """Marks the worker as silent."""
         self._lease_lost_at = now_us
         self._dispatcher.set_silent(self.connection_id, is_silent=True)
 
     def worker_answered(self) -> None:
+        """Ends the worker's silence, because a message has arrived."""
         if self.is_worker_silent:
             self._lease_lost_at = None
             self._dispatcher.set_silent(self.connection_id, is_silent=False)
@@ -146,8 +155,10 @@ class Offers:
 
         A silent worker gets its usual turns again because heartbeats are optional.
         """
-        if self._unsent.is_sending and (stale := [attempt for attempt in self._owned if _is_stale(attempt, now_us)]):
-            self._background.spawn(self._release_unsent(stale))
+        if self._unsent.is_sending:
+            stale = [attempt for attempt in self._owned if _is_stale(attempt, now_us)]
+            if stale:
+                self._background.spawn(self._release_unsent(stale))
         if self._lease_lost_at is not None and now_us - self._lease_lost_at >= SILENCE_US_MAX:
             self._dispatcher.set_silent(self.connection_id, is_silent=False)
 
@@ -168,11 +179,12 @@ class Offers:
             asyncio.get_running_loop().call_soon(self.request_tasks)
 
     async def _release_unsent(self, attempts: Sequence[OwnedAttempt]) -> None:
-        """An offer can be sent before its release commits. It is then revoked."""
+        """Releases the attempts whose offer is unsent. One that is sent before its release commits is revoked."""
         await self.revoke([attempt for attempt in attempts if not attempt.is_delivered], RevokeReason.CAPACITY)
         self._on_released()
 
     async def _send_offer(self, offer: Offer) -> None:
+        """Sends one offer when the worker is ready to read it, unless its attempt has ended meanwhile."""
         await self._wait_for_reader()
         attempt = self._owned.get(offer.task.attempt_id or "")
         if attempt is None or self._is_stopped:
@@ -190,7 +202,10 @@ class Offers:
     # -- Revoking
 
     def reservations_that_could_yield(self) -> list[OwnedAttempt]:
-        """The unstarted reservations of a full STRICT session. If a slot is free, an urgent task can use that."""
+        """Returns the reservations that an urgent task could replace: the unstarted ones of a full STRICT session.
+
+        If a slot is free, there are none, because an urgent task can use that slot.
+        """
         if not self._is_strict or self._is_stopped or self.capacity.free(len(self._owned)):
             return []
         return self._owned.unstarted_newest_first()
@@ -202,7 +217,8 @@ class Offers:
 
     async def revoke_paused(self, queue_ids: frozenset[str]) -> None:
         """Revokes the reservations in paused queues, because they cannot start."""
-        if unstarted := [one for one in self._owned.unstarted_newest_first() if one.queue_id in queue_ids]:
+        unstarted = [attempt for attempt in self._owned.unstarted_newest_first() if attempt.queue_id in queue_ids]
+        if unstarted:
             await self.revoke(unstarted, RevokeReason.QUEUE_PAUSED)
             self.request_tasks()
 
@@ -222,6 +238,8 @@ def _is_stale(attempt: OwnedAttempt, now_us: int) -> bool:
     """Whether the offer is still unsent, and might reach the worker too late to be started or renewed."""
     if attempt.is_delivered:
         return False
-    lease_us, reservation_us = settings.ORBIT.lease_ms * US_PER_MS, settings.ORBIT.reservation_ms * US_PER_MS
-    needed_us = lease_us * 5 // 6 if attempt.is_running else reservation_us // 2
+    if attempt.is_running:
+        needed_us = settings.ORBIT.lease_ms * US_PER_MS * 5 // 6
+    else:
+        needed_us = settings.ORBIT.reservation_ms * US_PER_MS // 2
     return attempt.lease_until - now_us < needed_us

@@ -1,4 +1,4 @@
-"""Tracks the attempts that one connection holds, and when each lease, deadline or timeout expires.
+"""Tracks the attempts that one connection owns, and when each lease, deadline or timeout expires.
 
 Times are microseconds since the epoch, by the database's clock. This is only bookkeeping: the database decides who may
 run a task.
@@ -65,13 +65,15 @@ class OwnedAttempt:
 
 
 class OwnedAttempts:
+    """The reservations and running attempts of one connection. `on_first` is called when it stops being empty."""
+
     def __init__(self, on_first: Callable[[], None] = lambda: None) -> None:
         self._on_first = on_first
-        self.running = 0
+        self.running = 0  # the number of those that have started
         self.urgent = 0  # those with a priority above 0
         self._attempts: dict[str, OwnedAttempt] = {}  # in the order of their claims
-        self._by_task: dict[str, str] = {}
-        self._expiries: list[tuple[int, int, str, ExpiryReason]] = []  # a heap
+        self._by_task: dict[str, str] = {}  # task id -> attempt id
+        self._expiries: list[tuple[int, int, str, ExpiryReason]] = []  # a heap of (time, number, attempt id, reason)
         self._numbers = count(1)
 
     def __len__(self) -> int:
@@ -84,7 +86,7 @@ class OwnedAttempts:
         return self._attempts.get(attempt_id)
 
     def find(self, ref: AttemptRef) -> OwnedAttempt | None:
-        """The attempt, if it is owned with the same fencing token."""
+        """Returns the attempt, if it is owned with the same fencing token."""
         attempt = self._attempts.get(ref.attempt_id)
         return attempt if attempt is not None and attempt.fencing_token == ref.fencing_token else None
 
@@ -92,7 +94,7 @@ class OwnedAttempts:
         return self._attempts.get(self._by_task.get(task_id, ""))
 
     def add(self, attempt: OwnedAttempt) -> None:
-        """Replaces an attempt with the same id."""
+        """Adds an attempt and sets its timers. It replaces an attempt with the same id."""
         if not self._attempts:
             self._on_first()
         self.drop(attempt.attempt_id)
@@ -106,6 +108,7 @@ class OwnedAttempts:
             self._watch_limits(attempt)
 
     def drop(self, attempt_id: str) -> OwnedAttempt | None:
+        """Removes and returns the attempt, if it is owned. `due` discards its timers later."""
         attempt = self._attempts.pop(attempt_id, None)
         if attempt is not None:
             self.running -= attempt.is_running
@@ -119,7 +122,8 @@ class OwnedAttempts:
         self.extended(attempt, lease_until=lease_until)
         if not attempt.is_running:
             attempt.is_running, attempt.started_at = True, started_at
-            self.running += attempt.attempt_id in self._attempts
+            if attempt.attempt_id in self._attempts:
+                self.running += 1
             if attempt.attempt_timeout_ms is not None:
                 attempt.timeout_at = started_at + attempt.attempt_timeout_ms * 1000
             self._watch_limits(attempt)
@@ -131,21 +135,22 @@ class OwnedAttempts:
         attempt.lease_until = lease_until
 
     def unstarted_newest_first(self) -> list[OwnedAttempt]:
-        """The attempts that can be released: reservations, and running attempts whose offer was never sent."""
-        return [one for one in reversed(self._attempts.values()) if not (one.is_running and one.is_delivered)]
+        """Returns the attempts that can be released: reservations, and running ones whose offer was never sent."""
+        newest_first = reversed(self._attempts.values())
+        return [attempt for attempt in newest_first if not (attempt.is_running and attempt.is_delivered)]
 
     def due(self, now_us: int) -> list[tuple[str, ExpiryReason]]:
         """Returns each expired lease, deadline or timeout once, as the attempt id and the reason for the worker."""
         found = []
         while self._expiries and self._expiries[0][0] <= now_us:
-            _, _, attempt_id, due = heapq.heappop(self._expiries)
+            _, _, attempt_id, reason = heapq.heappop(self._expiries)
             attempt = self._attempts.get(attempt_id)
             if attempt is None:
                 continue
-            if due is RevokeReason.LEASE_LOST and attempt.lease_until > now_us:
+            if reason is RevokeReason.LEASE_LOST and attempt.lease_until > now_us:
                 self._watch(attempt.lease_until, attempt, RevokeReason.LEASE_LOST)
             else:
-                found.append((attempt_id, due))
+                found.append((attempt_id, reason))
         return found
 
     def _watch_limits(self, attempt: OwnedAttempt) -> None:
@@ -154,5 +159,6 @@ class OwnedAttempts:
         if attempt.timeout_at is not None:
             self._watch(attempt.timeout_at, attempt, CancelReason.ATTEMPT_TIMEOUT)
 
-    def _watch(self, at: int, attempt: OwnedAttempt, due: ExpiryReason) -> None:
-        heapq.heappush(self._expiries, (at, next(self._numbers), attempt.attempt_id, due))
+    def _watch(self, at: int, attempt: OwnedAttempt, reason: ExpiryReason) -> None:
+        """Sets a timer, so that `due` returns the attempt with this reason from the time `at`."""
+        heapq.heappush(self._expiries, (at, next(self._numbers), attempt.attempt_id, reason))

@@ -1,7 +1,7 @@
 """Serves a worker's session on one connection: answers its messages, and notifies it when an attempt must end.
 
 A session outlives a connection in the database (`workers_app/sessions.py`). A worker that reconnects gets a new
-`Session` object, with the attempts that it still holds. All code here runs on the event loop.
+`Session` object, with the attempts that it still owns. All code here runs on the event loop.
 
 - `attempt_messages.py` commits the messages about attempts.
 - `inquiry_messages.py` asks the worker about UNKNOWN tasks.
@@ -47,7 +47,7 @@ class Connection(Closable, Protocol):
 
 
 class Services(Protocol):
-    """The parts of the node that a session uses."""
+    """The parts of the server that a session uses."""
 
     commit_queues: CommitQueues
     dispatcher: Dispatcher
@@ -57,6 +57,8 @@ class Services(Protocol):
 
 
 class Session:
+    """A worker from its `hello` until its connection ends: its attempts, offers, inquiries and drains."""
+
     def __init__(
         self, hello: client_messages.Hello, opened: sessions.OpenedSession, *, connection: Connection, node: Services
     ) -> None:
@@ -152,6 +154,7 @@ class Session:
                 return server_messages.draining(re=seq, running=self.owned.running)
 
     async def _renew(self, message: client_messages.Renew) -> list[Result]:
+        """Renews the leases, and sends `cancel` for each attempt whose cancellation was requested."""
         results = await self._attempts.renew(message.items)
         for result in results:
             if result.cancel_requested:
@@ -159,7 +162,7 @@ class Session:
         return results
 
     async def _append_logs(self, message: client_messages.Log) -> None:
-        # A worker may only write to the logs of attempts that this connection holds.
+        # A worker may only write to the logs of attempts that this connection owns.
         own = [item for item in message.items if self.owned.find(item.ref)]
         if own and settings.ORBIT.retain_task_logs_days:
             lines = [logs.Lines(item.attempt_id, item.text, item.dropped) for item in own]
@@ -206,12 +209,13 @@ class Session:
     def on_attempt_revoked(self, attempt_id: str, reason: RevokeReason) -> None:
         """Handles an attempt whose reservation was revoked or whose lease expired."""
         attempt = self.owned.drop(attempt_id)
-        now_us = self._node.clock.now_us()
-        # An event gives the task's new state as the reason, whether its worker or a sweep ended the attempt.
-        if attempt is not None and (reason is RevokeReason.LEASE_LOST or attempt.lease_until <= now_us):
-            self.offers.lease_lost(now_us)
-        if attempt is not None and attempt.is_delivered and not attempt.is_running:
-            self._background.spawn(self.offers.send_revoke(attempt_id, reason))
+        if attempt is not None:
+            now_us = self._node.clock.now_us()
+            # An event gives the task's new state as the reason, whether its worker or a sweep ended the attempt.
+            if reason is RevokeReason.LEASE_LOST or attempt.lease_until <= now_us:
+                self.offers.lease_lost(now_us)
+            if attempt.is_delivered and not attempt.is_running:
+                self._background.spawn(self.offers.send_revoke(attempt_id, reason))
         self._owned_changed()
 
     def _owned_changed(self) -> None:
@@ -227,6 +231,7 @@ class Session:
             self._background.spawn(self._connection.send(server_messages.cancel(attempt_id=attempt_id, reason=reason)))
 
     def announce_inquiries(self, due: Iterable[Subject]) -> None:
+        """Tells the worker that inquiries are due, if it can answer one and is not draining."""
         if not self.drains.has_begun and self.inquiries.can_answer_any(due):
             self._background.spawn(self._connection.send(server_messages.inquiries_due()))
 

@@ -1,7 +1,8 @@
 """Remembers the fairness keys whose latest task on one connection was slow. It does no I/O.
 
-A worker's reserve is sized for short tasks. If one key's slow tasks filled it whenever no other key had a task, they
-would take every slot in turn, and the other keys' next tasks would wait until one of them ends.
+A worker's *reserve*, in which prefetched tasks wait for a slot, is sized for short tasks. If one key's slow tasks
+filled it whenever no other key had a task, they would take every slot in turn, and the other keys' next tasks would
+wait until one of them ends. Claims therefore keep such keys from filling the reserve.
 """
 
 from typing import Final
@@ -17,6 +18,8 @@ QueueAndKey = tuple[str, str | None]
 
 
 class SlowKeys:
+    """The slow keys of one connection. Beyond `KEYS_MAX`, the one that finished longest ago is forgotten."""
+
     def __init__(self) -> None:
         self._keys: dict[QueueAndKey, None] = {}  # in the order of their latest finishes
         self._busy_until: dict[str, int] = {}  # by queue
@@ -27,9 +30,11 @@ class SlowKeys:
         That queue would keep the reserve full, so a slow key that waits for a free slot would never get one.
         """
         self._busy_until = {queue_id: until for queue_id, until in self._busy_until.items() if until > now_us}
-        return frozenset((queue_id, key) for queue_id, key in self._keys if self._busy_until.keys() <= {queue_id})
+        busy_queues = self._busy_until.keys()
+        return frozenset((queue_id, key) for queue_id, key in self._keys if busy_queues <= {queue_id})
 
     def task_finished(self, queue_id: str, key: str | None, *, started_at: int, now_us: int) -> None:
+        """Marks the key as slow if its task was. Otherwise clears the mark, and counts the queue as busy."""
         self._keys.pop((queue_id, key), None)
         if now_us - started_at < SLOW_US:
             self._busy_until[queue_id] = now_us + BUSY_US

@@ -75,6 +75,7 @@ class Declaration(NamedTuple):
 
     @property
     def kind(self) -> InquiryKind | None:
+        """The kind of inquiry that the worker can answer for the handler, if any."""
         if self.is_atomic:
             return InquiryKind.ATOMIC
         return None if self.reconcile_after_ms is None else InquiryKind.TASK
@@ -117,6 +118,8 @@ class Item:
 
 @dataclass(slots=True)
 class StartItem(Item):
+    """Starts a reserved attempt."""
+
     starter: Starter
 
 
@@ -127,6 +130,8 @@ class ReleaseItem(Item):
 
 @dataclass(slots=True)
 class RenewItem(Item):
+    """Extends a running attempt's lease, and may report its progress."""
+
     percent: int | None = None
     message: str | None = None
     with_event: bool = True  # False: the progress is stored without an event
@@ -143,6 +148,8 @@ class StepEvent(Enum):
 
 @dataclass(slots=True)
 class StepItem(Item):
+    """Records that a step of the task has begun or ended."""
+
     name: str
     event: StepEvent
     result: str | None = None  # JSON text as sent; only with DONE
@@ -161,7 +168,7 @@ class RecordedStep:
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """What a task waits for: the first of these. `until` is an instant (microseconds)."""
+    """What a task waits for. It continues after whichever comes first. `until` is an instant (microseconds)."""
 
     until: int | None = None
     signals: tuple[str, ...] = ()
@@ -194,6 +201,8 @@ class ErrorReport:
 
 @dataclass(slots=True)
 class FinishItem(Item):
+    """Reports the outcome of an attempt, and may name a reservation to start in its slot."""
+
     outcome: Report
     result: str | None = None  # JSON text as sent
     error: ErrorReport | None = None
@@ -203,8 +212,10 @@ class FinishItem(Item):
     next: AttemptRef | None = None  # a reservation that takes over the slot
     starter: Starter | None = None  # the session that starts `next`; None if it is not to start in this transaction
     connection_id: str = ""  # the connection that has a free slot afterwards
-    retry_requested: bool = False  # not in the digest: a worker omits it if it resends the report to an older node
+    retry_requested: bool = False  # not in the digest: a worker omits it if it resends the report to an old server
     successor_queue_id: str = ""  # where the next task of its sequence probably waits
+    postponed: bool = False  # The worker has imposed the wait, so the task is still due.
+    snooze: Snooze | None = None
 
     @property
     def attempts(self) -> tuple[AttemptRef, ...]:
@@ -212,15 +223,14 @@ class FinishItem(Item):
 
     @property
     def next_start(self) -> StartItem | None:
+        """The start of `next`, if it belongs in this finish's transaction."""
         return None if self.next is None or self.starter is None else StartItem(self.next, self.starter)
 
-    postponed: bool = False  # The worker has imposed the wait, so the task is still due.
-    snooze: Snooze | None = None
-
     def digest(self) -> bytes:
-        """Identifies a repeat of this report. Digests are stored, so their content must not change."""
-        known = self.error if self.wait is None else None  # An older node gets the same wait without its error.
-        error = (None, None, None) if known is None else (known.code, known.message, known.details)
+        """Returns a hash that identifies a repeat of this report. It is stored, so its content must not change."""
+        error: tuple[str | None, ...] = (None, None, None)
+        if self.error is not None and self.wait is None:  # An older server gets the same wait without its error.
+            error = (self.error.code, self.error.message, self.error.details)
         content: list[object] = [f"finish {self.outcome}", self.result, *error, self.retryable, self.retry_after_ms]
         if self.wait is not None:
             content += [self.wait.until, self.wait.children, *self.wait.signals]
@@ -233,7 +243,7 @@ class FinishItem(Item):
 
 
 def error_json(code: str, message: str, details: str | None = None, *, cause: str | None = None) -> str:
-    """The stored form of an error. `details` and `cause` (another error) are JSON text, embedded verbatim."""
+    """Returns an error as it is stored. `details` and `cause` (another error) are JSON text, embedded verbatim."""
     text = json.dumps({"code": code, "message": message}, ensure_ascii=False)
     for name, raw in (("details", details), ("cause", cause)):
         if raw is not None:

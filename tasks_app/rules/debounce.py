@@ -1,4 +1,8 @@
-"""Parses and validates the `debounce` member of a submitted task, and computes when such a task is due."""
+"""Parses and validates the `debounce` member of a submitted task, and computes when such a task is due.
+
+Calls with the same debounce key form a *debounce group*. Each one replaces the group's waiting task and restarts the
+wait, until `max_wait_ms` after the first.
+"""
 
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -19,22 +23,22 @@ class Debounce:
 
 
 class OpenBurst(NamedTuple):
-    """A burst whose newest task has never started, so that the next submit replaces it."""
+    """A debounce group whose newest task has never started, so that the next submit replaces it."""
 
     task_id: str
     began_at: int
     due_at: int
 
 
-def due_at(debounce: Debounce, now_us: int, burst: OpenBurst | None) -> int:
-    """Returns when a task that is accepted at `now_us` is due. `burst` is None for the first task of a burst."""
+def due_at(debounce: Debounce, now_us: int, group: OpenBurst | None) -> int:
+    """Returns when a task that is accepted at `now_us` is due. `group` is None for the first task of a group."""
     after_wait = now_us + debounce.wait_ms * US_PER_MS
-    if burst is None or debounce.max_wait_ms is None:
+    if group is None or debounce.max_wait_ms is None:
         return after_wait
-    latest = burst.began_at + debounce.max_wait_ms * US_PER_MS
-    # An overdue burst keeps its place in the queue. Otherwise steady submits would keep it behind a backlog forever.
+    latest = group.began_at + debounce.max_wait_ms * US_PER_MS
+    # An overdue group keeps its place in the queue. Otherwise steady submits would keep it behind a backlog forever.
     # A shorter `max_wait_ms` cannot move it ahead of that place.
-    earliest = min(now_us, burst.due_at)
+    earliest = min(now_us, group.due_at)
     return max(earliest, min(after_wait, latest))
 
 
@@ -47,6 +51,7 @@ def read_debounce(task: Fields) -> Debounce | None:
 
 
 def check_debounce(debounce: Debounce, faults: Faults) -> None:
+    """Adds each invalid value to `faults`."""
     if reason := printable_fault(debounce.key, length_max=limits.NAME_LENGTH_MAX):
         faults.add("key", reason)
     faults.range("wait_ms", debounce.wait_ms, 1, limits.DEBOUNCE_WAIT_MS_MAX)

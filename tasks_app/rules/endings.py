@@ -2,6 +2,9 @@
 
 This implements the table in docs/reference/task-states.md as a pure function: the row's values, the clock and the
 jitter are arguments. `domain/tasks/attempts/finishing.py` applies the result.
+
+A *loss* is an attempt that ended without an outcome, such as by a crash. An *open step* has begun but not ended, so
+nobody knows whether it took effect.
 """
 
 from dataclasses import dataclass, replace
@@ -105,11 +108,7 @@ def ending_of(
     if running.has_open_step:
         return _with_open_step(running, report, reason)
     if report is Report.WAITING:
-        if reason is StopReason.CANCEL:
-            return _end(TaskState.CANCELED, AttemptState.WAITING, running.losses)
-        if reason is StopReason.DEADLINE:
-            return _end(TaskState.EXPIRED, AttemptState.WAITING, running.losses)
-        return Ending(TaskState.SCHEDULED, AttemptState.WAITING, EventType.WAITING, running.losses)
+        return _waiting(running, reason)
     if report is Report.SUCCEEDED:
         return _end(TaskState.SUCCEEDED, AttemptState.SUCCEEDED, running.losses)
     if report is Report.FAILED:
@@ -124,7 +123,17 @@ def ending_of(
     return _lease_ended(running, reason, now_us, max_losses, random_unit)
 
 
+def _waiting(running: Running, reason: StopReason) -> Ending:
+    """Schedules a task that asks to wait, unless it was canceled or its deadline has passed."""
+    if reason is StopReason.CANCEL:
+        return _end(TaskState.CANCELED, AttemptState.WAITING, running.losses)
+    if reason is StopReason.DEADLINE:
+        return _end(TaskState.EXPIRED, AttemptState.WAITING, running.losses)
+    return Ending(TaskState.SCHEDULED, AttemptState.WAITING, EventType.WAITING, running.losses)
+
+
 def _invalid(running: Running) -> Ending:
+    """Refuses the report, and leaves the task running."""
     return Ending(TaskState.RUNNING, AttemptState.RUNNING, None, running.losses, invalid=True)
 
 
@@ -136,16 +145,17 @@ _ATTEMPT_WITH_OPEN_STEP = {
 
 
 def _with_open_step(running: Running, report: Report, reason: StopReason) -> Ending:
-    """The outcome of the open step is unknown, so an operator must decide, regardless of the retry mode."""
+    """Makes the task UNKNOWN, regardless of its retry mode, because nobody knows if the open step took effect."""
     state = _ATTEMPT_WITH_OPEN_STEP.get(report)
     if state is None or (report is Report.CANCELED and reason is StopReason.NOTHING):
         return _invalid(running)
-    losses = running.losses + (report is Report.LEASE_ENDED and not _is_orderly_stop(running, reason))
+    is_loss = report is Report.LEASE_ENDED and not _is_orderly_stop(running, reason)
+    losses = running.losses + 1 if is_loss else running.losses
     return _end(TaskState.UNKNOWN, state, losses, error_code=STEP_UNKNOWN)
 
 
 def _canceled(running: Running, reason: StopReason, now_us: int, random_unit: float) -> Ending:
-    """A worker may report CANCELED only if the attempt was asked to stop."""
+    """Decides after a CANCELED report, which is valid only if the attempt was asked to stop."""
     if reason is StopReason.NOTHING:
         return _invalid(running)
     if reason is StopReason.CANCEL:
@@ -159,10 +169,11 @@ def _canceled(running: Running, reason: StopReason, now_us: int, random_unit: fl
 
 
 def _lease_ended(running: Running, reason: StopReason, now_us: int, max_losses: int, random_unit: float) -> Ending:
-    """The outcome is unknown. Only a task that is safe to repeat is ended or retried automatically."""
+    """Decides after an attempt without an outcome. The task becomes UNKNOWN unless it is safe to repeat."""
     is_orderly = _is_orderly_stop(running, reason)
     losses = running.losses if is_orderly else running.losses + 1
-    if running.has_reconcile or (running.retry.mode != RetryMode.SAFE and not running.is_atomic):
+    is_safe_to_repeat = running.retry.mode == RetryMode.SAFE or running.is_atomic
+    if running.has_reconcile or not is_safe_to_repeat:
         cause = ATTEMPT_TIMEOUT if reason is StopReason.ATTEMPT_TIMEOUT else None
         return _end(TaskState.UNKNOWN, AttemptState.LOST, losses, error_code=cause)
     if reason is StopReason.CANCEL:
@@ -188,6 +199,7 @@ def _is_orderly_stop(running: Running, reason: StopReason) -> bool:
 def _next_attempt_at(
     running: Running, now_us: int, random_unit: float, retry_after_ms: int | None, *, is_requested: bool = False
 ) -> int | None:
+    """Returns when to retry, or None if the retry mode, the limit on attempts or the deadline forbids it."""
     mode = running.retry.mode
     may_repeat = mode == RetryMode.SAFE or (mode == RetryMode.ON_REQUEST and is_requested)
     if not may_repeat or running.attempts >= running.max_attempts:
@@ -205,6 +217,7 @@ def _next_attempt_at(
 def _retry(
     running: Running, at: int, now_us: int, attempt_state: AttemptState, losses: int, *, error_code: str | None = None
 ) -> Ending:
+    """Schedules a retry for the time `at`. A SAFE task with a reconcile function becomes UNKNOWN instead."""
     if running.has_reconcile and running.retry.mode == RetryMode.SAFE:
         return _end(TaskState.UNKNOWN, attempt_state, losses, error_code=error_code)
     state = TaskState.SCHEDULED if at > now_us else TaskState.READY

@@ -1,4 +1,7 @@
-"""The values of inquiries that pass between the protocol and the domain, and the schedule for asking again."""
+"""The values of inquiries that pass between the protocol and the domain, and the schedule for asking again.
+
+An *inquiry* asks a worker to find out whether an interrupted attempt or step took effect.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -12,7 +15,7 @@ from tasks_app.states import Finding, InquiryKind
 
 
 class Subject(NamedTuple):
-    """What decides which workers can answer an inquiry."""
+    """The queue, handler and kind of an inquiry, which decide the workers that can answer it."""
 
     queue_id: str
     handler_ref: int
@@ -32,6 +35,7 @@ class Respondent:
         return subject.queue_id in self.queue_ids and self.supports(subject.handler_ref, subject.kind)
 
     def supports(self, handler_ref: int, kind: str) -> bool:
+        """Whether the worker has the handler, and has declared a way to answer this kind of inquiry for it."""
         declared = self.handlers.get(handler_ref)
         if declared is None:
             return False
@@ -41,7 +45,10 @@ class Respondent:
 
 
 class Call(NamedTuple):
-    """One time that a worker is asked. Its id carries both values, so a slow answer needs no row of its own."""
+    """One time that a worker is asked: the task's revision then, and the time.
+
+    The inquiry id that the worker repeats carries both values, so a slow answer needs no row of its own.
+    """
 
     revision: int
     began_at: int
@@ -68,5 +75,5 @@ class Reply:
 
 
 def backoff(asks: int) -> timedelta:
-    """How long to wait after the call with this number."""
+    """Returns how long to wait before asking again, after `asks` calls."""
     return timedelta(seconds=min(2 ** (asks - 1), INQUIRY_BACKOFF_SECONDS_MAX))

@@ -2,11 +2,14 @@
 
 Each slot goes to the key that ranks first among those with a task of the most urgent tier:
 
-1. The lowest *share*: the slots that the key holds, relative to its weight.
+1. The lowest *share*: the slots that the key occupies, relative to its weight.
 2. The earliest *turn*. Turns implement a weighted round robin as stride scheduling: the queue has a clock, and a key
    that is served or newly arrives gets a turn that is one round, divided by its weight, ahead of the clock. Turns are
    never set behind the clock, so an idle key saves no credit.
 3. The key that has had its turn the longest.
+
+A *tier* is the tasks of one priority in a STRICT namespace; an AGED one has a single tier. `choose` applies the rule,
+and `demand` tells a claim how many tasks to read for it.
 """
 
 import heapq
@@ -28,8 +31,8 @@ class Contender(NamedTuple):
     key: Key
     weight: int
     running: int  # reserved and running tasks
-    turn: int
-    turn_at: int
+    turn: int  # on the queue's clock
+    turn_at: int  # when it got that turn
     allowance: int | None = None  # how many more tasks its limits allow, at least 1; None without limits
 
 
@@ -50,7 +53,11 @@ def choose(
     `tasks` has each key's tasks in the namespace's usual order.
     """
     waiting = {contender.key: deque(tasks.get(contender.key, ())) for contender in contenders}
-    heap = [(waiting[one.key][0].tier, _rank(one), one) for one in contenders if waiting[one.key]]
+    heap = [
+        (waiting[contender.key][0].tier, _rank(contender), contender)
+        for contender in contenders
+        if waiting[contender.key]
+    ]
     heapq.heapify(heap)
     latest_turn_at = max((contender.turn_at for contender in contenders), default=0)
 
@@ -71,15 +78,15 @@ def choose(
 def until_slow_key(chosen: Sequence[Key], slow: Sequence[Contender], *, free_slots: int) -> int:
     """Returns how many of the chosen tasks to take, if those beyond `free_slots` have to wait in a worker's reserve.
 
-    A `slow` key that already holds a slot gets no place in the reserve. The tasks after its task are left too, so that
+    A `slow` key that already has a slot gets no place in the reserve. The tasks after its task are left too, so that
     the reserve runs empty and the key gets its turn at a free slot.
     """
-    holds_a_slot = {contender.key: contender.running > 0 for contender in slow}
+    has_a_slot = {contender.key: contender.running > 0 for contender in slow}
     for number, key in enumerate(chosen):
-        if key in holds_a_slot:
-            if holds_a_slot[key] and number >= free_slots:
+        if key in has_a_slot:
+            if has_a_slot[key] and number >= free_slots:
                 return number
-            holds_a_slot[key] = True
+            has_a_slot[key] = True
     return len(chosen)
 
 
@@ -90,7 +97,7 @@ def share_of(running: int, weight: int) -> int:
 
 def running_of(share: int, weight: int) -> int:
     """The inverse of `share_of`."""
-    return -(-share * weight // _SHARE_SCALE)
+    return -(-share * weight // _SHARE_SCALE)  # rounded up
 
 
 def next_turn(clock: int, weight: int) -> int:
@@ -128,7 +135,8 @@ class RoundRobin:
 
     def serve(self, key: Key) -> ServedKey:
         """Uses the key's turn."""
-        if (position := self.positions.get(key)) is None:
+        position = self.positions.get(key)
+        if position is None:
             return ServedKey(key, None)
         self.clock, turn = take_turn(self.clock, position.turn, position.weight)
         self.positions[key] = position._replace(turn=turn)
@@ -141,8 +149,10 @@ class RoundRobin:
         waiting keys, and their weights would not count in that round.
         """
         for number, (key, clock) in enumerate(turns):
-            if (position := self.positions.get(key)) is not None:
-                clock = max(self.clock, position.turn) if clock is None else clock
+            position = self.positions.get(key)
+            if position is not None:
+                if clock is None:
+                    clock = max(self.clock, position.turn)
                 _, turn = take_turn(clock, position.turn, position.weight)
                 self.positions[key] = Position(turn, now_us + number, position.weight)
             self.clock = max(self.clock, clock or 0)
@@ -157,7 +167,8 @@ def demand(tiers: Mapping[int, Sequence[Contender]], *, limit: int, urgent_limit
     seen: set[Key] = set()
     taken = 0  # at least this many slots go to the tiers before
     for tier, contenders in sorted(tiers.items()):
-        room = max(0, (min(limit, urgent_limit) if tier < 0 else limit) - taken)
+        tier_limit = min(limit, urgent_limit) if tier < 0 else limit
+        room = max(0, tier_limit - taken)
         # The rank of a key that may have been served in an earlier tier is unknown, so it does not count as a rival.
         rivals = sorted(_rank(contender) for contender in contenders if contender.key not in seen)
         for contender in contenders:
@@ -168,6 +179,8 @@ def demand(tiers: Mapping[int, Sequence[Contender]], *, limit: int, urgent_limit
 
 
 class _Rank(NamedTuple):
+    """A key's sort order for the next slot; the lowest goes first."""
+
     share: int
     turn: int
     turn_at: int
@@ -180,6 +193,7 @@ def _rank(contender: Contender) -> _Rank:
 
 
 def _served(contender: Contender, turn: int, *, turn_at: int) -> Contender:
+    """Returns the key as it is after it got one more slot."""
     allowance = None if contender.allowance is None else contender.allowance - 1
     return Contender(contender.key, contender.weight, contender.running + 1, turn, turn_at, allowance)
 
@@ -192,5 +206,7 @@ def _most_tasks(contender: Contender, rivals: Sequence[_Rank], room: int, *, is_
         count += 1
         # A key's turn only increases, so its current turn gives the best rank that it can have.
         rank = _Rank(share_of(contender.running + count, contender.weight), rank.turn, rank.turn_at, rank.name)
-        ahead = bisect_left(rivals, rank) - is_rival
+        ahead = bisect_left(rivals, rank)
+        if is_rival:  # Its own first rank is among those ahead.
+            ahead -= 1
     return count

@@ -1,4 +1,9 @@
-"""Lists the priority levels that one call can have had, because they depend on the namespace's policy."""
+"""Lists the priority levels with which a child task may have been submitted before.
+
+The SDK maps a Django priority (-100 to 100) to one of Orbit's *levels*, and the mapping depends on the namespace's
+policy and the SDK's release. A parent that runs again may therefore submit the same child with another level.
+`submission/duplicates.py` tries these levels, so that it still recognizes the repeat.
+"""
 
 from bisect import bisect_right
 from typing import Final
@@ -14,7 +19,7 @@ _LEVEL_STARTS: Final = (1, 2, 5, 10, 20, 30, 50, 75, 95)  # the lowest Django pr
 
 
 def earlier_levels(child: SubmitRequest, policy: Policy) -> set[int]:
-    """Return the levels with which the parent may have published this child before the policy changed."""
+    """Returns the levels with which the parent may have published this child before the policy changed."""
     levels: set[int] = set()
     if policy is Policy.AGED:  # It refuses negative levels, so a parent that used one had to replace it.
         levels.update(range(STRICT_PRIORITY_MIN, AGED_PRIORITY_MIN))
@@ -25,7 +30,7 @@ def earlier_levels(child: SubmitRequest, policy: Policy) -> set[int]:
 
 
 def possible_levels(priority: int) -> list[int]:
-    """Return every level that the SDK can have chosen for a Django priority. See the SDK's `priorities.py`."""
+    """Returns every level that the SDK can have chosen for a Django priority. See the SDK's `priorities.py`."""
     linear = round(priority * 9 / 100)  # the mapping of earlier releases
     level = bisect_right(_LEVEL_STARTS, abs(priority))
     strict = level if priority >= 0 else -level
@@ -35,6 +40,7 @@ def possible_levels(priority: int) -> list[int]:
 
 
 def _django_priority(payload: str) -> int | None:
+    """Returns the Django priority that the payload of a task's call names, if it has a valid one."""
     members = parse_document(payload).members() if payload.startswith("{") else {}
     if not is_call(members) or "priority" not in members:
         return None

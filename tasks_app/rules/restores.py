@@ -1,7 +1,8 @@
 """Recognizes the tasks that may have run in the time that a restore has erased.
 
-A recovery raises their fencing tokens to its own time, in microseconds. That exceeds every token issued before,
-even if the same backup is restored twice. No task reaches such a token by being claimed, so it also marks the task.
+When a database is restored from a backup, its unfinished tasks may already have run. The recovery after the restore
+raises their fencing tokens to its own time, in microseconds. That exceeds every token issued before, even if the same
+backup is restored twice. No task reaches such a token by being claimed, so it also marks the task.
 """
 
 import re
@@ -27,6 +28,7 @@ def token_after_ending(
     """
     if finished_at is None:
         return None
-    if recovered_at is not None and (created_at if is_canceled else finished_at) < recovered_at:
+    may_have_ended_at = created_at if is_canceled else finished_at
+    if recovered_at is not None and may_have_ended_at < recovered_at:
         return recovered_at
     return fencing_token if may_have_run(fencing_token) else None

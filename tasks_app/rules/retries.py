@@ -41,16 +41,16 @@ NEVER: Final = RetryPolicy(RetryMode.NEVER, max_attempts=1, initial_backoff_ms=0
 
 
 def mode_of(retry_mode: str, retry_on_request: bool | None) -> str:
-    """The mode of a stored task, from its two columns.
+    """Returns the mode of a stored task, from its two columns.
 
-    ON_REQUEST is stored as NEVER with a flag. Code that reads only `retry_mode`, including a node of an earlier
+    ON_REQUEST is stored as NEVER with a flag. Code that reads only `retry_mode`, including a server of an earlier
     release, therefore never takes such a task for safe to repeat.
     """
     return RetryMode.ON_REQUEST if retry_on_request else retry_mode
 
 
 def backoff_ms(policy: RetryPolicy, attempt_n: int, random_unit: float) -> int:
-    """How long to wait after the `attempt_n`th attempt (from 1): `initial × multiplier^(n−1)`, capped, then ± 20 %.
+    """Returns the delay after attempt `attempt_n` (from 1): `initial × multiplier^(n−1)`, capped, then ± 20 %.
 
     `random_unit` in [0, 1] selects the jitter: 0 is −20 %, 0.5 none, 1 is +20 %.
     """
@@ -70,7 +70,7 @@ def retry_at(
     random_unit: float,
     retry_after_ms: int | None = None,
 ) -> int | None:
-    """When the next attempt may start (microseconds), or None if that would not be before the deadline.
+    """Returns when the next attempt may start (microseconds), or None if that would not be before the deadline.
 
     A worker's own `retry_after_ms` is taken as it is, in place of the back-off.
     """

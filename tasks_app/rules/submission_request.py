@@ -92,7 +92,7 @@ class SubmitRequest:
 
 
 def read_task(node: JsonNode, *, without: Collection[str] = ()) -> SubmitRequest:
-    """The task object at `node`, which may not have the members `without`. Raises for structural faults only."""
+    """Parses the task object at `node`, which may not have the members `without`. Raises for structural faults."""
     fields = read_object(node, required=REQUIRED, optional=[name for name in OPTIONAL if name not in without])
     payload = fields.required_node("payload")
     return SubmitRequest(
@@ -124,7 +124,7 @@ def read_task(node: JsonNode, *, without: Collection[str] = ()) -> SubmitRequest
 
 
 def read_batch(document: JsonNode) -> list[tuple[str, SubmitRequest]]:
-    """(idempotency key, request) of each item of `POST /v1/tasks:batch`, in order; every structural rule is checked."""
+    """Parses `POST /v1/tasks:batch` into (idempotency key, request) pairs. Raises for structural faults."""
     items = read_object(document, required=("items",)).required_elements(
         "items", at_least=limits.BATCH_ITEMS_MIN, at_most=limits.BATCH_ITEMS_MAX
     )
@@ -146,7 +146,7 @@ def read_batch(document: JsonNode) -> list[tuple[str, SubmitRequest]]:
 
 
 def check_idempotency_key(values: Sequence[str]) -> str:
-    """The one value of the `Idempotency-Key` header, quotes included. Raises InvalidArgument."""
+    """Returns the one value of the `Idempotency-Key` header, quotes included. Raises InvalidArgument."""
     if len(values) != 1:
         raise InvalidArgument.field("Idempotency-Key", "is required" if not values else "must be sent exactly once")
     if _KEY.fullmatch(values[0]) is None:
@@ -155,12 +155,10 @@ def check_idempotency_key(values: Sequence[str]) -> str:
 
 
 def semantic_fault(request: SubmitRequest, policy: Policy) -> OrbitError | None:
-    """One error with all faults that the request has in a namespace of that policy, regardless of the time."""
+    """Returns one error with all invalid values of the request, in a namespace of that policy, or None."""
     if len(request.payload.encode("utf-8")) > limits.PAYLOAD_BYTES_MAX:
-        field_path, rule = (
-            child_path(request.path, "payload"),
-            f"must be at most {limits.PAYLOAD_BYTES_MAX} bytes as sent",
-        )
+        field_path = child_path(request.path, "payload")
+        rule = f"must be at most {limits.PAYLOAD_BYTES_MAX} bytes as sent"
         return PayloadTooLarge.about(field_path, rule, f"payload: {rule}", limit=limits.PAYLOAD_BYTES_MAX)
     faults = Faults(request.path)
     for name in ("handler", "handler_version", "payload_version", "resource_key", "fairness_key", "unique_key"):
@@ -193,23 +191,23 @@ def semantic_fault(request: SubmitRequest, policy: Policy) -> OrbitError | None:
     return faults.refusal()
 
 
-def time_fault(request: SubmitRequest, now_us: int, burst: OpenBurst | None = None) -> InvalidArgument | None:
-    """The error in the times of an otherwise valid request, if it were accepted at `now_us` into `burst`."""
+def time_fault(request: SubmitRequest, now_us: int, group: OpenBurst | None = None) -> InvalidArgument | None:
+    """Returns the error in the times of a valid request, if it were accepted at `now_us` into this debounce group."""
     faults = Faults(request.path)
     if request.available_at is not None and request.available_at > now_us + limits.HORIZON_MS_MAX * US_PER_MS:
         faults.add("available_at", f"must be at most {limits.HORIZON_DAYS_MAX:,} days ahead")
-    available_at, deadline_at = resolve_times(request, now_us, burst)
+    available_at, deadline_at = resolve_times(request, now_us, group)
     if deadline_at is not None and deadline_at <= available_at:
         faults.add("expires_in_ms", "must end after the task is available")
     return faults.refusal()
 
 
 def resolve_times(
-    request: SubmitRequest, now_us: int, burst: OpenBurst | None = None, *, enqueued_at: int | None = None
+    request: SubmitRequest, now_us: int, group: OpenBurst | None = None, *, enqueued_at: int | None = None
 ) -> tuple[int, int | None]:
-    """(`available_at`, `deadline_at`) of the task if it is accepted at `now_us`. A time in the past means now.
+    """Returns `available_at` and `deadline_at` of the task, if it is accepted at `now_us`.
 
-    Periods count from `enqueued_at`, if it is given, so the deadline may have passed.
+    A start in the past means now. Periods count from `enqueued_at`, if it is given, so the deadline may have passed.
     """
     called_at = time_of_call(now_us, enqueued_at)
     available_at = max(called_at + (request.delay_ms or 0) * US_PER_MS, now_us)
@@ -218,20 +216,25 @@ def resolve_times(
     if request.debounce is not None:
         outbox_ms = (now_us - called_at) // US_PER_MS
         wait_ms = remaining_wait_ms(request.debounce.wait_ms, outbox_ms=outbox_ms, expires_in_ms=request.expires_in_ms)
-        available_at = due_at(replace(request.debounce, wait_ms=wait_ms), now_us, burst)
+        available_at = due_at(replace(request.debounce, wait_ms=wait_ms), now_us, group)
     deadline_at = None if request.expires_in_ms is None else called_at + request.expires_in_ms * US_PER_MS
     return available_at, deadline_at
 
 
 def time_of_call(now_us: int, enqueued_at: int | None) -> int:
-    """When a task that is accepted at `now_us` was requested. The clock of its sender may be ahead."""
+    """Returns when a task that is accepted at `now_us` was requested. The clock of its sender may be ahead."""
     return now_us if enqueued_at is None else min(enqueued_at, now_us)
 
 
 def unique_key_after_edit(key: str | None, payload: str, edited: str) -> str | None:
-    """A key may be derived from the payload. With another payload, it would make calls join a task for other work."""
-    is_kept = key is not None and canonical(parse_document(edited)) == canonical(parse_document(payload))
-    return key if is_kept else None
+    """Returns the unique key for a copy of a task, which is None if its payload was changed.
+
+    A key may be derived from the payload. With another payload, it would make calls join a task for other work.
+    """
+    if key is None:
+        return None
+    is_same_payload = canonical(parse_document(edited)) == canonical(parse_document(payload))
+    return key if is_same_payload else None
 
 
 def digest(request: SubmitRequest, policy: Policy) -> bytes:
@@ -241,7 +244,10 @@ def digest(request: SubmitRequest, policy: Policy) -> bytes:
 
 
 def call_digest(request: SubmitRequest, policy: Policy) -> str | None:
-    """None unless the request is the call of a Django task or an App task."""
+    """Returns a digest that hashes the call and each option separately (see `shared/call_digests.py`).
+
+    It is None unless the request is the call of a Django task or an App task.
+    """
     if not request.payload.startswith("{") or '"kwargs"' not in request.payload:
         return None
     members = parse_document(request.payload).members()
@@ -252,6 +258,7 @@ def call_digest(request: SubmitRequest, policy: Policy) -> str | None:
 
 
 def _normalized(request: SubmitRequest, policy: Policy) -> dict[str, object]:
+    """Returns the members that digests cover, in a form that is equal for equivalent requests."""
     payload_digest = request.payload_digest or hashlib.sha256(canonical(parse_document(request.payload))).digest()
     retry, priority = request.retry, request.priority
     # Elsewhere an omitted priority is that of the queue, the namespace or the parent, so it differs from 0.
@@ -321,10 +328,15 @@ def _check_sequence(request: SubmitRequest, faults: Faults) -> None:
 
 
 def _read_retry(fields: Fields | None) -> RetryPolicy:
+    """Parses the `retry` member, and fills in the defaults of its mode."""
     if fields is None:
         return NEVER
     mode = fields.required_string("mode")
-    given = {name: number for name in _RETRY_OPTIONAL if (number := fields.integer(name)) is not None}
+    given = {}
+    for name in _RETRY_OPTIONAL:
+        number = fields.integer(name)
+        if number is not None:
+            given[name] = number
     full = NEVER if mode == RetryMode.NEVER else RetryPolicy.safe(**given)
     attempts = given.get("max_attempts", full.max_attempts)
     return RetryPolicy(mode, attempts, full.initial_backoff_ms, full.max_backoff_ms, full.multiplier, fields.names())

@@ -31,6 +31,8 @@ def answered_steps(task: Task) -> list[str]:
 
 
 class CorrectStepForm(ReasonForm):
+    """Asks for one of the steps whose result an operator entered, and for its new result."""
+
     field_order = ("step", "result", "reason")
 
     step = fields.Select(label=_("Step"))

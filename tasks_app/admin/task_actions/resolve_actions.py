@@ -24,6 +24,8 @@ ACTIONS = AdminActions(seen=seen_state, right=Right.RECONCILE)
 
 
 class ResolveTaskForm(ReasonForm):
+    """Asks whether the task succeeded, failed or had no effect."""
+
     field_order = ("decision", "result", "reason")
 
     decision = fields.Radios(
@@ -47,6 +49,8 @@ class ResolveTaskForm(ReasonForm):
 
 
 class ResolveStepForm(ReasonForm):
+    """Asks whether the interrupted step took effect, and for its result if it did."""
+
     field_order = ("decision", "result", "reason")
 
     decision = fields.Radios(
@@ -94,6 +98,7 @@ class ResolveStepForm(ReasonForm):
     is_dangerous=True,
 )
 def _resolve(operator: Operator, task: Task, data: FormData) -> Outcome:
+    """Records the operator's decision from either form, and says what became of the task."""
     decision = Decision(data["decision"])
     step = open_step(task) if decision is Decision.CONTINUE else None
     verdict = Verdict(decision, data["reason"], result=data["result"], step=step)

@@ -23,6 +23,7 @@ ACTIONS = AdminActions(seen=seen_state, right=Right.RECONCILE)
 
 
 def awaited_signals(task: Task) -> list[str]:
+    """Returns the names of the signals that the task is waiting for."""
     if task.state != TaskState.SCHEDULED:
         return []
     wait = Wait.objects.filter(task_id=task.task_id, attempt=task.attempts).first()
@@ -30,6 +31,8 @@ def awaited_signals(task: Task) -> list[str]:
 
 
 class SignalForm(ReasonForm):
+    """Asks for a signal's name and payload, and suggests the first name that the task is waiting for."""
+
     field_order = ("name", "payload", "reason")
 
     name = fields.Text(label=_("Signal"), max_length=limits.SIGNAL_NAME_LENGTH_MAX)
@@ -57,6 +60,7 @@ class SignalForm(ReasonForm):
     applies_to=lambda task: bool(awaited_signals(task)),
 )
 def _send_signal(operator: Operator, task: Task, data: FormData) -> Outcome:
+    """Sends the signal, and warns if the task is waiting for other ones."""
     principal, name = allowed(operator, Right.RECONCILE, task), data["name"]
     if fault := printable_fault(name, length_max=limits.SIGNAL_NAME_LENGTH_MAX):
         raise InvalidArgument.field("name", fault)

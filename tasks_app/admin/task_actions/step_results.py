@@ -23,11 +23,17 @@ _STEP_RESULT_HELP: Final = _('Enter what the step\'s function returns, such as "
 def example_result(task: Task, name: str) -> str | None:
     """Returns a recent result of the same step in another task of the same handler."""
     latest = Step.objects.order_by("-step_id").values_list("task_id", "name", "state", "decided_by")[:EXAMPLE_STEPS_MAX]
-    found = [task_id for task_id, *columns in latest if columns == [name, StepState.DONE, None]]
-    same = Task.objects.filter(task_id__in=found, namespace_id=task.namespace_id, handler__handler=task.handler.handler)
-    same = same.filter(is_sensitive=None)
-    steps = Step.objects.filter(name=name, task_id=same.order_by("-task_id").values_list("task_id", flat=True).first())
-    return steps.values_list("result", flat=True).first()
+    task_ids = [
+        task_id
+        for task_id, step_name, state, decided_by in latest
+        if step_name == name and state == StepState.DONE and decided_by is None  # not entered by an operator
+    ]
+    same_handler = Task.objects.filter(
+        task_id__in=task_ids, namespace_id=task.namespace_id, handler__handler=task.handler.handler
+    )
+    not_sensitive = same_handler.filter(is_sensitive=None)
+    newest_task_id = not_sensitive.order_by("-task_id").values_list("task_id", flat=True).first()
+    return Step.objects.filter(name=name, task_id=newest_task_id).values_list("result", flat=True).first()
 
 
 def check_step_result(task: Task, name: str, result: str | None) -> None:
@@ -38,9 +44,14 @@ def check_step_result(task: Task, name: str, result: str | None) -> None:
     if result is None:
         missing = _("This step returned a value in other tasks. Enter its result, or null if there is none.")
         raise forms.ValidationError({"result": missing})
-    if type(json.loads(result, parse_int=float)) is not type(json.loads(example, parse_int=float)):
+    if _json_type(result) is not _json_type(example):
         other = _("This step returned another JSON type in other tasks. Follow the example, or enter null.")
         raise forms.ValidationError({"result": other})
+
+
+def _json_type(text: str) -> type:
+    """Returns the type of a JSON value. All numbers count as one type."""
+    return type(json.loads(text, parse_int=float))
 
 
 def step_result_field(*, required: bool) -> BoundedJson:

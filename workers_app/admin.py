@@ -1,4 +1,4 @@
-"""Admin pages of workers: their status, queues, versions and handlers, and the tasks that they hold."""
+"""Admin pages of workers: their status, queues, versions and handlers, and the tasks that they own."""
 
 import json
 from collections import Counter
@@ -196,7 +196,7 @@ DRAIN = AdminAction(
 
 
 def _handlers(session: WorkerSession) -> list[tuple[str, str]]:
-    """The worker's handlers and their versions, by name. The SDK's own comes last, and Celery's are left out."""
+    """Returns the worker's handlers and versions, by name. The SDK's own comes last, and Celery's are left out."""
     pairs = [(name, version) for name, version in json.loads(session.handlers) if not _is_celerys_own(name, version)]
     return sorted(pairs, key=lambda pair: (pair[0] == FLOW_HANDLER, pair))
 
@@ -206,7 +206,10 @@ def _is_celerys_own(name: str, version: str) -> bool:
 
 
 def _slots_text(running: int, slots: int) -> str:
-    """Prefetched tasks can be RUNNING without a slot. A worker that has paused itself announces no slots."""
+    """Returns "in use / total" for a worker's slots.
+
+    Prefetched tasks can be RUNNING without a slot. A worker that has paused itself announces no slots.
+    """
     return f"{min(running, slots) if slots else running} / {slots}"
 
 
@@ -239,6 +242,7 @@ class WorkerSessionAdmin(OrbitModelAdmin):
         return filters.annotate_now(super().get_queryset(request))
 
     def complete(self, rows: list[Any]) -> None:
+        """Adds the queue names, running tasks and lost leases to a page of sessions, with one query for each."""
         lost = lost_leases([session.pk for session in rows])
         served = {session.pk: json.loads(session.queue_ids) for session in rows}
         queue_ids = {queue_id for of_session in served.values() for queue_id in of_session}
@@ -304,6 +308,7 @@ class WorkerSessionAdmin(OrbitModelAdmin):
         return filters.heartbeat_age(session.seen_at, session.now_us, is_expected=session.connection_id is not None)
 
     def panel(self, target: WorkerSession, operator: Operator) -> dict[str, Any]:
+        """Returns the context of a worker's own page."""
         queue_ids = json.loads(target.queue_ids)
         queues = Queue.objects.filter(namespace_id=target.namespace_id, queue_id__in=queue_ids).order_by("name")
         # Filtering by queue and state lets the query use the claim index, however many tasks are queued.

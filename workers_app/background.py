@@ -7,7 +7,7 @@ from workers_app import telemetry
 
 
 class Background:
-    """Holds its tasks until they end: the event loop keeps only weak references."""
+    """Keeps its tasks until they end, because the event loop has only weak references to them."""
 
     def __init__(self) -> None:
         self.tasks: set[asyncio.Task[None]] = set()

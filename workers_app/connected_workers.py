@@ -1,4 +1,7 @@
-"""Reads which workers are connected to any node and accept tasks, and for which tasks there is none."""
+"""Reads which workers are connected to any server and accept tasks, and for which tasks there is none.
+
+The admin pages, the explanations of why a task waits, and `claiming/peers.py` use it.
+"""
 
 import json
 from collections.abc import Collection
@@ -22,8 +25,8 @@ from workers_app.models import WorkerSession
 def connected_workers(*namespace_ids: str) -> list[Worker]:
     """Returns the connected sessions that have capacity, are not draining, and have a recent heartbeat.
 
-    A node updates the heartbeat of its sessions every few seconds. The sessions of a killed node stay in the table for
-    several minutes and must not be counted as free slots.
+    A server updates the heartbeat of its sessions every few seconds. The sessions of a killed server stay in the table
+    for several minutes and must not be counted as free slots.
     """
     with reading() as tx:
         now_us = tx.now_us
@@ -55,6 +58,8 @@ def running_per_session(queue_ids: Collection[str]) -> dict[str | None, int]:
 
 
 class _Silent(NamedTuple):
+    """The sessions of one application that have no recent heartbeat."""
+
     application: str
     sessions: int
     since: datetime
@@ -85,8 +90,9 @@ def stranded(tenants: Tenants = None) -> AttentionSummary:
     paused = set(HandlerPause.objects.values_list("namespace_id", "handler")) if handlers else set()
     found = []
     for queue, refs in zip(queues, waiting, strict=True):
-        can_run = {pair for one in workers if queue.pk in one.queue_ids for pair in one.handlers}
-        for handler in (handlers[ref] for ref in refs):
+        can_run = {pair for worker in workers if queue.pk in worker.queue_ids for pair in worker.handlers}
+        for ref in refs:
+            handler = handlers[ref]
             is_paused = (handler.namespace_id, handler.handler) in paused
             if not is_paused and (handler.handler, handler.handler_version) not in can_run:
                 found.append(f"{queue.application.name} / {queue.name}: {handler.handler}")

@@ -1,4 +1,9 @@
-"""Reads the newest events for `event_tail.py`: all of them, or only those that a node is waiting for."""
+"""Reads the newest events for `event_tail.py`: all of them, or only those that a server is waiting for.
+
+An event's *details* are what its hints need but its row lacks: the application, the handler of a task that is still
+ready, and the resource key that the task may have freed. They cost subqueries, so they are read only when necessary.
+A *permit* is a place under a concurrency limit, which a task frees when it stops running.
+"""
 
 from collections.abc import Collection
 from typing import NamedTuple
@@ -36,14 +41,14 @@ class TailEvent(NamedTuple):
     task_id: str
     type: str
     state: str
-    # The details are left out if the node cannot need them.
+    # The details are left out if the server cannot need them.
     application_id: str = ""
     ready_handler_ref: int | None = None  # None unless the event left the task ready, and it still is
     resource_ref: int | None = None  # None unless the event may have freed the task's resource key, or its sequence
 
 
 class Interest(NamedTuple):
-    """The ids of what a node is waiting for. Each comment names the events that it needs."""
+    """The ids of what a server is waiting for. Each comment names the events that it needs."""
 
     owned_tasks: Collection[str] = ()  # cancellations and expiries
     polled_tasks: Collection[str] = ()  # all
@@ -55,48 +60,66 @@ class Interest(NamedTuple):
 
 
 class Window(NamedTuple):
+    """The result of one read."""
+
     events: list[TailEvent]  # oldest first
     newest_id: str  # also of the events that were left out; empty if there are none
-    is_busy: bool
+    is_busy: bool  # there were at least `BUSY_EVENTS`, including those that were left out
 
 
 def read_all(tx: Tx, after: str, *, with_details: bool) -> Window:
+    """Returns the events after the id `after`, at most the newest `ROWS_MAX`."""
     rows = tx.rows(_newest(_WITH_DETAILS if with_details else _COLUMNS, ROWS_MAX), [after])
     events = [TailEvent(*row) for row in reversed(rows)]
-    return Window(events, events[-1].event_id if events else "", len(events) >= BUSY_EVENTS)
+    newest_id = events[-1].event_id if events else ""
+    return Window(events, newest_id, is_busy=len(events) >= BUSY_EVENTS)
 
 
 def read_matching(tx: Tx, after: str, interest: Interest) -> Window:
-    """Takes one statement. Its extra row has the number of events, up to `BUSY_EVENTS`, and the newest id."""
+    """Returns the events after the id `after` that `interest` asks for, in one statement.
+
+    The first column tells its rows apart. It is -1 for an event. In the one summary row it is the number of all events,
+    up to `BUSY_EVENTS`, and is followed by the newest id.
+    """
     padding = ", NULL" * (len(TailEvent._fields) - 1)
     summary = f"SELECT COUNT(*), MAX(event_id){padding} FROM ({_newest('event_id', BUSY_EVENTS)}) e"
     selects = [*_by_task(tx, after, interest), *_by_time(after, interest), (summary, [after])]
-    rows = tx.rows(" UNION ALL ".join(sql for sql, _ in selects), [one for _, params in selects for one in params])
+    statement = " UNION ALL ".join(sql for sql, _ in selects)
+    rows = tx.rows(statement, [param for _, params in selects for param in params])
+
     events = [TailEvent(*columns) for count, *columns in rows if count < 0]
-    events.sort(key=lambda event: (event.event_id, not event.application_id))  # Of two copies, only the first counts.
-    ((total, newest_id),) = ((count, event_id) for count, event_id, *_ in rows if count >= 0)
-    return Window(events, newest_id or "", total >= BUSY_EVENTS)
+    # Two selects may return the same event. Only the first copy counts, so the one with details goes first.
+    events.sort(key=lambda event: (event.event_id, not event.application_id))
+    (summary_row,) = [row for row in rows if row[0] >= 0]
+    total, newest_id = summary_row[:2]
+    return Window(events, newest_id or "", is_busy=total >= BUSY_EVENTS)
 
 
 def _by_task(tx: Tx, after: str, interest: Interest) -> list[Query]:
-    """Planning the details costs more than the read, and stopping an attempt needs none of them."""
+    """Returns the selects for the events of owned tasks, and of those that long polls wait for.
+
+    Planning the details costs more than the read, and stopping an attempt needs none of them.
+    """
     reads = [(interest.owned_tasks, _NO_DETAILS, _STOPS_ATTEMPT), (interest.polled_tasks, _WITH_DETAILS, "TRUE")]
     return [_of_tasks(tx, after, task_ids, columns, condition) for task_ids, columns, condition in reads if task_ids]
 
 
 def _of_tasks(tx: Tx, after: str, task_ids: Collection[str], columns: str, condition: str) -> Query:
-    """Seeks the events of each task, so those of other tasks cost nothing and cannot hide them."""
+    """Returns a select that seeks each task's events, so those of other tasks cost nothing and cannot hide them."""
     hint = tx.dialect.force_index("event_of_task")
     select = f"SELECT -1, {columns} FROM orbit_event e{hint} WHERE {condition}"
     if hint:
         return f"{select} AND e.event_id > %s AND e.task_id IN ({placeholders(task_ids)})", [after, *task_ids]
     # Only that index can serve this comparison. With old statistics, PostgreSQL would prefer the primary key.
     select += " AND (e.task_id, e.event_id) > ({first}, {after}) AND e.task_id <= {last} OFFSET 0"
-    return tx.dialect.for_each(select, ("first", "after", "last"), [(one, after, one) for one in task_ids])
+    return tx.dialect.for_each(select, ("first", "after", "last"), [(task_id, after, task_id) for task_id in task_ids])
 
 
 def _by_time(after: str, interest: Interest) -> list[Query]:
-    """Filters the newest events in the database, because no index has them by queue."""
+    """Returns the select for the events of queues, namespaces and applications, if any are wanted.
+
+    It filters the newest events in the database, because no index has them by queue.
+    """
     of_applications = "SELECT namespace_id FROM orbit_namespace WHERE application_id IN ({})"
     conditions = [
         (interest.polled_namespaces, "e.namespace_id IN ({})"),
@@ -108,7 +131,9 @@ def _by_time(after: str, interest: Interest) -> list[Query]:
     where = " OR ".join(f"({condition.format(placeholders(ids))})" for ids, condition in conditions if ids)
     if not where:
         return []
-    params = [after, *(one for ids, _ in conditions for one in ids)]
+    params = [after]
+    for ids, _ in conditions:
+        params.extend(ids)
     return [(f"SELECT -1, {_WITH_DETAILS} FROM ({_newest(_COLUMNS, ROWS_MAX)}) e WHERE {where}", params)]
 
 

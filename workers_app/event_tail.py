@@ -1,15 +1,15 @@
-"""Polls the events that other nodes committed, and publishes them as hints.
+"""Polls the events that other servers committed, and publishes them as hints.
 
 A hint never authorises anything, so the poll can be cheap and incomplete. It may miss an event that commits after newer
 events were read, which delays work by at most one scan cycle.
 
 This process's own commits have already published their hints, so their events are skipped. They are matched by task and
-state. The task alone is not enough: a task accepted here often finishes on another node a moment later, and a local
+state. The task alone is not enough: a task accepted here often finishes on another server a moment later, and a local
 worker may be waiting for its permit.
 
-An event announces work only if its task is still ready. The node that accepts a task has usually claimed it already.
+An event announces work only if its task is still ready. The server that accepts a task has usually claimed it.
 
-While there are many events, a node reads only those of its `Interest`, so that it does not pay for the others' tasks.
+While there are many events, a server reads only those of its `Interest`, so that it does not pay for others' tasks.
 """
 
 import time
@@ -27,7 +27,7 @@ from workers_app.event_queries import ROWS_MAX, Interest, TailEvent, Window, rea
 INTEREST_IDS_MAX = 250  # A filter with more ids costs as much as reading `ROWS_MAX` events.
 LOOK_BACK_US = 300 * US_PER_MS  # events that committed a little late are still seen
 OVERLOAD_LOOK_BACK_US = 800 * US_PER_MS  # long enough even if every transaction is slow
-OWN_SECONDS = 2.0
+OWN_SECONDS = 2.0  # how long a commit of this process is remembered
 
 _FREES_PERMITS = frozenset(TaskState) - LEASED
 
@@ -38,19 +38,21 @@ class EventTail:
     def __init__(self, load: Load = UNLOADED) -> None:
         self.is_busy = False  # whether the next read should be given an `Interest`
         self._load = load
-        self._after: str | None = None
+        self._after: str | None = None  # the newest event id that was read
         self._needs_details = False
         self._seen: OrderedDict[str, None] = OrderedDict()
         self._own: OrderedDict[tuple[str, str], float] = OrderedDict()  # (task, state) -> when it was committed here
 
     def record_local(self, hint: Hint) -> None:
         """Records a commit of this process, so that its event is not published twice."""
+        if not hint.task_id or hint.kind not in (HintKind.WORK_ADDED, HintKind.TASK_CHANGED):
+            return
         state = TaskState.READY.value if hint.kind is HintKind.WORK_ADDED else hint.detail
-        if hint.task_id and hint.kind in (HintKind.WORK_ADDED, HintKind.TASK_CHANGED):
-            now = self._own[hint.task_id, state] = time.monotonic()
-            self._own.move_to_end((hint.task_id, state))
-            while now - next(iter(self._own.values())) >= OWN_SECONDS:
-                self._own.popitem(last=False)
+        now = time.monotonic()
+        self._own[hint.task_id, state] = now
+        self._own.move_to_end((hint.task_id, state))
+        while now - next(iter(self._own.values())) >= OWN_SECONDS:  # Forget the old ones, which come first.
+            self._own.popitem(last=False)
 
     def has_read(self, event_id: str) -> bool:
         return self._after is not None and event_id <= self._after
@@ -58,9 +60,10 @@ class EventTail:
     def read(self, now_us: int, interest: Interest | None = None) -> list[TailEvent]:
         """Returns the events since the last read (none on the first read). `now_us` estimates the database's clock.
 
-        If there are more than `ROWS_MAX`, the oldest are skipped: a node that busy is claiming anyway.
+        If there are more than `ROWS_MAX`, the oldest are skipped: a server that busy is claiming anyway.
         """
-        floor = ids.id_floor(now_us - (OVERLOAD_LOOK_BACK_US if self._load.is_heavy else LOOK_BACK_US))
+        look_back_us = OVERLOAD_LOOK_BACK_US if self._load.is_heavy else LOOK_BACK_US
+        floor = ids.id_floor(now_us - look_back_us)
         with reading() as tx:
             if self._after is None:
                 self._after = ids.id_floor(tx.now_us)
@@ -70,12 +73,19 @@ class EventTail:
         return window.events
 
     def _window(self, tx: Tx, after: str, interest: Interest | None) -> Window:
+        """Reads the events that match `interest`, or all events if there is none or it is too large.
+
+        Only other processes' events need details. A read leaves them out if the last one found no such event, and is
+        repeated if that was wrong.
+        """
         if interest is not None and sum(map(len, interest)) <= INTEREST_IDS_MAX:
             return read_matching(tx, after, interest)
         has_details = self._needs_details
         window = read_all(tx, after, with_details=has_details)
         self._needs_details = not all(map(self._is_own, window.events))
-        return read_all(tx, after, with_details=True) if self._needs_details and not has_details else window
+        if self._needs_details and not has_details:
+            return read_all(tx, after, with_details=True)
+        return window
 
     def to_hints(self, events: Iterable[TailEvent]) -> list[Hint]:
         """Returns the hints for those events, once per event."""
@@ -101,6 +111,7 @@ class EventTail:
         return found
 
     def _is_own(self, event: TailEvent) -> bool:
+        """Whether this process has recently committed the change that the event records."""
         return time.monotonic() - self._own.get((event.task_id, event.state), float("-inf")) < OWN_SECONDS
 
 

@@ -15,7 +15,7 @@ class HintRelay:
     """Listens to `tasks_app.runtime.hints` from `start` to `stop` and calls its subscribers in the loop."""
 
     def __init__(self) -> None:
-        # The ids that long polls of a kind ("task" or "events") wait for. The node sets it.
+        # The ids that long polls of a kind ("task" or "events") wait for. The server sets it.
         self.polled_ids: Callable[[str], Collection[str]] = lambda kind: ()
         self.pace = PollPace()  # of the polls for other processes' events
         self._pending: deque[Hint] = deque(maxlen=PENDING_MAX)
@@ -25,7 +25,7 @@ class HintRelay:
         self._is_waking = False
 
     def subscribe(self, subscriber: Callable[[Hint], None]) -> None:
-        """`subscriber` runs in the loop and must not wait."""
+        """Adds a subscriber. It is called in the event loop, and must not block."""
         self._subscribers.append(subscriber)
 
     def start(self) -> None:
@@ -38,7 +38,7 @@ class HintRelay:
         self._loop = None
 
     def dispatch(self, hint: Hint, *, exclude: Callable[[Hint], None] | None = None) -> None:
-        """Calls the subscribers except `exclude`, which is the one that read the hint from another node's events."""
+        """Calls the subscribers except `exclude`, which is the one that read the hint from other servers' events."""
         for subscriber in self._subscribers:
             if subscriber != exclude:
                 subscriber(hint)

@@ -1,9 +1,15 @@
-"""Manages the workers that are connected to one node, and the timers of their connections.
+"""Manages the workers that are connected to one server, and the timers of their connections.
 
-- every 100 ms, unless the node is quiet: leases, deadlines and time-outs that have passed, and other nodes' events;
-- every second: sessions that were taken over, credentials that are no longer valid, paused queues, due inquiries;
-- every scan cycle: room for urgent tasks, and queues that were skipped;
-- on a drain: notify every worker, wait, then close with 1012.
+The hub has the server's dispatcher and thread pools, and passes hints on to the sessions. `consumers.py` adds the
+connections. There are three timers:
+
+- `_tick`, every 100 ms unless the server is quiet: leases, deadlines and timeouts that have passed, and other servers'
+  events;
+- `_watch`, every second: sessions that were taken over, credentials that are no longer valid, paused queues and due
+  inquiries;
+- `_scan`, every scan cycle: room for urgent tasks, and queues that were skipped.
+
+When the server shuts down, the hub notifies every worker, waits, and then closes the connections with 1012.
 """
 
 import asyncio
@@ -50,7 +56,7 @@ TAKEN_OVER = "the session was resumed on another connection"
 
 
 class WorkersHub:
-    """The node component (see `orbit_project.serving.node`) for the role `workers`."""
+    """The part of a server (see `orbit_project.serving.node`) for the role `workers`."""
 
     name = "workers"
 
@@ -98,17 +104,17 @@ class WorkersHub:
         self._by_session: dict[str, WorkerConnection] = {}
         self._timers: list[asyncio.Task[None]] = []
         self._background = Background()
-        self._stop_lending_turns: Callable[[], None] = lambda: None
+        self._stop_granting_claims: Callable[[], None] = lambda: None
         self._watches = 0
-        self._closes_inquiries = False
+        self._closes_inquiries = False  # The last check closed some, so the next one looks for more.
         for pool in (self.claim_pool, self.watch_pool, self.commit_queues.pool, self.commit_queues.renewal_pool):
             telemetry.register_pool(pool)
 
-    # -- A part of the node
+    # -- The server's start and stop
 
     async def start(self) -> None:
         self._relay.subscribe(self._on_local_hint)
-        self._stop_lending_turns = immediate_claim.subscribe(ClaimsForNewWork(self.dispatcher))
+        self._stop_granting_claims = immediate_claim.subscribe(ClaimsForNewWork(self.dispatcher))
         self._timers = [
             asyncio.create_task(self._keep_ticking()),
             asyncio.create_task(_every(WATCH_SECONDS, self._watch, "watch")),
@@ -123,7 +129,9 @@ class WorkersHub:
 
     @property
     def is_drained(self) -> bool:
-        return not self.dispatcher.claims_running and all(one.is_idle for one in self._connections.values())
+        if self.dispatcher.claims_running:
+            return False
+        return all(connection.is_idle for connection in self._connections.values())
 
     @property
     def connection_count(self) -> int:
@@ -135,13 +143,13 @@ class WorkersHub:
 
     async def stop(self) -> None:
         self.begin_drain()
-        self._stop_lending_turns()
+        self._stop_granting_claims()
         for connection in list(self._connections.values()):
             connection.end(CloseCode.NODE_RESTARTS, "the node is restarting")
         # Wait for the sockets to close, which releases their unstarted attempts.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(SHUTDOWN_WAIT_SECONDS):
-                while self._connections:  # noqa: ASYNC110 - once in the life of a node
+                while self._connections:  # noqa: ASYNC110 - once in the life of a server
                     await asyncio.sleep(TICK_SECONDS / 4)
         for task in self._timers:
             task.cancel()
@@ -154,21 +162,19 @@ class WorkersHub:
     def make_room_for(self, application_id: str) -> bool:
         """Returns whether the application may open another connection.
 
-        One application may use all connections. On a full node it loses one to any application that has fewer. The
-        connection that holds the fewest attempts is closed, and the newest one breaks a tie.
+        One application may use all connections. On a full server it loses one to any application that has fewer.
+        The connection that owns the fewest attempts is closed, and the newest one breaks a tie.
         """
-        connections = [one for one in self._connections.values() if not one.has_started_closing]
+        connections = [connection for connection in self._connections.values() if not connection.has_started_closing]
         if len(connections) < settings.ORBIT.max_connections:
             return True
-        counts = Counter(one.principal.application_id for one in connections)
-        most = max(counts, key=counts.__getitem__)
-        if counts[application_id] + 1 >= counts[most]:
+        counts = Counter(connection.principal.application_id for connection in connections)
+        largest = max(counts, key=counts.__getitem__)
+        if counts[application_id] + 1 >= counts[largest]:
             return False
-        closing = min(
-            (one for one in reversed(connections) if one.principal.application_id == most),
-            key=lambda one: 0 if one.session is None else len(one.session.owned),
-        )
-        closing.end(
+        of_largest = [connection for connection in connections if connection.principal.application_id == largest]
+        least_busy = min(reversed(of_largest), key=_attempt_count)
+        least_busy.end(
             CloseCode.NODE_FULL,
             "the node is full and needs this connection slot for another application; try another node",
         )
@@ -189,11 +195,14 @@ class WorkersHub:
         return connection
 
     def take_over(self, session_id: str, connection: WorkerConnection) -> None:
-        if (before := self._by_session.get(session_id)) is not None:
-            before.end(CloseCode.TAKEN_OVER, TAKEN_OVER)
+        """Gives the session to `connection`, and closes the connection that had it before."""
+        previous = self._by_session.get(session_id)
+        if previous is not None:
+            previous.end(CloseCode.TAKEN_OVER, TAKEN_OVER)
         self._by_session[session_id] = connection
 
     def forget(self, connection: WorkerConnection) -> None:
+        """Removes a connection whose socket has disconnected."""
         del self._connections[connection.connection_id]
         in_namespace = self._by_namespace[connection.principal.namespace_id]
         del in_namespace[connection.connection_id]
@@ -219,15 +228,17 @@ class WorkersHub:
     # -- Hints
 
     def _on_local_hint(self, hint: Hint) -> None:
+        """Handles a hint about a commit of this process."""
         self._tail.record_local(hint)
         if hint.kind is HintKind.CAME_DUE:
-            # Another node may have swept a lease since the last tick. Its task must not return to the same worker.
+            # Another server may have swept a lease since the last tick. Its task must not return to the same worker.
             for session in self._sessions():
                 if session.offers.claimant.application_id == hint.application_id:
                     session.tick(self.clock.now_us())
         self._handle_hint(hint)
 
     def _handle_hint(self, hint: Hint) -> None:
+        """Passes a hint, of this server or another, to the sessions or the dispatcher."""
         if hint.kind is HintKind.CANCEL_REQUESTED:
             for session, attempt_id in self._owners(hint):
                 session.send_cancel(attempt_id, CancelReason.REQUESTED)
@@ -242,7 +253,7 @@ class WorkersHub:
                 self._yields.work_added(hint, self._in_namespace(hint.namespace_id))
 
     def _owners(self, hint: Hint) -> list[tuple[Session, str]]:
-        """The sessions that hold the hint's attempt. Hints from other nodes name only the task."""
+        """Returns each session that owns the hint's attempt, and its id. Other servers' hints name only the task."""
         if hint.session_id:
             connection = self._by_session.get(hint.session_id)
             candidates = [] if connection is None else _sessions_of([connection])
@@ -267,9 +278,11 @@ class WorkersHub:
             await logging_errors(self._tick(), "tick")
 
     def _may_pause(self) -> bool:
+        """Whether the ticks may slow down: nothing has happened lately, and no session owns an attempt."""
         return self.pace.is_quiet and not any(len(session.owned) for session in self._sessions())
 
     async def _tick(self) -> None:
+        """Handles the sessions' expired timers, updates the metrics, and reads other servers' events if that is due."""
         self.dispatcher.measure()
         now_us = self.clock.now_us()
         running = reserved = 0
@@ -285,15 +298,20 @@ class WorkersHub:
             await self._follow_events(now_us)
 
     def _take_poll(self) -> bool:
-        """Returns whether to read the event tail now. A busy node may skip ticks, unless a client is waiting."""
+        """Returns whether to read the event tail now. A busy server may skip ticks, unless a client is waiting."""
         is_requested = self.pace.take_read()
         if not self._tail.is_busy:
             return is_requested
-        return any(map(self._relay.polled_ids, ("task", "events"))) or self.dispatcher.races.take_poll()
+        has_long_poll = any(self._relay.polled_ids(kind) for kind in ("task", "events"))
+        return has_long_poll or self.dispatcher.races.take_poll()
 
     async def _follow_events(self, now_us: int) -> None:
-        skipped = self._queues_to_skip() if self._tail.is_busy else set()
-        interest = self._interest(skipped) if self._tail.is_busy else None
+        """Reads other servers' events (`event_tail.py`), and passes them on as hints."""
+        skipped: set[str] = set()
+        interest = None
+        if self._tail.is_busy:
+            skipped = self._queues_to_skip()
+            interest = self._interest(skipped)
         events = await self.watch_pool.run(lambda: self._tail.read(now_us, interest))
         hints = self._tail.to_hints(events)
         if hints:
@@ -306,13 +324,17 @@ class WorkersHub:
             self.dispatcher.work_found(skipped)
 
     def _queues_to_skip(self) -> set[str]:
-        """The queues for which this node needs no events about new tasks."""
+        """Returns the queues for which this server needs no events about new tasks, because they have a backlog."""
         if index_bookmarks.current() is not None:
             return set()  # Any new task may lie before its bookmark.
-        yielding = (one.offers.claimant for one in self._sessions() if one.offers.reservations_that_could_yield())
-        return self.dispatcher.backlogged_queues().difference(*(claimant.queue_ids for claimant in yielding))
+        skipped = self.dispatcher.backlogged_queues()
+        for session in self._sessions():
+            if session.offers.reservations_that_could_yield():  # A new urgent task would replace one of them.
+                skipped.difference_update(session.offers.claimant.queue_ids)
+        return skipped
 
     def _interest(self, skipped_queues: set[str]) -> Interest:
+        """Returns which events the dispatcher, the sessions and the long polls need."""
         return self.dispatcher.interest(skipped_queues=skipped_queues)._replace(
             owned_tasks=[attempt.task_id for session in self._sessions() for attempt in session.owned],
             polled_tasks=self._relay.polled_ids("task"),
@@ -325,47 +347,70 @@ class WorkersHub:
         await self.dispatcher.scan_skipped_queues()
 
     async def _watch(self) -> None:
-        connections = self._connections.values()
+        """Checks all sessions against the database (`session_checks.py`), and acts on the report."""
         connected = [
-            session_checks.Connected(one.connection_id, one.principal.credential_id, one.session.offers.claimant)
-            for one in connections
-            if one.session is not None and not one.is_disconnected
+            session_checks.Connected(
+                connection.connection_id, connection.principal.credential_id, connection.session.offers.claimant
+            )
+            for connection in self._connections.values()
+            if connection.session is not None and not connection.is_disconnected
         ]
         if not connected:
             return
-        queues = {attempt.queue_id for one in self._sessions() for attempt in one.owned if not attempt.is_running}
+        report = await self._check_sessions(connected)
+        self.clock.sync(report.now_us)
+        self._catch_up_on_events(report.newest_event_id)
+        for connection in list(self._connections.values()):
+            await _apply_report(connection, report)
+        await self._close_undeclared_inquiries(report)
+
+    async def _check_sessions(self, connected: list[session_checks.Connected]) -> session_checks.WatchReport:
+        sessions = self._sessions()
+        queues = {attempt.queue_id for session in sessions for attempt in session.owned if not attempt.is_running}
         self._watches += 1
         mark_seen = self._watches % session_checks.SEEN_EVERY_SECONDS == 0
-        inquiries = mark_seen or self._closes_inquiries or any(one.inquiries.is_enabled for one in self._sessions())
-        report = await self.watch_pool.run(
+        inquiries = mark_seen or self._closes_inquiries or any(session.inquiries.is_enabled for session in sessions)
+        return await self.watch_pool.run(
             lambda: session_checks.watch(connected, reserved_queues=queues, mark_seen=mark_seen, inquiries=inquiries)
         )
-        self.clock.sync(report.now_us)
+
+    def _catch_up_on_events(self, newest_event_id: str) -> None:
+        """Wakes the tick if notifications cannot be trusted, or if there is an event that it has not read."""
         if self.pace.must_poll:
             self._tick_timer.resume()  # A frozen listener cannot report that its probes have stopped.
-        elif not self._tail.has_read(report.newest_event_id):
+        elif not self._tail.has_read(newest_event_id):
             self.pace.request_read()
             self._tick_timer.hurry()
-        for connection in list(connections):
-            if connection.session is None:
-                continue
-            connection.session.announce_inquiries(report.due_inquiries)
-            if connection.connection_id in report.taken_over:
-                connection.end(CloseCode.TAKEN_OVER, TAKEN_OVER)
-            elif connection.connection_id in report.unauthorised:
-                connection.end(CloseCode.CREDENTIAL, "the credential was revoked, has expired or has lost permissions")
-            elif connection.connection_id in report.drain_requested:
-                connection.session.drains.for_operator()
-            elif report.paused_queues:
-                await connection.session.offers.revoke_paused(report.paused_queues)
-        subjects = undeclared_subjects(report.due_inquiries, [one.inquiries for one in self._sessions()])
+
+    async def _close_undeclared_inquiries(self, report: session_checks.WatchReport) -> None:
+        """Closes a batch of the inquiries about restored tasks that this server's workers run but cannot answer."""
+        subjects = undeclared_subjects(report.due_inquiries, [session.inquiries for session in self._sessions()])
         self._closes_inquiries = bool(subjects)
         if subjects:
             await self.watch_pool.run(lambda: undeclared.close_some(subjects))
 
 
+async def _apply_report(connection: WorkerConnection, report: session_checks.WatchReport) -> None:
+    """Announces due inquiries to one worker. Then closes or drains it, or revokes its reservations, as necessary."""
+    if connection.session is None:
+        return
+    connection.session.announce_inquiries(report.due_inquiries)
+    if connection.connection_id in report.taken_over:
+        connection.end(CloseCode.TAKEN_OVER, TAKEN_OVER)
+    elif connection.connection_id in report.unauthorised:
+        connection.end(CloseCode.CREDENTIAL, "the credential was revoked, has expired or has lost permissions")
+    elif connection.connection_id in report.drain_requested:
+        connection.session.drains.for_operator()
+    elif report.paused_queues:
+        await connection.session.offers.revoke_paused(report.paused_queues)
+
+
+def _attempt_count(connection: WorkerConnection) -> int:
+    return 0 if connection.session is None else len(connection.session.owned)
+
+
 def _sessions_of(connections: Iterable[WorkerConnection]) -> list[Session]:
-    """A connection has no session until its `hello` has been accepted."""
+    """Returns the connections' sessions. A connection has none until its `hello` has been accepted."""
     return [connection.session for connection in connections if connection.session is not None]
 
 

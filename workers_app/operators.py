@@ -24,7 +24,7 @@ class Right(Enum):
 def drain_session(
     operator: Operator, namespace_id: str, session_id: str, *, connection_id: str | None, reason: str
 ) -> bool:
-    """Requests a drain of the connection that the operator saw. Its node starts the drain within a second.
+    """Requests a drain of the connection that the operator saw. Its server starts the drain within a second.
 
     Returns False if a drain was already requested. Raises PermissionDenied or NotFound, or RevisionConflict if that
     connection no longer owns the session.

@@ -1,6 +1,8 @@
 """Decides when a server may stop polling for events (docs/internals/decisions/notifications.md).
 
-All code here runs on the event loop.
+On PostgreSQL, a process announces its events with a notification. While these can be trusted and nothing happens, a
+server reads the event table only when it is notified. `orbit_project/serving/listener.py` reports the notifications,
+and the hub asks whether to read. All code here runs on the event loop.
 """
 
 import asyncio
@@ -18,10 +20,15 @@ LATE_SECONDS: Final = 0.25  # A poll can find an event just before its notificat
 
 
 class PollPace:
+    """Tracks whether notifications can be trusted, and wakes the timers of the polls. Times are monotonic."""
+
     def __init__(self) -> None:
         self._timers: list[PollTimer] = []
-        self._trusted_until = self._active_until = self._expected_until = -inf
-        self._announced_at = self._unannounced_at = -inf
+        self._trusted_until = -inf  # Until then, the listener is known to work.
+        self._active_until = -inf  # Until then, the timers keep their normal interval.
+        self._expected_until = -inf  # Until then, more events may follow without a notification of their own.
+        self._announced_at = -inf  # when this server last sent a notification
+        self._unannounced_at = -inf  # when a poll last found events that nothing had announced
         self._is_read_due = False
 
     @property
@@ -33,7 +40,8 @@ class PollPace:
     def must_poll(self) -> bool:
         """Whether another process may commit events without a notification."""
         polls_until = max(self._expected_until, self._unannounced_at + DISTRUST_SECONDS)
-        return not polls_until <= monotonic() < self._trusted_until
+        now = monotonic()
+        return now < polls_until or now >= self._trusted_until
 
     def request_read(self) -> None:
         self._is_read_due = True
@@ -44,16 +52,19 @@ class PollPace:
         return is_due or self.must_poll
 
     def timer(self) -> "PollTimer":
+        """Returns a new timer, which activity resumes and notifications hurry."""
         self._timers.append(PollTimer())
         return self._timers[-1]
 
     def trust_for(self, seconds: float) -> None:
         """Relies on notifications for that long. 0 resumes polling."""
-        was_trusted, self._trusted_until = monotonic() < self._trusted_until, monotonic() + seconds
-        if not (seconds and was_trusted):
+        was_trusted = monotonic() < self._trusted_until
+        self._trusted_until = monotonic() + seconds
+        if not seconds or not was_trusted:
             self.expect_events()
 
     def expect_events(self) -> None:
+        """Requests a read, and keeps polling for `ACTIVE_SECONDS`."""
         self._expected_until = monotonic() + ACTIVE_SECONDS
         self.request_read()
         self.note_activity()
@@ -63,12 +74,13 @@ class PollPace:
         self.note_activity()
 
     def note_activity(self) -> None:
+        """Keeps the timers at their normal interval for `ACTIVE_SECONDS`."""
         self._active_until = monotonic() + ACTIVE_SECONDS
         for timer in self._timers:
             timer.resume()
 
     def note_notification(self) -> None:
-        """Another process has committed events."""
+        """Starts the polls at once, because another process has announced events."""
         if monotonic() - self._unannounced_at < LATE_SECONDS:
             self._unannounced_at = -inf
         self.expect_events()
@@ -76,7 +88,11 @@ class PollPace:
             timer.hurry()
 
     def note_events(self) -> None:
-        """A poll has found events. If nothing announced them, their writer's next ones will not be announced either."""
+        """Records that a poll has found events.
+
+        If nothing announced them, their writer's next ones will not be announced either, so polling continues for
+        `DISTRUST_SECONDS`.
+        """
         if not self.must_poll and monotonic() - self._announced_at > OWN_SECONDS:
             self._unannounced_at = monotonic()
         self.expect_events()
@@ -91,11 +107,15 @@ class PollTimer:
     async def wait(self, seconds: float, *, quiet_seconds: float | None = None) -> None:
         """Waits for `seconds`, or until `hurry`. With `quiet_seconds`, waits that long unless `resume` is called."""
         self._resumed.clear()
-        if quiet_seconds is None or self._hurried.is_set() or await _is_set_within(self._resumed, quiet_seconds):
+        is_active = True
+        if quiet_seconds is not None and not self._hurried.is_set():
+            is_active = await _is_set_within(self._resumed, quiet_seconds)
+        if is_active:
             await _is_set_within(self._hurried, seconds)
         self._hurried.clear()
 
     def resume(self) -> None:
+        """Ends a quiet wait, so that the poll returns to its normal interval."""
         self._resumed.set()
 
     def hurry(self) -> None:

@@ -6,7 +6,7 @@ check also writes the sessions' heartbeats.
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -21,11 +21,13 @@ from tasks_app.rules.inquiries import Subject
 from tasks_app.states import Action
 from workers_app.models import WorkerSession
 
-SEEN_EVERY_SECONDS = 5
+SEEN_EVERY_SECONDS = 5  # the interval of the heartbeats
 
 
 @dataclass(frozen=True, slots=True)
 class Connected:
+    """A connection that has a session."""
+
     connection_id: str
     credential_id: str
     claimant: Claimant
@@ -33,6 +35,8 @@ class Connected:
 
 @dataclass(frozen=True, slots=True)
 class WatchReport:
+    """What a check has found. `now_us` is the database's time."""
+
     now_us: int
     taken_over: frozenset[str]  # connections that no longer own their session
     unauthorised: frozenset[str]  # connections whose credential was revoked, has expired or has lost permissions
@@ -45,52 +49,52 @@ class WatchReport:
 def watch(
     connected: Sequence[Connected], *, reserved_queues: Collection[str], mark_seen: bool, inquiries: bool = False
 ) -> WatchReport:
-    """Checks all connections of a node at once, which `reserved_queues` are paused and, optionally, the inquiries."""
-    session_ids = [one.claimant.session_id for one in connected]
-    by_credential: defaultdict[str, list[str]] = defaultdict(list)
-    for one in connected:
-        by_credential[one.credential_id].append(one.claimant.session_id)
-    consumers: dict[str, Principal | None] = {}
-    rows: list[_WatchedRow] = []
+    """Checks all connections of a server at once, and reports what the hub must act on.
+
+    `reserved_queues` are those in which the connections have reservations; the report names the paused ones.
+    `mark_seen` also writes the sessions' heartbeats, and `inquiries` also looks for due inquiries.
+    """
     with reading() as tx:
-        for credential_id, its_sessions in by_credential.items():
-            consumers[credential_id], its_rows = _read_watched(tx, credential_id, its_sessions)
-            rows += its_rows
+        principals, rows = _read_by_credential(tx, connected)
         now_us = tx.now_us
         has_due = any(row.next_inquiry_at is not None and row.next_inquiry_at <= now_us for row in rows)
-        due = due_subjects(tx) if inquiries and has_due else frozenset()
-    owners = {row.session_id: row.connection_id for row in rows}
-    taken_over = set()
-    for one in connected:
-        owner = owners.get(one.claimant.session_id, "")
-        if owner is None:  # marked as dead while the database was unreachable
-            _revive(one)
-        elif owner != one.connection_id:
-            taken_over.add(one.connection_id)
-    unauthorised = frozenset(
-        one.connection_id
-        for one in connected
-        if (principal := consumers[one.credential_id]) is None
-        or not all(map(principal.in_scope, one.claimant.queue_ids))
-    )
+        due_inquiries = due_subjects(tx) if inquiries and has_due else frozenset()
+    taken_over = _check_owners(connected, rows)
+    unauthorised = _unauthorised(connected, principals)
     if mark_seen:
-        _mark_seen(session_ids, now_us)
-    drain_requested = frozenset(row.connection_id for row in rows if row.drain_requested_at is not None)
-    paused = (
-        Queue.objects.filter(pk__in=reserved_queues, paused=True).values_list("pk", flat=True)
-        if reserved_queues
-        else ()
+        _mark_seen([connection.claimant.session_id for connection in connected], now_us)
+    return WatchReport(
+        now_us=now_us,
+        taken_over=taken_over,
+        unauthorised=unauthorised,
+        drain_requested=frozenset(row.connection_id for row in rows if row.drain_requested_at is not None),
+        paused_queues=_paused_among(reserved_queues),
+        due_inquiries=due_inquiries,
+        newest_event_id=max((row.newest_event_id or "" for row in rows), default=""),
     )
-    newest = max((row.newest_event_id or "" for row in rows), default="")
-    return WatchReport(now_us, frozenset(taken_over), unauthorised, drain_requested, frozenset(paused), due, newest)
 
 
 class _WatchedRow(NamedTuple):
     session_id: str
     connection_id: str | None
     drain_requested_at: int | None
-    next_inquiry_at: int | None  # of any queue; reading it here saves an idle node a statement
+    next_inquiry_at: int | None  # of any queue; reading it here saves an idle server a statement
     newest_event_id: str | None  # likewise
+
+
+def _read_by_credential(
+    tx: Tx, connected: Sequence[Connected]
+) -> tuple[dict[str, Principal | None], list[_WatchedRow]]:
+    """Returns the principal of each credential, and the rows of all sessions. It takes one statement per credential."""
+    sessions_by_credential: defaultdict[str, list[str]] = defaultdict(list)
+    for connection in connected:
+        sessions_by_credential[connection.credential_id].append(connection.claimant.session_id)
+    principals: dict[str, Principal | None] = {}
+    rows: list[_WatchedRow] = []
+    for credential_id, session_ids in sessions_by_credential.items():
+        principals[credential_id], session_rows = _read_watched(tx, credential_id, session_ids)
+        rows += session_rows
+    return principals, rows
 
 
 def _read_watched(tx: Tx, credential_id: str, session_ids: Sequence[str]) -> tuple[Principal | None, list[_WatchedRow]]:
@@ -111,18 +115,50 @@ def _read_watched(tx: Tx, credential_id: str, session_ids: Sequence[str]) -> tup
     return _consumer(tx, principal_rows), [_WatchedRow._make(row[:split]) for row in rows]
 
 
-def _revive(one: Connected) -> None:
-    unowned = WorkerSession.objects.filter(pk=one.claimant.session_id, connection_id=None)
-    run_transaction(lambda tx: unowned.update(connection_id=one.connection_id, disconnected_at=None, seen_at=tx.now_us))
+def _check_owners(connected: Sequence[Connected], rows: Sequence[_WatchedRow]) -> frozenset[str]:
+    """Returns the connections whose session has another owner or is gone. A session without an owner is given back."""
+    owners = {row.session_id: row.connection_id for row in rows}
+    taken_over = set()
+    for connection in connected:
+        owner = owners.get(connection.claimant.session_id, "")
+        if owner is None:  # It was marked as dead while this server could not reach the database.
+            _revive(connection)
+        elif owner != connection.connection_id:
+            taken_over.add(connection.connection_id)
+    return frozenset(taken_over)
+
+
+def _revive(connection: Connected) -> None:
+    """Marks the session as connected again, unless another connection has taken it meanwhile."""
+    unowned = WorkerSession.objects.filter(pk=connection.claimant.session_id, connection_id=None)
+    run_transaction(
+        lambda tx: unowned.update(connection_id=connection.connection_id, disconnected_at=None, seen_at=tx.now_us)
+    )
+
+
+def _unauthorised(connected: Sequence[Connected], principals: Mapping[str, Principal | None]) -> frozenset[str]:
+    """Returns the connections whose credential may no longer consume all of their queues."""
+    unauthorised = set()
+    for connection in connected:
+        principal = principals[connection.credential_id]
+        if principal is None or not all(map(principal.in_scope, connection.claimant.queue_ids)):
+            unauthorised.add(connection.connection_id)
+    return frozenset(unauthorised)
+
+
+def _paused_among(queue_ids: Collection[str]) -> frozenset[str]:
+    if not queue_ids:
+        return frozenset()
+    return frozenset(Queue.objects.filter(pk__in=queue_ids, paused=True).values_list("pk", flat=True))
 
 
 def _mark_seen(session_ids: Sequence[str], now_us: int) -> None:
-    """Skips a locked row until the next check, so that it does not delay the check for all applications."""
+    """Writes the heartbeats. A locked row is skipped, so that it does not delay the check for all applications."""
 
     def run(tx: Tx) -> None:
         owned = WorkerSession.objects.filter(pk__in=session_ids, connection_id__isnull=False)
-        free = list(owned.select_for_update(skip_locked=True).values_list("pk", flat=True))
-        WorkerSession.objects.filter(pk__in=free).update(seen_at=now_us)
+        unlocked = list(owned.select_for_update(skip_locked=True).values_list("pk", flat=True))
+        WorkerSession.objects.filter(pk__in=unlocked).update(seen_at=now_us)
 
     run_transaction(run)
 

@@ -1,8 +1,9 @@
 """Opens, resumes, closes and deletes worker sessions. `session_checks.py` checks the open ones.
 
-A worker name, a session and a connection are distinct. A session's row names the one connection that owns it. The
-previous owner is closed with 4409, immediately on the same node and within a second on another node. A session's
-attempts are recorded in the task rows until they are released, finish or expire.
+A *session* is a worker's record in the database. It outlives a connection, so a worker that reconnects can resume it
+and keep its attempts. A session's row names the one connection that owns it. The previous owner is closed with 4409,
+immediately on the same server and within a second on another. A session's attempts are recorded in the task rows until
+they are released, finish or expire.
 """
 
 import json
@@ -35,10 +36,12 @@ PRUNE_BATCH = 200
 
 @dataclass(frozen=True, slots=True)
 class OpenedSession:
+    """A session as `hello` has left it. `now_us` is the database's time."""
+
     session_id: str
     resumed: bool
     capabilities: dict[int, Capability]  # what it may claim, by handler reference
-    owned: tuple[TaskRow, ...]
+    owned: tuple[TaskRow, ...]  # the tasks that a resumed session still has reserved or running
     now_us: int
 
 
@@ -48,12 +51,7 @@ def open_session(principal: Principal, hello: Hello, *, node_id: str, connection
     Raises NotFound if a queue is not in the namespace, PermissionDenied if a queue is out of scope or the credential
     may not consume, and Unauthenticated if the credential is no longer valid.
     """
-    # Handlers without tasks are created too, so that the first submit finds a claimant.
-    capabilities = {
-        ref: Capability(*handler)
-        for with_steps in ((False, True) if hello.steps else (False,))
-        for handler, ref in handler_refs(principal.namespace_id, hello.handlers, with_steps=with_steps).items()
-    }
+    capabilities = _register_handlers(principal.namespace_id, hello)
     # Generated outside the transaction, so that a retry after a lost COMMIT finds its own row and resumes it.
     new_id = ids.new_id(run_transaction(lambda tx: tx.now_us))
     owner = {"namespace_id": principal.namespace_id, "credential_id": principal.credential_id}
@@ -77,23 +75,42 @@ def open_session(principal: Principal, hello: Hello, *, node_id: str, connection
             "seen_at": tx.now_us,
             "disconnected_at": None,
         }
-        for session_id in filter(None, (hello.session_id, new_id)):
+        resumable_ids = [hello.session_id, new_id] if hello.session_id else [new_id]
+        for session_id in resumable_ids:
             session = WorkerSession.objects.select_for_update().filter(pk=session_id, **owner).first()
             if session is None:
                 continue
-            owned = held_by_session(tx, session_id, sorted({*json.loads(session.queue_ids), *hello.queue_ids}))
+            old_and_new_queues = sorted({*json.loads(session.queue_ids), *hello.queue_ids})
+            owned = held_by_session(tx, session_id, old_and_new_queues)
             gone_for_us = 0 if session.disconnected_at is None else tx.now_us - from_datetime(session.disconnected_at)
             if owned or gone_for_us <= SESSION_RESUME_SECONDS * US_PER_SECOND:
                 WorkerSession.objects.filter(pk=session_id).update(**announced)
-                return OpenedSession(session_id, session_id == hello.session_id, capabilities, owned, tx.now_us)
+                resumed = session_id == hello.session_id
+                return OpenedSession(session_id, resumed, capabilities, owned, tx.now_us)
         WorkerSession.objects.create(session_id=new_id, opened_at=to_datetime(tx.now_us), **owner, **announced)
         return OpenedSession(new_id, False, capabilities, (), tx.now_us)
 
     return run_transaction(run, on_unknown=lambda: run_transaction(run))
 
 
+def _register_handlers(namespace_id: str, hello: Hello) -> dict[int, Capability]:
+    """Returns the worker's handlers by reference. One that supports steps has two references for each.
+
+    Handlers without tasks are created too, so that the first submit finds a claimant.
+    """
+    capabilities = {}
+    step_variants = (False, True) if hello.steps else (False,)
+    for with_steps in step_variants:
+        for handler, handler_ref in handler_refs(namespace_id, hello.handlers, with_steps=with_steps).items():
+            capabilities[handler_ref] = Capability(*handler)
+    return capabilities
+
+
 def _authorise(principal: Principal, queue_ids: Sequence[str]) -> None:
-    """Allows deleted queues, so that a worker that reconnects keeps serving its other queues."""
+    """Raises unless the credential may consume all of these queues.
+
+    Deleted queues are allowed, so that a worker that reconnects keeps serving its other queues.
+    """
     principal.require(Action.WORKERS_CONSUME)
     queues = Queue.objects.filter(pk__in=queue_ids, namespace_id=principal.namespace_id)
     known = set(queues.values_list("pk", flat=True))
@@ -112,22 +129,24 @@ def update_capacity(session_id: str, connection_id: str, *, capacity: int, drain
 def close_session(session_id: str, connection_id: str, *, unstarted: Sequence[AttemptRef] = ()) -> bool:
     """Marks the session as disconnected and releases its unstarted reservations.
 
-    Returns False if another connection, on any node, now owns the session. That connection keeps the attempts listed in
-    its `welcome`, and only later reservations are released. The transaction locks the session's row, so a resuming
+    Returns False if another connection, on any server, now owns the session. That connection keeps the attempts listed
+    in its `welcome`, and only later reservations are released. The transaction locks the session's row, so a resuming
     connection either receives a reservation and keeps it, or never receives it.
     """
     session = WorkerSession.objects.filter(pk=session_id)
 
     def run(tx: Tx) -> bool:
         closed = session.filter(connection_id=connection_id).update(connection_id=None, disconnected_at=tx.now_us)
-        returning = unstarted
-        if unstarted and not closed and (resumed := session.select_for_update().first()):
-            # A node keeps claiming for a connection until it detects the takeover, which takes up to a second.
-            first = ids.id_floor(from_datetime(resumed.connected_at))
-            returning = [ref for ref in unstarted if ref.attempt_id >= first]
-        if returning:
+        to_release = unstarted
+        if unstarted and not closed:
+            resumed = session.select_for_update().first()
+            if resumed is not None:
+                # A server keeps claiming for a connection until it detects the takeover, which takes up to a second.
+                first_id_after_resume = ids.id_floor(from_datetime(resumed.connected_at))
+                to_release = [ref for ref in unstarted if ref.attempt_id >= first_id_after_resume]
+        if to_release:
             ledger = Ledger(tx)
-            release_in(ledger, returning, wait=True)
+            release_in(ledger, to_release, wait=True)
             ledger.flush()
             crash_points.point("release.before_commit")
         return closed == 1

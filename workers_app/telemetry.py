@@ -103,7 +103,7 @@ def register_pool(pool: BoundedPool) -> None:
 
 
 def measure_pools() -> None:
-    """Called with every tick of the server."""
+    """Updates the gauges of the registered thread pools. The server calls it with every tick."""
     for pool in _pools:
         figures = pool.stats()
         POOL_THREADS.labels(figures.name).set(figures.threads)

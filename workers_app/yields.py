@@ -1,7 +1,8 @@
 """Makes room for urgent tasks in a STRICT namespace by revoking unstarted reservations of full sessions.
 
-A session is checked when an urgent task is accepted on this node, and on each scan. The transaction decides which
-reservations yield (`tasks_app/domain/tasks/claims/yields.py`).
+A reservation that is revoked for this reason *yields*, and its task is queued again after a short delay. The hub has a
+session checked when an urgent task is accepted, and on each scan. The transaction decides which reservations yield
+(`tasks_app/domain/tasks/claims/yields.py`).
 """
 
 import asyncio
@@ -24,7 +25,7 @@ from workers_app.protocol.server_messages import RevokeReason
 
 
 class Yields:
-    """Belongs to the event loop; only the transactions run in the claim pool, one per session at a time."""
+    """Runs the checks, one per session at a time. It belongs to the event loop; transactions use the claim pool."""
 
     def __init__(self, *, dispatcher: Dispatcher, pool: BoundedPool, load: Load = UNLOADED) -> None:
         self._load = load
@@ -35,7 +36,7 @@ class Yields:
         self._check_again: set[Session] = set()
 
     def work_added(self, hint: Hint, sessions: Iterable[Session]) -> None:
-        """Checks the full sessions that could run the new task and hold a less urgent reservation."""
+        """Checks the full sessions that could run the new task and own a less urgent reservation."""
         for session in sessions:
             claimant = session.offers.claimant
             if claimant.policy is not Policy.STRICT:
@@ -44,19 +45,18 @@ class Yields:
                 continue
             if hint.handler_ref and hint.handler_ref not in claimant.handler_refs:
                 continue
-            if any(
-                hint.priority is None or hint.priority - one.priority >= settings.ORBIT.yield_min_delta
-                for one in session.offers.reservations_that_could_yield()
-            ):
+            reservations = session.offers.reservations_that_could_yield()
+            if any(_may_replace(hint.priority, reservation.priority) for reservation in reservations):
                 self._check(session)
 
     def scan(self, sessions: Iterable[Session]) -> None:
-        """Checks every full session with a reservation: urgent work may have been accepted on another node."""
+        """Checks every full session with a reservation: urgent work may have been accepted on another server."""
         for session in sessions:
             if session.offers.reservations_that_could_yield():
                 self._check(session)
 
     def _check(self, session: Session) -> None:
+        """Starts a check of the session, or arranges another one after the check that is running."""
         if session in self._checking:
             self._check_again.add(session)
         else:
@@ -73,19 +73,20 @@ class Yields:
             self.scan([session])
 
     async def _make_room(self, session: Session) -> None:
+        """Lets the session's reservations yield to more urgent tasks, and tells the worker and the dispatcher."""
         claimant, unstarted = session.offers.claimant, session.offers.reservations_that_could_yield()
         if not unstarted:
             return
-        refs = [one.as_ref(claimant.namespace_id) for one in reversed(unstarted)]
+        refs = [attempt.as_ref(claimant.namespace_id) for attempt in reversed(unstarted)]
         slots = session.offers.free_urgent_slots
         limit = min(len(refs), settings.ORBIT.claim_batch)
-        urgent = urgent_limit(slots, [one.priority for one in unstarted])
+        urgent = urgent_limit(slots, [attempt.priority for attempt in unstarted])
         request = ClaimRequest(claimant, claimant.queue_ids, limit, urgent)
         yielded = await self._pool.run(
             lambda: yields.yield_reservations(request, refs, free_urgent_slots=slots), key=claimant.application_id
         )
-        for one in yielded:
-            session.on_attempt_revoked(one.attempt_id, RevokeReason.YIELDED)
+        for reservation in yielded:
+            session.on_attempt_revoked(reservation.attempt_id, RevokeReason.YIELDED)
         if yielded:
             self._background.spawn(self._requeue_after_delay(claimant.application_id), "requeueing yielded tasks")
             self._dispatcher.work_found(claimant.queue_ids)
@@ -94,6 +95,11 @@ class Yields:
         """Makes yielded tasks claimable as soon as their short delay ends, without waiting for maintenance."""
         await asyncio.sleep(settings.ORBIT.yield_delay_ms * (1 + YIELD_JITTER_RATIO) / 1000)
         await self._pool.run(lambda: sweeps.sweep_due(self._load), key=application_id)
+
+
+def _may_replace(new_priority: int | None, reserved_priority: int) -> bool:
+    """Whether a new task is urgent enough to replace a reservation. It may be if its hint has no priority."""
+    return new_priority is None or new_priority - reserved_priority >= settings.ORBIT.yield_min_delta
 
 
 def urgent_limit(free_urgent_slots: int | None, unstarted: Iterable[int]) -> int | None:

@@ -84,6 +84,8 @@ class Capability(NamedTuple):
 
 @dataclass(frozen=True)
 class Hello:
+    """A worker's first message: who it is, and which tasks and features it supports."""
+
     worker_name: str
     capacity: int
     queue_ids: tuple[str, ...]
@@ -132,17 +134,23 @@ class Drain:
 
 @dataclass
 class Inquire:
+    """Asks for the next inquiry that the worker can answer."""
+
     seq: int
 
 
 @dataclass
 class Answer:
+    """The worker's finding for an inquiry."""
+
     seq: int
     reply: Reply
 
 
 @dataclass
 class _Batch(Generic[T]):
+    """A message with one item for each attempt. Its answer repeats `seq`."""
+
     seq: int
     items: tuple[T, ...]
 
@@ -200,8 +208,9 @@ def parse_client_message(text: str) -> ClientMessage:
         if kind is None or kind not in _READERS:
             raise InvalidArgument.field("type", "is required" if kind is None else "is not a known message type")
         members, read = _READERS[kind]
-        required, optional = ("type", "seq", *members), _OPTIONAL_MEMBERS.get(kind, ())
-        return read(seq or _seq(fields), read_object(node, required=required, optional=optional))
+        seq = seq or _seq(fields)  # Raises the error that was suppressed above.
+        optional = _OPTIONAL_MEMBERS.get(kind, ())
+        return read(seq, read_object(node, required=("type", "seq", *members), optional=optional))
     except InvalidArgument as fault:
         raise ProtocolError(fault.message, seq=seq) from None
 
@@ -270,7 +279,8 @@ def _handler(node: JsonNode) -> tuple[Capability, Declaration]:
 def _reply(fields: Fields) -> Reply:
     task_id, inquiry_id = (read_identity(fields.required_node(name)) for name in ("task_id", "inquiry_id"))
     finding, result, error = _choice(fields, "finding", Finding.__members__), _raw(fields, "result"), _error(fields)
-    fault = _combination_fault(f"finding {finding}", *_FINDING_MEMBERS[finding], fields) or _bounds_fault(result, error)
+    required, allowed = _FINDING_MEMBERS[finding]
+    fault = _combination_fault(f"finding {finding}", required, allowed, fields) or _bounds_fault(result, error)
     return Reply(task_id, Call.from_id(inquiry_id), finding, result, error, fault)
 
 
@@ -291,10 +301,11 @@ def _items(
     return tuple(read_fast(element.plain) or read(element) for element in elements)
 
 
-# -- Fast path for common items
+# -- Fast path for common items. Each function takes a decoded JSON value, and returns None for any other form.
 
 
 def _fast_ref(value: Any, members: frozenset[str], *optional: str) -> AttemptRef | None:
+    """Reads the attempt of an item that has exactly `members`, apart from the `optional` ones."""
     if type(value) is not dict or value.keys() - optional != members:
         return None
     attempt_id, token = value["attempt_id"], value["fencing_token"]
@@ -338,11 +349,14 @@ def _fast_finish_item(value: Any) -> FinishItem | None:
 
 
 def _ref(fields: Fields) -> AttemptRef:
+    """Reads an item's attempt id and fencing token. The connection adds the task and the namespace later."""
     attempt_id, token = _text(fields.required_node("attempt_id")), _text(fields.required_node("fencing_token"))
-    return AttemptRef(UNKNOWN_TASK, attempt_id[:_ECHO_LENGTH_MAX], _token(token) if is_id(attempt_id) else NO_TOKEN, "")
+    fencing_token = _token(token) if is_id(attempt_id) else NO_TOKEN
+    return AttemptRef(UNKNOWN_TASK, attempt_id[:_ECHO_LENGTH_MAX], fencing_token, namespace_id="")
 
 
 def _token(text: str) -> int:
+    """Returns a fencing token as a number, or NO_TOKEN if Orbit cannot have issued it."""
     token = int(text) if _FENCING_TOKEN.fullmatch(text) else NO_TOKEN
     return token if token <= _FENCING_TOKEN_MAX else NO_TOKEN
 
@@ -387,19 +401,24 @@ def _step_item(node: JsonNode) -> StepItem:
     item = StepItem(ref, name, _choice(fields, "event", attempt_items.StepEvent.__members__), _raw(fields, "result"))
     if reconcile := fields.object("reconcile", required=("after_ms",), optional=("call",)):
         item.reconcile_after_ms, item.reconcile_call = reconcile.required_integer("after_ms"), _raw(reconcile, "call")
-    if reason := printable_fault(name, length_max=limits.NAME_LENGTH_MAX):
-        item.fault = InvalidArgument.field("name", reason)
-    elif name.startswith(limits.SIGNAL_PREFIX):
-        item.fault = InvalidArgument.field("name", f"must not begin with {limits.SIGNAL_PREFIX}")
-    elif item.result is not None and item.event is not attempt_items.StepEvent.DONE:
-        item.fault = InvalidArgument.field("result", f"is not allowed with event {item.event.value}")
-    elif reconcile is not None and item.event is not attempt_items.StepEvent.BEGUN:
-        item.fault = InvalidArgument.field("reconcile", f"is not allowed with event {item.event.value}")
-    elif not 0 <= (item.reconcile_after_ms or 0) <= limits.RECONCILE_AFTER_MS_MAX:
-        item.fault = InvalidArgument.field("reconcile.after_ms", f"must be 0 to {limits.RECONCILE_AFTER_MS_MAX}")
-    elif _size(item.reconcile_call) > limits.RECONCILE_CALL_BYTES_MAX:
-        item.fault = InvalidArgument.field("reconcile.call", f"must be at most {limits.RECONCILE_CALL_BYTES_MAX} bytes")
+    item.fault = _step_fault(item, has_reconcile=reconcile is not None)
     return item
+
+
+def _step_fault(item: StepItem, *, has_reconcile: bool) -> OrbitError | None:
+    if reason := printable_fault(item.name, length_max=limits.NAME_LENGTH_MAX):
+        return InvalidArgument.field("name", reason)
+    if item.name.startswith(limits.SIGNAL_PREFIX):
+        return InvalidArgument.field("name", f"must not begin with {limits.SIGNAL_PREFIX}")
+    if item.result is not None and item.event is not attempt_items.StepEvent.DONE:
+        return InvalidArgument.field("result", f"is not allowed with event {item.event.value}")
+    if has_reconcile and item.event is not attempt_items.StepEvent.BEGUN:
+        return InvalidArgument.field("reconcile", f"is not allowed with event {item.event.value}")
+    if not 0 <= (item.reconcile_after_ms or 0) <= limits.RECONCILE_AFTER_MS_MAX:
+        return InvalidArgument.field("reconcile.after_ms", f"must be 0 to {limits.RECONCILE_AFTER_MS_MAX}")
+    if _size(item.reconcile_call) > limits.RECONCILE_CALL_BYTES_MAX:
+        return InvalidArgument.field("reconcile.call", f"must be at most {limits.RECONCILE_CALL_BYTES_MAX} bytes")
+    return None
 
 
 def _finish_item(node: JsonNode) -> FinishItem:
@@ -411,21 +430,23 @@ def _finish_item(node: JsonNode) -> FinishItem:
     item.retryable = fields.boolean("retryable") is not False
     item.retry_requested = fields.boolean("retry_requested") or False
     item.retry_after_ms = fields.integer("retry_after_ms")
-    wait, wait_fault = fields.object("wait", optional=("until", "signals", "children")), None
+    wait_fault = None
+    wait = fields.object("wait", optional=("until", "signals", "children"))
     if wait is not None:
         item.wait, wait_fault = _wait(wait)
     item.postponed = fields.boolean("postponed") or False
-    if item.wait is not None and (item.wait.signals or item.wait.children) and (item.error or item.postponed):
+    waits_for_others = item.wait is not None and (item.wait.signals or item.wait.children)
+    if waits_for_others and (item.error or item.postponed):
         wait_fault = InvalidArgument.field("wait", "must have only until if the item has error or postponed")
     if following := fields.object("next", required=_REF_MEMBERS):
         item.next = _ref(following)
-    if item.outcome is Report.WAITING and (
-        snooze := fields.object("snooze", required=("after_ms",), optional=("hold",))
-    ):
-        hold = _choice(snooze, "hold", _HOLDS) if "hold" in snooze else None
-        item.snooze = attempt_items.Snooze(snooze.required_integer("after_ms"), hold)
-        item.fault = _snooze_fault(item.snooze, fields)
-        return item
+    if item.outcome is Report.WAITING:
+        snooze = fields.object("snooze", required=("after_ms",), optional=("hold",))
+        if snooze:
+            hold = _choice(snooze, "hold", _HOLDS) if "hold" in snooze else None
+            item.snooze = attempt_items.Snooze(snooze.required_integer("after_ms"), hold)
+            item.fault = _snooze_fault(item.snooze, fields)
+            return item
     item.fault = (
         _combination_fault(f"outcome {item.outcome}", *_OUTCOME_MEMBERS[item.outcome], fields)
         or wait_fault
@@ -442,6 +463,7 @@ def _error(fields: Fields) -> ErrorReport | None:
 
 
 def _wait(wait: Fields) -> tuple[attempt_items.Wait | None, OrbitError | None]:
+    """Parses what a task waits for. Returns either that or its fault."""
     if not wait.names():
         return None, InvalidArgument.field("wait", "must specify what to wait for: until, signals or children")
     until, signals = wait.instant("until"), wait.node_of("signals")
@@ -466,6 +488,7 @@ def _snooze_fault(snooze: attempt_items.Snooze, fields: Fields) -> OrbitError | 
 
 
 def _combination_fault(case: str, required: str | None, allowed: set[str], fields: Fields) -> OrbitError | None:
+    """Returns the fault if a report lacks the member that `case` requires, or has one that it does not allow."""
     for name in _REPORT_MEMBERS:
         if name in fields and name not in allowed:
             return InvalidArgument.field(name, f"is not allowed with {case}")
@@ -477,6 +500,7 @@ def _combination_fault(case: str, required: str | None, allowed: set[str], field
 def _bounds_fault(
     result: str | None, error: ErrorReport | None, retry_after_ms: int | None = None
 ) -> OrbitError | None:
+    """Returns the fault if a report's result, error or delay is outside its limits."""
     if _size(result) > limits.RESULT_BYTES_MAX:
         return PayloadTooLarge(f"result: must be at most {limits.RESULT_BYTES_MAX} bytes")
     if error is not None:
@@ -495,11 +519,14 @@ def _bounds_fault(
 
 
 def _size(raw: str | None) -> int:
-    return 0 if raw is None else len(raw) if raw.isascii() else len(raw.encode())
+    """Returns the size of JSON text in bytes."""
+    if raw is None:
+        return 0
+    return len(raw) if raw.isascii() else len(raw.encode())
 
 
 def _raw(fields: Fields, name: str) -> str | None:
-    """The JSON text of a member, exactly as it was sent."""
+    """Returns the JSON text of a member exactly as it was sent, or None if it is absent."""
     return fields.required_node(name).raw if name in fields else None
 
 
@@ -515,7 +542,7 @@ def _text_fault(text: str, length_max: int) -> str | None:
 
 
 def _integer(fields: Fields, name: str, minimum: int, maximum: int) -> int:
-    """0 if the member is absent."""
+    """Reads an integer that must be in this range. Returns 0 if the member is absent."""
     value = fields.integer(name)
     require_range(fields.path(name), value, minimum, maximum)
     return value or 0

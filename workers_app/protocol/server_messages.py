@@ -67,7 +67,10 @@ def welcome(
     inquiries: bool = False,
     api_refusal: str | None = None,
 ) -> str:
-    """`log_bytes_max` is only for a worker that announced `logs`, and allows it to send them."""
+    """Answers `hello`. `held` lists the attempts that a resumed session still owns.
+
+    `log_bytes_max` is only for a worker that announced `logs`, and allows it to send them.
+    """
     members = {
         "type": "welcome",
         "session_id": session_id,
@@ -99,6 +102,7 @@ def welcome(
 
 
 def offer(claimed: Offer, capability: Capability, policy: Policy, queue_scope: frozenset[str] | None = None) -> str:
+    """Sends a claimed task to the worker."""
     task = claimed.task
     is_running = task.state is TaskState.RUNNING  # the claim has started it already
     lease_until = _timestamp(task.lease_until)
@@ -110,13 +114,17 @@ def offer(claimed: Offer, capability: Capability, policy: Policy, queue_scope: f
         started={"lease_until": lease_until} if is_running else None,
         limited=claimed.is_limited or None,
     )
-    return _splice(head, "task", _task(claimed, capability, policy, queue_scope, task.attempts + (not is_running)))
+    attempt = task.attempts if is_running else task.attempts + 1
+    return _splice(head, "task", _task(claimed, capability, policy, queue_scope, attempt))
 
 
 def _task(
     claimed: Offer, capability: Capability, policy: Policy, queue_scope: frozenset[str] | None, attempt: int
 ) -> str:
-    """The parent is named only if its queue is in `queue_scope`, that of the worker's credential (None: all)."""
+    """Returns the `task` member of an offer or an inquiry.
+
+    The parent is named only if its queue is in `queue_scope`, that of the worker's credential (None: all).
+    """
     task = claimed.task
     may_see_parent = queue_scope is None or claimed.parent_queue_id in queue_scope
     members = _present(
@@ -179,12 +187,14 @@ def answer(
     kind: Literal["started", "renewed", "stepped", "finished", "released"], *, re: int, items: Sequence[Result]
 ) -> str:
     """The answer to a message with items."""
-    if not any(result.steps or (result.next and result.next.steps) for result in items):
+    has_steps = any(result.steps or (result.next and result.next.steps) for result in items)
+    if not has_steps:
         return _text({"type": kind, "re": re, "items": [_item(result) for result in items]})
     return _splice({"type": kind, "re": re}, "items", _array(map(_item_with_steps, items)))
 
 
 def _item_with_steps(result: Result) -> str:
+    """Returns the JSON text of an item, with the steps that earlier attempts of its task have recorded."""
     members = _item(result)
     if result.next is not None:
         del members["next"]
@@ -255,11 +265,12 @@ def error(*, code: str, message: str, re: int | None = None) -> str:
 
 
 def _present(**members: Any) -> dict[str, Any]:
+    """Returns the members that are not None."""
     return {name: value for name, value in members.items() if value is not None}
 
 
 def _splice(members: dict[str, Any], name: str, raw: str) -> str:
-    """An object with one more member, whose value is JSON text already."""
+    """Returns the JSON text of an object with one more member, whose value `raw` is JSON text already."""
     return f'{_text(members)[:-1]},"{name}":{raw}}}'
 
 

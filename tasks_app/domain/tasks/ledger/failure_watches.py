@@ -1,4 +1,12 @@
-"""Records the failed, canceled and expired tasks of watched handlers, and keeps each until a worker confirms it."""
+"""Records the failed, canceled and expired tasks of watched handlers, and keeps each until a worker confirms it.
+
+This is the server's side of `on_failure`. A *watch* is a row that asks for one handler's failures, and expires unless a
+worker renews it. Workers poll with `watch`, and call `confirm` for the failures that they have handled. The ledger
+records failures with `record_statement`, in the transaction that ends the task.
+
+Servers of older versions record none. While one runs, `watch` searches the events for what they left out. A watch is
+*complete* until the time up to which no failure is missing.
+"""
 
 import json
 import logging
@@ -38,12 +46,13 @@ def watch(principal: Principal, handlers: Collection[str], *, after: str | None 
     now = to_datetime(database_now_us())
     watches = FailureWatch.objects.filter(namespace_id=principal.namespace_id, handler__in=handlers)
     active = list(watches.filter(expires_at__gt=now))
-    current = [found for found in active if found.expires_at >= now + WATCH_PERIOD]
+    current = [watch_row for watch_row in active if watch_row.expires_at >= now + WATCH_PERIOD]
     if active and _may_lack_failures(active, now):
         _catch_up(principal.namespace_id, active, now)
         current = active
-    watch_ids = [found.pk for found in current]
-    if outdated := set(handlers) - {found.handler for found in current}:
+    watch_ids = [watch_row.pk for watch_row in current]
+    outdated = set(handlers) - {watch_row.handler for watch_row in current}
+    if outdated:
         run_idempotent_transaction(partial(_renew, principal.namespace_id, outdated, from_datetime(now + _LIFETIME)))
         watch_ids = list(watches.values_list("pk", flat=True))
     failures = Failure.objects.filter(watch_id__in=watch_ids)
@@ -57,14 +66,16 @@ def watch(principal: Principal, handlers: Collection[str], *, after: str | None 
 def _may_lack_failures(watches: Collection[FailureWatch], now: datetime) -> bool:
     """Returns whether an older server has run since the watches were complete, and logs those that still run."""
     nodes = list(older_servers.active_since(min(map(_complete_until, watches))))
+    silent_before = now - timedelta(seconds=NODE_SILENCE_SECONDS_MAX)
     for node in nodes:
-        if node.state != NodeState.STOPPED and node.heartbeat_at >= now - timedelta(seconds=NODE_SILENCE_SECONDS_MAX):
+        if node.state != NodeState.STOPPED and node.heartbeat_at >= silent_before:
             _report_once(node.node_id, node.version, node.incarnation)
     return bool(nodes)
 
 
-def _complete_until(found: FailureWatch) -> datetime:
-    expires_at: datetime = found.expires_at
+def _complete_until(watch_row: FailureWatch) -> datetime:
+    """Returns the time up to which none of the watch's failures is missing."""
+    expires_at: datetime = watch_row.expires_at
     return expires_at - _LIFETIME
 
 
@@ -73,7 +84,9 @@ def _catch_up(namespace_id: str, watches: Collection[FailureWatch], now: datetim
     since = min(map(_complete_until, watches))
     events = using_index(Event.objects.filter(pk__gte=ids.id_floor(from_datetime(since))), PRIMARY).order_by("pk")
     complete_until = now - _COMMIT_LAG
-    for created_at in events.values_list("created_at", flat=True)[_EVENTS_MAX : _EVENTS_MAX + 1]:
+    # If there are too many events, this request stops at the time of the first one beyond the limit.
+    first_beyond_limit = events.values_list("created_at", flat=True)[_EVENTS_MAX : _EVENTS_MAX + 1]
+    for created_at in first_beyond_limit:
         if since < created_at < complete_until:
             complete_until = created_at
             events = events.filter(pk__lt=ids.id_floor(from_datetime(created_at + _ID_LEAD)))
@@ -82,7 +95,7 @@ def _catch_up(namespace_id: str, watches: Collection[FailureWatch], now: datetim
         insert = insert_statement("orbit_failure", ("task_id", "queue_id", "watch_id"), [rows[key] for key in batch])
         run_idempotent_transaction(partial(_insert_missing, insert))
     expires_at = complete_until + _LIFETIME
-    behind = FailureWatch.objects.filter(pk__in=[found.pk for found in watches], expires_at__lt=expires_at)
+    behind = FailureWatch.objects.filter(pk__in=[watch_row.pk for watch_row in watches], expires_at__lt=expires_at)
     run_idempotent_transaction(lambda tx: behind.update(expires_at=expires_at))
 
 
@@ -93,15 +106,15 @@ def _failures_among(
     endings = events.filter(state__in=sorted(REPLAYABLE)).values_list("task_id", "namespace_id", "data")
     own = [(task_id, data) for task_id, namespace, data in endings if namespace == namespace_id]
     undone = {task_id for task_id, data in own if json.loads(data or "{}").get("reason") == UNDONE_REPLAY}
-    by_handler = {found.handler: found for found in watches}
+    by_handler = {watch_row.handler: watch_row for watch_row in watches}
     rows = {}
     for batch in in_batches(sorted({task_id for task_id, _ in own} - undone)):
         tasks = with_ids(Task, batch).filter(superseded_by=None)
         columns = ("task_id", "queue_id", "handler__handler", "finished_at")
         for task_id, queue_id, handler, finished_at in tasks.values_list(*columns):
-            found = by_handler.get(handler)
-            if found is not None and finished_at >= _complete_until(found):
-                rows[task_id] = (task_id, queue_id, found.pk)
+            watch_row = by_handler.get(handler)
+            if watch_row is not None and finished_at >= _complete_until(watch_row):
+                rows[task_id] = (task_id, queue_id, watch_row.pk)
     return rows
 
 
@@ -111,12 +124,14 @@ def _insert_missing(insert: Query, tx: Tx) -> None:
 
 @cache
 def _report_once(node_id: str, version: str, incarnation: str) -> None:
+    """Warns about an older server. The cache keeps the warning to one for each run (`incarnation`) of that server."""
     logger.warning(
         "server %s runs Orbit %s, so on_failure needs a search for the tasks that it ends: upgrade it", node_id, version
     )
 
 
 def _renew(namespace_id: str, handlers: Collection[str], expires_at: int, tx: Tx) -> None:
+    """Creates the handlers' missing watches, and sets when they all expire."""
     rows = [(namespace_id, handler, expires_at) for handler in sorted(set(handlers))]
     insert = insert_statement("orbit_failure_watch", ("namespace_id", "handler", "expires_at"), rows)
     tx.execute(*tx.dialect.insert_ignore(insert))
@@ -124,10 +139,13 @@ def _renew(namespace_id: str, handlers: Collection[str], expires_at: int, tx: Tx
 
 
 def confirm(principal: Principal, task_ids: Collection[str]) -> None:
-    """Unlists those of the failures that the credential may see."""
+    """Removes these failures from what `watch` returns. Those that the credential may not see are ignored.
+
+    If an older server ran recently, the rows are marked instead of deleted, or a search would record them again.
+    """
     own_watches = FailureWatch.objects.filter(namespace_id=principal.namespace_id).values("pk")
-    found = with_ids(Failure, task_ids).filter(watch_id__in=own_watches)
-    visible = [failure.pk for failure in found if principal.in_scope(failure.queue_id)]
+    own_failures = with_ids(Failure, task_ids).filter(watch_id__in=own_watches)
+    visible = [failure.pk for failure in own_failures if principal.in_scope(failure.queue_id)]
     if not visible:
         return
     failures = Failure.objects.filter(pk__in=visible)

@@ -2,6 +2,9 @@
 
 Orbit cannot tell beforehand whether a task that is safe to repeat has once steps or unsafe children. So it lets the
 task run, and asks about each of them when the task reaches it.
+
+The *recovery* that follows a restore marks each task that may have run: it raises the task's fencing token to the
+current time. `may_have_run` recognizes such a token.
 """
 
 from typing import Final
@@ -21,13 +24,16 @@ _MESSAGE: Final = "the database was restored from a backup, and this {} may have
 
 
 def make_unknown(ledger: Ledger, row: TaskRow, *, step_details: str | None = None) -> None:
-    """`row` is a locked, unfinished task. `step_details` describes its open step, if it has one."""
-    seeks_record = Q(kind=InquiryKind.ATOMIC) | Q(kind=InquiryKind.RESTORED, ending__isnull=False)
-    lookup = Inquiry.objects.filter(seeks_record, pk=row.task_id, due_at__isnull=False)
-    if row.state is TaskState.UNKNOWN and lookup.exists():
+    """Makes a locked, unfinished task UNKNOWN because it may have run after the backup, and opens its inquiry.
+
+    `step_details` describes the task's open step, if it has one.
+    """
+    if row.state is TaskState.UNKNOWN and _is_looking_for_completion_record(row):
         return  # Its completion record also answers for the time after the backup.
-    error = error_json(RESTORED, _MESSAGE.format("task" if step_details is None else "step"), step_details)
-    data, changes = {"attempt": row.attempts, "error_code": RESTORED}, {"error": error, "error_code": RESTORED}
+    subject = "task" if step_details is None else "step"
+    error = error_json(RESTORED, _MESSAGE.format(subject), step_details)
+    data = {"attempt": row.attempts, "error_code": RESTORED}
+    changes = {"error": error, "error_code": RESTORED}
     if row.state is TaskState.RUNNING:
         assert row.attempt_id is not None
         ledger.end_attempt(row.attempt_id, AttemptState.LOST)
@@ -41,13 +47,23 @@ def make_unknown(ledger: Ledger, row: TaskRow, *, step_details: str | None = Non
         inquiry_rows.open_inquiry(ledger.tx, row, InquiryKind.RESTORED)
 
 
+def _is_looking_for_completion_record(row: TaskRow) -> bool:
+    """Whether an open inquiry asks a worker for the record that an atomic task commits together with its work."""
+    seeks_record = Q(kind=InquiryKind.ATOMIC) | Q(kind=InquiryKind.RESTORED, ending__isnull=False)
+    return Inquiry.objects.filter(seeks_record, pk=row.task_id, due_at__isnull=False).exists()
+
+
 def must_not_start(row: TaskRow) -> bool:
-    """Whether a task that has just become due needs a decision first."""
+    """Whether a task that has just become due is unsafe to repeat, and may have run before a restore."""
     return may_have_run(row.fencing_token) and row.retry_mode == RetryMode.NEVER and not row.attempts
 
 
 def token_of_replay(source: Task) -> int:
-    """A task that ended before the recovery may have been replayed already. Later steps of a workflow may have run."""
+    """Returns the first fencing token for a replay of `source`: the recovery's mark if it is in doubt too, or else 0.
+
+    A task that ended before the recovery may have been replayed already. If the task is safe to repeat, later steps of
+    its workflow may have run.
+    """
     ended_before = source.finished_at is not None and from_datetime(source.finished_at) < source.fencing_token
     is_in_doubt = may_have_run(source.fencing_token) and (ended_before or source.retry_mode == RetryMode.SAFE)
     return int(source.fencing_token) if is_in_doubt else 0

@@ -9,11 +9,13 @@ The rows of fairness keys are protected by the lock on their queue's row. Change
 
 One statement updates all tasks, guarded by id, expected state and fencing token. If it matches fewer rows than were
 locked, the whole transaction is rolled back.
+
+A *permit* is one place under a concurrency limit: that of an application, a queue or a resource key.
 """
 
 import json
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -41,7 +43,7 @@ from tasks_app.runtime.announcements import announcer
 from tasks_app.runtime.hints import Hint, HintKind, publish
 from tasks_app.states import FINAL_STATES, HOLDS_RESOURCE_KEY, LEASED, AttemptState, EventType, Lane, TaskState
 
-_NO_HOLDER: dict[str, Any] = {"attempt_id": None, "session_id": None, "lease_until": None, "started_at": None}
+_NO_LEASE: dict[str, Any] = {"attempt_id": None, "session_id": None, "lease_until": None, "started_at": None}
 
 
 class IllegalMove(Exception):
@@ -60,6 +62,24 @@ class _TaskUpdate(NamedTuple):
     columns: dict[str, Any]
 
 
+class _Permit(NamedTuple):
+    """The concurrency limits that a task counts against."""
+
+    application_id: str
+    namespace_id: str
+    queue_id: str
+    resource_ref: int | None
+
+
+class _CountedEvent(NamedTuple):
+    """An event to count after the commit. The fields are the arguments of `tallies.count`."""
+
+    event: EventType
+    queue_id: str
+    handler_ref: int
+    ran_us: int | None
+
+
 class Ledger:
     """Collects the changes of one transaction, and writes them in `flush`."""
 
@@ -69,14 +89,14 @@ class Ledger:
         self._checks_limits = checks_limits
         self._queues: dict[str, tuple[int, int]] = {}  # change of unfinished and of running tasks
         self._applications: dict[str, tuple[int, int]] = {}
-        # (application, namespace, queue, resource key) -> permits
-        self._freed: Counter[tuple[str, str, str, int | None]] = Counter()
-        self.keys = KeyChanges()
+        self._freed: Counter[_Permit] = Counter()  # how many were freed, less those that were taken
+        self.keys = KeyChanges()  # of fairness keys
         self.holds = Holds()
         self._keyless_running: Counter[str] = Counter()  # by queue: the change that the task rows do not show yet
         self._reset()
 
     def _reset(self) -> None:
+        """Forgets what every flush writes. What `__init__` sets up is kept until the last flush, or longer."""
         self._updates: dict[str, _TaskUpdate] = {}  # by task
         self._attempts: dict[tuple[str, ...], dict[str, dict[str, Any]]] = defaultdict(dict)  # names -> id -> values
         self._statements: list[Query] = []
@@ -86,10 +106,10 @@ class Ledger:
         self._resources = resource_keys.Changes()
         self.sequences = sequences.Changes()
         self._hints: list[Hint] = []
-        self._ended: list[TaskState] = []
-        self._failed: list[str] = []
+        self._ended: list[TaskState] = []  # for the metrics
+        self._failed: list[str] = []  # the tasks to report to failure watches
         self._tag_rows: dict[str, dict[str, Any]] = {}  # the new columns, by task
-        self._counted: list[tuple[EventType, str, int, int | None]] = []
+        self._counted: list[_CountedEvent] = []
 
     def move(
         self,
@@ -113,35 +133,26 @@ class Ledger:
             raise IllegalMove(f"{before} -> {to}")
         if before is TaskState.UNKNOWN:
             self.also(*inquiry_rows.close_statement(task.task_id))
-        elif to in states.REPLAYABLE and (kind := inquiry_rows.kind_before_ending(task, is_being_lost=is_lost)):
-            inquiry_rows.open_inquiry(self.tx, task, kind, ending=to)
+        elif self._open_inquiry_before_ending(task, to, is_lost=is_lost):
             data = {**(data or {}), "ending": to.value}
             to, event = TaskState.UNKNOWN, EventType.UNKNOWN
-        columns: dict[str, Any] = {"state": to.value, **(changes or {})}
-        if before is TaskState.UNKNOWN and to is not TaskState.CANCELED:
-            columns["superseded_by"] = None  # A deferred cancellation has not taken place.
-        if before in LEASED and to not in LEASED:
-            columns |= _NO_HOLDER
-        if to is TaskState.READY:
-            columns.setdefault("lane", (Lane.OPEN if task.resource_ref is None else Lane.HELD).value)
-        elif before is TaskState.READY:
-            columns |= {"lane": Lane.OPEN.value, "visible_at": None}
-        elif TaskState.SCHEDULED in (before, to):  # scheduled again: a retry, unless the caller names another lane
-            columns.setdefault("lane", (Lane.BACK_OFF if to is TaskState.SCHEDULED else Lane.OPEN).value)
+
+        columns = _columns_of_move(task, to, changes)
         if to in FINAL_STATES:
             columns["finished_at"] = self.tx.now_us
-            self.sequences.note_end(task, leaves=to is not TaskState.FAILED or bool(task.sequence_continues))
-            if task.tags is not None:
-                self._tag_rows[task.task_id] = {"final_state": to.value, "handler_ref": task.handler_ref}
-            if task.parent_task_id is not None:
-                self.hint(Hint(HintKind.CHILD_ENDED, namespace_id=task.namespace_id, task_id=task.parent_task_id))
+            self._note_end_in_sequence(task, to)
+            self._note_end_in_tags(task, to)
+            self._notify_parent(task)
+            self._note_for_failure_watches(task, to, columns)
         if to in FINAL_STATES or to is TaskState.UNKNOWN:
             self._ended.append(to)
-        if to in states.REPLAYABLE and not columns.get("superseded_by"):
-            self._failed.append(task.task_id)
+
         self._write(task, columns, event, data)
         self._count(task, before, to)
+        self._note_resource_key(task, before, to)
         self._note_fairness_key(task, before, to)
+        if to is TaskState.READY:
+            self._hint_work_added(task)
         task.state = to
 
     def note(
@@ -158,11 +169,10 @@ class Ledger:
     def add(self, task: TaskRow) -> None:
         """Counts a task that this transaction inserts. `flush` checks the quotas and assigns its lane."""
         self._add_to_counters(task, unfinished=1, running=0)
-        if task.state is TaskState.READY and task.resource_ref is not None:
-            self._resources.note(task.resource_ref, held=0, group=(task.queue_id, task.handler_ref))
         if task.fairness_key is not None:
             self.keys.note_new_task(task.queue_id)
         if task.state is TaskState.READY:
+            self._note_waiting_for_resource_key(task)
             self._note_if_claimable(task)
 
     def postpone(self, task: TaskRow, *, until: int) -> None:
@@ -170,8 +180,7 @@ class Ledger:
         if task.state is not TaskState.READY:
             raise IllegalMove(f"{task.state} cannot be postponed")
         self.note(task, changes={"lane": Lane.YIELDED.value, "visible_at": until})
-        if task.resource_ref is not None:
-            self._resources.note(task.resource_ref, held=0, group=(task.queue_id, task.handler_ref))
+        self._note_waiting_for_resource_key(task)
         if task.fairness_key is not None:
             self.keys.of(task.queue_id, task.fairness_key).may_be_empty = True
 
@@ -179,16 +188,14 @@ class Ledger:
         """Makes a yielded task claimable again, at its old place in the queue."""
         if task.state is not TaskState.READY or task.lane != Lane.YIELDED:
             raise IllegalMove(f"{task.state} in lane {task.lane} is not yielded")
-        lane = Lane.OPEN if task.resource_ref is None else Lane.HELD
-        self.note(task, changes={"lane": lane.value, "visible_at": None})
-        if task.resource_ref is not None:
-            self._resources.note(task.resource_ref, held=0, group=(task.queue_id, task.handler_ref))
+        self.note(task, changes={"lane": _ready_lane(task).value, "visible_at": None})
+        self._note_waiting_for_resource_key(task)
         self._note_if_claimable(task)
-        self._hint_about(task, HintKind.WORK_ADDED, handler_ref=task.handler_ref, priority=task.priority)
+        self._hint_work_added(task)
 
     def count_retry(self, task: TaskRow) -> None:
         """Counts a retry that has no event of its own."""
-        self._counted.append((EventType.RETRY_SCHEDULED, task.queue_id, task.handler_ref, None))
+        self._counted.append(_CountedEvent(EventType.RETRY_SCHEDULED, task.queue_id, task.handler_ref, None))
 
     def also(self, sql: str, params: Sequence[Any]) -> None:
         """Adds a statement that runs after the updates of the tasks."""
@@ -220,10 +227,11 @@ class Ledger:
         self._attempts[tuple(columns)][attempt_id] = columns
 
     def hint(self, hint: Hint) -> None:
+        """Adds a hint, which is published after the commit."""
         self._hints.append(hint)
 
     def notify_holder(self, task: TaskRow, kind: HintKind, reason: str) -> None:
-        """Adds a hint for the session that holds the task, if any. Call it before the move that clears the holder."""
+        """Adds a hint for the session that has the task, if any. Call it before the move that ends the lease."""
         if task.session_id is not None:
             self._hint_about(task, kind, session_id=task.session_id, attempt_id=task.attempt_id, detail=reason)
 
@@ -245,7 +253,7 @@ class Ledger:
     @property
     def makes_tasks_claimable(self) -> bool:
         """Whether the next flush requeues a task, or may wake the next one of a resource key or sequence."""
-        return bool(self._resources or self.sequences) or any(hint.kind is HintKind.WORK_ADDED for hint in self._hints)
+        return bool(self._resources or self.sequences) or self._adds_work()
 
     def flush(self, *, is_last: bool = True) -> None:
         """Writes everything collected so far. Raises StaleGuard, or RunningLimit from the counters and keys.
@@ -262,7 +270,7 @@ class Ledger:
         self._keyless_running.clear()
         if is_last:
             # Send no hint for a permit that this transaction took again: the woken claim would find nothing.
-            self._hints += [_permit_freed(*permit) for permit, count in self._freed.items() if count > 0]
+            self._hints += [_permit_freed(permit) for permit, count in self._freed.items() if count > 0]
             self._freed.clear()
             self._queues.clear()
             self._applications.clear()
@@ -270,14 +278,16 @@ class Ledger:
             self.holds = Holds()
         self.tx.after_commit(partial(_announce, self._hints, self._ended, self._counted))
         if self._events:
-            adds_work = any(hint.kind is HintKind.WORK_ADDED for hint in self._hints)
-            self.tx.after_commit(partial(announcer.announce, adds_work=adds_work))
+            self.tx.after_commit(partial(announcer.announce, adds_work=self._adds_work()))
         self._reset()
 
+    # -- The steps of `flush`
+
     def _advance_sequences(self) -> None:
-        turns, writes = sequences.advance(self.tx, self.sequences)
+        """Gives each task that has become the first of its sequence its start time, and makes it READY if it is due."""
+        new_heads, writes = sequences.advance(self.tx, self.sequences)
         self._statements += writes
-        for task, available_at, is_ready in turns:
+        for task, available_at, is_ready in new_heads:
             if is_ready:
                 self.move(task, TaskState.READY, changes={"available_at": available_at})
             else:
@@ -296,7 +306,9 @@ class Ledger:
             writes.append(failure_watches.record_statement(self.tx, self._failed))
         if self._tag_rows:
             writes.append(tags.update_statement(self.tx, self._tag_rows))
-        attempt_ids = [*self._begun, *(attempt_id for rows in self._attempts.values() for attempt_id in rows)]
+        attempt_ids = list(self._begun)
+        for rows in self._attempts.values():
+            attempt_ids += rows.keys()
         writes_a_row_twice = len(set(attempt_ids)) < len(attempt_ids)
         return writes if writes_a_row_twice else self.tx.dialect.combine_writes(writes)
 
@@ -306,7 +318,6 @@ class Ledger:
         This is one round trip. Keys can take more, because they are read after the tasks have moved, under their lock.
         """
         queues, applications = (self._queues, self._applications) if is_last else ({}, {})
-        fairness = self.keys if is_last else KeyChanges()
         if self._resources:
             self._check_guards(self.tx.script(writes))
             self.keys.note_opened(resource_keys.update_permits(self.tx, self._resources))
@@ -315,95 +326,173 @@ class Ledger:
             self.holds.write(self.tx, lock=self.changed_queues)
         parts = count_parts.writer.parts_in(queues)
         counters, check_counters = counter_statements(queues, applications, parts, checks_limits=self._checks_limits)
-        if not fairness:
-            row_counts = self.tx.script([*writes, *counters])
-        elif deferred.is_possible(self.tx, fairness, parts):
-            row_counts = deferred.apply(self.tx, fairness, after=[*writes, *counters])
-        elif fairness.only_free_slots and all(map(self.running_change, fairness.queues)) and not parts:
-            # The counters go first, because they lock the same queues. That usually saves the second round trip.
-            row_counts = ended_attempts.apply(self.tx, fairness, after=[*writes, *counters])
+        if is_last and self.keys:
+            row_counts = self._run_with_fairness_keys(writes, counters, parts)
         else:
-            row_counts, key_writes = backlogs.recompute(self.tx, fairness, task_writes=writes, also_lock=queues)
-            row_counts += self.tx.script([*key_writes, *counters])
+            row_counts = self.tx.script([*writes, *counters])
         if writes:
             self._check_guards(row_counts)
         check_counters(row_counts[len(row_counts) - len(counters) :])
+
+    def _run_with_fairness_keys(self, writes: list[Query], counters: list[Query], parts: Collection[str]) -> list[int]:
+        """Runs the last flush's statements, and updates the fairness keys in the cheapest way that is correct.
+
+        Returns row counts that begin with those of `writes` and end with those of `counters`.
+        """
+        if deferred.is_possible(self.tx, self.keys, parts):
+            return deferred.apply(self.tx, self.keys, after=[*writes, *counters])
+        if self.keys.only_free_slots and all(map(self.running_change, self.keys.queues)) and not parts:
+            # The counters go first, because they lock the same queues. That usually saves the second round trip.
+            return ended_attempts.apply(self.tx, self.keys, after=[*writes, *counters])
+        row_counts, key_writes = backlogs.recompute(self.tx, self.keys, task_writes=writes, also_lock=self._queues)
+        return row_counts + self.tx.script([*key_writes, *counters])
 
     def _check_guards(self, row_counts: list[int]) -> None:
         if self._updates and row_counts[0] != len(self._updates):
             raise StaleGuard(f"the guarded update matched {row_counts[0]} rows, {len(self._updates)} were locked")
 
+    # -- What every change of a task involves
+
     def _write(
         self, task: TaskRow, columns: dict[str, Any], event: EventType | None, data: dict[str, Any] | None
     ) -> None:
+        """Collects the update of a task and its event, and copies the new values, apart from the state, to `task`."""
         if event is not None:
-            now_us = self.tx.now_us
-            is_undone_start = event is EventType.RETRY_SCHEDULED and columns.get("attempts") == task.attempts - 1
-            # `attempt_start.move_to_running` counts a start, with the time waited.
-            if event is not EventType.STARTED and not is_undone_start:
-                # An attempt that ends clears `started_at`. If its lease has expired, its run time is not known.
-                started_at = task.started_at if "started_at" in columns and task.has_lease(now_us) else None
-                ran_us = None if started_at is None else now_us - started_at
-                self._counted.append((event, task.queue_id, task.handler_ref, ran_us))
-            if event not in states.EVENTS_WITHOUT_REVISION:
-                columns["revision"] = task.revision + 1
-                columns["updated_at"] = now_us
-            row = EventRow(
-                event_id=ids.new_id(now_us),
-                namespace_id=task.namespace_id,
-                task_id=task.task_id,
-                queue_id=task.queue_id,
-                type=event.value,
-                revision=columns.get("revision", task.revision),
-                state=columns.get("state", task.state.value),
-                created_at=now_us,
-                data=json.dumps(data, ensure_ascii=False, separators=(",", ":")) if data else None,
-            )
-            self._events.append(row)
-            self._hint_about(task, HintKind.TASK_CHANGED, detail=row.state)
-            if task.is_sensitive and row.state in FINAL_STATES:
-                self.also("UPDATE orbit_erasure SET due_at = %s WHERE task_id = %s", [now_us, task.task_id])
+            self._count_event(task, columns, event)
+            self._add_event(task, columns, event, data)
         if columns:
             self._add_update(task, columns)
         for name, value in columns.items():
             if name != "state" and hasattr(task, name):
                 setattr(task, name, value)
 
+    def _count_event(self, task: TaskRow, columns: Mapping[str, Any], event: EventType) -> None:
+        """Notes an event for the statistics, with the run time of the attempt that it ends."""
+        if event is EventType.STARTED:
+            return  # `starting.move_to_running` counts a start, with the time waited.
+        is_undone_start = event is EventType.RETRY_SCHEDULED and columns.get("attempts") == task.attempts - 1
+        if is_undone_start:
+            return
+        now_us = self.tx.now_us
+        ran_us = None
+        # An attempt that ends clears `started_at`. If its lease has expired, its run time is not known.
+        if "started_at" in columns and task.started_at is not None and task.has_lease(now_us):
+            ran_us = now_us - task.started_at
+        self._counted.append(_CountedEvent(event, task.queue_id, task.handler_ref, ran_us))
+
+    def _add_event(self, task: TaskRow, columns: dict[str, Any], event: EventType, data: dict[str, Any] | None) -> None:
+        """Collects an event's row and its hint. Most events also add the task's next revision to `columns`."""
+        now_us = self.tx.now_us
+        if event not in states.EVENTS_WITHOUT_REVISION:
+            columns["revision"] = task.revision + 1
+            columns["updated_at"] = now_us
+        row = EventRow(
+            event_id=ids.new_id(now_us),
+            namespace_id=task.namespace_id,
+            task_id=task.task_id,
+            queue_id=task.queue_id,
+            type=event.value,
+            revision=columns.get("revision", task.revision),
+            state=columns.get("state", task.state.value),
+            created_at=now_us,
+            data=json.dumps(data, ensure_ascii=False, separators=(",", ":")) if data else None,
+        )
+        self._events.append(row)
+        self._hint_about(task, HintKind.TASK_CHANGED, detail=row.state)
+        if row.state in FINAL_STATES:
+            self._erase_if_sensitive(task)
+
     def _add_update(self, task: TaskRow, columns: dict[str, Any]) -> None:
         """Merges the changes of one task. The database guards the first, and this method the later ones."""
         update = self._updates.setdefault(task.task_id, _TaskUpdate(task.state, task.fencing_token, {}))
-        expected = update.columns.get("state", update.state), update.columns.get("fencing_token", update.fencing_token)
-        if (task.state, task.fencing_token) != expected:
+        expected_state = update.columns.get("state", update.state)
+        expected_token = update.columns.get("fencing_token", update.fencing_token)
+        if task.state != expected_state or task.fencing_token != expected_token:
             raise StaleGuard(f"task {task.task_id} was changed through another copy of its row")
         update.columns.update(columns)
         if task.sequence_key is not None:
             self.sequences.tasks[task.task_id] = task
 
     def _count(self, task: TaskRow, before: TaskState, to: TaskState) -> None:
+        """Counts a move in the task's queue and application, and notes the room that it makes under their limits."""
         unfinished = -1 if to in FINAL_STATES else 0
         running = (to in LEASED) - (before in LEASED)
         if unfinished or running:
             self._add_to_counters(task, unfinished=unfinished, running=running)
-        if task.resource_ref is not None:
-            held = (to in HOLDS_RESOURCE_KEY) - (before in HOLDS_RESOURCE_KEY)
-            group = (task.queue_id, task.handler_ref) if TaskState.READY in (before, to) else None
-            self._resources.note(task.resource_ref, held=held, group=group)
-            if to is TaskState.UNKNOWN:
-                self._resources.forced[task.resource_ref] += held
-        permit = (task.application_id, task.namespace_id, task.queue_id, task.resource_ref)
+        permit = _Permit(task.application_id, task.namespace_id, task.queue_id, task.resource_ref)
         if running:
             self._freed[permit] -= running
-        elif unfinished and (hint := _permit_freed(*permit)) not in self._hints[-1:]:
-            self._hints.append(hint)
-        if to is TaskState.READY:
-            self._hint_about(task, HintKind.WORK_ADDED, handler_ref=task.handler_ref, priority=task.priority)
+        elif unfinished:
+            hint = _permit_freed(permit)
+            repeats_last_hint = hint in self._hints[-1:]
+            if not repeats_last_hint:
+                self._hints.append(hint)
 
     def _add_to_counters(self, task: TaskRow, *, unfinished: int, running: int) -> None:
         for counters, owner_id in ((self._queues, task.queue_id), (self._applications, task.application_id)):
             unfinished_so_far, running_so_far = counters.get(owner_id, (0, 0))
             counters[owner_id] = unfinished_so_far + unfinished, running_so_far + running
 
+    def _hint_about(self, task: TaskRow, kind: HintKind, **more: Any) -> None:
+        self.hint(Hint(kind, namespace_id=task.namespace_id, queue_id=task.queue_id, task_id=task.task_id, **more))
+
+    def _hint_work_added(self, task: TaskRow) -> None:
+        self._hint_about(task, HintKind.WORK_ADDED, handler_ref=task.handler_ref, priority=task.priority)
+
+    def _adds_work(self) -> bool:
+        return any(hint.kind is HintKind.WORK_ADDED for hint in self._hints)
+
+    # -- Optional features
+
+    def _open_inquiry_before_ending(self, task: TaskRow, to: TaskState, *, is_lost: bool) -> bool:
+        """Opens an inquiry if `to` is an unsuccessful ending of work that may have committed. Says whether it did."""
+        if to not in states.REPLAYABLE:
+            return False
+        kind = inquiry_rows.kind_before_ending(task, is_being_lost=is_lost)
+        if kind is None:
+            return False
+        inquiry_rows.open_inquiry(self.tx, task, kind, ending=to)
+        return True
+
+    def _note_end_in_sequence(self, task: TaskRow, to: TaskState) -> None:
+        halts_sequence = to is TaskState.FAILED and not task.sequence_continues
+        self.sequences.note_end(task, leaves=not halts_sequence)
+
+    def _note_end_in_tags(self, task: TaskRow, to: TaskState) -> None:
+        if task.tags is not None:
+            self._tag_rows[task.task_id] = {"final_state": to.value, "handler_ref": task.handler_ref}
+
+    def _notify_parent(self, task: TaskRow) -> None:
+        if task.parent_task_id is not None:
+            self.hint(Hint(HintKind.CHILD_ENDED, namespace_id=task.namespace_id, task_id=task.parent_task_id))
+
+    def _note_for_failure_watches(self, task: TaskRow, to: TaskState, columns: Mapping[str, Any]) -> None:
+        """Notes a task that ends without success, unless another task has replaced it."""
+        if to in states.REPLAYABLE and not columns.get("superseded_by"):
+            self._failed.append(task.task_id)
+
+    def _erase_if_sensitive(self, task: TaskRow) -> None:
+        """Makes the erasure of a finished task's sensitive data due now."""
+        if task.is_sensitive:
+            self.also("UPDATE orbit_erasure SET due_at = %s WHERE task_id = %s", [self.tx.now_us, task.task_id])
+
+    def _note_resource_key(self, task: TaskRow, before: TaskState, to: TaskState) -> None:
+        """Notes that a move takes or frees a permit of the task's resource key, or changes who waits for one."""
+        if task.resource_ref is None:
+            return
+        permits_taken = (to in HOLDS_RESOURCE_KEY) - (before in HOLDS_RESOURCE_KEY)
+        group = (task.queue_id, task.handler_ref) if TaskState.READY in (before, to) else None
+        self._resources.note(task.resource_ref, held=permits_taken, group=group)
+        if to is TaskState.UNKNOWN:  # The task may still be running, so it gets a permit even if none is free.
+            self._resources.forced[task.resource_ref] += permits_taken
+
+    def _note_waiting_for_resource_key(self, task: TaskRow) -> None:
+        """Notes that a READY task starts or stops waiting for its resource key, so that `flush` updates the lanes."""
+        if task.resource_ref is not None:
+            self._resources.note(task.resource_ref, held=0, group=(task.queue_id, task.handler_ref))
+
     def _note_fairness_key(self, task: TaskRow, before: TaskState, to: TaskState) -> None:
+        """Notes how a move changes the slots and the backlog of the task's fairness key."""
         running = (to in LEASED) - (before in LEASED)
         if task.fairness_key is None:
             self._keyless_running[task.queue_id] += running
@@ -422,37 +511,69 @@ class Ledger:
         if task.fairness_key is not None and task.lane == Lane.OPEN:
             self.keys.note_claimable(task.queue_id, task.fairness_key, Group(task.lane, task.handler_ref, task.tier))
 
-    def _hint_about(self, task: TaskRow, kind: HintKind, **more: Any) -> None:
-        self.hint(Hint(kind, namespace_id=task.namespace_id, queue_id=task.queue_id, task_id=task.task_id, **more))
+
+def _columns_of_move(task: TaskRow, to: TaskState, changes: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Returns the caller's `changes`, with the state, lease and lane columns that follow from the move."""
+    before = task.state
+    columns: dict[str, Any] = {"state": to.value, **(changes or {})}
+    if before is TaskState.UNKNOWN and to is not TaskState.CANCELED:
+        columns["superseded_by"] = None  # A deferred cancellation has not taken place.
+    if before in LEASED and to not in LEASED:
+        columns |= _NO_LEASE
+    if to is TaskState.READY:
+        columns.setdefault("lane", _ready_lane(task).value)
+    elif before is TaskState.READY:
+        columns |= {"lane": Lane.OPEN.value, "visible_at": None}
+    elif to is TaskState.SCHEDULED:  # This is a retry, unless the caller names another lane.
+        columns.setdefault("lane", Lane.BACK_OFF.value)
+    elif before is TaskState.SCHEDULED:
+        columns.setdefault("lane", Lane.OPEN.value)
+    return columns
 
 
-def _announce(hints: list[Hint], ended: list[TaskState], counted: list[tuple[EventType, str, int, int | None]]) -> None:
+def _ready_lane(task: TaskRow) -> Lane:
+    """Returns the lane in which a task becomes READY. `flush` moves it on to KEYED if its resource key has room."""
+    return Lane.OPEN if task.resource_ref is None else Lane.HELD
+
+
+def _announce(hints: list[Hint], ended: list[TaskState], counted: list[_CountedEvent]) -> None:
+    """Publishes the hints and records the metrics of a committed flush."""
     publish(*hints)
     for state in ended:
         telemetry.ENDED.labels(state=state).inc()
-    for event in counted:
-        tallies.count(*event)
-        if event[0] is EventType.RETRY_SCHEDULED:
+    for counted_event in counted:
+        tallies.count(*counted_event)
+        if counted_event.event is EventType.RETRY_SCHEDULED:
             telemetry.RETRIES.inc()
 
 
-def _permit_freed(application_id: str, namespace_id: str, queue_id: str, resource_ref: int | None) -> Hint:
+def _permit_freed(permit: _Permit) -> Hint:
+    application_id, namespace_id, queue_id, resource_ref = permit
     has_key = resource_ref is not None
     return Hint(HintKind.PERMIT_FREED, application_id, namespace_id, queue_id, resource_key=has_key)
 
 
 def _update_tasks(tx: Tx, updates: Mapping[str, _TaskUpdate]) -> Query:
+    """Builds the one statement that updates all tasks, each only if it still has the expected state and token."""
     task_ids = sorted(updates)
     by_state: dict[TaskState, dict[str, dict[str, Any]]] = defaultdict(dict)
     for task_id in task_ids:
         by_state[updates[task_id].state][task_id] = updates[task_id].columns
     names = {name for update in updates.values() for name in update.columns}
     # `state` is assigned last: MySQL reads columns as already assigned, from left to right.
-    values = {name: _value_by_state(name, by_state) for name in sorted(names, key=lambda name: (name == "state", name))}
-    changes = ", ".join(f"{name} = {value}" for name, (value, _) in values.items())
-    change_params = [param for _, params in values.values() for param in params]
-    state, state_params = dialect.value_by_id("task_id", task_ids, [updates[one].state.value for one in task_ids])
-    token, token_params = dialect.value_by_id("task_id", task_ids, [updates[one].fencing_token for one in task_ids])
+    ordered_names = sorted(names, key=lambda name: (name == "state", name))
+    assignments: list[str] = []
+    change_params: list[Any] = []
+    for name in ordered_names:
+        value, params = _value_by_state(name, by_state)
+        assignments.append(f"{name} = {value}")
+        change_params += params
+    changes = ", ".join(assignments)
+
+    expected_states = [updates[task_id].state.value for task_id in task_ids]
+    expected_tokens = [updates[task_id].fencing_token for task_id in task_ids]
+    state, state_params = dialect.value_by_id("task_id", task_ids, expected_states)
+    token, token_params = dialect.value_by_id("task_id", task_ids, expected_tokens)
     sql = (
         f"UPDATE orbit_task{tx.dialect.force_primary_key()} SET {changes}"
         f" WHERE task_id IN ({dialect.placeholders(task_ids)}) AND state = {state} AND fencing_token = {token}"
@@ -476,6 +597,7 @@ def _value_by_state(name: str, by_state: Mapping[TaskState, Mapping[str, dict[st
 
 
 def _update_attempts(tx: Tx, rows: Mapping[str, dict[str, Any]]) -> Query:
+    """Builds the statement that writes the same columns of several attempts, if they are still RUNNING."""
     attempt_ids = sorted(rows)
     columns = [rows[attempt_id] for attempt_id in attempt_ids]
     sql, params = tx.dialect.update_by_id("orbit_attempt", "attempt_id", attempt_ids, columns)

@@ -1,7 +1,8 @@
 """Runs one cycle of a tenant's dispatch loop: its finishes, releases and starts, and a claim, in one transaction.
 
 A transaction costs about the same for one task as for thirty. The rules are those of the separate operations. If the
-shared transaction fails or waits for a lock, it is retried in parts, so that a claim or start never holds up a finish.
+shared transaction fails or waits for a lock, it is retried in parts, so that a claim or start never delays a finish.
+`workers_app/connections/commit_queues.py` collects the items and calls `run_cycle`.
 """
 
 from collections.abc import Sequence
@@ -24,6 +25,8 @@ _CLAIM_AGAIN = ClaimOutcome((), EmptyReason.NO_WORK, may_have_more=True)
 
 
 class Cycle(NamedTuple):
+    """What one cycle has committed."""
+
     results: list[Result]  # one for each item; LOCKED means that it must be sent again
     claimed: ClaimOutcome | None  # None if there was no claim, or if it failed
 
@@ -33,17 +36,19 @@ def run_cycle(items: Sequence[Item], request: ClaimRequest | None = None) -> Cyc
 
     If starts fail together with other items, the error is raised. The caller then retries each kind separately.
     """
-    if request is None and not _is_mixed(items):
+    if request is None and not _mixes_starts_with_others(items):
         return Cycle(attempts.move(items, wait=False), None)
-    if request is not None and any(isinstance(item, FinishItem) and item.snooze and item.snooze.hold for item in items):
+    if request is not None and _adds_hold(items):
         results = run_cycle(items).results  # A hold is written last, so a claim in its transaction would not see it.
-        return Cycle(results, _claim_separately(request) if _all_slots_freed(items, results) else _CLAIM_AGAIN)
+        if not _all_slots_freed(items, results):
+            return Cycle(results, _CLAIM_AGAIN)
+        return Cycle(results, _claim_separately(request))
     try:
         cycle = _in_one_transaction(items, request)
     except Exception as error:
-        if request is not None and isinstance(error, RunningLimit):  # Another node took the last permits meanwhile.
+        if request is not None and isinstance(error, RunningLimit):  # Another server has taken the last permits.
             return Cycle(run_cycle(items).results, _claim_separately(request))
-        if _is_mixed(items) or isinstance(error, CommitOutcomeUnknown) or is_lost(error):
+        if _mixes_starts_with_others(items) or isinstance(error, CommitOutcomeUnknown) or is_lost(error):
             raise
         log_fallback("dispatch cycle", error)
         return run_cycle(items)
@@ -53,8 +58,14 @@ def run_cycle(items: Sequence[Item], request: ClaimRequest | None = None) -> Cyc
     return cycle
 
 
-def _is_mixed(items: Sequence[Item]) -> bool:
-    return 0 < sum(isinstance(item, StartItem) for item in items) < len(items)
+def _mixes_starts_with_others(items: Sequence[Item]) -> bool:
+    starts = sum(isinstance(item, StartItem) for item in items)
+    return 0 < starts < len(items)
+
+
+def _adds_hold(items: Sequence[Item]) -> bool:
+    """Whether a finishing task snoozes and pauses its queue or fairness key."""
+    return any(isinstance(item, FinishItem) and item.snooze and item.snooze.hold for item in items)
 
 
 def _in_one_transaction(items: Sequence[Item], request: ClaimRequest | None) -> Cycle:
@@ -62,13 +73,12 @@ def _in_one_transaction(items: Sequence[Item], request: ClaimRequest | None) -> 
         ledger = Ledger(tx)
         if request is None:
             batch = attempts.lock(tx, items, wait=False)
-            results, claimed = attempts.move_in(ledger, batch, items), None
-        else:
-            first = None if _may_wake_successor(items) else plan_first_read(tx, request)
-            limits = of_queues_query(tx, request.claimant.namespace_id, request.queue_ids)
-            batch = attempts.lock(tx, items, wait=False, claim_queries=[limits, *(first.queries if first else ())])
             results = attempts.move_in(ledger, batch, items)
-            claimed = _claim(ledger, batch, request, first and first._replace(results=batch.claim_rows), items, results)
+            claimed = None
+        else:
+            batch, first_read = _lock_and_read_for_claim(tx, items, request)
+            results = attempts.move_in(ledger, batch, items)
+            claimed = _claim(ledger, batch, request, first_read, items, results)
         starting.flush_and_spend(ledger, batch)
         if claimed is not None:
             claims.confirm(tx, claimed)
@@ -76,13 +86,28 @@ def _in_one_transaction(items: Sequence[Item], request: ClaimRequest | None) -> 
         return Cycle(results, claimed)
 
     def verify(unconfirmed: Cycle) -> Cycle:
-        claimed = unconfirmed.claimed
-        return Cycle(attempts.move(items, wait=False), None if claimed is None else claims.confirm_offers(claimed))
+        """After a COMMIT without a reply, repeats the items, which is safe, and looks up which offers exist."""
+        results = attempts.move(items, wait=False)
+        if unconfirmed.claimed is None:
+            return Cycle(results, None)
+        return Cycle(results, claims.confirm_offers(unconfirmed.claimed))
 
     return run_verified_transaction(run, on_unknown_commit=verify, within_seconds=SHARED_SECONDS_MAX)
 
 
-def _may_wake_successor(items: Sequence[Item]) -> bool:
+def _lock_and_read_for_claim(
+    tx: Tx, items: Sequence[Item], request: ClaimRequest
+) -> tuple[StartBatch, FirstRead | None]:
+    """Locks the items' tasks. The same round trip reads the claim's limits and, if it is not too early, the index."""
+    first_read = None if _may_advance_sequence(items) else plan_first_read(tx, request)
+    limits_query = of_queues_query(tx, request.claimant.namespace_id, request.queue_ids)
+    if first_read is None:
+        return attempts.lock(tx, items, wait=False, claim_queries=[limits_query]), None
+    batch = attempts.lock(tx, items, wait=False, claim_queries=[limits_query, *first_read.queries])
+    return batch, first_read._replace(results=batch.claim_rows)
+
+
+def _may_advance_sequence(items: Sequence[Item]) -> bool:
     """Whether a task of a sequence finishes. The claim must then read the index afterwards, to see the next task."""
     return any(isinstance(item, FinishItem) and item.successor_queue_id for item in items)
 
@@ -91,25 +116,27 @@ def _claim(
     ledger: Ledger,
     batch: StartBatch,
     request: ClaimRequest,
-    first: FirstRead | None,
+    first_read: FirstRead | None,
     items: Sequence[Item],
     results: Sequence[Result],
 ) -> ClaimOutcome:
+    """Claims in the cycle's transaction, after its items have been applied to the ledger."""
     if not _all_slots_freed(items, results):
         return _CLAIM_AGAIN
     if ledger.makes_tasks_claimable:
-        ledger.flush(is_last=False)  # They may come first in the dispatch order, so the index is read again.
+        ledger.flush(is_last=False)  # Those tasks may come first in dispatch order, so the index is read again.
         return claims.claim_alongside(ledger, request, batch.grants)
-    return claims.claim_alongside(ledger, request, batch.grants, first)
+    return claims.claim_alongside(ledger, request, batch.grants, first_read)
 
 
 def _all_slots_freed(items: Sequence[Item], results: Sequence[Result]) -> bool:
-    """Whether the claim's limit is right. An attempt that did not end keeps its slot."""
+    """Whether every finish has freed its slot. The claim's limit counts on that, and is too high otherwise."""
     finishes = (result for item, result in zip(items, results, strict=True) if isinstance(item, FinishItem))
     return all(result.answer in FREES_SLOT for result in finishes)
 
 
 def _claim_separately(request: ClaimRequest) -> ClaimOutcome | None:
+    """Claims in a transaction of its own. Returns None if that fails."""
     try:
         return claims.claim(request, within_seconds=SHARED_SECONDS_MAX)
     except Exception as error:  # The finishes are committed, and their results must be returned.

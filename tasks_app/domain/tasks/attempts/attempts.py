@@ -2,8 +2,8 @@
 
 Each operation takes a batch of items and returns one result per item. It runs one transaction, which locks the tasks,
 collects each item's changes in a `Ledger`, and writes them with `flush`. The rules for one item are in
-`starting.py`, `renewing.py`, `finishing.py` and `releasing.py`. `rules/endings.py` decides
-whether a finished task is retried.
+`starting.py`, `renewing.py`, `finishing.py` and `releasing.py`. `rules/endings.py` decides whether a finished task is
+retried.
 
 An item must match the attempt id and fencing token in the locked row, so a worker that has lost its lease is refused
 however late its message arrives. A refused item never affects the others. With `wait=False`, an item whose task is
@@ -57,22 +57,29 @@ def move(items: Sequence[Item], *, wait: bool = True) -> list[Result]:
 def lock(tx: Tx, items: Sequence[Item], *, wait: bool, claim_queries: Sequence[Query] = ()) -> StartBatch:
     """Locks the tasks of the items and of their successors with one statement."""
     starts = [item for item in items if isinstance(item, StartItem)]
-    starts += filter(None, (item.next_start for item in items if isinstance(item, FinishItem)))
+    for item in items:
+        if isinstance(item, FinishItem) and item.next_start is not None:
+            starts.append(item.next_start)
     task_ids = {item.ref.task_id for item in items}
     return starting.lock_and_authorize(tx, starts, wait=wait, also_lock=task_ids, claim_queries=claim_queries)
 
 
 def move_in(ledger: Ledger, batch: StartBatch, items: Sequence[Item]) -> list[Result]:
-    """Like `move`, in the caller's transaction, which ends with `starting.flush_and_spend`.
+    """Does what `move` does, but in the caller's transaction, which ends with `starting.flush_and_spend`.
 
     Starts come last, so that they can use the freed permits, and so that no task changes its state twice.
     """
     finishes = [item for item in items if isinstance(item, FinishItem)]
+    releases = [item for item in items if isinstance(item, ReleaseItem)]
+    starts = [item for item in items if isinstance(item, StartItem)]
+
     finished = finishing.finish_all(ledger, batch.tasks, finishes)
-    released = [releasing.release_one(ledger, batch.tasks, one.ref) for one in items if isinstance(one, ReleaseItem)]
+    released = [releasing.release_one(ledger, batch.tasks, item.ref) for item in releases]
     batch.free_finished_slots(ledger)
-    finished = [_with_successor(ledger, batch, *pair) for pair in zip(finishes, finished, strict=True)]
-    started = starting.start_all(ledger, batch, [item for item in items if isinstance(item, StartItem)])
+    finished = [_with_successor(ledger, batch, item, result) for item, result in zip(finishes, finished, strict=True)]
+    started = starting.start_all(ledger, batch, starts)
+
+    # Put the results back into the order of the items.
     by_kind: dict[type[Item], Iterator[Result]] = {
         FinishItem: iter(finished),
         ReleaseItem: iter(released),
@@ -82,9 +89,10 @@ def move_in(ledger: Ledger, batch: StartBatch, items: Sequence[Item]) -> list[Re
 
 
 def _with_successor(ledger: Ledger, batch: StartBatch, item: FinishItem, finished: Result) -> Result:
-    if (successor := item.next_start) is None or finished.answer not in FREES_SLOT:
+    """Starts the successor that a finish names, if its slot is free. Returns `finished` with the start's result."""
+    if item.next_start is None or finished.answer not in FREES_SLOT:
         return finished
-    return replace(finished, next=starting.start_successor(ledger, batch, successor))
+    return replace(finished, next=starting.start_successor(ledger, batch, item.next_start))
 
 
 def renew(items: Sequence[RenewItem], *, wait: bool = True) -> list[Result]:
@@ -110,7 +118,7 @@ def release_in(ledger: Ledger, items: Sequence[AttemptRef], *, wait: bool) -> li
 
 
 def _move_with_retries(items: Sequence[Item], *, wait: bool) -> list[Result]:
-    """A rate limit allows a *budget* of starts. If another transaction spends it first, ours rolls back."""
+    """Runs the transaction, and repeats it if another one has spent the starts that a rate limit allowed."""
     for _ in range(_RATE_LIMIT_RACES_MAX):
         try:
             return _move_once(items, wait=wait)
@@ -135,5 +143,6 @@ def _move_once(items: Sequence[Item], *, wait: bool, refuse_rate_limited: bool =
 
 
 def pass_crash_points(items: Sequence[Item], boundary: str) -> None:
+    """Passes the crash point of each kind of item, such as `finish.committed`. Fault tests stop the server there."""
     for kind in set(map(type, items)):
         crash_points.point(f"{_VERBS[kind]}.{boundary}")

@@ -11,6 +11,7 @@ _EXPECTED = (RunningLimit, BudgetConflict, OrbitError, PoolSaturated)  # lost ra
 
 
 def log_fallback(what: str, error: Exception) -> None:
+    """Logs the error of the shared transaction called `what`, unless it is a normal result of load."""
     if is_database_unavailable(error):
         telemetry.database_failed(what, error)
     elif not isinstance(error, _EXPECTED):

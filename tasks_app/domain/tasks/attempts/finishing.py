@@ -36,7 +36,7 @@ _ERROR_MESSAGES = {
 _RETRIED_LOSS_MESSAGE = "the worker was lost, so the task was queued again"
 _DRAINED_MESSAGE = "the worker shut down before the task had finished, and the task has no retries left"
 _RETRIED_DRAIN_MESSAGE = "the worker shut down before the task had finished, so the task was queued again"
-_MAY_RETRY = (Report.FAILED, Report.CANCELED, Report.UNKNOWN, Report.LEASE_ENDED)
+_REPORTS_THAT_MAY_RETRY = (Report.FAILED, Report.CANCELED, Report.UNKNOWN, Report.LEASE_ENDED)
 
 # The fencing token and the digest of the accepted report, by the IDs of the attempt and its task.
 _StoredAttempts = dict[tuple[str, str], tuple[int, bytes | None]]
@@ -45,22 +45,24 @@ _StoredAttempts = dict[tuple[str, str], tuple[int, bytes | None]]
 def finish_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[FinishItem]) -> list[Result]:
     """Records each report. A repeated report is answered ALREADY, and a late one LOST."""
     # This is read at the first late report. After an outage, all of them are late.
-    stored = cache(partial(_stored_attempts, ledger.tx, items))
+    read_stored_attempts = cache(partial(_stored_attempts, ledger.tx, items))
     declarations = Declarations(ledger.tx, tasks.rows.values())
     results: list[Result] = []
     committed: dict[tuple[str, bytes], Result] = {}  # a report may be repeated within one message
     for item in items:
         digest = item.digest()
+        report_key = (item.ref.attempt_id, digest)
+        running_row = tasks.running(item.ref)
         if item.ref.task_id in tasks.busy:
             result = tasks.refusal(item.ref)
-        elif (first := committed.get((item.ref.attempt_id, digest))) is not None:
-            result = replace(first, answer=Answer.ALREADY)
-        elif (row := tasks.running(item.ref)) is None:
-            result = _finish_late(ledger, item, digest, tasks.rows.get(item.ref.task_id), stored())
+        elif report_key in committed:
+            result = replace(committed[report_key], answer=Answer.ALREADY)
+        elif running_row is None:
+            result = _finish_late(ledger, item, digest, tasks.rows.get(item.ref.task_id), read_stored_attempts())
         else:
-            result = _finish_running(ledger, item, digest, row, declarations)
+            result = _finish_running(ledger, item, digest, running_row, declarations)
         if result.answer is Answer.COMMITTED:
-            committed[item.ref.attempt_id, digest] = result
+            committed[report_key] = result
         results.append(result)
     return results
 
@@ -68,6 +70,7 @@ def finish_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[FinishItem]) 
 def _finish_running(
     ledger: Ledger, item: FinishItem, digest: bytes, row: TaskRow, declarations: Declarations
 ) -> Result:
+    """Ends a running attempt as its worker reports. The task then waits, is retried or ends."""
     tx, attempt_id = ledger.tx, item.ref.attempt_id
     ending = _decide_ending(
         tx,
@@ -79,21 +82,15 @@ def _finish_running(
         retry_requested=item.retry_requested,
         retry_after_ms=item.retry_after_ms,
     )
-    if message := _validation_error(tx, item, ending):
+    message = _validation_error(tx, item, ending)
+    if message is not None:
         return Result(attempt_id, Answer.INVALID, message=message)
-    if item.outcome is Report.LEASE_ENDED:
-        if ending.losses > row.losses:
-            tx.after_commit(telemetry.LEASES_LOST.inc)
-    else:
-        run_seconds = max(0, tx.now_us - (row.started_at or tx.now_us)) / US_PER_SECOND
-        tx.after_commit(lambda: telemetry.RUN_SECONDS.observe(run_seconds))
+    _record_metrics(tx, row, item, ending)
     if item.snooze is not None:  # The reason for a hold remains, even if this task is canceled or has expired.
         _add_hold(ledger, row, item.snooze)
     ledger.end_attempt(attempt_id, ending.attempt_state, report_digest=digest, error=item.error_json())
     if item.snooze is not None and ending.event is EventType.WAITING:
-        until = tx.now_us + item.snooze.after_ms * US_PER_MS
-        ledger.also("UPDATE orbit_attempt SET snoozed_until = %s WHERE attempt_id = %s", [until, attempt_id])
-        waits.suspend(ledger, row, Wait(until), None, is_snoozed=True)
+        _snooze(ledger, row, attempt_id, item.snooze)
     elif item.wait is not None and ending.event is EventType.WAITING:
         waits.suspend(ledger, row, item.wait, item.error, is_postponed=item.postponed)
     else:
@@ -103,11 +100,29 @@ def _finish_running(
     return Result(attempt_id, Answer.COMMITTED, state=row.state, revision=row.revision)
 
 
+def _record_metrics(tx: Tx, row: TaskRow, item: FinishItem, ending: Ending) -> None:
+    """Records the attempt's run time after the commit, or counts its lost lease."""
+    if item.outcome is not Report.LEASE_ENDED:
+        run_seconds = max(0, tx.now_us - (row.started_at or tx.now_us)) / US_PER_SECOND
+        tx.after_commit(lambda: telemetry.RUN_SECONDS.observe(run_seconds))
+    elif ending.losses > row.losses:
+        tx.after_commit(telemetry.LEASES_LOST.inc)
+
+
+def _snooze(ledger: Ledger, row: TaskRow, attempt_id: str, snooze: Snooze) -> None:
+    """Suspends the task for the time that it asked for, and notes that on its attempt."""
+    until = ledger.tx.now_us + snooze.after_ms * US_PER_MS
+    ledger.also("UPDATE orbit_attempt SET snoozed_until = %s WHERE attempt_id = %s", [until, attempt_id])
+    waits.suspend(ledger, row, Wait(until), None, is_snoozed=True)
+
+
 def _ends_with_drain(item: FinishItem) -> bool:
+    """Whether the worker gave up the attempt because it was shutting down and its time for that ran out."""
     return item.outcome is Report.LEASE_ENDED and item.error is not None and item.error.code == DRAIN_EXPIRED
 
 
 def _add_hold(ledger: Ledger, row: TaskRow, snooze: Snooze) -> None:
+    """Pauses the task's queue or fairness key, if its snooze asks for that."""
     until = ledger.tx.now_us + min(snooze.after_ms, HOLD_MS_MAX) * US_PER_MS
     if snooze.hold is Hold.QUEUE:
         ledger.holds.add(row.queue_id, None, until)
@@ -139,24 +154,24 @@ def _finish_late(
     ledger: Ledger, item: FinishItem, digest: bytes, row: TaskRow | None, stored: _StoredAttempts
 ) -> Result:
     """Handles a report for an attempt that has already ended. The first late report is stored for operators."""
-    tx, held = ledger.tx, item.ref
-    token, accepted = stored.get((held.attempt_id, held.task_id), (None, None))
-    if row is None or row.namespace_id != held.namespace_id or token != held.fencing_token:
-        return Result(held.attempt_id, Answer.LOST)
-    if accepted is not None and bytes(accepted) == digest:
-        return Result(held.attempt_id, Answer.ALREADY, state=row.state, revision=row.revision)
-    inquiry_rows.restart_wait(tx, row, held)
+    tx, ref = ledger.tx, item.ref
+    token, accepted_digest = stored.get((ref.attempt_id, ref.task_id), (None, None))
+    if row is None or row.namespace_id != ref.namespace_id or token != ref.fencing_token:
+        return Result(ref.attempt_id, Answer.LOST)
+    if accepted_digest is not None and bytes(accepted_digest) == digest:
+        return Result(ref.attempt_id, Answer.ALREADY, state=row.state, revision=row.revision)
+    inquiry_rows.restart_wait(tx, row, ref)
     if item.outcome is Report.LEASE_ENDED:  # It is no evidence of an outcome.
-        ledger.also(*late_attempts.ended_statement(held.attempt_id))
-        return Result(held.attempt_id, Answer.LOST)
+        ledger.also(*late_attempts.ended_statement(ref.attempt_id))
+        return Result(ref.attempt_id, Answer.LOST)
     report = {"outcome": item.outcome.name, "result": item.result, "error": item.error_json()}
     if row.is_sensitive and Task.objects.filter(pk=row.task_id, erased_at__isnull=False).exists():
         report = {"outcome": item.outcome.name}  # Nothing would erase the rest.
     ledger.also(
         "UPDATE orbit_attempt SET late_report = %s, late_report_at = %s WHERE attempt_id = %s AND late_report IS NULL",
-        [json.dumps(report, ensure_ascii=False), tx.now_us, held.attempt_id],
+        [json.dumps(report, ensure_ascii=False), tx.now_us, ref.attempt_id],
     )
-    return Result(held.attempt_id, Answer.LOST)
+    return Result(ref.attempt_id, Answer.LOST)
 
 
 def expire_lease(ledger: Ledger, row: TaskRow, declarations: Declarations | None = None) -> None:
@@ -172,25 +187,31 @@ def expire_lease(ledger: Ledger, row: TaskRow, declarations: Declarations | None
 def _decide_ending(
     tx: Tx, row: TaskRow, report: Report, declarations: Declarations, *, ends_with_drain: bool = False, **retry: Any
 ) -> Ending:
-    """Returns how the attempt ends. For an unknown outcome, also opens the inquiry that its worker asked for."""
+    """Returns how the attempt ends. For an unknown outcome, also opens the inquiry that its worker asked for.
+
+    If the outcome is in doubt, it decides again with what the worker declared about the handler: whether it is atomic
+    or has a reconcile function. That takes a query, which the other endings are spared.
+    """
     assert row.attempt_id is not None
-    jitter, max_losses = jitter_of(row.attempt_id), settings.ORBIT.max_losses
+    jitter = jitter_of(row.attempt_id)
+    max_losses = settings.ORBIT.max_losses
     running = row.as_running()
     if ends_with_drain:
         running = replace(running, ends_with_drain=True)
     may_have_waited = row.attempts > row.losses + 1  # Not all earlier attempts were lost.
-    if may_have_waited and report in _MAY_RETRY:
+    if may_have_waited and report in _REPORTS_THAT_MAY_RETRY:
         running = replace(running, waits=waits.count(tx, row.task_id))
-    look_up = partial(ending_of, report=report, now_us=tx.now_us, max_losses=max_losses, random_unit=jitter, **retry)
-    ending = look_up(running=running)
-    if ending.state is not TaskState.UNKNOWN and ending.retry_at is None and report is not Report.LEASE_ENDED:
+    decide = partial(ending_of, report=report, now_us=tx.now_us, max_losses=max_losses, random_unit=jitter, **retry)
+    ending = decide(running=running)
+    may_be_in_doubt = ending.state is TaskState.UNKNOWN or ending.retry_at is not None or report is Report.LEASE_ENDED
+    if not may_be_in_doubt:
         return ending
     if ending.retry_at is not None and row.retry_on_request:
         return ending  # The task asked for this retry, so its outcome is known.
     declared = declarations.of(row)
     inquiry_rows.open_if_declared(tx, row, declared)
     has_reconcile = declared.kind is InquiryKind.TASK
-    return look_up(running=replace(running, is_atomic=declared.is_atomic, has_reconcile=has_reconcile))
+    return decide(running=replace(running, is_atomic=declared.is_atomic, has_reconcile=has_reconcile))
 
 
 def _apply_ending(ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem | None) -> None:
@@ -202,8 +223,7 @@ def _apply_ending(ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem
         changes |= {"result": result or "null", "error": None, "error_code": None}
     elif ending.retry_at is not None:
         changes |= {"available_at": ending.retry_at, "cancel_requested_at": None}
-        if _retry_priority(ledger, row.queue_id) == RetryPriority.LOWER:
-            changes |= _one_priority_lower(row)
+        changes |= _priority_of_retry(ledger, row)
     data: dict[str, Any] = {"attempt": row.attempts}
     if error_code is not None:
         data["error_code"] = error_code
@@ -213,7 +233,9 @@ def _apply_ending(ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem
 
 def _error_to_store(row: TaskRow, ending: Ending, item: FinishItem | None) -> tuple[str | None, str | None]:
     """Returns the task's error, as JSON, and its code. If Orbit's own error is used, the worker's becomes its cause."""
-    reported, reported_code = (item.error_json(), item.error.code) if item and item.error else (None, None)
+    reported = reported_code = None
+    if item is not None and item.error is not None:
+        reported, reported_code = item.error_json(), item.error.code
     own_code = ending.error_code
     is_lost = ending.attempt_state is AttemptState.LOST
     if is_lost and not own_code:  # The task's code must not depend on how Orbit learned of the loss.
@@ -234,8 +256,10 @@ def _own_message(code: str, reported_code: str | None, *, is_retried: bool) -> s
     return _ERROR_MESSAGES[code]
 
 
-def _one_priority_lower(row: TaskRow) -> dict[str, int]:
-    """Returns the changes that lower a task's priority by one, or none if it cannot be lowered."""
+def _priority_of_retry(ledger: Ledger, row: TaskRow) -> dict[str, int]:
+    """Returns the changes that lower a retried task's priority by one, if its queue asks for that and it can be."""
+    if _read_retry_priority(ledger, row.queue_id) != RetryPriority.LOWER:
+        return {}
     is_ordered_by_priority = row.tier == -row.priority  # the claim index sorts by tier, lowest first
     if not is_ordered_by_priority or row.priority <= STRICT_PRIORITY_MIN:
         return {}
@@ -243,7 +267,7 @@ def _one_priority_lower(row: TaskRow) -> dict[str, int]:
     return {"priority": priority, "tier": -priority}
 
 
-def _retry_priority(ledger: Ledger, queue_id: str) -> str | None:
+def _read_retry_priority(ledger: Ledger, queue_id: str) -> str | None:
     """Returns the queue's setting, which is read once per batch. It can be LOWER only in a STRICT namespace."""
     if queue_id not in ledger.retry_priorities:
         sql = "SELECT queue_id, retry_priority FROM orbit_queue WHERE queue_id = %s"

@@ -15,13 +15,13 @@ PAGE_REPORTS_LENGTH_MAX: Final = 1024 * KIB  # a page ends after the attempt who
 
 
 def latest_progress(task_id: str) -> tuple[int | None, str | None] | None:
-    """The percentage and message of the last attempt that reported progress. The caller must have checked the scope."""
+    """Returns the percentage and message of the last attempt that reported progress. The caller checks the scope."""
     reported = Attempt.objects.filter(task_id=task_id, progress_percent__isnull=False)
     return reported.order_by("-number").values_list("progress_percent", "progress_message").first()
 
 
 def page(principal: Principal, task_id: str, *, limit: int, after: int | None) -> tuple[list[Attempt], int | None]:
-    """Up to `limit` attempts, oldest first, and the number to continue after (None at the end).
+    """Returns up to `limit` attempts, oldest first, and the number to continue after (None at the end).
 
     Raises NotFound, PermissionDenied.
     """
@@ -36,7 +36,9 @@ def page(principal: Principal, task_id: str, *, limit: int, after: int | None) -
         total += length
         if total >= PAGE_REPORTS_LENGTH_MAX:
             break
-    return list(later.filter(number__in=numbers)), numbers[-1] if len(lengths) > len(numbers) else None
+    has_more = len(lengths) > len(numbers)
+    attempts = list(later.filter(number__in=numbers))
+    return attempts, numbers[-1] if has_more else None
 
 
 def locate(namespace_id: str, attempt_ids: Sequence[str], queue_scope: frozenset[str] | None = None) -> dict[str, str]:

@@ -1,7 +1,7 @@
 """Stores what handlers log while they run, and reads it.
 
-Each attempt has one row with its newest lines. The caller has checked that the worker holds the attempt. Lines may be
-late or lost when a worker or a node dies; no task depends on them.
+Each attempt has one row with its newest lines. The caller has checked that the worker owns the attempt. Lines may be
+late or lost when a worker or a server dies; no task depends on them.
 """
 
 from collections.abc import Sequence
@@ -29,8 +29,11 @@ class Lines:
 
 
 def append(items: Sequence[Lines]) -> None:
+    """Adds the lines to their attempts' logs, in one transaction."""
+
     def run(tx: Tx) -> None:
-        for _, of_attempt in groupby(sorted(items, key=attrgetter("attempt_id")), attrgetter("attempt_id")):
+        attempt_id_of = attrgetter("attempt_id")
+        for _, of_attempt in groupby(sorted(items, key=attempt_id_of), attempt_id_of):
             _append(tx, reduce(joined, of_attempt))
 
     if items:
@@ -75,7 +78,7 @@ class AttemptLog:
 
 
 def of_task(principal: Principal, task_id: str) -> list[AttemptLog]:
-    """The logs of the newest `ATTEMPTS_MAX` attempts, oldest first. Raises NotFound, PermissionDenied."""
+    """Returns the logs of the newest `ATTEMPTS_MAX` attempts, oldest first. Raises NotFound, PermissionDenied."""
     require_own(principal, task_id)
     with reading() as tx:
         rows = tx.rows(

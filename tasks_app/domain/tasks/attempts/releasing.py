@@ -12,33 +12,31 @@ from tasks_app.states import EventType, Lane, RetryMode, Steps, TaskState
 _RELEASES_BEFORE_BACKOFF = 20  # some releases are normal: drains and lowered limits cause them
 
 
-def release_one(ledger: Ledger, tasks: LockedTasks, item: AttemptRef) -> Result:
-    """Releases a reserved task, or a task that was started by its claim but has not run."""
-    row = tasks.rows.get(item.task_id)
-    expected_state = TaskState.RUNNING if item.unsent else TaskState.RESERVED
-    if row is None or not row.is_held_by(item, expected_state):
-        return tasks.refusal(item)
-    if item.unsent and (row.retry_mode != RetryMode.SAFE or row.steps == Steps.OPEN):
-        return tasks.refusal(item)  # A claim never starts such a task, so it may have run and is unsafe to repeat.
-    if item.unsent:
-        _undo_start(ledger, row, item.attempt_id)
+def release_one(ledger: Ledger, tasks: LockedTasks, ref: AttemptRef) -> Result:
+    """Releases a reserved task, or a task that was started by its claim but has not run (`ref.unsent`)."""
+    row = tasks.rows.get(ref.task_id)
+    expected_state = TaskState.RUNNING if ref.unsent else TaskState.RESERVED
+    if row is None or not row.is_held_by(ref, expected_state):
+        return tasks.refusal(ref)
+    if ref.unsent and (row.retry_mode != RetryMode.SAFE or row.steps == Steps.OPEN):
+        return tasks.refusal(ref)  # A claim never starts such a task, so it may have run and is unsafe to repeat.
+    if ref.unsent:
+        _undo_start(ledger, row, ref.attempt_id)
     else:
         ledger.move(row, TaskState.READY, changes=_release_backoff(ledger.tx, row))
-    return Result(item.attempt_id, Answer.RELEASED)
+    return Result(ref.attempt_id, Answer.RELEASED)
 
 
 def _undo_start(ledger: Ledger, row: TaskRow, attempt_id: str) -> None:
     """Deletes an attempt that no worker ran. The task is requeued, or canceled if that was requested."""
     ledger.also("DELETE FROM orbit_attempt WHERE attempt_id = %s", [attempt_id])
-    canceled = row.cancel_requested_at is not None
-    backoff = {} if canceled else _release_backoff(ledger.tx, row)
-    ledger.move(
-        row,
-        TaskState.CANCELED if canceled else TaskState.READY,
-        event=EventType.CANCELED if canceled else EventType.RETRY_SCHEDULED,
-        data={"attempt": row.attempts, "reason": "NOT_DELIVERED"},
-        changes={"attempts": row.attempts - 1, **backoff},
-    )
+    data = {"attempt": row.attempts, "reason": "NOT_DELIVERED"}
+    changes = {"attempts": row.attempts - 1}
+    if row.cancel_requested_at is not None:
+        ledger.move(row, TaskState.CANCELED, event=EventType.CANCELED, data=data, changes=changes)
+    else:
+        changes |= _release_backoff(ledger.tx, row)
+        ledger.move(row, TaskState.READY, event=EventType.RETRY_SCHEDULED, data=data, changes=changes)
 
 
 def _release_backoff(tx: Tx, row: TaskRow) -> dict[str, Any]:

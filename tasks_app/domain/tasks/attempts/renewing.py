@@ -20,7 +20,7 @@ from tasks_app.states import EventType, TaskState
 
 
 def renew_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[RenewItem]) -> list[Result]:
-    """Renews each attempt that still holds its task. A task gets at most one PROGRESS event per call."""
+    """Renews each attempt that still owns its task. A task gets at most one PROGRESS event per call."""
     tx = ledger.tx
     results: list[Result] = []
     renewed: set[str] = set()
@@ -31,8 +31,9 @@ def renew_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[RenewItem]) ->
     for item in items:
         row, attempt_id = _renewable(tx, tasks, item.ref), item.ref.attempt_id
         if row is None:
-            _keep_running_in_sequence(ledger, tasks.rows.get(item.ref.task_id), item.ref)
-            inquiry_rows.restart_wait(tx, tasks.rows.get(item.ref.task_id), item.ref, is_running=True)
+            refused_row = tasks.rows.get(item.ref.task_id)
+            _keep_running_in_sequence(ledger, refused_row, item.ref)
+            inquiry_rows.restart_wait(tx, refused_row, item.ref, is_running=True)
             results.append(replace(tasks.refusal(item.ref), may_continue=attempt_id in may_continue))
             continue
         lease_until = max(lease_end(row, tx.now_us), row.lease_until or 0)
@@ -49,15 +50,15 @@ def renew_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[RenewItem]) ->
     return results
 
 
-def _renewable(tx: Tx, tasks: LockedTasks, held: AttemptRef) -> TaskRow | None:
+def _renewable(tx: Tx, tasks: LockedTasks, ref: AttemptRef) -> TaskRow | None:
     """Returns the task if the attempt may go on."""
-    row = tasks.running(held)
+    row = tasks.running(ref)
     return row if row is not None and row.granted_until > tx.now_us else None
 
 
-def _keep_running_in_sequence(ledger: Ledger, row: TaskRow | None, held: AttemptRef) -> None:
+def _keep_running_in_sequence(ledger: Ledger, row: TaskRow | None, ref: AttemptRef) -> None:
     """Keeps a task RUNNING although its worker is told to stop, because nothing in its sequence may start beside it."""
-    if row is not None and row.sequence_key is not None and row.is_held_by(held, TaskState.RUNNING):
+    if row is not None and row.sequence_key is not None and row.is_held_by(ref, TaskState.RUNNING):
         ledger.note(row, changes={"lease_until": lease_end(row, ledger.tx.now_us)})
 
 
@@ -77,5 +78,9 @@ def _below_progress_limit(tx: Tx, rows: Mapping[str, TaskRow], task_ids: set[str
         " AND event_id > %s AND type = %s",
         [*sorted(task_ids), ids.id_floor(tx.now_us - settings.ORBIT.lease_ms * US_PER_MS), EventType.PROGRESS.value],
     )
-    events = Counter(task_id for task_id, event_id in found if event_id > ids.id_floor(rows[task_id].started_at or 0))
+    events: Counter[str] = Counter()
+    for task_id, event_id in found:
+        is_of_this_attempt = event_id > ids.id_floor(rows[task_id].started_at or 0)
+        if is_of_this_attempt:
+            events[task_id] += 1
     return {task_id for task_id in task_ids if events[task_id] < PROGRESS_EVENTS_PER_LEASE}

@@ -1,4 +1,8 @@
-"""Decides whether a reserved task may start, and moves it to RUNNING. `attempts.move` runs the transaction."""
+"""Decides whether a reserved task may start, and moves it to RUNNING. `attempts.move` runs the transaction.
+
+Limits and credentials may have changed since the claim, so a start checks them again. A *starter* is the worker session
+that asks for the start. A *budget* is the number of starts that a rate limit still allows.
+"""
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
@@ -55,15 +59,16 @@ class StartBatch:
 
     tasks: LockedTasks
     grants: Grants
-    claim_rows: Sequence[Sequence[tuple[Any, ...]]]
+    claim_rows: Sequence[Sequence[tuple[Any, ...]]]  # what was read for the transaction's claim
     queues: Mapping[str, _StartLimits]
     applications: Mapping[str, _StartLimits]
     keys: Mapping[tuple[str, str], _StartLimits]  # by (queue, fairness key), in queues that have limits for keys
 
     def limits_of(self, row: TaskRow) -> list[_StartLimits]:
-        """Returns the limits of a reserved task."""
+        """Returns the limits of a reserved task: those of its fairness key, if any, its application and its queue."""
+        limits = [self.applications[row.application_id], self.queues[row.queue_id]]
         of_key = self.limits_of_key(row)
-        return [*([of_key] if of_key else []), self.applications[row.application_id], self.queues[row.queue_id]]
+        return limits if of_key is None else [of_key, *limits]
 
     def limits_of_key(self, row: TaskRow) -> _StartLimits | None:
         return None if row.fairness_key is None else self.keys.get((row.queue_id, row.fairness_key))
@@ -76,8 +81,8 @@ class StartBatch:
 
     def free_finished_slots(self, ledger: Ledger) -> None:
         """Updates the limits for the attempts that this transaction has ended. Call it once, before any start."""
-        for identity, limits in (*self.queues.items(), *self.applications.items()):
-            limits.over_limit += ledger.running_change(identity)
+        for owner_id, limits in (*self.queues.items(), *self.applications.items()):
+            limits.over_limit += ledger.running_change(owner_id)
         for (queue_id, key), limits in self.keys.items():
             limits.over_limit += ledger.keys.running_change(queue_id, key)
 
@@ -102,32 +107,43 @@ def lock_and_authorize(
         return StartBatch(tasks, Grants(limits), claim_rows, queues={}, applications={}, keys={})
     task_ids = sorted({item.ref.task_id for item in items})
     credential_ids = sorted({item.starter.credential_id for item in items})
-    queries = [queue_limits.of_tasks_query(tx, task_ids), *(principal_query(tx, one) for one in credential_ids)]
+    queries = [queue_limits.of_tasks_query(tx, task_ids)]
+    queries += [principal_query(tx, credential_id) for credential_id in credential_ids]
     tasks = LockedTasks(tx, {*task_ids, *also_lock}, wait=wait, with_clock=[*queries, *claim_queries[1:]])
     limit_rows, *principal_rows = tasks.also_read[: len(queries)]
     limits = queue_limits.by_queue(tx, limit_rows)
-    consumers = {one: authorized_consumer(tx, rows) for one, rows in zip(credential_ids, principal_rows, strict=True)}
-    starting = filter(None, map(tasks.rows.get, task_ids))
+    consumers = {
+        credential_id: authorized_consumer(tx, rows)
+        for credential_id, rows in zip(credential_ids, principal_rows, strict=True)
+    }
+    queues: dict[str, _StartLimits] = {}
+    applications: dict[str, _StartLimits] = {}
+    for of_queue in limits.values():
+        queues[of_queue.queue_id] = _start_limits(tx, of_queue.queue, paused=of_queue.paused)
+        applications[of_queue.application_id] = _start_limits(tx, of_queue.application)
+    starting = [tasks.rows[task_id] for task_id in task_ids if task_id in tasks.rows]
     return StartBatch(
         tasks,
         Grants(limits, consumers),
         claim_rows=tasks.also_read[len(queries) :],
-        queues={one.queue_id: _start_limits(tx, one.queue, paused=one.paused) for one in limits.values()},
-        applications={one.application_id: _start_limits(tx, one.application) for one in limits.values()},
+        queues=queues,
+        applications=applications,
         keys=_key_limits(tx, [row for row in starting if limits[row.queue_id].has_key_limits]),
     )
 
 
 def _key_limits(tx: Tx, rows: Sequence[TaskRow]) -> dict[tuple[str, str], _StartLimits]:
+    """Reads the limits of the tasks' fairness keys, and returns them by queue and key."""
     keys_by_queue: dict[str, set[str]] = defaultdict(set)
     for row in rows:
         if row.fairness_key is not None:
             keys_by_queue[row.queue_id].add(row.fairness_key)
-    return {
-        (queue_id, key): _start_limits(tx, gate, paused=gate.paused or gate.held_until > tx.now_us)
-        for queue_id, keys in keys_by_queue.items()
-        for key, gate in key_gates.read(tx, queue_id, keys).items()
-    }
+    limits = {}
+    for queue_id, keys in keys_by_queue.items():
+        for key, gate in key_gates.read(tx, queue_id, keys).items():
+            is_paused = gate.paused or gate.held_until > tx.now_us
+            limits[queue_id, key] = _start_limits(tx, gate, paused=is_paused)
+    return limits
 
 
 def _start_limits(tx: Tx, gate: Gate | KeyGate, *, paused: bool = False) -> _StartLimits:
@@ -164,7 +180,7 @@ def start_all(ledger: Ledger, batch: StartBatch, items: Sequence[StartItem]) -> 
 def start_successor(ledger: Ledger, batch: StartBatch, item: StartItem) -> Result | None:
     """Starts an attempt in the transaction that has freed its slot. Returns None if it needs its own item.
 
-    A start must not hold up the finishes. So it is left out if its task is locked, if it must spend a start budget,
+    A start must not delay the finishes. So it is left out if its task is locked, if it must spend a start budget,
     which can fail, or if recorded steps must be read for it.
     """
     if _needs_separate_start(batch, item):
@@ -190,33 +206,44 @@ def _tasks_with_steps(tasks: LockedTasks, items: Sequence[StartItem]) -> dict[st
 
 
 def _start_one(ledger: Ledger, batch: StartBatch, item: StartItem, *, steps_fit: bool) -> Result:
-    held = item.ref
-    row = batch.tasks.rows.get(held.task_id)
-    if row is None or row.namespace_id != held.namespace_id or row.fencing_token != held.fencing_token:
-        return Result(held.attempt_id, Answer.LOCKED if held.task_id in batch.tasks.busy else Answer.LEASE_LOST)
-    if row.attempt_id != held.attempt_id:
+    """Starts one attempt, or says why not. A task that is still reserved but may not start is requeued or expires.
+
+    `steps_fit` is False if the task's recorded steps do not fit into the response to the session.
+    """
+    ref = item.ref
+    row = batch.tasks.rows.get(ref.task_id)
+    if row is None or row.namespace_id != ref.namespace_id or row.fencing_token != ref.fencing_token:
+        is_locked = ref.task_id in batch.tasks.busy
+        return Result(ref.attempt_id, Answer.LOCKED if is_locked else Answer.LEASE_LOST)
+    if row.attempt_id != ref.attempt_id:
         # The token matches but the reservation is gone: it ended before the task started.
         ended = {TaskState.CANCELED: Answer.CANCELED, TaskState.EXPIRED: Answer.EXPIRED}
-        return Result(held.attempt_id, ended.get(row.state, Answer.LEASE_LOST))
+        return Result(ref.attempt_id, ended.get(row.state, Answer.LEASE_LOST))
     if row.state is TaskState.RUNNING:  # a repeated start
         if not steps_fit:
-            return Result(held.attempt_id, Answer.LIMITED)
+            return Result(ref.attempt_id, Answer.LIMITED)
         answer = Answer.STARTED if row.granted_until > ledger.tx.now_us else Answer.LEASE_LOST
-        return Result(held.attempt_id, answer, lease_until=row.granted_until)
+        return Result(ref.attempt_id, answer, lease_until=row.granted_until)
     answer = _admit(ledger, batch, row, item.starter, steps_fit=steps_fit)
     if answer is Answer.STARTED:
         if inquiry_rows.is_needed_before_start(row, item.starter):
             restored.make_unknown(ledger, row)
-            return Result(held.attempt_id, Answer.LEASE_LOST)
-        key_limits = batch.limits_of_key(row)
-        if row.fairness_key is not None and key_limits is not None and key_limits.budget is not None:
-            ledger.keys.of(row.queue_id, row.fairness_key).starts += 1
-        return Result(held.attempt_id, answer, lease_until=move_to_running(ledger, row, item.starter))
+            return Result(ref.attempt_id, Answer.LEASE_LOST)
+        _spend_start_of_fairness_key(ledger, batch, row)
+        lease_until = move_to_running(ledger, row, item.starter)
+        return Result(ref.attempt_id, answer, lease_until=lease_until)
     if answer is Answer.EXPIRED:
         ledger.move(row, TaskState.EXPIRED, event=EventType.EXPIRED)
     else:
         ledger.move(row, TaskState.READY)
-    return Result(held.attempt_id, answer)
+    return Result(ref.attempt_id, answer)
+
+
+def _spend_start_of_fairness_key(ledger: Ledger, batch: StartBatch, row: TaskRow) -> None:
+    """Notes the start in the ledger if the task's fairness key has a rate limit. `flush` then spends it."""
+    key_limits = batch.limits_of_key(row)
+    if row.fairness_key is not None and key_limits is not None and key_limits.budget is not None:
+        ledger.keys.of(row.queue_id, row.fairness_key).starts += 1
 
 
 def _admit(ledger: Ledger, batch: StartBatch, row: TaskRow, starter: Starter, *, steps_fit: bool) -> Answer:
@@ -231,14 +258,15 @@ def _admit(ledger: Ledger, batch: StartBatch, row: TaskRow, starter: Starter, *,
         return Answer.EXPIRED
     if batch.queues[row.queue_id].paused:
         return Answer.QUEUE_PAUSED
-    if row.handler_ref in batch.grants.queues[row.queue_id].paused_handlers:
+    queue = batch.grants.queues[row.queue_id]
+    if row.handler_ref in queue.paused_handlers:
         return Answer.LIMITED
-    if batch.grants.queues[row.queue_id].held_until or ledger.holds.covers(row.queue_id, row.fairness_key):
+    if queue.held_until or ledger.holds.covers(row.queue_id, row.fairness_key):
         return Answer.LIMITED
     all_limits = batch.limits_of(row)
     for limits in all_limits:
         if limits.over_limit > 0:
-            limits.over_limit -= 1
+            limits.over_limit -= 1  # The refused task gives up its reservation.
             return Answer.LIMITED
     if any(limits.paused or limits.spent == limits.budget for limits in all_limits) or not steps_fit:
         return Answer.LIMITED
@@ -260,12 +288,12 @@ def move_to_running(ledger: Ledger, row: TaskRow, starter: Starter, changes: Map
         changes={**(changes or {}), "attempts": number, "started_at": now_us, "lease_until": lease_until},
     )
     ledger.begin_attempt(row, starter)
-    waited = max(0, now_us - row.available_at)
+    waited_us = max(0, now_us - row.available_at)
 
     def record_metrics() -> None:
         telemetry.STARTED.inc()
-        telemetry.WAIT_SECONDS.observe(waited / US_PER_SECOND)
-        tallies.count(EventType.STARTED, row.queue_id, row.handler_ref, waited_us=waited)
+        telemetry.WAIT_SECONDS.observe(waited_us / US_PER_SECOND)
+        tallies.count(EventType.STARTED, row.queue_id, row.handler_ref, waited_us=waited_us)
 
     ledger.tx.after_commit(record_metrics)
     return row.granted_until
@@ -287,8 +315,9 @@ def flush_and_spend(ledger: Ledger, batch: StartBatch) -> None:
 
 
 def _spend(tx: Tx, table: str, key: str, limits_by_id: Mapping[str, _StartLimits]) -> None:
-    for identity, limits in sorted(limits_by_id.items()):
+    """Subtracts the starts from the budgets in `table`, whose primary key is `key`. Raises `BudgetConflict`."""
+    for owner_id, limits in sorted(limits_by_id.items()):
         if limits.budget is not None and limits.spent:
-            statement = spend_statement(table, key, identity, amount=limits.spent, now_us=tx.now_us)
+            statement = spend_statement(table, key, owner_id, amount=limits.spent, now_us=tx.now_us)
             if tx.execute(*statement) != 1:
                 raise BudgetConflict

@@ -1,8 +1,14 @@
-"""Finds the tasks that a claim could take. Nothing here locks or changes a row."""
+"""Finds the tasks that a claim could take, its *candidates*. Nothing here locks or changes a row.
+
+`ready_index.py` reads plain queues, with one *seek* for each queue, lane and handler. `key_candidates.py` reads the
+queues that have fairness keys. *Spares* are extra candidates, in case other claims take the first ones
+(`lookahead.py`).
+"""
 
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from copy import deepcopy
+from itertools import chain
 from typing import Any, NamedTuple
 
 from tasks_app.databases import dialect
@@ -10,6 +16,7 @@ from tasks_app.databases.dialect import Query
 from tasks_app.databases.transactions import Tx, reading
 from tasks_app.domain.limits import queue_limits
 from tasks_app.domain.limits.gates import HAS_FREE_PERMIT_SQL
+from tasks_app.domain.limits.queue_limits import QueueLimits
 from tasks_app.domain.tasks.attempts.starting import Grants
 from tasks_app.domain.tasks.claims import capacity as claim_capacity
 from tasks_app.domain.tasks.claims import index_bookmarks, key_candidates, lookahead, ready_index, shared_reads
@@ -32,7 +39,9 @@ class FirstRead(NamedTuple):
 
 
 def plan_first_read(tx: Tx, request: ClaimRequest) -> FirstRead:
-    spares, seeks = lookahead.spares_for(request), ready_index.known_seeks(tx, request)
+    """Builds a claim's first query: for the tasks themselves if it has few seeks, or else for the seeks with work."""
+    spares = lookahead.spares_for(request)
+    seeks = ready_index.known_seeks(tx, request)
     if seeks is None:
         return FirstRead(spares, None, [ready_index.seeks_query(tx, request)])
     if request.is_empty or not 0 < len(seeks) <= ready_index.DIRECT_SEEKS_MAX:
@@ -44,8 +53,24 @@ def read_with_capacity(
     ledger: Ledger, request: ClaimRequest, grants: Grants, first: FirstRead | None = None
 ) -> tuple[Capacity, list[Seek], list[Candidate]]:
     """Returns the capacity of a claim, the seeks that may have work for it, and its first candidates."""
-    tx = ledger.tx
-    first = first or plan_first_read(tx, request)
+    first = first or plan_first_read(ledger.tx, request)
+    limits, rows = _limits_and_first_rows(ledger.tx, request, grants, first)
+    capacity = claim_capacity.from_gates(ledger, request, limits)
+    capacity.contention.spares = first.spares
+
+    served = set(request.claimant.handler_refs) - capacity.paused_handlers
+    possible_seeks = first.seeks or map(Seek._make, rows)
+    seeks = [seek for seek in possible_seeks if seek.handler_ref in served]
+    rows_are_tasks = bool(first.seeks and first.queries)
+    if rows_are_tasks:
+        return capacity, seeks, _candidates_from_rows(ledger, rows, seeks, capacity)
+    return capacity, seeks, read(ledger, seeks, capacity, tried=())
+
+
+def _limits_and_first_rows(
+    tx: Tx, request: ClaimRequest, grants: Grants, first: FirstRead
+) -> tuple[Mapping[str, QueueLimits], list[tuple[Any, ...]]]:
+    """Returns the queues' limits and the rows of the first read. What the transaction lacks takes one round trip."""
     unsent = first.queries if first.results is None else []
     if grants.queues.keys() >= set(request.queue_ids):
         limits = {queue_id: grants.queues[queue_id] for queue_id in request.queue_ids}
@@ -54,36 +79,55 @@ def read_with_capacity(
         limits_query = queue_limits.of_queues_query(tx, request.claimant.namespace_id, request.queue_ids)
         limit_rows, *results = tx.queries(limits_query, *unsent)
         limits = queue_limits.by_queue(tx, limit_rows)
-    rows = [row for result in first.results or results for row in result]
-    capacity = claim_capacity.from_gates(ledger, request, limits)
-    capacity.contention.spares = first.spares
+    return limits, list(chain.from_iterable(first.results or results))
 
-    served = set(request.claimant.handler_refs) - capacity.paused_handlers
-    seeks = [seek for seek in first.seeks or map(Seek._make, rows) if seek.handler_ref in served]
-    if not (first.seeks and first.queries):
-        return capacity, seeks, read(ledger, seeks, capacity, tried=())
-    found = [one for one in ready_index.candidates_of(rows, capacity.paused_handlers) if capacity.is_open(one.queue_id)]
-    # In a queue with fairness keys, these rows only show that there is work.
-    with_keys = capacity.fairness.queues.intersection(candidate.queue_id for candidate in found)
-    by_key = read(ledger, [seek for seek in seeks if seek.queue_id in with_keys], capacity, tried=())
-    return capacity, seeks, sorted(by_key + _first([one for one in found if one.queue_id not in with_keys], capacity))
+
+def _candidates_from_rows(
+    ledger: Ledger, rows: Sequence[tuple[Any, ...]], seeks: Sequence[Seek], capacity: Capacity
+) -> list[Candidate]:
+    """Returns the candidates of the first read, in claim order.
+
+    Queues with fairness keys are read again, because their order depends on the keys. Their rows here only show that
+    there is work.
+    """
+    without_keys = []
+    queues_with_keys = set()
+    for candidate in ready_index.candidates_of(rows, capacity.paused_handlers):
+        if not capacity.is_open(candidate.queue_id):
+            continue
+        if candidate.queue_id in capacity.fairness.queues:
+            queues_with_keys.add(candidate.queue_id)
+        else:
+            without_keys.append(candidate)
+
+    key_seeks = [seek for seek in seeks if seek.queue_id in queues_with_keys]
+    with_keys = read(ledger, key_seeks, capacity, tried=())
+    return sorted(with_keys + _first_of_each_queue(without_keys, capacity))
 
 
 def read(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried: Collection[str]) -> list[Candidate]:
     """Returns the first candidates of every open queue in order, except the tasks that the claim has `tried`."""
     tx = ledger.tx
     seeks = [seek for seek in seeks if capacity.is_open(seek.queue_id)]
-    by_key = [
-        key_candidates.candidates(ledger, queue_id, own_seeks, capacity, tried)
-        for queue_id in sorted(capacity.fairness.queues)
-        if (own_seeks := [seek for seek in seeks if seek.queue_id == queue_id])
-    ]
-    found = [candidate for of_queue in shared_reads.run_together(tx, by_key) for candidate in of_queue]
-    if plain := [seek for seek in seeks if seek.queue_id not in capacity.fairness.queues]:
+    found = _read_queues_with_fairness_keys(ledger, seeks, capacity, tried)
+    plain_seeks = [seek for seek in seeks if seek.queue_id not in capacity.fairness.queues]
+    if plain_seeks:
         extra = len(tried) + capacity.contention.spares
-        rows = tx.rows(*ready_index.rows_query(tx, plain, capacity.remaining, capacity.urgent_left, extra))
-        found += _first([one for one in ready_index.candidates_of(rows) if one.task_id not in tried], capacity)
+        rows = tx.rows(*ready_index.rows_query(tx, plain_seeks, capacity.remaining, capacity.urgent_left, extra))
+        untried = [candidate for candidate in ready_index.candidates_of(rows) if candidate.task_id not in tried]
+        found += _first_of_each_queue(untried, capacity)
     return sorted(found)
+
+
+def _read_queues_with_fairness_keys(
+    ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried: Collection[str]
+) -> list[Candidate]:
+    reads = []
+    for queue_id in sorted(capacity.fairness.queues):
+        own_seeks = [seek for seek in seeks if seek.queue_id == queue_id]
+        if own_seeks:
+            reads.append(key_candidates.candidates(ledger, queue_id, own_seeks, capacity, tried))
+    return list(chain.from_iterable(shared_reads.run_together(ledger.tx, reads)))
 
 
 def read_ahead(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried: Collection[str]) -> list[Candidate]:
@@ -95,8 +139,11 @@ def read_ahead(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried:
     return read(ledger, seeks, wider, tried)[:_READ_AHEAD_TASKS]
 
 
-def _first(found: Sequence[Candidate], capacity: Capacity) -> list[Candidate]:
-    """Keeps as many urgent and normal tasks of each queue as a seek reads. Unread tasks may precede the others."""
+def _first_of_each_queue(found: Sequence[Candidate], capacity: Capacity) -> list[Candidate]:
+    """Keeps as many urgent and normal tasks of each queue as one seek reads.
+
+    The rest are dropped, because a task that was not read may come before them.
+    """
     kept: list[Candidate] = []
     counts: Counter[tuple[str, bool]] = Counter()
     for candidate in found:
@@ -117,8 +164,9 @@ def claimable(tx: Tx, request: ClaimRequest) -> tuple[list[Candidate], dict[str,
 
 def has_ready_tasks(queue_ids: Sequence[str]) -> bool:
     """Whether any of the queues may have a ready task. It ignores limits, because a claim must report those."""
-    if (known := index_bookmarks.current()) is not None:
-        return any(map(known.may_have_tasks, queue_ids))
+    bookmarks = index_bookmarks.current()
+    if bookmarks is not None:
+        return any(map(bookmarks.may_have_tasks, queue_ids))
     with reading() as tx:
         first_task = (
             f"SELECT 1 FROM orbit_task{tx.dialect.force_index('task_to_claim')}"
@@ -130,8 +178,10 @@ def has_ready_tasks(queue_ids: Sequence[str]) -> bool:
 
 def queues_with_work(queue_ids: Collection[str]) -> list[str]:
     """Returns the queues that are neither paused nor full and may have a task that some worker could claim."""
-    known = index_bookmarks.current()
-    wanted = sorted(queue_ids if known is None else filter(known.may_have_tasks, queue_ids))
+    bookmarks = index_bookmarks.current()
+    wanted = sorted(queue_ids)
+    if bookmarks is not None:
+        wanted = [queue_id for queue_id in wanted if bookmarks.may_have_tasks(queue_id)]
     if not wanted:
         return []
     with reading() as tx:
@@ -146,5 +196,7 @@ def queues_with_work(queue_ids: Collection[str]) -> list[str]:
             "SELECT q.queue_id FROM orbit_queue q JOIN orbit_application a ON a.application_id = q.application_id"
             f" WHERE q.queue_id IN ({dialect.placeholders(wanted)}) AND {HAS_FREE_PERMIT_SQL}"
         )
-        rows = tx.rows(f"{sql} AND ({has_work})" if known is None else sql, wanted)
+        if bookmarks is None:
+            sql += f" AND ({has_work})"
+        rows = tx.rows(sql, wanted)
     return [queue_id for (queue_id,) in rows]

@@ -2,6 +2,9 @@
 
 The limits are read without locks. If they are out of date, the guarded counter updates at the end of the transaction
 or `start_budgets.confirm` raise `RunningLimit`, and the claim is rolled back.
+
+A *permit* is one place under a `max_running`. A worker's *reserve* is the tasks that it has prefetched, and that wait
+for a free slot.
 """
 
 from collections.abc import Mapping
@@ -44,7 +47,7 @@ class Limits:
         return self.has_max_running or self.has_start_rate or self.has_fairness_limits
 
     def is_limited(self, task: TaskRow) -> bool:
-        """Whether the task would hold a scarce permit."""
+        """Whether the task would take a scarce permit."""
         return self.is_scarce or (task.queue_id, task.fairness_key) in self.scarce_keys
 
     def is_capped(self, task: TaskRow) -> bool:
@@ -67,12 +70,12 @@ class Fairness:
     queues: set[str] = field(default_factory=set)  # the open queues that have tasks with fairness keys
     free_slots: int = 0  # as in `ClaimRequest`
     slow_keys: frozenset[tuple[str, str | None]] = frozenset()
-    busy_keys: set[tuple[str, str | None]] = field(default_factory=set)  # the keys that hold a slot
+    busy_keys: set[tuple[str, str | None]] = field(default_factory=set)  # the keys that occupy a slot
     needs_free_slot: bool = False  # as in `ClaimOutcome`
     before_slow_key: int = 0  # with `needs_free_slot`, how many tasks may be taken
 
     def lacks_free_slot(self, task: TaskRow) -> bool:
-        """Whether the task's slow key already holds a slot, and the task would have to wait in the reserve."""
+        """Whether the task's slow key already has a slot, and the task would have to wait in the reserve."""
         key = (task.queue_id, task.fairness_key)
         return self.free_slots < 1 and key in self.slow_keys and key in self.busy_keys
 
@@ -106,7 +109,8 @@ class Capacity:
 
     def retry_by(self, start_at: int | None) -> None:
         """Records when a start rate allows the next start. The earliest time is kept."""
-        self.retry_at = min((at for at in (self.retry_at, start_at) if at is not None), default=None)
+        if start_at is not None and (self.retry_at is None or start_at < self.retry_at):
+            self.retry_at = start_at
 
     def subtract(self, task: TaskRow) -> None:
         """Accounts for a task that the claim has taken."""
@@ -159,6 +163,7 @@ def from_gates(ledger: Ledger, request: ClaimRequest, queues: Mapping[str, Queue
 
 
 def _after_changes(ledger: Ledger, limits: QueueLimits) -> QueueLimits:
+    """Returns the limits with the running counts that this transaction is about to write."""
     return limits._replace(
         queue=limits.queue.after(ledger.running_change(limits.queue_id)),
         application=limits.application.after(ledger.running_change(limits.application_id)),

@@ -1,8 +1,8 @@
 """Claims tasks: gives the next ones in a queue to a connected worker.
 
 A claim reads candidates without locking them, and lets a policy put them in order. One statement then locks the first
-ones that no other claim holds (`lookahead.py`), and they are assigned to the worker. The steps are repeated if a task
-turns out to be expired or blocked, or if others hold more tasks than were read.
+ones that no other claim has locked (`lookahead.py`), and they are assigned to the worker. These steps are one *round*.
+Another follows if a task turns out to be expired or blocked, or if others have locked more tasks than were read.
 
 The worker receives each claimed task as an `Offer`. The task is RESERVED until the worker asks to start it, or already
 RUNNING if it is safe to retry and the worker will run it without asking.
@@ -75,12 +75,15 @@ def _claim_in(
     selection = Selection(ledger, request, grants, capacity, seeks, wait_for_resource_keys=wait_for_resource_keys)
     selection.limit_to_share(candidates)
     for round_number in range(_ROUNDS_MAX):  # One round is usually enough.
-        if (selection.offers or round_number > 1) and time.monotonic() >= ends_at:
+        may_stop_early = bool(selection.offers) or round_number > 1
+        if may_stop_early and time.monotonic() >= ends_at:
             capacity.may_have_more = True
             break
-        if selection.postpone_leading_suspects():
+        if selection.postpone_for_crash_isolation():
             continue
-        taken = selection.take(candidates if round_number == 0 else selection.read_again())
+        if round_number > 0:
+            candidates = selection.read_again()
+        taken = selection.take(candidates)
         if selection.is_complete_after(taken):
             break
     lookahead.remember(request, len(capacity.contention.passed))
@@ -88,6 +91,7 @@ def _claim_in(
 
 
 def _claim_with_retries(request: ClaimRequest, within_seconds: float) -> ClaimOutcome:
+    """Runs the claim's transaction, and repeats it if a concurrent claim has used up a limit first."""
     if request.is_empty or (request.is_speculative and not claim_candidates.has_ready_tasks(request.queue_ids)):
         return ClaimOutcome(offers=(), reason=EmptyReason.NO_WORK)
 
@@ -102,12 +106,12 @@ def _claim_with_retries(request: ClaimRequest, within_seconds: float) -> ClaimOu
         try:
             return run_verified_transaction(run, on_unknown_commit=confirm_offers, within_seconds=within_seconds)
         except RunningLimit:
-            continue  # Another node reached a concurrency or rate limit between our read and the flush.
+            continue  # Another server reached a concurrency or rate limit between our read and the flush.
     return ClaimOutcome(offers=(), reason=EmptyReason.QUEUE_LIMIT)
 
 
 def confirm(tx: Tx, outcome: ClaimOutcome) -> None:
-    """The last step of a claim before its commit. Raises RunningLimit."""
+    """Checks the start rates again, as the last step of a claim before its commit. Raises RunningLimit."""
     start_budgets.confirm(tx, outcome)
     crash_points.point("claim.before_commit")
 

@@ -1,7 +1,8 @@
 """Keeps a task that kills its worker from making the tasks that ran beside it fail too.
 
-Nobody knows which task killed a worker, so every task that has lost one is a *suspect*. A suspect that another loss
-would fail never shares a session with another suspect. Other tasks are not restricted, so the worker stays busy.
+Nobody knows which task killed a worker, so it may have been any task that has lost one (`losses` is above 0). Two such
+tasks never share a session if another loss would fail either of them. Other tasks are not restricted, so the worker
+stays busy.
 """
 
 import random
@@ -23,7 +24,7 @@ _DELAY_US_MIN, _DELAY_US_MAX = US_PER_SECOND, 30 * US_PER_SECOND
 
 
 class CrashIsolation:
-    """The suspects that one session holds. A claim that meets no suspect makes no query."""
+    """Decides, for one claim, which tasks may join a session. It makes no query until it meets a task with losses."""
 
     def __init__(self, ledger: Ledger, claimant: Claimant) -> None:
         self._ledger = ledger
@@ -64,23 +65,28 @@ class CrashIsolation:
 
     def note_assigned(self, task: TaskRow) -> None:
         if task.losses:
-            self._held.append(task)
+            self._session_tasks_with_losses.append(task)
 
     def _conflicts(self, task: TaskRow) -> bool:
-        return bool(task.losses and self._held) and any(map(_needs_separation, (task, *self._held)))
+        """Whether the task must be kept apart from one that the session already has."""
+        if not task.losses:
+            return False
+        others = self._session_tasks_with_losses
+        return bool(others) and any(map(_needs_separation, (task, *others)))
 
     @cached_property
-    def _held(self) -> list[TaskRow]:
-        """No lock is needed, because a connection runs one claim at a time."""
-        held = held_by_session(self._ledger.tx, self._claimant.session_id, self._claimant.queue_ids)
-        return [task for task in held if task.losses]
+    def _session_tasks_with_losses(self) -> list[TaskRow]:
+        """The session's tasks that have lost a worker. No lock is needed: a connection runs one claim at a time."""
+        tasks = held_by_session(self._ledger.tx, self._claimant.session_id, self._claimant.queue_ids)
+        return [task for task in tasks if task.losses]
 
 
 def can_survive_loss(task: TaskRow) -> bool:
     """Whether the task's limits allow a retry if its attempt is lost: the running one, or else the next."""
-    attempt = task.attempts + (task.state is not TaskState.RUNNING)
+    attempt = task.attempts if task.state is TaskState.RUNNING else task.attempts + 1
     return attempt < task.max_attempts and task.losses + 1 < settings.ORBIT.max_losses
 
 
-def _needs_separation(suspect: TaskRow) -> bool:
-    return suspect.retry_mode == RetryMode.SAFE and not can_survive_loss(suspect)
+def _needs_separation(task: TaskRow) -> bool:
+    """Whether a task that is safe to repeat would fail if it lost one more worker."""
+    return task.retry_mode == RetryMode.SAFE and not can_survive_loss(task)

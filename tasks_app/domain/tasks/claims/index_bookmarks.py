@@ -1,7 +1,11 @@
-"""Keeps the bookmark of the claim index: where the READY tasks of each queue, lane, handler and tier begin.
+"""Remembers where the READY tasks of each queue, lane, handler and tier begin in the claim index.
 
-A task can become READY at any place. One that a hint announces moves its front before the next claim, and a scan in
-each cycle finds the others.
+While a long transaction keeps an old snapshot open, the database cannot remove the index entries of tasks that have
+left the queue, and each claim would have to pass them all. A *bookmark* lets it start behind these dead rows.
+`databases/bookmarks.py` decides when bookmarks are needed.
+
+A task can become READY at any place, even before the bookmark. If a hint announces it, the bookmark moves back before
+the next claim. A periodic scan finds the others.
 """
 
 import threading
@@ -23,7 +27,7 @@ _COLUMNS = "queue_id, lane, handler_ref, tier, dispatch_at"
 def current() -> "IndexBookmarks | None":
     """Returns where the READY tasks begin in the claim index, or None if claims must read it from its start.
 
-    The fronts are kept only while an old snapshot keeps dead rows in the index.
+    The bookmarks are kept only while an old snapshot keeps dead rows in the index.
     """
     return bookmarks.place("task_to_claim", _scanned)
 
@@ -34,11 +38,15 @@ def note_hint(hint: Hint) -> None:
 
 
 def note_ready(queue_id: str, task_id: str) -> None:
-    if (fronts := current()) is not None:
-        fronts.announce(queue_id, task_id)
+    """Tells the bookmarks, if there are any, that a task has become READY."""
+    in_use = current()
+    if in_use is not None:
+        in_use.announce(queue_id, task_id)
 
 
 class IndexBookmarks:
+    """This process's bookmarks in the claim index. Any thread may use them."""
+
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._starts: _Starts = {}
@@ -57,6 +65,7 @@ class IndexBookmarks:
             self._announced[queue_id].add(task_id)
 
     def place_announced(self, tx: Tx, queue_ids: Collection[str]) -> None:
+        """Reads where the announced tasks of these queues are in the index, and moves the bookmarks back to them."""
         with self._lock:
             task_ids = [task_id for queue_id in queue_ids for task_id in self._announced.pop(queue_id, ())]
         if not task_ids:
@@ -70,7 +79,7 @@ class IndexBookmarks:
             _include(self._starts, rows)
 
     def scan(self) -> None:
-        """Finds all fronts again, and wakes the workers of the queues in which a task was hidden."""
+        """Finds all bookmarks again, and wakes the workers of the queues in which a task was hidden before one."""
         with self._lock:
             self._placed = []
             covered = {queue_id: set(task_ids) for queue_id, task_ids in self._announced.items()}
@@ -87,16 +96,17 @@ class IndexBookmarks:
 
 
 def _scanned(previous: IndexBookmarks | None) -> IndexBookmarks:
-    fronts = previous or IndexBookmarks()
-    fronts.scan()
-    return fronts
+    refreshed = previous or IndexBookmarks()
+    refreshed.scan()
+    return refreshed
 
 
 def _include(starts: _Starts, rows: Iterable[Sequence[Any]]) -> set[str]:
-    """Moves the fronts back to these rows where necessary. Returns the queues in which it was."""
+    """Moves the bookmarks back to these rows where necessary. Returns the queues in which any was set or moved."""
     moved = set()
     for queue_id, lane, handler_ref, tier, dispatch_at in rows:
-        claimable_lane = Lane.KEYED.value if lane == Lane.HELD else lane  # No hint names the task that gets a key.
+        # A task that waits for its resource key counts as claimable, because no hint names it when it gets the key.
+        claimable_lane = Lane.KEYED.value if lane == Lane.HELD else lane
         tiers = starts.setdefault(queue_id, {}).setdefault((claimable_lane, handler_ref), {})
         if tier not in tiers or dispatch_at < tiers[tier]:
             tiers[tier] = dispatch_at

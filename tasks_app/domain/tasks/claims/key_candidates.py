@@ -4,6 +4,10 @@ It reads the first keys (`key_index.py`), then their first tasks (`key_tasks.py`
 `rules/key_choice.py` order them. A claim of n tasks serves at most n keys, so its cost depends neither on the number of
 keys nor on their backlogs.
 
+A *backlog* is one key's READY tasks of one lane, handler and tier, and a *contender* is a key that may get a slot.
+`wide` is the claim's capacity plus its spares, the extra candidates that `lookahead.py` describes. The functions that
+return a `Read` are generators, which `shared_reads.py` runs.
+
 Nothing here locks or changes a row. Keys whose rows are out of date are noted in the ledger, which corrects them.
 """
 
@@ -26,7 +30,7 @@ from tasks_app.domain.tasks.ledger.transitions import Ledger
 from tasks_app.rules import key_choice
 from tasks_app.rules.key_choice import Contender, Key
 
-_READS_MAX = 4  # per call, if the keys that it reads keep turning out to be held or to have no task
+_READS_MAX = 4  # per call, if the keys that it reads keep turning out to be closed or to have no task
 
 
 class _KeysWithTasks(NamedTuple):
@@ -45,25 +49,39 @@ def candidates(
     wide = _with_spares(capacity)
     first, contenders, tasks = yield from _read_keys_and_tasks(ledger, queue_id, seeks, capacity, wide, tried)
     capacity.may_have_more |= wide.may_have_more
-    for key in (contender.key for contender in contenders if contender.allowance is not None):
-        # Whoever has locked a task may not be claiming it, so it does not count against the key's limits.
-        tasks[key] = [task for task in tasks.get(key, ()) if task.task_id not in capacity.contention.passed]
+    passed = capacity.contention.passed
+    for contender in contenders:
+        if contender.allowance is not None:
+            # Whoever has locked a task may not be claiming it, so it does not count against the key's limits.
+            tasks[contender.key] = [task for task in tasks.get(contender.key, ()) if task.task_id not in passed]
     chosen = key_choice.choose(
         contenders, tasks, clock=first.clock, limit=wide.remaining, urgent_limit=wide.urgent_left
     )
-    keys, fairness = [key for key, _ in chosen], capacity.fairness
-    slow = [contender for contender in contenders if (queue_id, contender.key) in fairness.slow_keys]
-    fairness.busy_keys.update((queue_id, contender.key) for contender in slow if contender.running)
-    fitting = fairness.before_slow_key = key_choice.until_slow_key(keys, slow, free_slots=fairness.free_slots)
-    fairness.needs_free_slot = fitting < min(len(chosen), capacity.remaining)
+    keys = [key for key, _ in chosen]
+    fitting = _stop_at_slow_key(capacity, queue_id, contenders, keys)
     _note_next_start(capacity, first.backlogs, Counter(keys[:fitting]), ledger.tx.now_us)
     del chosen[fitting + capacity.contention.spares :]
     return [candidate._replace(position=position) for position, (_, candidate) in enumerate(chosen)]
 
 
+def _stop_at_slow_key(capacity: Capacity, queue_id: str, contenders: Sequence[Contender], keys: Sequence[Key]) -> int:
+    """Returns how many chosen tasks come before one whose slow key needs a free slot, and notes that in `capacity`.
+
+    `keys` has the key of each chosen task. `ClaimRequest` describes slow keys.
+    """
+    fairness = capacity.fairness
+    slow = [contender for contender in contenders if (queue_id, contender.key) in fairness.slow_keys]
+    fairness.busy_keys.update((queue_id, contender.key) for contender in slow if contender.running)
+    fitting = key_choice.until_slow_key(keys, slow, free_slots=fairness.free_slots)
+    fairness.before_slow_key = fitting
+    fairness.needs_free_slot = fitting < min(len(keys), capacity.remaining)
+    return fitting
+
+
 def _with_spares(capacity: Capacity) -> Capacity:
     """Returns the capacity of a claim that would take the spares too: the tasks whose turns come next."""
-    lines = 2 if 0 < capacity.urgent_left < capacity.remaining else 1
+    urgent_tasks_have_own_line = 0 < capacity.urgent_left < capacity.remaining
+    lines = 2 if urgent_tasks_have_own_line else 1
     spares = capacity.contention.spares
     urgent_left = capacity.urgent_left + spares if capacity.urgent_left > 0 else 0
     return replace(capacity, remaining=capacity.remaining + lines * spares, urgent_left=urgent_left)
@@ -78,17 +96,17 @@ def _read_keys_and_tasks(
     extra_rows = 0
     for _ in range(_READS_MAX):
         first = yield from read_first_keys(ledger, queue_id, seeks, wide, tried, skipped, extra_rows)
-        held = [backlog for backlog in first.backlogs if backlog.gate.closed_reason(tx.now_us) is not None]
+        closed = [backlog for backlog in first.backlogs if backlog.gate.closed_reason(tx.now_us) is not None]
         usable = [backlog for backlog in first.backlogs if backlog.gate.closed_reason(tx.now_us) is None]
         contenders = {backlog.key: _contender(backlog, tx.now_us) for backlog in usable}
         wanted = _wanted(first, usable, contenders, capacity, wide)
-        tasks, empty = yield from _read_tasks(
-            tx, queue_id, wanted, tried, per_tier=wide.remaining if capacity.contention.spares else 0
-        )
+        per_tier = wide.remaining if capacity.contention.spares else 0
+        tasks, empty = yield from _read_tasks(tx, queue_id, wanted, tried, per_tier=per_tier)
         _note_limits(capacity, queue_id, first)
 
-        # Such a row may have hidden a key that should come before those that were read.
-        stale = [backlog for backlog in held if backlog.opens_at == backlogs.OPEN] + empty
+        # A row is stale if it is stored as open although its key is closed, or if it has no task. Such a row may have
+        # hidden a key that should come before those that were read.
+        stale = [backlog for backlog in closed if backlog.opens_at == backlogs.OPEN] + empty
         for backlog in stale:
             ledger.keys.of(queue_id, backlog.key).may_be_empty = True
             skipped.add((backlog.key, backlog.group))
@@ -132,11 +150,13 @@ def _wanted(
         tiers[task.tier][None] = first.keyless
     by_tier = {tier: list(of_tier.values()) for tier, of_tier in tiers.items()}
     most = Counter(key_choice.demand(by_tier, limit=capacity.remaining, urgent_limit=capacity.urgent_left))
-    # The demand grows with the square of its limit, so spares are read as if no key ran out of tasks.
-    for tier, of_tier in by_tier.items() if capacity.contention.spares else ():
-        endless = dict.fromkeys(tiers[tier], [Group(0, 0, 0)] * wide.remaining)
-        turns = key_choice.choose(of_tier, endless, clock=first.clock, limit=wide.remaining, urgent_limit=0)
-        most |= Counter((key, tier) for key, _ in turns)
+    if capacity.contention.spares:
+        # The demand grows with the square of its limit, so spares are read as if no key ran out of tasks.
+        stand_in_tasks = [Group(0, 0, 0)] * wide.remaining  # `choose` reads only their tier.
+        for tier, of_tier in by_tier.items():
+            endless = dict.fromkeys(tiers[tier], stand_in_tasks)
+            turns = key_choice.choose(of_tier, endless, clock=first.clock, limit=wide.remaining, urgent_limit=0)
+            most |= Counter((key, tier) for key, _ in turns)
     return [(backlog, most[backlog.key, backlog.group.tier]) for backlog in usable]
 
 
@@ -149,28 +169,33 @@ def _read_tasks(
     """
     tasks: dict[Key, list[Candidate]] = defaultdict(list)
     with_tasks: set[tuple[str, Group]] = set()
-    found = yield from read_first_tasks(
-        tx, queue_id, [(backlog, count + len(tried)) for backlog, count in wanted if count]
-    )
-    in_backlog, in_tier = Counter((one.key, one.group) for one in found), Counter(one.group.tier for one in found)
-    deeper = [
-        (backlog, count + len(tried) + missing)
-        for backlog, count in wanted
-        if (missing := per_tier - in_tier[backlog.group.tier]) > 0 and in_backlog[backlog.key, backlog.group] >= count
-    ]
-    found += yield from read_first_tasks(tx, queue_id, deeper)
-    by_id = {one.candidate.task_id: one for one in found}
+    first_read = [(backlog, count + len(tried)) for backlog, count in wanted if count]
+    found = yield from read_first_tasks(tx, queue_id, first_read)
+
+    in_backlog = Counter((task.key, task.group) for task in found)
+    in_tier = Counter(task.group.tier for task in found)
+    second_read = []
+    for backlog, count in wanted:
+        missing = per_tier - in_tier[backlog.group.tier]
+        may_have_more = in_backlog[backlog.key, backlog.group] >= count
+        if missing > 0 and may_have_more:
+            second_read.append((backlog, count + len(tried) + missing))
+    found += yield from read_first_tasks(tx, queue_id, second_read)
+
+    by_id = {task.candidate.task_id: task for task in found}  # The second read repeats tasks of the first.
     for candidate, key, group in sorted(by_id.values()):
         if candidate.task_id not in tried:
             with_tasks.add((key, group))
             tasks[key].append(candidate)
-    return tasks, [backlog for backlog, count in wanted if count and (backlog.key, backlog.group) not in with_tasks]
+    empty = [backlog for backlog, count in wanted if count and (backlog.key, backlog.group) not in with_tasks]
+    return tasks, empty
 
 
 # -- What the claim's caller needs to know about limits
 
 
 def _note_limits(capacity: Capacity, queue_id: str, first: FirstKeys) -> None:
+    """Records which of the keys have limits or are near them, and when the next closed key opens."""
     for backlog in first.backlogs:
         if backlog.gate.max_running is not None:
             capacity.limits.capped_keys.add((queue_id, backlog.key))
@@ -185,7 +210,8 @@ def _note_limits(capacity: Capacity, queue_id: str, first: FirstKeys) -> None:
 def _note_next_start(capacity: Capacity, found: Sequence[Backlog], chosen: Counter[Key], now_us: int) -> None:
     """Records when the keys whose start rates this claim uses up can start a task again."""
     for backlog in found:
-        if (budget := backlog.gate.budget) is not None:
+        budget = backlog.gate.budget
+        if budget is not None:
             gate = backlog.gate.after(running=chosen[backlog.key], reserved=chosen[backlog.key])
             if gate.closed_reason(now_us) is key_gates.ClosedReason.START_RATE:
                 # If the whole bucket is reserved, the refill begins when those tasks start, and no hint announces that.

@@ -1,4 +1,12 @@
-"""Reads the first fairness keys of a queue from `orbit_key_backlog`, without locks, for `key_candidates.py`."""
+"""Reads the first fairness keys of a queue from `orbit_key_backlog`, without locks, for `key_candidates.py`.
+
+The table has a row, a *backlog*, for each key and `Group` (lane, handler and tier) with READY tasks. Its index ranks
+the keys by share and turn, as `rules/key_choice.py` describes. A key is *closed* until `opens_at` while a pause, a
+hold or a limit keeps its tasks from starting.
+
+The stored rows lack this transaction's changes, and those whose writing this server has deferred
+(`fairness/deferred.py`). Both are applied to what is read.
+"""
 
 import time
 from collections.abc import Collection, Mapping, Sequence
@@ -44,7 +52,7 @@ class FirstKeys(NamedTuple):
     """The keys that rank first in a queue, and the tasks without a key."""
 
     clock: int
-    next_opens_at: int | None  # of the held key that opens first; None if no key is held
+    next_opens_at: int | None  # of the closed key that opens first; None if no key is closed
     backlogs: list[Backlog]
     keyless: Contender
     keyless_tasks: list[Candidate]
@@ -73,44 +81,51 @@ def read_first_keys(
     extra_rows: int,
 ) -> Read[FirstKeys]:
     """Returns the keys that could get one of the claim's slots, except the `skipped` rows."""
-    tx, changes = ledger.tx, ledger.keys.for_queue(queue_id)
+    tx = ledger.tx
+    changes = ledger.keys.for_queue(queue_id)
     unwritten = deferred.unwritten.of(queue_id)
     outdated = set(unwritten.keys)
-    # The rows of the keys that this claim or this node has served still have their old rank.
+    # The rows of the keys that this claim or this server has served still have their old rank.
     claimed = {key for key, change in changes.items() if change.claimed} | {turn.key for turn in unwritten.turns}
     extra_rows += len(skipped) + len(claimed)
     skips_empty = _expects_empty_rows(queue_id, has_found_some=bool(skipped))
-    (queue_row,), backlog_rows, keyless_rows, *counts = yield (
+    queries = [
         _queue_query(tx, queue_id),
         _backlogs_query(tx, queue_id, seeks, capacity, {*changes, *outdated}, extra_rows, skips_empty=skips_empty),
         ready_index.rows_query(tx, seeks, capacity.remaining, capacity.urgent_left, tried=len(tried), keyless=True),
-        *([key_gates.counts_query(tx, queue_id, outdated)] if outdated else []),
-    )
+    ]
+    if outdated:
+        queries.append(key_gates.counts_query(tx, queue_id, outdated))
+    (queue_row,), backlog_rows, keyless_rows, *counts = yield queries
     clock, keyless_turn, next_opens_at, keyless_running, *default_columns = queue_row
     rows = [_backlog_row(row) for row in backlog_rows]
     slots = dict.fromkeys(outdated, 0)
     for _, key, count in chain(*counts):
         slots[key] += count
     stored = yield from _backlogs_from(tx, queue_id, rows, Defaults._make(default_columns), changes, slots)
-    found = {(one.key, one.group): one for one in stored}
-    found |= {(one.key, one.group): one for one in _unwritten_backlogs(tx, queue_id, changes, found, clock)}
+    found = {(backlog.key, backlog.group): backlog for backlog in stored}
+    for backlog in _unwritten_backlogs(tx, queue_id, changes, found, clock):
+        found[backlog.key, backlog.group] = backlog
 
+    # Bring the round robin up to date with the turns that this server has not written yet.
     positions: dict[Key, Position] = {None: Position(keyless_turn, turn_at=0, weight=1)}
-    positions |= {one.key: Position(one.turn, one.turn_at, one.gate.weight) for one in found.values()}
+    for backlog in found.values():
+        positions[backlog.key] = Position(backlog.turn, backlog.turn_at, backlog.gate.weight)
     round_robin = RoundRobin(clock, positions)
     round_robin.replay(unwritten.turns, tx.now_us)
     ledger.keys.note_read(queue_id, round_robin)
-    for name, one in found.items():
-        if one.key in outdated:
-            found[name] = one._replace(turn=positions[one.key].turn, turn_at=positions[one.key].turn_at)
+    for key_and_group, backlog in found.items():
+        if backlog.key in outdated:
+            position = positions[backlog.key]
+            found[key_and_group] = backlog._replace(turn=position.turn, turn_at=position.turn_at)
 
     due = {backlog.key for backlog in found.values() if backlogs.OPEN < backlog.opens_at <= tx.now_us}
     for key in due:
-        ledger.keys.of(queue_id, key)
+        ledger.keys.of(queue_id, key)  # This marks the key as changed, so that the flush reopens it.
     capacity.may_have_more |= len(due) >= _DUE_KEYS_MAX
 
     served = {(seek.lane, seek.handler_ref) for seek in seeks}
-    unskipped = [backlog for name, backlog in found.items() if name not in skipped]
+    unskipped = [backlog for key_and_group, backlog in found.items() if key_and_group not in skipped]
     keyless_running += ledger.keyless_running_change(queue_id)
     return FirstKeys(
         clock=round_robin.clock,
@@ -124,7 +139,7 @@ def read_first_keys(
 def _expects_empty_rows(queue_id: str, *, has_found_some: bool) -> bool:
     """Whether a read should check that each row has a task. That is slower, but faster than reading twice.
 
-    Other nodes may have emptied any number of keys. While a queue is short, that is true of most of its rows.
+    Other servers may have emptied any number of keys. While a queue is short, that is true of most of its rows.
     """
     if not deferred.applies_to(queue_id):
         return False
@@ -138,7 +153,7 @@ def _expects_empty_rows(queue_id: str, *, has_found_some: bool) -> bool:
 
 
 def _queue_query(tx: Tx, queue_id: str) -> Query:
-    """Selects the queue's round robin, when the next held key opens, the slots held without a key, and the defaults."""
+    """Selects the queue's round robin, when a closed key next opens, the slots of keyless tasks, and the defaults."""
     keyless_in_state = (  # With `state IN`, old statistics can make MariaDB read the whole queue.
         f"(SELECT COUNT(*) FROM orbit_task{tx.dialect.force_index('task_of_fairness_key')}"
         " WHERE queue_id = %s AND state = %s AND fairness_key IS NULL)"
@@ -220,7 +235,7 @@ def _backlogs_from(
     if limited:
         (counts,) = yield [key_gates.counts_query(tx, queue_id, limited)]
         gates |= key_gates.with_counts(limited, counts)
-    gates = {key: _after(gate, changes.get(key)) for key, gate in gates.items()}
+    gates = {key: _after_change(gate, changes.get(key)) for key, gate in gates.items()}
     return [
         Backlog(row.backlog_ref, row.key, row.group, row.turn, row.turn_at, row.opens_at, gates[row.key])
         for row in rows
@@ -232,14 +247,18 @@ def _unwritten_backlogs(
 ) -> list[Backlog]:
     """Returns the rows that the last flush will add for tasks to which this transaction has passed a resource key."""
     opened = [(key, group) for key, change in changes.items() for group in change.groups if group.lane == Lane.KEYED]
-    if not (missing := [name for name in opened if name not in found]):
+    missing = [key_and_group for key_and_group in opened if key_and_group not in found]
+    if not missing:
         return []
     known = {backlog.key: backlog for backlog in found.values()}
-    for key, gate in key_gates.read(tx, queue_id, {key for key, _ in missing} - known.keys()).items():
-        turn, change = key_choice.next_turn(clock, gate.weight), changes[key]
-        known[key] = Backlog(None, key, min(change.groups), turn, tx.now_us, backlogs.OPEN, _after(gate, change))
+    unread_keys = {key for key, _ in missing} - known.keys()
+    for key, gate in key_gates.read(tx, queue_id, unread_keys).items():
+        turn = key_choice.next_turn(clock, gate.weight)
+        change = changes[key]
+        known[key] = Backlog(None, key, min(change.groups), turn, tx.now_us, backlogs.OPEN, _after_change(gate, change))
     return [known[key]._replace(backlog_ref=None, group=group) for key, group in missing]
 
 
-def _after(gate: KeyGate, change: KeyChange | None) -> KeyGate:
+def _after_change(gate: KeyGate, change: KeyChange | None) -> KeyGate:
+    """Returns a key's gate with the slots that this transaction has taken or freed."""
     return gate if change is None else gate.after(running=change.unwritten_slots, reserved=change.claimed)

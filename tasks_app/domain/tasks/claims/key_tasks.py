@@ -15,6 +15,8 @@ _COLUMNS: Final = "t.tier, t.dispatch_at, t.available_at, t.task_id, t.fairness_
 
 
 class KeyTask(NamedTuple):
+    """A candidate, with the fairness key and the group (lane, handler and tier) in which it was found."""
+
     candidate: Candidate
     key: str
     group: Group
@@ -29,9 +31,14 @@ def read_first_tasks(tx: Tx, queue_id: str, wanted: Sequence[tuple[Backlog, int]
             single.append(backlog.backlog_ref)
         else:
             several.append((backlog, count))
-    queries = [_single_query(tx, single)] if single else []
-    queries += [_several_query(tx, queue_id, several)] if several else []
-    results = (yield queries) if queries else []
+    queries = []
+    if single:
+        queries.append(_single_query(tx, single))
+    if several:
+        queries.append(_several_query(tx, queue_id, several))
+    if not queries:
+        return []
+    results = yield queries
     return [
         KeyTask(Candidate(tier, dispatch_at, available_at, task_id, queue_id), key, Group(lane, handler_ref, tier))
         for rows in results
@@ -40,7 +47,7 @@ def read_first_tasks(tx: Tx, queue_id: str, wanted: Sequence[tuple[Backlog, int]
 
 
 def _single_query(tx: Tx, backlog_refs: Sequence[int]) -> Query:
-    """Selects one task of each backlog. The server plans this once, but it plans each part of a UNION separately."""
+    """Selects one task of each backlog. The database plans this once, but each part of a UNION separately."""
     first_task = (
         f"SELECT f.task_id FROM orbit_task f{tx.dialect.force_index('task_of_fairness_key')}"
         " WHERE f.queue_id = b.queue_id AND f.state = 'READY' AND f.fairness_key = b.fairness_key AND f.lane = b.lane"
@@ -56,6 +63,7 @@ def _single_query(tx: Tx, backlog_refs: Sequence[int]) -> Query:
 
 
 def _several_query(tx: Tx, queue_id: str, wanted: Sequence[tuple[Backlog, int]]) -> Query:
+    """Selects the wanted number of tasks from each backlog."""
     select = (
         f"SELECT {_COLUMNS} FROM orbit_task t{tx.dialect.force_index('task_of_fairness_key')}"
         " WHERE queue_id = {queue_id} AND state = 'READY' AND fairness_key = {key} AND lane = {lane} AND handler_ref ="

@@ -18,18 +18,23 @@ _spares: dict[str, int] = {}  # by the lowest of a claim's queue ids; a wrong nu
 
 
 class Line(NamedTuple):
+    """Tasks in order of preference. The claim locks the first `wanted` of them that are free."""
+
     candidates: Sequence[Candidate]
     wanted: int
 
 
 def spares_for(request: ClaimRequest) -> int:
+    """Returns how many spares a claim should read, judging by the earlier claims of its queues."""
     return _spares.get(min(request.queue_ids, default=""), 0)
 
 
 def remember(request: ClaimRequest, passed: int) -> None:
     """Records how many tasks a claim has passed because others had them. Without contention, the spares decay."""
     needed = min(SPARES_MAX, _SPARES_MIN + 2 * passed) if passed else 0
-    if spares := max(needed, spares_for(request) * 7 // 8):
+    decayed = spares_for(request) * 7 // 8
+    spares = max(needed, decayed)
+    if spares:
         _spares[min(request.queue_ids)] = spares
     else:
         _spares.pop(min(request.queue_ids), None)
@@ -44,22 +49,34 @@ def lines(chosen: Sequence[Candidate], candidates: Sequence[Candidate], capacity
     """Returns the chosen tasks with their spares. Urgent tasks have their own line if their slots are limited."""
     if capacity.urgent_left >= capacity.remaining:
         return [_line(chosen, candidates, spares)]
-    return [
-        _line(of_kind, [one for one in candidates if one.is_urgent == is_urgent], spares)
-        for is_urgent in (True, False)
-        if (of_kind := [one for one in chosen if one.is_urgent == is_urgent])
-    ]
+    separate_lines = []
+    for is_urgent in (True, False):
+        chosen_of_kind = [candidate for candidate in chosen if candidate.is_urgent == is_urgent]
+        if chosen_of_kind:
+            all_of_kind = [candidate for candidate in candidates if candidate.is_urgent == is_urgent]
+            separate_lines.append(_line(chosen_of_kind, all_of_kind, spares))
+    return separate_lines
 
 
 def _line(chosen: Sequence[Candidate], candidates: Sequence[Candidate], spares: int) -> Line:
-    """Within a tier, the spares repeat the shares that the policy gave the queues. The other queues follow."""
-    shares, taken = Counter((one.tier, one.queue_id) for one in chosen), set(chosen)
+    """Returns the chosen tasks, followed by up to `spares` other candidates.
+
+    Within a tier, the spares repeat the shares that the policy gave the queues. The queues without a share follow.
+    """
+    if not spares:
+        return Line(list(chosen), len(chosen))
+    shares = Counter((candidate.tier, candidate.queue_id) for candidate in chosen)
+    already_chosen = set(chosen)
     seen: Counter[tuple[int, str]] = Counter()
     ranked = []
-    for one in candidates if spares else ():
-        if one not in taken:
-            group = (one.tier, one.queue_id)
-            ranked.append((one.tier, not shares[group], seen[group] // (shares[group] or 1), one))
-            seen[group] += 1
+    for candidate in candidates:
+        if candidate in already_chosen:
+            continue
+        group = (candidate.tier, candidate.queue_id)
+        has_no_share = not shares[group]
+        repetition = seen[group] // (shares[group] or 1)
+        ranked.append((candidate.tier, has_no_share, repetition, candidate))
+        seen[group] += 1
     # Only so many were read from each queue, so an unread task could be more urgent than a later one.
-    return Line([*chosen, *(one for *_, one in sorted(ranked)[:spares])], len(chosen))
+    first_spares = [candidate for *_, candidate in sorted(ranked)[:spares]]
+    return Line([*chosen, *first_spares], len(chosen))

@@ -23,6 +23,8 @@ _ORDER = "tier, dispatch_at, available_at, task_id"
 
 
 class Seek(NamedTuple):
+    """One group of the claim index, whose first tasks a claim reads."""
+
     queue_id: str
     lane: int
     handler_ref: int
@@ -32,10 +34,12 @@ def known_seeks(tx: Tx, request: ClaimRequest) -> list[Seek] | None:
     """Returns the seeks to read, or None if it is cheaper to run the `seeks_query` first."""
     queue_ids, lanes, refs = request.queue_ids, _lanes(request), request.claimant.handler_refs
     seeks = map(Seek._make, product(queue_ids, lanes, refs))
-    if (known := index_bookmarks.current()) is not None:
-        known.place_announced(tx, queue_ids)
-        return [seek for seek in seeks if known.of(*seek)]
-    return list(seeks) if len(queue_ids) * len(lanes) * len(refs) <= DIRECT_SEEKS_MAX else None
+    bookmarks = index_bookmarks.current()
+    if bookmarks is not None:
+        bookmarks.place_announced(tx, queue_ids)
+        return [seek for seek in seeks if bookmarks.of(*seek)]
+    seek_count = len(queue_ids) * len(lanes) * len(refs)
+    return list(seeks) if seek_count <= DIRECT_SEEKS_MAX else None
 
 
 def _lanes(request: ClaimRequest) -> list[int]:
@@ -81,27 +85,48 @@ def rows_query(
     """
     index = tx.dialect.force_index("task_of_fairness_key" if keyless else "task_to_claim")
     key_order = tx.dialect.null_order("fairness_key") if keyless else ""
-    known = index_bookmarks.current()
-    names = Seek._fields if known is None else (*Seek._fields, "tier", "front")
+    key_condition = " AND fairness_key IS NULL" if keyless else ""
     select = (
         f"SELECT {_ORDER}, queue_id, handler_ref FROM orbit_task{index}"
-        f" WHERE state = 'READY'{' AND fairness_key IS NULL' if keyless else ''}"
+        f" WHERE state = 'READY'{key_condition}"
         " AND queue_id = {queue_id} AND lane = {lane} AND handler_ref = {handler_ref}"
-    ) + ("" if known is None else " AND tier = {tier} AND dispatch_at >= {front}")
-    starts: dict[str, list[tuple[Any, ...]]] = defaultdict(list)
-    for seek in seeks:
-        starts[seek.queue_id] += [seek] if known is None else [(*seek, *front) for front in known.of(*seek).items()]
+    )
+    names: tuple[str, ...] = Seek._fields
+    bookmarks = index_bookmarks.current()
+    if bookmarks is not None:
+        select += " AND tier = {tier} AND dispatch_at >= {front}"
+        names += ("tier", "front")
+    starts_by_queue = _starts_by_queue(seeks, bookmarks)
 
     selects: list[str] = []
     params: list[Any] = []
-    for of_queue, (urgency, limit) in product(filter(None, starts.values()), urgency_limits(wanted, urgent_left)):
+    for of_queue, (urgency, limit) in product(starts_by_queue, urgency_limits(wanted, urgent_left)):
         first = f"{select}{urgency} ORDER BY {key_order}{_ORDER} LIMIT {{count}}"
         sql, values = tx.dialect.for_each(first, (*names, "count"), [(*start, limit + tried) for start in of_queue])
-        # Merging saves sending each seek's spares. A single writer has none.
+        # Merging saves sending each seek's spares. A database with a single writer needs no spares.
         is_merged = min(len(seeks), len(of_queue)) > DIRECT_SEEKS_MAX and not tx.dialect.has_single_writer
-        selects.append(f"SELECT * FROM ({sql}) merged ORDER BY {_ORDER} LIMIT {limit + tried}" if is_merged else sql)
+        if is_merged:
+            sql = f"SELECT * FROM ({sql}) merged ORDER BY {_ORDER} LIMIT {limit + tried}"
+        selects.append(sql)
         params += values
-    return tx.dialect.union_all(selects) if len(selects) > 1 else next(iter(selects), "SELECT 1 WHERE FALSE"), params
+    if not selects:
+        return "SELECT 1 WHERE FALSE", params
+    if len(selects) == 1:
+        return selects[0], params
+    return tx.dialect.union_all(selects), params
+
+
+def _starts_by_queue(
+    seeks: Sequence[Seek], bookmarks: index_bookmarks.IndexBookmarks | None
+) -> list[list[tuple[Any, ...]]]:
+    """Returns, for each queue, the places where reading starts: its seeks, or each seek's bookmark in each tier."""
+    starts: dict[str, list[tuple[Any, ...]]] = defaultdict(list)
+    for seek in seeks:
+        if bookmarks is None:
+            starts[seek.queue_id].append(seek)
+        else:
+            starts[seek.queue_id] += [(*seek, tier, dispatch_at) for tier, dispatch_at in bookmarks.of(*seek).items()]
+    return [of_queue for of_queue in starts.values() if of_queue]
 
 
 def candidates_of(rows: Sequence[tuple[Any, ...]], paused_handlers: Collection[int] = ()) -> list[Candidate]:
@@ -114,5 +139,7 @@ def urgency_limits(wanted: int, urgent_left: int) -> list[tuple[str, int]]:
 
     With few urgent slots left, urgent and normal work are read separately: one must not hide the other.
     """
-    reads = [("", wanted)] if urgent_left >= wanted else [(" AND tier < 0", urgent_left), (" AND tier >= 0", wanted)]
+    reads = [("", wanted)]
+    if urgent_left < wanted:
+        reads = [(" AND tier < 0", urgent_left), (" AND tier >= 0", wanted)]
     return [(urgency, limit) for urgency, limit in reads if limit > 0]

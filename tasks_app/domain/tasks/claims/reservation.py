@@ -1,4 +1,8 @@
-"""Locks the tasks that a claim has chosen, and assigns them to the worker session."""
+"""Locks the tasks that a claim has chosen, and assigns them to the worker session. `selection.py` calls both steps.
+
+A `Line` is the chosen tasks followed by their replacements, in case other claims have locked some. A request has a
+*starter* if its worker runs offers at once, so that the claim may start a task instead of only reserving it.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -24,6 +28,8 @@ from tasks_app.states import EventType, Lane, RetryMode, TaskState
 
 
 class LockedCandidates(NamedTuple):
+    """What `lock_tasks` has locked, and what it had to pass over."""
+
     unassigned: list[Offer]  # in the order in which the tasks were chosen
     consumer: Principal | None  # the starter's principal, if there is a starter and it may consume tasks
     passed: list[str]  # the tasks that another transaction has locked or taken
@@ -42,12 +48,13 @@ def lock_tasks(tx: Tx, request: ClaimRequest, lines: Sequence[Line], grants: Gra
     claimable = f"state = 'READY' AND lane IN ({Lane.OPEN.value}, {Lane.KEYED.value})"
     wanted = [([candidate.task_id for candidate in line.candidates], line.wanted) for line in lines]
     locks = [tx.dialect.lock_first(columns, "orbit_task", "task_id", line, claimable, count) for line, count in wanted]
-    credential_id = request.starter and request.starter.credential_id
+    credential_id = "" if request.starter is None else request.starter.credential_id
     if credential_id and credential_id not in grants.consumers:
         *results, principal_rows = tx.queries(*locks, principal_query(tx, credential_id))
         consumer = authorized_consumer(tx, principal_rows)
     else:
-        results, consumer = tx.queries(*locks), grants.consumers.get(credential_id or "")
+        results = tx.queries(*locks)
+        consumer = grants.consumers.get(credential_id)
 
     locked = LockedCandidates([], consumer, [])
     for (task_ids, count), rows in zip(wanted, results, strict=True):
@@ -64,7 +71,8 @@ def lock_tasks(tx: Tx, request: ClaimRequest, lines: Sequence[Line], grants: Gra
 
 def _offer_from(row: Sequence[Any]) -> Offer:
     _, *task_columns, is_unique, payload, payload_version, resource_key, traceparent, parent_queue_id = row
-    task, has_key = from_columns(task_columns), bool(is_unique) or resource_key is not None
+    task = from_columns(task_columns)
+    has_key = bool(is_unique) or resource_key is not None
     return Offer(task, payload, payload_version, resource_key, traceparent, parent_queue_id, is_exclusive=has_key)
 
 
@@ -119,13 +127,11 @@ def assign_tasks(
     locked: LockedCandidates,
     capacity: Capacity,
     permits: ResourcePermits,
-    suspects: CrashIsolation,
+    isolation: CrashIsolation,
 ) -> list[Offer]:
     """Assigns the locked tasks to the session and subtracts them from `capacity`. Skips expired and blocked ones."""
     permits.lock(locked.unassigned)
-    too_early = late_attempts.waiting_for_earlier_run(ledger.tx, [offer.task for offer in locked.unassigned])
-    may_lend_key = [offer.task for offer in locked.unassigned if offer.is_exclusive and offer.task.sequence_key]
-    too_early |= borrowed_keys.lenders_that_must_wait([task.task_id for task in may_lend_key])
+    too_early = _waiting_for_other_runs(ledger.tx, locked.unassigned)
     assigned: list[Offer] = []
     for offer in locked.unassigned:
         task = offer.task
@@ -133,22 +139,41 @@ def assign_tasks(
             ledger.move(task, TaskState.EXPIRED, event=EventType.EXPIRED)
             continue
         if task.task_id in too_early:
-            suspects.postpone(task)
+            isolation.postpone(task)
             continue
         if capacity.fairness.lacks_free_slot(task):  # A spare has moved up, and the tasks behind it must not pass it.
             capacity.fairness.needs_free_slot = True
             break
-        if not capacity.is_open(task.queue_id) or not suspects.admit(task) or not permits.acquire(task):
+        if not capacity.is_open(task.queue_id) or not isolation.admit(task) or not permits.acquire(task):
             continue
         starter = request.starter if _may_start(task, request, locked.consumer, capacity) else None
         _assign(ledger, task, request.claimant.session_id, starter)
         capacity.subtract(task)
-        suspects.note_assigned(task)
-        if task.fairness_key is None and task.queue_id in capacity.fairness.queues:
-            ledger.keys.note_claim(task.queue_id, None)  # Tasks without a key take turns like a key.
-        marked = replace(offer, is_exclusive=True) if capacity.limits.is_capped(task) else offer
-        assigned.append(replace(marked, is_limited=True) if capacity.limits.is_limited(task) else marked)
+        isolation.note_assigned(task)
+        _note_keyless_turn(ledger, task, capacity)
+        assigned.append(_marked_with_limits(offer, capacity))
     return assigned
+
+
+def _waiting_for_other_runs(tx: Tx, offers: Sequence[Offer]) -> set[str]:
+    """Returns the tasks that must wait for an earlier run, or for a task that has borrowed their unique key."""
+    waiting = late_attempts.waiting_for_earlier_run(tx, [offer.task for offer in offers])
+    may_lend_key = [offer.task.task_id for offer in offers if offer.is_exclusive and offer.task.sequence_key]
+    return waiting | borrowed_keys.lenders_that_must_wait(may_lend_key)
+
+
+def _note_keyless_turn(ledger: Ledger, task: TaskRow, capacity: Capacity) -> None:
+    """Counts the turn of a task without a fairness key. In a queue with keys, those tasks take turns like one key."""
+    if task.fairness_key is None and task.queue_id in capacity.fairness.queues:
+        ledger.keys.note_claim(task.queue_id, None)
+
+
+def _marked_with_limits(offer: Offer, capacity: Capacity) -> Offer:
+    if capacity.limits.is_capped(offer.task):
+        offer = replace(offer, is_exclusive=True)
+    if capacity.limits.is_limited(offer.task):
+        offer = replace(offer, is_limited=True)
+    return offer
 
 
 def _may_start(task: TaskRow, request: ClaimRequest, consumer: Principal | None, capacity: Capacity) -> bool:
@@ -174,7 +199,8 @@ def _may_start_ahead(task: TaskRow) -> bool:
 
 def _assign(ledger: Ledger, task: TaskRow, session_id: str, starter: Starter | None) -> None:
     """Assigns the task to the session: RUNNING if there is a starter, otherwise RESERVED."""
-    now_us, token = ledger.tx.now_us, task.fencing_token + 1
+    now_us = ledger.tx.now_us
+    token = task.fencing_token + 1
     changes = {"attempt_id": ids.new_id(now_us), "session_id": session_id, "fencing_token": token}
     if starter is not None:
         move_to_running(ledger, task, starter, changes)

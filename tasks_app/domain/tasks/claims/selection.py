@@ -1,4 +1,8 @@
-"""The steps of a claim's rounds, and what it remembers between them. `claims.py` runs the steps."""
+"""The steps of a claim's rounds, and what it remembers between them. `claims.py` runs the steps.
+
+A round chooses among the candidates, locks them and assigns them to the worker. A task is *tried* once the claim has
+locked or refused it, and *passed* if another transaction had it. *Spares* replace the passed ones (`lookahead.py`).
+"""
 
 from collections.abc import Sequence
 from enum import Enum, auto
@@ -19,7 +23,7 @@ class Taken(Enum):
 
     EVERYTHING = auto()  # No candidate is left that the claim could take.
     ALL_CHOSEN = auto()
-    FEWER = auto()  # Some tasks were expired, blocked or held by others.
+    FEWER = auto()  # Some tasks were expired, blocked or locked by others.
 
 
 class Selection:
@@ -42,7 +46,7 @@ class Selection:
         self._capacity = capacity
         self._seeks = seeks
         self._permits = ResourcePermits(ledger.tx, wait=wait_for_resource_keys)
-        self._suspects = CrashIsolation(ledger, request.claimant)
+        self._isolation = CrashIsolation(ledger, request.claimant)
         self._tried: set[str] = set()
         self._left_to_others = False
 
@@ -54,17 +58,19 @@ class Selection:
             return
         share = self._request.share(self._ledger.tx, within_reach)
         if share < len(within_reach):
-            capacity.remaining, self._left_to_others = share, True
+            capacity.remaining = share
+            self._left_to_others = True
 
-    def postpone_leading_suspects(self) -> bool:
-        """Postpones the suspects that follow a postponed one, and returns whether there were any.
+    def postpone_for_crash_isolation(self) -> bool:
+        """Once a task was postponed, postpones the next ones that crash isolation refuses. Says if there were any.
 
         Hundreds may follow, and a claim for one slot would otherwise need a round for each.
         """
-        if not self._suspects.postponed_any:
+        if not self._isolation.postponed_any:
             return False
         ahead = claim_candidates.read_ahead(self._ledger, self._seeks, self._capacity, self._tried)
-        if refused := self._suspects.refuse_leading(ahead):
+        refused = self._isolation.refuse_leading(ahead)
+        if refused:
             self._tried.update(candidate.task_id for candidate in refused)
             self._assign(self._lock([lookahead.Line(refused, len(refused))]))  # This postpones them.
         return bool(refused)
@@ -82,7 +88,9 @@ class Selection:
         locked = self._lock_with_spares(chosen, candidates)
         self._tried.update(offer.task.task_id for offer in locked.unassigned)
         self.offers += self._assign(locked)
-        if len(locked.unassigned) != len(chosen) or len(self.offers) != len(self._tried):
+        locked_all = len(locked.unassigned) == len(chosen)
+        assigned_all = len(self.offers) == len(self._tried)
+        if not (locked_all and assigned_all):
             return Taken.FEWER
         # The read asked for enough tasks to fill the claim. If we got all that it found, the queues are empty.
         return Taken.EVERYTHING if len(chosen) == len(candidates) else Taken.ALL_CHOSEN
@@ -102,8 +110,8 @@ class Selection:
         return ClaimOutcome(
             offers=tuple(self.offers),
             reason=None if self.offers else reason_if_empty,
-            retry_at=capacity.retry_at if capacity.remaining > 0 else None,  # A full claim was not held back by a rate.
-            may_have_more=capacity.may_have_more or permits.skipped_a_resource_key or self._suspects.postponed_any,
+            retry_at=capacity.retry_at if capacity.remaining > 0 else None,  # A full claim was not cut short by a rate.
+            may_have_more=capacity.may_have_more or permits.skipped_a_resource_key or self._isolation.postponed_any,
             needs_free_slot=capacity.fairness.needs_free_slot,
             left_to_others=self._left_to_others,
             is_unlimited=not limits.has_any_limit and not permits.has_resource_keys,
@@ -117,7 +125,7 @@ class Selection:
         return self._request.allocate(candidates, limit, capacity.weights, capacity.urgent_left)
 
     def _lock_with_spares(self, chosen: Sequence[Candidate], candidates: Sequence[Candidate]) -> LockedCandidates:
-        """Locks the chosen tasks. If others hold some, spares replace them, and the next read has more spares."""
+        """Locks the chosen tasks. If others have some, spares replace them, and the next read has more spares."""
         contention = self._capacity.contention
         spares = contention.spares - len(contention.passed)
         locked = self._lock(lookahead.lines(chosen, candidates, self._capacity, spares))
@@ -131,5 +139,5 @@ class Selection:
 
     def _assign(self, locked: LockedCandidates) -> list[Offer]:
         return reservation.assign_tasks(
-            self._ledger, self._request, locked, self._capacity, self._permits, self._suspects
+            self._ledger, self._request, locked, self._capacity, self._permits, self._isolation
         )

@@ -17,15 +17,18 @@ _READS_PER_PACKET = 100  # keeps a packet within the database's size limit
 
 
 def run_together(tx: Tx, reads: Sequence[Read[T]]) -> list[T]:
-    """Returns the results in the order in which the reads end. Each read must yield at least once."""
+    """Runs the reads, and returns their results in the order in which they end. Each must yield at least once."""
     results: list[T] = []
     waiting = [(read, next(read)) for read in reads]
     while waiting:
         sent, waiting = waiting[:_READS_PER_PACKET], waiting[_READS_PER_PACKET:]
         rows = iter(tx.queries(*chain.from_iterable(queries for _, queries in sent)))
         for read, queries in sent:
+            own_rows = list(islice(rows, len(queries)))
             try:
-                waiting.append((read, read.send(list(islice(rows, len(queries))))))
+                next_queries = read.send(own_rows)
             except StopIteration as end:
                 results.append(end.value)
+            else:
+                waiting.append((read, next_queries))
     return results

@@ -22,6 +22,7 @@ class Starts(NamedTuple):
     reserved: int
 
     def free(self, now_us: int) -> int:
+        """Returns how many more tasks may be reserved. It is negative if too many are."""
         return self.budget.left(now_us) - self.reserved
 
     def next_at(self, now_us: int) -> int | None:
@@ -48,6 +49,7 @@ def confirm(tx: Tx, outcome: ClaimOutcome) -> None:
 
 
 def _query(tx: Tx, application_id: str, queue_ids: Collection[str]) -> Query:
+    """Selects, for each queue, its reserved tasks, those of its application, and the limits of both."""
     tasks = f"orbit_task t{tx.dialect.force_index('task_in_state')}"
     sql = (
         f"SELECT q.queue_id, (SELECT COUNT(*) FROM {tasks} WHERE t.queue_id = q.queue_id AND t.state = 'RESERVED'),"

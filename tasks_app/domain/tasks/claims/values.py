@@ -66,7 +66,7 @@ class ClaimRequest:
     `urgent_limit` is how many of the tasks may have a priority above 0 (see `normal_reserved_slots`); None means all.
     `starter` is set if the session runs its offers immediately. Tasks that are safe to retry are then started in the
     transaction that claims them. With `starts_ahead`, they may have to wait for a slot, so fewer of them qualify.
-    `slow_keys` are (queue, fairness key) pairs. If such a key holds a slot, its tasks must be among the first
+    `slow_keys` are (queue, fairness key) pairs. If such a key has a slot, its tasks must be among the first
     `free_slots`. The later tasks of a claim wait in the worker's reserve.
     `is_speculative` means that no work is expected, so a plain read checks for some before a transaction begins.
     """
@@ -103,12 +103,14 @@ class Offer:
     resource_key: str | None
     traceparent: str | None
     parent_queue_id: str | None = None  # None without a parent, or if the parent was deleted
-    is_limited: bool = False  # it holds a scarce permit, which another worker may be waiting for
+    is_limited: bool = False  # it takes a scarce permit, which another worker may be waiting for
     is_exclusive: bool = False  # a `max_running`, a resource key or a unique key restricts what may run beside it
 
 
 @dataclass(frozen=True, slots=True)
 class ClaimOutcome:
+    """The offers of a claim, and what the scheduler needs in order to decide when to claim again."""
+
     offers: tuple[Offer, ...]
     reason: EmptyReason | None = None  # why nothing was claimed; ignore it if there are offers
     retry_at: int | None = None  # when a start rate or hold that cut the claim short allows another start, if known

@@ -44,29 +44,40 @@ def _yield_in(
     if not candidates:
         return []
     # No SKIP LOCKED: the lowest priority must go first, and could be the row that is skipped.
-    rows = lock(tx, [held.task_id for held in reservations])
+    rows = lock(tx, [ref.task_id for ref in reservations])
     unstarted = {
-        held.task_id: held
-        for held in reservations
-        if held.task_id in rows and rows[held.task_id].is_held_by(held, TaskState.RESERVED)
+        ref.task_id: ref
+        for ref in reservations
+        if ref.task_id in rows and rows[ref.task_id].is_held_by(ref, TaskState.RESERVED)
     }
-    present = [rows[task_id] for task_id in unstarted]
-    for row in present:
+    reserved = [rows[task_id] for task_id in unstarted]
+    for row in reserved:
         # A released reservation frees a permit of its queue, which another task of that queue can use.
         if row.queue_id in room:
             room[row.queue_id] += 1
     urgent = _claimable_together(candidates, room)
-    chosen = choose(present, urgent, min_delta=settings.ORBIT.yield_min_delta, free_urgent_slots=free_urgent_slots)
+    chosen = choose(reserved, urgent, min_delta=settings.ORBIT.yield_min_delta, free_urgent_slots=free_urgent_slots)
     ledger = Ledger(tx)
     for row in chosen:
-        delay_ms = settings.ORBIT.yield_delay_ms * random.uniform(1 - YIELD_JITTER_RATIO, 1 + YIELD_JITTER_RATIO)  # noqa: S311
-        changes = {"lane": Lane.YIELDED.value, "visible_at": tx.now_us + round(delay_ms * US_PER_MS)}
-        changes |= {"yields": row.yields + 1, "yieldable": row.yields + 1 < settings.ORBIT.max_yields}
-        ledger.move(row, TaskState.READY, event=EventType.YIELDED, data={"yields": changes["yields"]}, changes=changes)
+        _yield_one(ledger, row)
     ledger.flush()
     tx.after_commit(lambda: telemetry.YIELDS.inc(len(chosen)))
     crash_points.point("yield.before_commit")
     return [unstarted[row.task_id] for row in chosen]
+
+
+def _yield_one(ledger: Ledger, row: TaskRow) -> None:
+    """Returns a reserved task to its queue, and hides it from claims for a short time."""
+    jitter = random.uniform(1 - YIELD_JITTER_RATIO, 1 + YIELD_JITTER_RATIO)  # noqa: S311
+    delay_ms = settings.ORBIT.yield_delay_ms * jitter
+    yields = row.yields + 1
+    changes = {
+        "lane": Lane.YIELDED.value,
+        "visible_at": ledger.tx.now_us + round(delay_ms * US_PER_MS),
+        "yields": yields,
+        "yieldable": yields < settings.ORBIT.max_yields,
+    }
+    ledger.move(row, TaskState.READY, event=EventType.YIELDED, data={"yields": yields}, changes=changes)
 
 
 def choose(

@@ -22,7 +22,7 @@ from tasks_app.domain.tasks.queries.reads import TaskView
 from tasks_app.domain.tasks.records import idempotency_locks
 from tasks_app.domain.tasks.records.rows import TaskRow, lock
 from tasks_app.domain.tasks.submission import duplicates, sequence_places
-from tasks_app.domain.tasks.submission.debounce_groups import Bursts, lock_bursts
+from tasks_app.domain.tasks.submission.debounce_groups import DebounceGroups, lock_debounce_groups
 from tasks_app.domain.tasks.submission.sequence_room import SequenceRoom
 from tasks_app.domain.tasks.submission.unique_keys import UniqueKeys, lock_unique_keys, new_task_id
 from tasks_app.domain.tasks.submission.values import (
@@ -83,15 +83,18 @@ class Snapshot(NamedTuple):
     queues: Mapping[str, QueueRow]
     resource_refs: Mapping[str, int]  # by resource key
     parents: Mapping[str, TaskRow]  # locked
-    bursts: Bursts  # locked; `admit` adds the new tasks to them
+    debounce_groups: DebounceGroups  # locked; `admit` adds the new tasks to them
     unique_keys: UniqueKeys  # locked; `admit` adds the new tasks and the joined submissions to them
-    cancels: Sequence[Order]
+    cancels: Sequence[Order]  # the bulk cancels that may cover submissions which were waiting in an outbox
     sequence_room: SequenceRoom
 
 
 def to_candidates(principal: Principal, submissions: Sequence[Submission]) -> list[Candidate]:
     """Pairs each submission with its validation error, if it has one."""
-    return [Candidate(one, semantic_fault(one.request, principal.policy) or one.held_back) for one in submissions]
+    return [
+        Candidate(submission, semantic_fault(submission.request, principal.policy) or submission.held_back)
+        for submission in submissions
+    ]
 
 
 def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> tuple[list[Outcome], list[NewTask]]:
@@ -119,26 +122,12 @@ def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> tuple[
             continue
         if accepted.has_joined:
             snapshot.unique_keys.joined[submission.key] = submission, accepted.receipt
-        elif accepted.task is not None and accepted.canceled_by is not None:
-            new_by_key[submission.key] = NewTask(submission, accepted.task, accepted.canceled_by)
-            snapshot.unique_keys.add(submission.request, accepted.receipt, ends_at_once=True)
-        elif accepted.task is not None and (expired := NewTask(submission, accepted.task)).has_expired:
-            new_by_key[submission.key] = expired
-            if snapshot.bursts.open_for(submission.request) is not None:  # It replaces a task, but begins no burst.
-                snapshot.bursts.add(expired)
         elif accepted.task is not None:
-            queue_id = accepted.task.queue_id
-            if snapshot.bursts.open_for(submission.request) is None and not submission.ignores_quotas:
-                added = added_by_queue[queue_id], added_by_queue.total()
-                if _quota_error(snapshot, submission, *added) is not None:
-                    break
-                if snapshot.queues[queue_id].quota_error(*added) is not None:
-                    submission = replace(submission, uses_sequence_room=True)
-                added_by_queue[queue_id] += 1
-            new_by_key[submission.key] = NewTask(_with_inherited_token(tx, snapshot, submission), accepted.task)
-            snapshot.bursts.add(new_by_key[submission.key])
-            may_borrow = submission.resumes_sequence
-            snapshot.unique_keys.add(submission.request, accepted.receipt, ends_at_once=False, may_borrow=may_borrow)
+            proposed = NewTask(submission, accepted.task, accepted.canceled_by)
+            new = _note_new_task(tx, snapshot, proposed, accepted.receipt, added_by_queue)
+            if new is None:
+                break
+            new_by_key[submission.key] = new
         outcomes.append(accepted)
 
     # Reading an absent key locks nothing, so a concurrent request may have committed the same key since. A submission
@@ -146,6 +135,36 @@ def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> tuple[
     if duplicates.any_committed(tx, snapshot.principal.namespace_id, refused_with_unused_key):
         raise KeyTaken
     return outcomes, list(new_by_key.values())
+
+
+def _note_new_task(
+    tx: Tx, snapshot: Snapshot, new: NewTask, receipt: Receipt, added_by_queue: Counter[str]
+) -> NewTask | None:
+    """Adds a task to its debounce group, its unique key and `added_by_queue`, so that later candidates see it.
+
+    Returns the task to insert, or None if the earlier candidates have left no room for it under a quota.
+    """
+    submission, task, canceled_by = new
+    if canceled_by is not None:
+        snapshot.unique_keys.add(submission.request, receipt, ends_at_once=True)
+        return new
+    replaces_task = snapshot.debounce_groups.open_for(submission.request) is not None
+    if new.has_expired:
+        if replaces_task:  # An expired task can continue a debounce group, but begins none.
+            snapshot.debounce_groups.add(new)
+        return new
+
+    if not replaces_task and not submission.ignores_quotas:
+        added = added_by_queue[task.queue_id], added_by_queue.total()
+        if _quota_error(snapshot, submission, *added) is not None:
+            return None
+        if snapshot.queues[task.queue_id].quota_error(*added) is not None:
+            submission = replace(submission, uses_sequence_room=True)
+        added_by_queue[task.queue_id] += 1
+    new = NewTask(_with_inherited_token(tx, snapshot, submission), task)
+    snapshot.debounce_groups.add(new)
+    snapshot.unique_keys.add(submission.request, receipt, ends_at_once=False, may_borrow=submission.resumes_sequence)
+    return new
 
 
 def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
@@ -164,27 +183,33 @@ def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
     _raise_if_error(candidate.validation_error)
     _require_queue(snapshot, request)
     _require_unused_key(snapshot, submission)
-    burst = snapshot.bursts.open_for(request)
-    _raise_if_error(time_fault(request, time_of_call(tx.now_us, submission.periods_start_at), burst))
+    debounce_group = snapshot.debounce_groups.open_for(request)
+    _raise_if_error(time_fault(request, time_of_call(tx.now_us, submission.periods_start_at), debounce_group))
     _require_parent_in_scope(snapshot, request)
     parent = _require_running_parent(tx, snapshot, request)
     sequence_places.require_other_key_than_ancestors(request, parent)
 
-    task = _build_task(tx, submission, _priority(snapshot, request, parent), parent, burst)
+    task = _build_task(tx, submission, _priority(snapshot, request, parent), parent, debounce_group)
     canceled_by = cancel_of_late_child(parent) or _covering_cancel(snapshot, submission, task)
     receipt = snapshot.unique_keys.receipt_to_join(submission, is_canceled=canceled_by is not None)
     if receipt is not None:
         return Accepted(receipt, task=None, has_joined=True)
-    if snapshot.unique_keys.must_wait(request):
-        available_at = max(task.available_at, stopping.next_check_at(tx.now_us, task.deadline_at))
-        task = replace(task, state=TaskState.SCHEDULED, available_at=available_at)
+    task = _delayed_for_stopping_task(tx, snapshot, request, task)
     if submission.before_insert is not None:
         submission.before_insert(tx, task)
     _raise_if_error(snapshot.unique_keys.refusal(tx, submission))
-    adds_unfinished_task = burst is None and canceled_by is None and not NewTask(submission, task).has_expired
+    adds_unfinished_task = debounce_group is None and canceled_by is None and not NewTask(submission, task).has_expired
     if adds_unfinished_task and not submission.ignores_quotas:
         _raise_if_error(_quota_error(snapshot, submission))
     return Accepted(Receipt(task.task_id, task.queue_id, task.created_at, deduplicated=False), task, canceled_by)
+
+
+def _delayed_for_stopping_task(tx: Tx, snapshot: Snapshot, request: SubmitRequest, task: TaskView) -> TaskView:
+    """Returns the task, scheduled for later if a canceled task with its unique key is still running."""
+    if not snapshot.unique_keys.must_wait(request):
+        return task
+    available_at = max(task.available_at, stopping.next_check_at(tx.now_us, task.deadline_at))
+    return replace(task, state=TaskState.SCHEDULED, available_at=available_at)
 
 
 def _quota_error(
@@ -199,7 +224,10 @@ def _quota_error(
 
 
 def _with_inherited_token(tx: Tx, snapshot: Snapshot, submission: Submission) -> Submission:
-    """A task that may have run before a restore may also have submitted this one then."""
+    """Returns the submission with a raised fencing token, if the task that submits it may have run before a restore.
+
+    That task may have submitted this one then too. The token marks it (see `rules/restores.py`).
+    """
     if submission.request.restore_token is not None:
         token = min(int(submission.request.restore_token), tx.now_us)  # The next recovery would skip a later one.
         return replace(submission, fencing_token=max(token, submission.fencing_token))
@@ -210,15 +238,18 @@ def _with_inherited_token(tx: Tx, snapshot: Snapshot, submission: Submission) ->
 
 
 def _covering_cancel(snapshot: Snapshot, submission: Submission, task: TaskView) -> Order | None:
+    """Returns the bulk cancel that applies to a task which was still in an outbox when it was ordered, if any."""
     if submission.enqueued_at is None:
         return None
     if submission.request.delay_ms:  # A cancel of scheduled tasks covers it even if its delay has passed since.
         task = replace(task, state=TaskState.SCHEDULED)
-    namespace_ids, keys = [snapshot.principal.namespace_id], {task.task_id: submission.key}
+    namespace_ids = [snapshot.principal.namespace_id]
+    keys = {task.task_id: submission.key}
     for order in snapshot.cancels:
-        if order.covers(task, submission.enqueued_at) and not keys_caused_by_cancel(
-            namespace_ids, order.criteria, keys
-        ):
+        if not order.covers(task, submission.enqueued_at):
+            continue
+        is_caused_by_cancel = bool(keys_caused_by_cancel(namespace_ids, order.criteria, keys))
+        if not is_caused_by_cancel:
             return order
     return None
 
@@ -229,6 +260,7 @@ def _raise_if_error(error: OrbitError | None) -> None:
 
 
 def _earlier_receipt(tx: Tx, snapshot: Snapshot, submission: Submission) -> Receipt | None:
+    """Returns the receipt of an earlier submission with the same idempotency key and content, if there is one."""
     record = snapshot.records.get(submission.key)
     if record is None:
         return None
@@ -247,7 +279,7 @@ def _require_queue(snapshot: Snapshot, request: SubmitRequest) -> None:
 
 
 def _require_unused_key(snapshot: Snapshot, submission: Submission) -> None:
-    """Raises IdempotencyConflict. The error names the existing task only if the credential may see it."""
+    """Raises IdempotencyConflict if the key has a record. It names that task only if the credential may see it."""
     record = snapshot.records.get(submission.key)
     if record is not None:
         details = duplicates.conflict_details(snapshot.principal, record, submission)
@@ -255,8 +287,9 @@ def _require_unused_key(snapshot: Snapshot, submission: Submission) -> None:
 
 
 def _require_parent_in_scope(snapshot: Snapshot, request: SubmitRequest) -> None:
-    """A parent waits for its children, so adding one is a change to the parent. Raises PermissionDenied."""
-    parent, principal = snapshot.parents.get(request.parent_task_id or ""), snapshot.principal
+    """Raises PermissionDenied for a parent out of scope. A parent waits for its children, so adding one changes it."""
+    parent = snapshot.parents.get(request.parent_task_id or "")
+    principal = snapshot.principal
     if parent is not None and parent.namespace_id == principal.namespace_id and not principal.in_scope(parent.queue_id):
         message = "the parent's queue is outside the credential's scope"
         raise errors.PermissionDenied.about("parent_task_id", "outside the credential's scope", message)
@@ -300,14 +333,26 @@ def _priority(snapshot: Snapshot, request: SubmitRequest, parent: TaskRow | None
 
 def _fairness_key(request: SubmitRequest, parent: TaskRow | None) -> str | None:
     """Returns the requested key, or else that of the parent."""
-    return parent.fairness_key if parent is not None and request.fairness_key is None else request.fairness_key
+    if request.fairness_key is None and parent is not None:
+        return parent.fairness_key
+    return request.fairness_key
+
+
+def _tags(submission: Submission, parent: TaskRow | None) -> tuple[str, ...]:
+    """Returns the tags of the replayed task, or else those of the request together with the inherited ones."""
+    if submission.replayed_tags:
+        return submission.replayed_tags
+    parent_tags = () if parent is None else decode_tags(parent.tags)
+    return tags_of_child(parent_tags, submission.request.tags)
 
 
 def _build_task(
-    tx: Tx, submission: Submission, priority: int, parent: TaskRow | None, burst: OpenBurst | None
+    tx: Tx, submission: Submission, priority: int, parent: TaskRow | None, debounce_group: OpenBurst | None
 ) -> TaskView:
     request = submission.request
-    available_at, deadline_at = resolve_times(request, tx.now_us, burst, enqueued_at=submission.periods_start_at)
+    available_at, deadline_at = resolve_times(
+        request, tx.now_us, debounce_group, enqueued_at=submission.periods_start_at
+    )
     return TaskView(
         task_id=submission.recovered_id or new_task_id(submission, tx.now_us),
         queue_id=request.queue_id,
@@ -331,26 +376,33 @@ def _build_task(
         sequence_key=request.sequence_key,
         sequence_continues=request.sequence_on_failure == CONTINUE or None,
         is_sensitive=request.sensitive or (parent is not None and parent.is_sensitive),
-        tags=submission.replayed_tags or tags_of_child(decode_tags(parent.tags) if parent else (), request.tags),
+        tags=_tags(submission, parent),
     )
 
 
 def read_snapshot(tx: Tx, principal: Principal, candidates: Sequence[Candidate]) -> Snapshot:
-    """Reads, usually in one round trip, and then locks any unique keys, bursts and parents. Raises Unauthenticated."""
+    """Reads what `admit` needs, usually in one round trip. Raises Unauthenticated.
+
+    It then locks the submissions' unique keys, debounce groups and parents, if they have any.
+    """
     namespace_id = principal.namespace_id
     submissions = [candidate.submission for candidate in candidates]
-    operation, keys = submissions[0].operation, [submission.key for submission in submissions]
+    operation = submissions[0].operation
+    keys = [submission.key for submission in submissions]
     requests = [submission.request for submission in submissions]
-    first_enqueued_at = min((one.enqueued_at for one in submissions if one.enqueued_at is not None), default=None)
+    outbox_times = [submission.enqueued_at for submission in submissions if submission.enqueued_at is not None]
+    first_enqueued_at = min(outbox_times, default=None)
     queries = {
         "credential": current_query(tx, principal),
         "records": duplicates.records_query(tx, namespace_id, operation, keys),
         "queues": _queues_query(namespace_id, {request.queue_id for request in requests}, first_enqueued_at),
     }
-    if resource_keys := {request.resource_key for request in requests if request.resource_key is not None}:
+    resource_keys = {request.resource_key for request in requests if request.resource_key is not None}
+    if resource_keys:
         queries["resource_refs"] = _resource_refs_query(tx, namespace_id, resource_keys)
     locks = idempotency_locks.queries(tx, namespace_id, operation, keys)
-    rows = dict(zip(queries, tx.queries(*locks, *queries.values())[len(locks) :], strict=True))
+    results = tx.queries(*locks, *queries.values())
+    rows = dict(zip(queries, results[len(locks) :], strict=True))
 
     current = principal_of(tx, rows["credential"])
     records = {record.key: record for record in map(duplicates.Record._make, rows["records"])}
@@ -364,14 +416,14 @@ def read_snapshot(tx: Tx, principal: Principal, candidates: Sequence[Candidate])
         if validation_error is None and submission.key not in records
     ]
     allowed_queues = {queue_id for queue_id in queues if current.in_scope(queue_id)}
-    parents, bursts, unique_keys = _lock_related(tx, may_be_new, allowed_queues)
+    parents, debounce_groups, unique_keys = _lock_related(tx, may_be_new, allowed_queues)
     return Snapshot(
         principal=current,
         records=records,
         queues=queues,
         resource_refs=dict(rows.get("resource_refs", ())),
         parents=parents,
-        bursts=bursts,
+        debounce_groups=debounce_groups,
         unique_keys=unique_keys,
         cancels=cancels,
         sequence_room=SequenceRoom(tx),
@@ -401,16 +453,17 @@ def _resource_refs_query(tx: Tx, namespace_id: str, resource_keys: Collection[st
 
 def _lock_related(
     tx: Tx, submissions: Sequence[Submission], allowed_queues: Collection[str]
-) -> tuple[Mapping[str, TaskRow], Bursts, UniqueKeys]:
-    """Locks the unique keys, the bursts, and then the parents and the bursts' tasks together, in the order of ids."""
-    allowed = [one for one in submissions if one.request.queue_id in allowed_queues]
+) -> tuple[Mapping[str, TaskRow], DebounceGroups, UniqueKeys]:
+    """Locks the unique keys, the debounce groups, and then the parents and the groups' tasks together, in id order."""
+    allowed = [submission for submission in submissions if submission.request.queue_id in allowed_queues]
     unique_keys = lock_unique_keys(tx, allowed)
-    bursts = lock_bursts(tx, [one.request for one in allowed])
-    parent_ids = {one.request.parent_task_id for one in submissions if one.request.parent_task_id is not None}
-    tasks = lock(tx, parent_ids | {burst.task_id for burst in bursts})
-    if bursts or unique_keys.has_locks:
-        # The previous task of a burst or key may have been created, or have ended, after we read the clock.
+    groups = lock_debounce_groups(tx, [submission.request for submission in allowed])
+    requests = [submission.request for submission in submissions]
+    parent_ids = {request.parent_task_id for request in requests if request.parent_task_id is not None}
+    tasks = lock(tx, parent_ids | {group.task_id for group in groups})
+    if groups or unique_keys.has_locks:
+        # The previous task of a group or key may have been created, or have ended, after we read the clock.
         ((now_us,),) = tx.rows(*tx.now_query())
         tx.set_now(now_us, again=True)
     parents = {task_id: row for task_id, row in tasks.items() if task_id in parent_ids}
-    return parents, Bursts(bursts, tasks), unique_keys
+    return parents, DebounceGroups(groups, tasks), unique_keys

@@ -22,6 +22,8 @@ STOPPED_MESSAGE: Final = "not tried in this request; send the item again with th
 
 
 class Verdict(Enum):
+    """What a batch's response says about one item."""
+
     ACCEPTED = "ACCEPTED"  # committed now, or by an earlier request with the same key
     REJECTED = "REJECTED"  # nothing was added; the batch continues
     UNKNOWN = "UNKNOWN"  # the task may or may not exist; ends the batch
@@ -73,7 +75,8 @@ def accept_all(
                 continue
             telemetry.batch_item_failed(error, is_outage=is_database_unavailable(error))
             outcomes = [Unavailable()]
-        results += [ItemResult.of(one if isinstance(one, OrbitError) else one.receipt) for one in outcomes]
+        for outcome in outcomes:
+            results.append(ItemResult.of(outcome if isinstance(outcome, OrbitError) else outcome.receipt))
     return results + [NOT_ATTEMPTED] * (len(submissions) - len(results))
 
 

@@ -1,7 +1,10 @@
-"""Tracks the bursts of debounced submits, so that only the last task of each runs.
+"""Tracks debounced submits, so that only the last task of each debounce group runs.
 
-A submit locks the row of its burst and then the burst's newest task. The first lock serializes the submits, and the
-second decides the race with a worker that starts the task. Nothing else updates a burst: it is over as soon as its
+A *debounce group* is a run of submits with the same queue, handler and debounce key, each of which replaces the task of
+the one before. It has a row in `orbit_burst`.
+
+A submit locks the row of its group and then the group's newest task. The first lock serializes the submits, and the
+second decides the race with a worker that starts the task. Nothing else updates a group: it is over as soon as its
 newest task has started or ended. See docs/internals/decisions/debounce.md.
 """
 
@@ -24,54 +27,58 @@ from tasks_app.runtime.hints import HintKind
 from tasks_app.states import NOT_STARTED, EventType, TaskState
 
 
-class BurstRow(NamedTuple):
+class GroupRow(NamedTuple):
+    """A row of `orbit_burst`. The fields have the names of its columns."""
+
     burst_id: str
     task_id: str
     began_at: int
 
 
-class Bursts:
-    """The bursts that one transaction has locked, and the changes that its new tasks make to them."""
+class DebounceGroups:
+    """The groups that one transaction has locked, and the changes that its new tasks make to them."""
 
-    def __init__(self, locked: Iterable[BurstRow], tasks: Mapping[str, TaskRow]) -> None:
-        """`tasks` has the locked rows of the bursts' newest tasks, except those that were pruned."""
+    def __init__(self, locked: Iterable[GroupRow], tasks: Mapping[str, TaskRow]) -> None:
+        """`tasks` has the locked rows of the groups' newest tasks, except those that were pruned."""
         self.replaced: dict[str, NewTask] = {}  # id of a replaced task -> the task that replaces it
         self._tasks = tasks
         self._stored: set[str] = set()
         self._open: dict[str, OpenBurst] = {}
-        self._changed: dict[str, BurstRow] = {}
-        for burst_id, task_id, began_at in locked:
-            self._stored.add(burst_id)
+        self._changed: dict[str, GroupRow] = {}
+        for group_id, task_id, began_at in locked:
+            self._stored.add(group_id)
             task = tasks.get(task_id)
             if task is not None and task.state in NOT_STARTED and task.attempts == 0:
-                self._open[burst_id] = OpenBurst(task_id, began_at, task.available_at)
+                self._open[group_id] = OpenBurst(task_id, began_at, task.available_at)
 
     def open_for(self, request: SubmitRequest) -> OpenBurst | None:
-        """Returns the burst whose newest task the request would replace, if any."""
-        burst_id = _burst_id(request)
-        return None if burst_id is None else self._open.get(burst_id)
+        """Returns the group whose newest task the request would replace, if any."""
+        group_id = _group_id(request)
+        return None if group_id is None else self._open.get(group_id)
 
     def add(self, new: NewTask) -> None:
-        """Makes an admitted task the newest of its burst, if it is debounced."""
-        burst_id, debounce = _burst_id(new.submission.request), new.submission.request.debounce
-        if burst_id is None or debounce is None:
+        """Makes an admitted task the newest of its group, if it is debounced."""
+        group_id = _group_id(new.submission.request)
+        debounce = new.submission.request.debounce
+        if group_id is None or debounce is None:
             return
         began_at = new.task.available_at - debounce.wait_ms * US_PER_MS  # Its wait may have begun in an outbox.
-        if (burst := self._open.get(burst_id)) is not None:
-            self.replaced[burst.task_id] = new
-            began_at = burst.began_at
-        self._open[burst_id] = OpenBurst(new.task.task_id, began_at, new.task.available_at)
-        self._changed[burst_id] = BurstRow(burst_id, new.task.task_id, began_at)
+        group = self._open.get(group_id)
+        if group is not None:
+            self.replaced[group.task_id] = new
+            began_at = group.began_at
+        self._open[group_id] = OpenBurst(new.task.task_id, began_at, new.task.available_at)
+        self._changed[group_id] = GroupRow(group_id, new.task.task_id, began_at)
 
     def store(self, tx: Tx) -> None:
-        """Writes the changed bursts. Raises KeyTaken if a concurrent submit has inserted one of them first.
+        """Writes the changed groups. Raises KeyTaken if a concurrent submit has inserted one of them first.
 
         That can happen because a locking read of an absent row locks nothing.
         """
         changed = sorted(self._changed.values())
         absent = [row for row in changed if row.burst_id not in self._stored]
         if absent:
-            insert = tx.dialect.insert_ignore(insert_statement("orbit_burst", BurstRow._fields, absent))
+            insert = tx.dialect.insert_ignore(insert_statement("orbit_burst", GroupRow._fields, absent))
             if tx.execute(*insert) != len(absent):
                 raise KeyTaken
         update = "UPDATE orbit_burst SET task_id = %s, began_at = %s WHERE burst_id = %s"
@@ -82,30 +89,34 @@ class Bursts:
         """Cancels the replaced tasks. Some may be among those that this transaction has `inserted`."""
         rows = {**self._tasks, **inserted}
         for task_id, (submission, successor, _) in self.replaced.items():
-            row, data = rows[task_id], {"superseded_by": successor.task_id}
+            row = rows[task_id]
+            data = {"superseded_by": successor.task_id}
             ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "CANCELED")
             ledger.move(row, TaskState.CANCELED, event=EventType.CANCELED, data=data, changes=data)
             actor = submission.actor or credential
             ledger.write_audit(actor, "task.superseded", row, revision=row.revision - 1, data=data)
 
 
-def lock_bursts(tx: Tx, requests: Iterable[SubmitRequest]) -> list[BurstRow]:
-    """Locks the stored bursts of the requests, in the order of their ids. Runs no statement if none is debounced."""
-    burst_ids = sorted({burst_id for burst_id in map(_burst_id, requests) if burst_id is not None})
-    if not burst_ids:
+def lock_debounce_groups(tx: Tx, requests: Iterable[SubmitRequest]) -> list[GroupRow]:
+    """Locks the stored groups of the requests, in the order of their ids. Runs no statement if none is debounced."""
+    group_ids = sorted({group_id for group_id in map(_group_id, requests) if group_id is not None})
+    if not group_ids:
         return []
-    # A scan of a small table would wait for unrelated bursts.
+    # A scan of a small table would wait for unrelated groups.
     index = tx.dialect.force_primary_key()
     rows = tx.rows(
         f"SELECT burst_id, task_id, began_at FROM orbit_burst{index} WHERE burst_id IN"
-        f" ({dialect.placeholders(burst_ids)}) ORDER BY burst_id{tx.dialect.for_update()}",
-        burst_ids,
+        f" ({dialect.placeholders(group_ids)}) ORDER BY burst_id{tx.dialect.for_update()}",
+        group_ids,
     )
-    return [BurstRow(*row) for row in rows]
+    return [GroupRow(*row) for row in rows]
 
 
-def _burst_id(request: SubmitRequest) -> str | None:
-    """The handler's version is left out, so that a burst continues through a deploy. The format must never change."""
+def _group_id(request: SubmitRequest) -> str | None:
+    """Returns the id of the request's debounce group, or None if it is not debounced. The format must never change.
+
+    The handler's version is left out, so that a group continues through a deploy.
+    """
     if request.debounce is None:
         return None
     identity = json.dumps([request.queue_id, request.handler, request.debounce.key])

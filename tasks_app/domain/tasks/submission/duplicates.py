@@ -1,4 +1,8 @@
-"""Recognizes a repeated submission by its idempotency key."""
+"""Recognizes a repeated submission by its idempotency key.
+
+A key's record stores a *digest* of the request. The same key with the same digest is a duplicate, and with another
+digest a conflict. The *call digest* lets the error for a conflict say which options differ.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -43,11 +47,13 @@ def receipt_of(principal: Principal, record: Record, digest: bytes) -> Receipt |
 
 
 def comparable_digest(tx: Tx, principal: Principal, record: Record, submission: Submission) -> bytes:
-    """The submission's digest as it would have been when the record was written.
+    """Returns the submission's digest as it would have been when the record was written.
 
     That takes the unique key of the record's task if both keys are derived from arguments, and the policy of that time.
     """
-    request, digest, recorded = submission.request, submission.digest, bytes(record.digest)
+    request = submission.request
+    digest = submission.digest
+    recorded = bytes(record.digest)
     if digest != recorded and is_derived(request.unique_key):
         (first_key,) = tx.row("SELECT unique_key FROM orbit_task WHERE task_id = %s", [record.task_id]) or (None,)
         if is_derived(first_key):
@@ -57,7 +63,7 @@ def comparable_digest(tx: Tx, principal: Principal, record: Record, submission: 
         other = Policy.STRICT if principal.policy is Policy.AGED else Policy.AGED
         if submission_request.digest(request, other) == recorded and _has_policy_changed(principal, record):
             return recorded
-    if digest != recorded and request.parent_task_id is not None:
+    if digest != recorded and request.parent_task_id is not None:  # So does the priority that a parent chose.
         forms = (replace(request, priority=level) for level in earlier_levels(request, principal.policy))
         if any(submission_request.digest(form, principal.policy) == recorded for form in forms):
             return recorded
@@ -70,7 +76,7 @@ def _has_policy_changed(principal: Principal, since: Record) -> bool:
 
 
 def call_digest_of(submission: Submission, policy: Policy) -> str | None:
-    """Only a key that the caller chose needs one."""
+    """Returns the call digest to store with the record, or None. Only a key that the caller chose needs one."""
     if submission.operation is not Operation.TASK_SUBMIT or submission.request.parent_task_id is not None:
         return None
     if is_outbox_key(submission.key) or is_direct_key(submission.key):

@@ -1,8 +1,9 @@
 """Group commit for single submits: those that arrive together share a transaction.
 
 A submit starts a transaction immediately if its credential has none running. Submits that arrive in the meantime share
-the next one, so an idle node adds no delay and a busy one commits less often. Only beside a blocked transaction
-does the next one start early. A submit that gets no outcome from a shared transaction is retried separately.
+the next one, so an idle server adds no delay and a busy one commits less often. If a transaction takes unusually
+long (`Patience`), the next one starts beside it. A submit that gets no outcome from a shared transaction is retried
+separately.
 
 There is no background thread: one of the waiting request threads, the leader, runs the transaction for the whole batch.
 Each credential has its own backlog, so one tenant's locks and load do not delay another.
@@ -47,7 +48,7 @@ _backlogs: dict[str, _Backlog] = {}  # by credential; removed when idle
 
 
 def accept_batched(principal: Principal, submission: Submission) -> Accepted:
-    """Like `accept`, in one transaction with the credential's concurrent submits."""
+    """Accepts one task as `accept` does, but in one transaction with the credential's concurrent submits."""
     request = _Request(submission)
     backlog, batch = _enqueue(principal, request)
     if batch:

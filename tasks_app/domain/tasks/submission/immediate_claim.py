@@ -1,7 +1,8 @@
-"""Claims in the transaction that accepts tasks, if a worker on this node is waiting for them. That saves a commit.
+"""Claims in the transaction that accepts tasks, if a worker on this server is waiting for them. That saves a commit.
 
-It is an ordinary claim in an ordinary turn of the scheduler, so limits and the dispatch order apply as always. It is
-tried once. Whatever goes wrong, the tasks are accepted without it.
+The claim scheduler subscribes here, and grants the waiting worker a *turn*: the right to make one claim. It is an
+ordinary claim, so limits and the dispatch order apply as always. It is tried once. Whatever goes wrong, the tasks are
+accepted without it.
 """
 
 from collections.abc import Callable, Sequence
@@ -19,6 +20,8 @@ from tasks_app.states import TaskState
 
 
 class GrantedClaim(NamedTuple):
+    """A turn from the scheduler: what to claim, and where to report the outcome."""
+
     request: ClaimRequest
     report: Callable[[ClaimOutcome | None], object]  # Call it exactly once, with None if the claim failed.
 
@@ -29,7 +32,7 @@ _sources: list[TurnSource] = []
 
 
 def subscribe(source: TurnSource) -> Callable[[], None]:
-    """Asks `source` for turns until the result is called."""
+    """Registers a source of turns, and returns the function that removes it again."""
     _sources.append(source)
     return lambda: _sources.remove(source)
 
@@ -59,7 +62,8 @@ class ImmediateClaim:
             for task in new_tasks:  # Their hints follow the commit.
                 index_bookmarks.note_ready(task.queue_id, task.task_id)
             with telemetry.CLAIM_SECONDS.time():
-                outcome = self._unconfirmed = _claim_and_flush(ledger, self._turn.request)
+                outcome = _claim_and_flush(ledger, self._turn.request)
+                self._unconfirmed = outcome
         except Exception:
             self.close()  # The application's other claims must not wait for the retry.
             raise
@@ -87,11 +91,17 @@ class ImmediateClaim:
 
 
 def _ask_for_turn(tasks: Sequence[TaskRow]) -> GrantedClaim | None:
-    """A task with a key becomes claimable only in a later flush, so a claim here could pass it over."""
+    """Returns a turn for a worker that waits for the first of the READY tasks, if there is such a worker."""
     ready = [task for task in tasks if task.state is TaskState.READY]
-    if not ready or any(task.fairness_key is not None or task.resource_ref is not None for task in ready):
+    if not ready:
         return None
-    return next(filter(None, (source(ready[0].queue_id, ready[0].handler_ref) for source in tuple(_sources))), None)
+    if any(task.fairness_key is not None or task.resource_ref is not None for task in ready):
+        return None  # A task with a key becomes claimable only in a later flush, so a claim here could pass it over.
+    for source in tuple(_sources):
+        turn = source(ready[0].queue_id, ready[0].handler_ref)
+        if turn is not None:
+            return turn
+    return None
 
 
 def _claim_and_flush(ledger: Ledger, request: ClaimRequest) -> ClaimOutcome:

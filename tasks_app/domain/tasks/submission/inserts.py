@@ -56,8 +56,7 @@ def write_tasks(tx: Tx, snapshot: Snapshot, new_tasks: Sequence[NewTask], claim:
     references = require_references(principal.namespace_id, [new.task for new in new_tasks], snapshot.resource_refs)
     added = _add_tasks(ledger, snapshot, new_tasks, references)
     claimed: set[str] = set()
-    # A hook may still change its task, and the limits that a submission ignores must apply to every claim.
-    if claim is None or any(new.submission.after_insert or new.submission.ignores_quotas for new in new_tasks):
+    if claim is None or any(map(_forbids_immediate_claim, new_tasks)):
         ledger.flush()
     else:
         claimed = claim.flush(ledger, added)
@@ -67,20 +66,25 @@ def write_tasks(tx: Tx, snapshot: Snapshot, new_tasks: Sequence[NewTask], claim:
             submission.after_insert(tx, task)
 
 
+def _forbids_immediate_claim(new: NewTask) -> bool:
+    # A hook may still change its task, and the limits that a submission ignores must apply to every claim.
+    return new.submission.after_insert is not None or new.submission.ignores_quotas
+
+
 def _add_tasks(
     ledger: Ledger, snapshot: Snapshot, new_tasks: Sequence[NewTask], references: References
 ) -> list[TaskRow]:
     """Adds the tasks to the ledger. Their rows exist after its next flush."""
-    tx, principal, bursts = ledger.tx, snapshot.principal, snapshot.bursts
+    tx, principal = ledger.tx, snapshot.principal
     tasks = [new.task for new in new_tasks]
-    bursts.store(tx)
+    snapshot.debounce_groups.store(tx)
     places = sequence_places.assign(tx, principal.namespace_id, new_tasks)
     rows = [_rows_of(tx, principal, new, references, _origin(tx, snapshot, new)) for new in new_tasks]
     inserts = tx.dialect.combine_writes([*_task_inserts(tx, rows), *_related_inserts(principal, rows, tasks), *places])
     added = {row.task["task_id"]: _as_stored(row.task) for row in rows}
     for task in added.values():
         ledger.add(task)
-    if bursts.replaced or any(new.canceled_by or new.has_expired or _follows_restore(new) for new in new_tasks):
+    if snapshot.debounce_groups.replaced or any(map(_may_move_on_arrival, new_tasks)):
         tx.script(inserts)  # The ledger can move only tasks that exist.
         _move_on_arrival(ledger, snapshot, new_tasks, added)
     else:
@@ -95,30 +99,36 @@ def _as_stored(columns: Mapping[str, Any]) -> TaskRow:
     return from_columns([stored.get(field.name) for field in fields(TaskRow)])
 
 
-def _follows_restore(new: NewTask) -> bool:
-    return bool(new.submission.fencing_token or new.submission.recovered_id)
+def _may_move_on_arrival(new: NewTask) -> bool:
+    """Whether the task may change its state in the transaction that inserts it."""
+    follows_restore = bool(new.submission.fencing_token or new.submission.recovered_id)
+    return new.canceled_by is not None or new.has_expired or follows_restore
 
 
 def _move_on_arrival(
     ledger: Ledger, snapshot: Snapshot, new_tasks: Sequence[NewTask], inserted: Mapping[str, TaskRow]
 ) -> None:
-    """Cancels replaced debounced tasks, and new tasks that a bulk cancel covers.
+    """Makes the state changes that cannot wait until after the commit.
 
-    The ledger also counts the new tasks, so a replacement fits in a full queue.
-    A task that may have run before a restore, and must not run twice, becomes UNKNOWN.
-    One whose deadline passed in an outbox becomes EXPIRED.
+    - A debounced task that was replaced is canceled. The ledger also counts the new one, so it fits in a full queue.
+    - A new task that a bulk cancel covers is canceled.
+    - One that may have run before a restore, and must not run twice, becomes UNKNOWN.
+    - One whose deadline passed in an outbox becomes EXPIRED.
     """
-    snapshot.bursts.cancel_replaced(ledger, inserted, snapshot.principal.actor)
+    snapshot.debounce_groups.cancel_replaced(ledger, inserted, snapshot.principal.actor)
     for new in new_tasks:
-        if (order := new.canceled_by) is not None:
-            row, data = inserted[new.task.task_id], {"reason": order.reason} if order.reason else None
+        order = new.canceled_by
+        if order is not None:
+            row = inserted[new.task.task_id]
+            data = {"reason": order.reason} if order.reason else None
             ledger.move(row, TaskState.CANCELED, event=EventType.CANCELED, data=data)
             ledger.write_audit(order.actor, "task.cancel", row, revision=row.revision - 1, reason=order.reason)
     for row in inserted.values():
         if row.state is TaskState.READY and restored.must_not_start(row):
             restored.make_unknown(ledger, row)
-    for row in (inserted[new.task.task_id] for new in new_tasks if new.has_expired):
-        if row.state in NOT_STARTED:
+    for new in new_tasks:
+        row = inserted[new.task.task_id]
+        if new.has_expired and row.state in NOT_STARTED:
             ledger.move(row, TaskState.EXPIRED, event=EventType.EXPIRED)
 
 
@@ -153,26 +163,29 @@ def _related_inserts(principal: Principal, rows: Sequence[_Rows], tasks: Sequenc
     ]
     if tags:
         statements.append(insert_statement("orbit_task_tag", ("namespace_id", "tag", "task_id", "handler_ref"), tags))
-    if erasures := [(task.task_id, task.created_at + US_PER_SECOND) for task in tasks if task.is_sensitive]:
+    erasures = [(task.task_id, task.created_at + US_PER_SECOND) for task in tasks if task.is_sensitive]
+    if erasures:
         statements.append(insert_statement("orbit_erasure", ("task_id", "due_at"), erasures))
     return statements
 
 
 def _notify(principal: Principal, new_tasks: Sequence[NewTask], references: References, claimed: set[str]) -> None:
     """Notifies the scheduler of the ready tasks that are not `claimed` yet, and counts all tasks in the statistics."""
-    hints = [
-        Hint(
-            HintKind.TASK_CHANGED if new.task.task_id in claimed else HintKind.WORK_ADDED,
+    hints = []
+    for new in new_tasks:
+        if new.task.state is not TaskState.READY or new.canceled_by is not None or new.has_expired:
+            continue
+        is_claimed = new.task.task_id in claimed
+        hint = Hint(
+            HintKind.TASK_CHANGED if is_claimed else HintKind.WORK_ADDED,
             namespace_id=principal.namespace_id,
             queue_id=new.task.queue_id,
             task_id=new.task.task_id,
             handler_ref=_handler_ref(new, references),
             priority=new.task.priority,
-            detail=TaskState.READY.value if new.task.task_id in claimed else "",
+            detail=TaskState.READY.value if is_claimed else "",
         )
-        for new in new_tasks
-        if new.task.state is TaskState.READY and new.canceled_by is None and not new.has_expired
-    ]
+        hints.append(hint)
     publish(*hints)
     announcer.announce(adds_work=any(hint.kind is HintKind.WORK_ADDED for hint in hints))
     for _, task, _ in new_tasks:
@@ -263,19 +276,20 @@ def _task_row(tx: Tx, principal: Principal, new: NewTask, references: References
 
 
 def _origin(tx: Tx, snapshot: Snapshot, new: NewTask) -> str:
+    """Returns the task's origin (see `records/origins.py`). It may come from the parent or the replayed task."""
     submission, task, _ = new
     parent = snapshot.parents.get(task.parent_task_id or "")
-    inherited = (
-        submission.origin
-        if parent is None
-        else child_origin(parent, submission.key, task.handler, submission.request.payload)
-    )
-    return inherited or new_origin(
-        snapshot.principal.namespace_id, submission.operation.value, submission.key, tx.now_us
-    )
+    if parent is None:
+        inherited = submission.origin
+    else:
+        inherited = child_origin(parent, submission.key, task.handler, submission.request.payload)
+    if inherited:
+        return inherited
+    return new_origin(snapshot.principal.namespace_id, submission.operation.value, submission.key, tx.now_us)
 
 
 def _tier(principal: Principal, task: TaskView) -> int:
+    """Returns what the claim index sorts by first, lowest first. In an AGED namespace, all tasks have one tier."""
     return 0 if principal.policy is Policy.AGED else -task.priority
 
 

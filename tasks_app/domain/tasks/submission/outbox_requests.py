@@ -25,17 +25,19 @@ def submission_of(principal: Principal, known: dict[str, str], key: str, request
 
 
 def read_request(request: str, *, queue_id_of: Callable[[str], str]) -> SubmitRequest:
+    """Parses a stored request. `queue_id_of` resolves the name of its queue. Raises OrbitError."""
     return read_task(parse_document(_as_object(_members(request, queue_id_of))))
 
 
 def plan_task_of(principal: Principal, request: str) -> str:
-    """The request as the `task` of a plan's definition. Raises OrbitError."""
+    """Returns the request as the `task` of a plan's definition. Raises OrbitError."""
     members = _members(request, partial(_queue_id, principal, queues_by_name(principal.namespace_id)))
     members.pop("restore_token", None)  # The runs of a new definition are all in the future.
     return _as_object({"queue_id": members["queue_id"], **members})  # in the order of the SDK, so the texts are equal
 
 
 def _members(request: str, queue_id_of: Callable[[str], str]) -> dict[str, str]:
+    """Returns the raw JSON of each of the request's members, with `queue` replaced by `queue_id`."""
     document = parse_document(request)
     members = {name: node.raw for name, node in document.members().items()} if document.kind == "object" else {}
     if ERASED in members:
@@ -52,7 +54,7 @@ def _as_object(members: dict[str, str]) -> str:
 
 
 def _queue_id(principal: Principal, known: dict[str, str], name: str) -> str:
-    """Return the id of a queue, creating the queue if necessary. An unknown id never becomes a new queue's name."""
+    """Returns the id of a queue, creating the queue if necessary. An unknown id never becomes a new queue's name."""
     if name not in known and is_id(name):
         return name
     if name not in known:

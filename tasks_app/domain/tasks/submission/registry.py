@@ -76,7 +76,8 @@ def handler_refs(namespace_id: str, handlers: Sequence[Handler], *, with_steps: 
         return {(handler, version): int(ref) for handler, version, ref in rows}
 
     found = run_transaction(read)
-    if missing := [(namespace_id, *handler, with_steps) for handler in handlers if handler not in found]:
+    missing = [(namespace_id, *handler, with_steps) for handler in handlers if handler not in found]
+    if missing:
         _insert_absent("orbit_handler", ("namespace_id", "handler", "handler_version", "with_steps"), missing)
         found = run_transaction(read)
     if not with_steps:

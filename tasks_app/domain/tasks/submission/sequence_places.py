@@ -1,4 +1,8 @@
-"""Gives new tasks their places in their sequences, and keeps a submission from passing a refused one."""
+"""Gives new tasks their places in their sequences, and keeps a submission from passing a refused one.
+
+The tasks with one sequence key run one at a time, in the order of their *places*. The first is the *head*. The others
+are SCHEDULED without a start time, until `ordering/sequences.py` makes them the head.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -20,19 +24,22 @@ from tasks_app.wire.strict_json import child_path
 
 def assign(tx: Tx, namespace_id: str, new_tasks: Sequence[NewTask]) -> list[Query]:
     """Locks the tasks' sequences, and returns the writes that add them. A task that is not first becomes SCHEDULED."""
-    joining = [(new, key) for new in new_tasks if (key := new.task.sequence_key) is not None and _may_run(new)]
+    joining = [(new, new.task.sequence_key) for new in new_tasks if new.task.sequence_key is not None and _may_run(new)]
     if not joining:
         return []
     ids_by_key = {key: sequences.sequence_id(namespace_id, key) for _, key in joining}
     locked = _lock_or_create(tx, namespace_id, ids_by_key)
     places = []
     for (submission, task, _), key in joining:
-        sequence, original = locked[ids_by_key[key]], submission.replayed_from
+        sequence = locked[ids_by_key[key]]
+        original = submission.replayed_from
         due_at = task.available_at if task.state is TaskState.SCHEDULED else None
-        if original is None or not sequences.hand_over(tx, original, task.task_id, due_at):
+        took_place_of_original = original is not None and sequences.hand_over(tx, original, task.task_id, due_at)
+        if not took_place_of_original:
             sequence.last_position += 1
             places.append(Place(task.task_id, sequence.sequence_id, sequence.last_position, due_at))
-        if sequence.head_id in ("", original):
+        becomes_head = sequence.head_id in ("", original)
+        if becomes_head:
             sequence.head_id, sequence.halted_at = task.task_id, None
         else:
             task.state, task.available_at = TaskState.SCHEDULED, NEVER_AT
@@ -41,7 +48,10 @@ def assign(tx: Tx, namespace_id: str, new_tasks: Sequence[NewTask]) -> list[Quer
 
 
 def _may_run(new: NewTask) -> bool:
-    """After a restore, a task that ends on arrival becomes UNKNOWN first, and an operator may retry it."""
+    """Whether the task needs a place. A placeholder does not, nor does a task that ends on arrival.
+
+    After a restore, though, such a task becomes UNKNOWN first, and an operator may retry it.
+    """
     ends_at_once = (new.canceled_by is not None or new.has_expired) and not new.submission.fencing_token
     return not ends_at_once and not is_placeholder_request(new.submission.request)
 
@@ -49,7 +59,9 @@ def _may_run(new: NewTask) -> bool:
 def _lock_or_create(tx: Tx, namespace_id: str, ids_by_key: Mapping[str, str]) -> dict[str, SequenceRow]:
     """Locks the sequences. A new one has no head yet, and its positions start above those of deleted places."""
     columns = ("sequence_id", "namespace_id", "sequence_key", "head_id", "head_position", "last_position")
-    rows = sorted((identity, namespace_id, key, "", tx.now_us + 1, tx.now_us) for key, identity in ids_by_key.items())
+    rows = sorted(
+        (sequence_id, namespace_id, key, "", tx.now_us + 1, tx.now_us) for key, sequence_id in ids_by_key.items()
+    )
     insert, params = insert_statement("orbit_sequence", columns, rows)
     keep = tx.dialect.on_conflict("orbit_sequence", ["sequence_id"], {"head_id": "{old}"})
     return sequences.lock(tx, ids_by_key.values(), after=[(f"{insert} {keep}", params)])
@@ -71,18 +83,25 @@ def require_other_key_than_ancestors(request: SubmitRequest, parent: TaskRow | N
 def follows_refusal(submission: Submission, refused: Sequence[Submission]) -> bool:
     """Whether accepting the submission could put it before a refused one that its sender will repeat."""
     key = submission.request.sequence_key
-    return key is not None and submission.held_back is None and any(one.request.sequence_key == key for one in refused)
+    if key is None or submission.held_back is not None:
+        return False
+    return any(earlier.request.sequence_key == key for earlier in refused)
 
 
 def remaining_items(batch: Sequence[Submission], errors: Sequence[OrbitError | None]) -> list[Submission]:
-    """Returns the items after those with `errors`. Those whose sequence has had a temporary refusal get it too."""
+    """Returns the items of a batch that have no result yet. `errors` has an error, or None, for each of the others.
+
+    If an item was refused only for now, the later items of its sequence are marked to get the same kind of error.
+    """
     reason = "an earlier item of its sequence was refused"
-    refusals: dict[str | None, OrbitError] = {
-        one.request.sequence_key: type(error).about("sequence_key", reason, f"{reason}: {error.default_message}")
-        for one, error in zip(batch, errors, strict=False)
-        if one.request.sequence_key is not None and isinstance(error, Exhausted)
-    }
-    return [
-        replace(one, held_back=refusals[key]) if (key := one.request.sequence_key) in refusals else one
-        for one in batch[len(errors) :]
-    ]
+    refusals: dict[str | None, OrbitError] = {}  # by sequence key
+    for submission, error in zip(batch, errors, strict=False):
+        key = submission.request.sequence_key
+        if key is not None and isinstance(error, Exhausted):
+            refusals[key] = type(error).about("sequence_key", reason, f"{reason}: {error.default_message}")
+
+    remaining = []
+    for submission in batch[len(errors) :]:
+        refusal = refusals.get(submission.request.sequence_key)
+        remaining.append(submission if refusal is None else replace(submission, held_back=refusal))
+    return remaining

@@ -1,4 +1,8 @@
-"""Keeps the tasks that wait in a sequence from filling the quota that the descendants of its head need."""
+"""Keeps the tasks that wait in a sequence from filling the quota that the descendants of its first task need.
+
+Otherwise that task could never finish, and the queue would stay full. So `admission.py` does not count the waiting
+tasks against a submission that descends from it.
+"""
 
 from typing import NamedTuple
 
@@ -26,7 +30,7 @@ class SequenceRoom:
         self._waiting: dict[str, list[tuple[str, int]]] = {}  # by parent: the number of tasks in each queue
 
     def of(self, submission: Submission) -> Room:
-        """Runs no statement unless the submission is a child or the replay of one."""
+        """Returns the room for a submission. Runs no statement unless it is a child or the replay of one."""
         parent_id = submission.request.parent_task_id or submission.replayed_parent_id
         if parent_id is None:
             return Room(0, 0)
@@ -37,6 +41,7 @@ class SequenceRoom:
         return Room(in_queue, sum(count for _, count in counts))
 
     def _count(self, sequence: str) -> list[tuple[str, int]]:
+        """Returns how many tasks of each queue wait behind the first task of the sequence."""
         rows = self._tx.rows(
             "SELECT t.queue_id, COUNT(*) FROM orbit_sequence_place p JOIN orbit_task t ON t.task_id = p.task_id"
             f" WHERE p.sequence_id = %s AND {IS_BEHIND_SQL} GROUP BY t.queue_id",

@@ -13,7 +13,6 @@ submission has an idempotency key, and one of these outcomes:
 from collections.abc import Sequence
 from contextlib import closing
 from functools import partial
-from itertools import takewhile
 
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import UNAVAILABLE_ERRORS, CommitOutcomeUnknown, Tx, run_insert_transaction
@@ -82,7 +81,7 @@ def _accept_with_retries(
             return run_insert_transaction(transaction, unique="idempotency_key_unique")
         except KeyTaken:  # Such a race was noticed before the insert.
             continue
-        except ClaimFailed:
+        except ClaimFailed:  # The next try leaves the claim out.
             continue
         except registry.Unregistered as missing:  # This is the first use of a handler or resource key.
             registry.register(principal.namespace_id, missing.handlers, missing.resource_keys)
@@ -110,10 +109,17 @@ def _resolve_unknown_commit(principal: Principal, candidates: Sequence[Candidate
 
 def _unresolved(candidates: Sequence[Candidate], outcomes: Sequence[Outcome]) -> list[Candidate]:
     """Returns the candidates without an outcome, up to one at which `admit` stops because of its sequence."""
-    decided = zip(candidates, outcomes, strict=False)
-    refused = [one.submission for one, outcome in decided if not isinstance(outcome, Accepted | IdempotencyConflict)]
-    remaining = candidates[len(outcomes) :]
-    return list(takewhile(lambda one: not sequence_places.follows_refusal(one.submission, refused), remaining))
+    refused = [
+        candidate.submission
+        for candidate, outcome in zip(candidates, outcomes, strict=False)
+        if not isinstance(outcome, Accepted | IdempotencyConflict)
+    ]
+    unresolved = []
+    for candidate in candidates[len(outcomes) :]:
+        if sequence_places.follows_refusal(candidate.submission, refused):
+            break
+        unresolved.append(candidate)
+    return unresolved
 
 
 def _any_accepted(outcomes: Sequence[Outcome]) -> bool:

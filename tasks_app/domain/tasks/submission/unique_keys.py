@@ -3,6 +3,9 @@
 A submit locks the key's row and then reads the task that it names. The task needs no lock, because a task that has
 ended never becomes unfinished again. A task that is being canceled, or is only waiting to be marked as expired, holds
 no key, because a call that joined it would not run. See docs/internals/decisions/unique-keys.md.
+
+There is one exception. A replay that resumes a halted sequence may *borrow* the key of a task that waits in a sequence.
+A second row, the *loan*, then names the replay (`ordering/borrowed_keys.py`).
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -40,6 +43,8 @@ class UniqueKeyHeld(FailedPrecondition):
 
 
 class _Task(NamedTuple):
+    """A task that has or had one of the locked keys."""
+
     receipt: Receipt  # for the submissions that join it
     holds_key: bool
     delays_next: bool = False  # this task, or an earlier one with its key, is still stopping
@@ -66,14 +71,17 @@ class UniqueKeys:
         recovered = self._tasks.get(submission.recovered_id or "")
         if recovered is not None and recovered.receipt.queue_id == submission.request.queue_id:
             return recovered.receipt
-        return self._holder(submission.request) if submission.if_held is IfHeld.JOIN and not is_canceled else None
+        if submission.if_held is not IfHeld.JOIN or is_canceled:
+            return None
+        return self._holder(submission.request)
 
     def refusal(self, tx: Tx, submission: Submission) -> UniqueKeyHeld | None:
         """Returns the error if the submission needs a key that is held, and that it cannot borrow."""
         if submission.if_held is not IfHeld.REFUSE:
             return None
         for holder in self._holders(submission.request):
-            if not (submission.resumes_sequence and _waits_for_turn(tx, holder.task_id)):
+            may_borrow = submission.resumes_sequence and _waits_in_sequence(tx, holder.task_id)
+            if not may_borrow:
                 return UniqueKeyHeld.about("unique_key", "is held by an unfinished task", task_id=holder.task_id)
         return None
 
@@ -83,7 +91,8 @@ class UniqueKeys:
 
     def add(self, request: SubmitRequest, receipt: Receipt, *, ends_at_once: bool, may_borrow: bool = False) -> None:
         """Notes an admitted task. Unless it ends at once, it takes or borrows its key."""
-        if (key_id := _key_id(request)) is None:
+        key_id = _key_id(request)
+        if key_id is None:
             return
         self._tasks[receipt.task_id] = _Task(replace(receipt, deduplicated=True), holds_key=not ends_at_once)
         if ends_at_once:
@@ -133,7 +142,7 @@ class UniqueKeys:
         return [self._tasks[task_id] for task_id in task_ids if task_id in self._tasks]
 
 
-def _waits_for_turn(tx: Tx, task_id: str) -> bool:
+def _waits_in_sequence(tx: Tx, task_id: str) -> bool:
     """Whether the task is behind the head of a sequence. It is locked, so that no claim can miss the loan."""
     task = rows.lock(tx, [task_id]).get(task_id)
     return task is not None and sequences.is_behind(task)
@@ -141,7 +150,8 @@ def _waits_for_turn(tx: Tx, task_id: str) -> bool:
 
 def lock_unique_keys(tx: Tx, submissions: Sequence[Submission]) -> UniqueKeys:
     """Locks the submissions' keys, in the order of their ids. Runs no statement if none has a key."""
-    key_ids = sorted({key_id for one in submissions if (key_id := _key_id(one.request)) is not None})
+    wanted = {_key_id(submission.request) for submission in submissions}
+    key_ids = sorted(key_id for key_id in wanted if key_id is not None)
     if not key_ids:
         return UniqueKeys({}, {})
     # Unlike a locking read, this also locks the keys that have no row yet.
@@ -154,22 +164,28 @@ def lock_unique_keys(tx: Tx, submissions: Sequence[Submission]) -> UniqueKeys:
         row_ids,
     )
     newest = dict(found)
-    task_ids = {*newest.values(), *(one.recovered_id for one in submissions)}
+    task_ids = {*newest.values(), *(submission.recovered_id for submission in submissions)}
     return UniqueKeys(newest, _read_tasks(tx, [task_id for task_id in task_ids if task_id is not None]))
 
 
 def new_task_id(submission: Submission, now_us: int) -> str:
-    """The id of a unique task ends with the mark of the call that creates it, so that a recovery can find that call."""
+    """Returns the id for a new task.
+
+    The id of a unique task ends with the mark of the call that creates it, so that a recovery can find that call.
+    """
     task_id = ids.new_id(now_us)
-    return task_id if submission.request.unique_key is None else task_id[:-MARK_DIGITS] + mark_of(submission.key)
+    if submission.request.unique_key is None:
+        return task_id
+    return task_id[:-MARK_DIGITS] + mark_of(submission.key)
 
 
 def mark_of(idempotency_key: str) -> str:
-    """Outboxes store ids that contain it, so the format must never change."""
+    """Returns the digits that identify a call in its task's id. Outboxes store them, so they must never change."""
     return reference_of(idempotency_key)[:MARK_DIGITS]
 
 
 def _read_tasks(tx: Tx, task_ids: Collection[str]) -> dict[str, _Task]:
+    """Reads, without locks, whether each task still holds its key, and whether the next task must wait for it."""
     if not task_ids:
         return {}
     found = tx.rows(

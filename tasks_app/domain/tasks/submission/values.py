@@ -35,8 +35,8 @@ class Submission:
     digest: bytes
     actor: Actor | None = None  # for the audit entry; None: the credential
     reason: str | None = None  # for the audit entry
-    operation: Operation = Operation.TASK_SUBMIT
-    action: Action = Action.TASKS_SUBMIT
+    operation: Operation = Operation.TASK_SUBMIT  # Each operation has its own idempotency keys.
+    action: Action = Action.TASKS_SUBMIT  # the permission that the credential needs
     replayed_tags: tuple[str, ...] = ()  # With inherited ones, they may be more than a request can have.
     replayed_from: str | None = None
     replayed_parent_id: str | None = None

@@ -109,7 +109,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
                 "anybody's report ends the running attempt",
                 "running attempts",
                 f"{TASKS}/records/rows.py",
-                "return self.attempt_id == held.attempt_id and self.fencing_token == held.fencing_token",
+                "return self.attempt_id == ref.attempt_id and self.fencing_token == ref.fencing_token",
                 "return True",
             ),
             Bug(

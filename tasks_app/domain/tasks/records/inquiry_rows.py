@@ -1,4 +1,9 @@
-"""Opens, delays and closes the inquiry of a locked task. `inquiries/` asks the workers and applies their answers."""
+"""Opens, delays and closes the inquiry of a locked task.
+
+An *inquiry* asks a worker what became of an UNKNOWN task. The worker calls the handler's reconcile function, or looks
+for the record that an atomic task commits with its work. `unknown/inquiries/` asks the workers and applies their
+answers.
+"""
 
 from collections.abc import Collection
 from functools import cached_property
@@ -49,7 +54,7 @@ class Declarations:
         self._rows = rows
 
     def of(self, row: TaskRow) -> Declaration:
-        """A handler's declaration does not apply while a step is open."""
+        """Returns whether the task's attempt is atomic or can be reconciled. Neither applies while a step is open."""
         return UNDECLARED if row.steps == Steps.OPEN else self._by_attempt.get(row.attempt_id, UNDECLARED)
 
     @cached_property
@@ -68,11 +73,8 @@ def is_needed_before_start(row: TaskRow, starter: Starter) -> bool:
 
     A raised fencing token is the time of the recovery, so an inquiry that was opened later has covered it.
     """
-    if (
-        not may_have_run(row.fencing_token)
-        or row.retry_mode != RetryMode.SAFE
-        or not starter.reconciles(row.handler_ref)
-    ):
+    was_taken_for_safe = may_have_run(row.fencing_token) and row.retry_mode == RetryMode.SAFE
+    if not was_taken_for_safe or not starter.reconciles(row.handler_ref):
         return False
     return not Inquiry.objects.filter(pk=row.task_id, opened_at__gte=row.fencing_token).exists()
 
@@ -88,7 +90,7 @@ def open_if_declared(tx: Tx, row: TaskRow, declared: Declaration) -> None:
 
 
 def kind_before_ending(row: TaskRow, *, is_being_lost: bool) -> InquiryKind | None:
-    """The inquiry that must precede an unsuccessful ending, if the task's atomic work may have committed."""
+    """Returns the kind of inquiry that must precede an unsuccessful ending, if atomic work may have committed."""
     if _may_have_committed(row, is_being_lost=is_being_lost):
         return InquiryKind.ATOMIC
     if not may_have_run(row.fencing_token) or row.steps >= Steps.RECORDED:
@@ -97,16 +99,19 @@ def kind_before_ending(row: TaskRow, *, is_being_lost: bool) -> InquiryKind | No
     last = Attempt.objects.filter(task_id=row.task_id, number=row.attempts).first()
     if last is not None and last.is_atomic:
         return InquiryKind.ATOMIC
-    return None if last is not None and may_have_run(last.fencing_token) else InquiryKind.RESTORED
+    has_run_since_restore = last is not None and may_have_run(last.fencing_token)
+    return None if has_run_since_restore else InquiryKind.RESTORED
 
 
 def _may_have_committed(row: TaskRow, *, is_being_lost: bool) -> bool:
     """Whether an atomic attempt ended without a certain outcome. With `is_being_lost`, the running attempt counts."""
     # `losses` does not tell, because a wait resets it and a worker's orderly stop does not add to it.
-    ended_attempts = row.attempts - (row.state is TaskState.RUNNING)
+    ended_attempts = row.attempts - 1 if row.state is TaskState.RUNNING else row.attempts
     if not (is_being_lost or ended_attempts):
         return False
-    doubtful = [AttemptState.LOST, AttemptState.UNKNOWN, *([AttemptState.RUNNING] if is_being_lost else [])]
+    doubtful = [AttemptState.LOST, AttemptState.UNKNOWN]
+    if is_being_lost:
+        doubtful.append(AttemptState.RUNNING)
     return Attempt.objects.filter(task_id=row.task_id, is_atomic=True, state__in=doubtful).exists()
 
 
@@ -117,13 +122,16 @@ def is_being_canceled(row: TaskRow) -> bool:
     return Inquiry.objects.filter(pk=row.task_id, ending=TaskState.CANCELED, due_at__isnull=False).exists()
 
 
-def restart_wait(tx: Tx, row: TaskRow | None, held: AttemptRef, *, is_running: bool = False) -> None:
-    """Records a message from an ended attempt of an UNKNOWN task. Its request may have been sent just now."""
-    if row is not None and row.state is TaskState.UNKNOWN and row.namespace_id == held.namespace_id:
+def restart_wait(tx: Tx, row: TaskRow | None, ref: AttemptRef, *, is_running: bool = False) -> None:
+    """Restarts the wait of an UNKNOWN task's inquiry, because a message has arrived from one of its ended attempts.
+
+    That attempt may have sent a request to another system just now, so it is too early to ask what happened.
+    """
+    if row is not None and row.state is TaskState.UNKNOWN and row.namespace_id == ref.namespace_id:
         running = {"runs_until": tx.now_us + settings.ORBIT.lease_ms * US_PER_MS} if is_running else {}
         Inquiry.objects.filter(pk=row.task_id).update(heard_at=tx.now_us, **running)
 
 
 def close_statement(task_id: str) -> Query:
-    """After this statement, no worker is asked about the task and no answer counts."""
+    """Builds the statement that closes a task's inquiry. After it, no worker is asked and no answer counts."""
     return "UPDATE orbit_inquiry SET due_at = NULL, asked_at = NULL WHERE task_id = %s", [task_id]

@@ -15,19 +15,19 @@ _NODE_ID_LENGTH_MAX: Final = 64
 
 
 def active_since(moment: datetime) -> QuerySet[Node]:
-    """Returns those that may have ended a task after a moment."""
+    """Returns the older servers that may have ended a task after `moment`."""
     return Node.objects.filter(version__in=VERSIONS, heartbeat_at__gte=moment - timedelta(seconds=SILENCE_SECONDS))
 
 
 def any_active_sql(tx: Tx) -> str:
-    """Returns a query that has the row 0 if one of them is running, or has only just stopped."""
+    """Returns a query that has the row 0 if an older server is running, or has only just stopped."""
     versions = ", ".join(f"'{version}'" for version in VERSIONS)
     is_recent = f"heartbeat_at >= {tx.now_sql} - {SILENCE_SECONDS * US_PER_SECOND}"
     return f"SELECT 0 FROM orbit_node WHERE version IN ({versions}) AND {is_recent} LIMIT 1"
 
 
 def remember(tx: Tx, node: Node) -> None:
-    """Keeps the row of such a server under another name, before a new process takes its name."""
+    """Keeps the row of an older server under another name, before a new process takes its name."""
     if node.version not in VERSIONS:
         return
     suffix = f"~{node.version}"

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def origin_of(task_id: str, stored: str | None) -> str:
-    """The origin of an existing task. One that was stored without an origin is identified by its id."""
+    """Returns the origin of an existing task. One that was stored without an origin is identified by its id."""
     return stored or f"{task_id}:0"
 
 
@@ -25,7 +25,7 @@ def new_origin(namespace_id: str, operation: str, key: str, now_us: int) -> str:
 
 
 def child_origin(parent: "TaskRow", key: str, handler: str, payload: str) -> str | None:
-    """The origin of a child whose key contains its parent's id, which a restore can change. None for other children.
+    """Returns the origin of a child whose key contains its parent's id, which a restore can change. Otherwise None.
 
     Such a key may only number the child, so the content counts too. The children of a replay are new work.
     """

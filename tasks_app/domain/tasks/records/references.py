@@ -16,7 +16,10 @@ def reference_of(key: str) -> str:
 
 
 def newest_task_query(namespace_id: str, reference: str | None) -> Query:
-    """A key can be used again once its record is pruned, so two tasks may share a reference. Selects the newest."""
+    """Selects the id of the newest task with this reference.
+
+    A key can be used again once its record is pruned, so two tasks may share a reference.
+    """
     return (
         "SELECT MAX(named.task_id) FROM ("
         "SELECT r.task_id FROM orbit_task r WHERE r.reference = %s AND r.namespace_id = %s UNION ALL"

@@ -1,4 +1,4 @@
-"""Locks tasks and reads their rows as plain values."""
+"""Locks tasks and reads their rows as plain values, for the operations that then change them through a `Ledger`."""
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, fields
@@ -83,8 +83,8 @@ class TaskRow:
     def granted_until(self) -> int:
         """Until when the attempt may go on. In a sequence, the task stays RUNNING until `lease_until` regardless."""
         lease_until = self.lease_until or 0
-        is_extended = self.state is TaskState.RUNNING and self.sequence_key is not None
-        return min(lease_until, self.stop_by) if is_extended else lease_until
+        lease_may_pass_limits = self.state is TaskState.RUNNING and self.sequence_key is not None
+        return min(lease_until, self.stop_by) if lease_may_pass_limits else lease_until
 
     def is_past_deadline(self, now_us: int) -> bool:
         return self.deadline_at is not None and self.deadline_at <= now_us
@@ -97,13 +97,14 @@ class TaskRow:
         """Whether the task was hidden to let higher priorities run, and that time is over."""
         return self.lane == Lane.YIELDED and self.visible_at is not None and self.visible_at <= now_us
 
-    def is_held_by(self, held: AttemptRef, state: TaskState) -> bool:
+    def is_held_by(self, ref: AttemptRef, state: TaskState) -> bool:
         """Whether the task is in `state` under exactly this attempt and fencing token."""
-        if self.state is not state or self.namespace_id != held.namespace_id:
+        if self.state is not state or self.namespace_id != ref.namespace_id:
             return False
-        return self.attempt_id == held.attempt_id and self.fencing_token == held.fencing_token
+        return self.attempt_id == ref.attempt_id and self.fencing_token == ref.fencing_token
 
     def as_running(self) -> Running:
+        """Returns what `rules/endings.py` needs to know about the task's running attempt."""
         mode = mode_of(self.retry_mode, self.retry_on_request)
         return Running(
             retry=RetryPolicy(mode, self.max_attempts, self.initial_backoff_ms, self.max_backoff_ms, self.multiplier),
@@ -121,6 +122,7 @@ TASK_COLUMNS = ", ".join(field.name for field in fields(TaskRow))
 
 
 def from_columns(values: Sequence[object]) -> TaskRow:
+    """Builds a row from the values of `TASK_COLUMNS`."""
     row = TaskRow(*values)  # type: ignore[arg-type]
     row.state = TaskState(row.state)
     row.yieldable = bool(row.yieldable)
@@ -146,7 +148,7 @@ class LockedTasks:
     """Locks the tasks that workers' messages name. The clock is read in the same round trip, after the locks.
 
     `with_clock` are queries to send instead of the clock's. The caller sets the clock from their rows, `also_read`.
-    With `wait=False`, tasks that another transaction holds are skipped and listed in `busy`.
+    With `wait=False`, tasks that another transaction has locked are skipped and listed in `busy`.
     """
 
     def __init__(self, tx: Tx, task_ids: Collection[str], *, wait: bool, with_clock: Sequence[Query] = ()) -> None:
@@ -157,20 +159,28 @@ class LockedTasks:
         self._tx = tx
         self.rows: dict[str, TaskRow] = {values[0]: from_columns(values) for values in locked}
         self.busy: set[str] = set()
-        if not wait and (missing := [task_id for task_id in task_ids if task_id and task_id not in self.rows]):
-            index = tx.dialect.force_primary_key()
-            sql = f"SELECT task_id FROM orbit_task{index} WHERE task_id IN ({dialect.placeholders(missing)})"
-            self.busy = {task_id for (task_id,) in tx.rows(sql, missing)}
+        if not wait:
+            not_locked = [task_id for task_id in task_ids if task_id and task_id not in self.rows]
+            self.busy = _existing(tx, not_locked)
 
-    def running(self, held: AttemptRef) -> TaskRow | None:
-        """The task, if it runs under this attempt with a lease that has not expired."""
-        row = self.rows.get(held.task_id)
-        is_running = row is not None and row.is_held_by(held, TaskState.RUNNING) and row.has_lease(self._tx.now_us)
+    def running(self, ref: AttemptRef) -> TaskRow | None:
+        """Returns the task, if it runs under this attempt with a lease that has not expired."""
+        row = self.rows.get(ref.task_id)
+        is_running = row is not None and row.is_held_by(ref, TaskState.RUNNING) and row.has_lease(self._tx.now_us)
         return row if is_running else None
 
-    def refusal(self, held: AttemptRef) -> Result:
-        """Returns the result for an attempt that does not hold its task."""
-        return Result(held.attempt_id, Answer.LOCKED if held.task_id in self.busy else Answer.LOST)
+    def refusal(self, ref: AttemptRef) -> Result:
+        """Returns the result for an attempt that does not own its task."""
+        return Result(ref.attempt_id, Answer.LOCKED if ref.task_id in self.busy else Answer.LOST)
+
+
+def _existing(tx: Tx, task_ids: Sequence[str]) -> set[str]:
+    """Returns those of the tasks that exist. It takes no locks, and so waits for none."""
+    if not task_ids:
+        return set()
+    index = tx.dialect.force_primary_key()
+    sql = f"SELECT task_id FROM orbit_task{index} WHERE task_id IN ({dialect.placeholders(task_ids)})"
+    return {task_id for (task_id,) in tx.rows(sql, task_ids)}
 
 
 def held_by_session(tx: Tx, session_id: str, queue_ids: Sequence[str]) -> tuple[TaskRow, ...]:
@@ -200,7 +210,7 @@ def require_visible(principal: Principal, row: TaskRow | None) -> TaskRow:
 
 
 def require_own(principal: Principal, task_id: str) -> None:
-    """The checks of `lock_own` without the lock, for reading a task's events, steps or logs."""
+    """Makes the checks of `lock_own` without the lock, for reading a task's events, steps or logs."""
     own = Task.objects.filter(task_id=task_id, namespace_id=principal.namespace_id)
     principal.require_queue(first_or_not_found(own.values_list("queue_id", flat=True), NO_SUCH_TASK))
 
@@ -213,4 +223,5 @@ def require_revision(row: TaskRow, revision: int) -> None:
 
 
 def wrong_state(row: TaskRow, reason: str, message: str) -> FailedPrecondition:
+    """Returns the error for a request that the task's state does not allow."""
     return FailedPrecondition.about("state", reason, message, state=row.state.value)

@@ -50,5 +50,6 @@ def timestamp_ms(row_id: str) -> int:
 
 
 def id_prefix(at_ms: int) -> str:
+    """Returns the digits with which the IDs that were created at this time begin."""
     representable = min(max(at_ms, 0), 16**_TIMESTAMP_DIGITS - 1)
     return f"{representable:0{_TIMESTAMP_DIGITS}x}"

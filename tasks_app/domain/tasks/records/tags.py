@@ -16,7 +16,10 @@ def index_of(tx: Tx) -> TagIndex:
 
 
 def seeks(namespace_id: str, tag: str, states: Collection[str], handler_refs: Collection[int]) -> list[Query]:
-    """Returns ranges of rows `g` that include every match. An empty collection matches everything."""
+    """Returns the index ranges that include every match, as FROM and WHERE clauses of `orbit_task_tag g`.
+
+    If `states` or `handler_refs` is empty, it matches everything.
+    """
     with reading() as tx:
         return index_of(tx).seeks(Wanted(("%s", [namespace_id]), tag, states, handler_refs))
 
@@ -43,4 +46,5 @@ def has_tag(tag: str) -> Query:
 def update_statement(tx: Tx, columns_by_task: Mapping[str, Mapping[str, object]]) -> Query:
     """Returns the statement that sets the same columns in the rows of these tasks. They must be locked."""
     ordered = sorted(columns_by_task)
-    return tx.dialect.update_by_id("orbit_task_tag", "task_id", ordered, [columns_by_task[one] for one in ordered])
+    columns = [columns_by_task[task_id] for task_id in ordered]
+    return tx.dialect.update_by_id("orbit_task_tag", "task_id", ordered, columns)

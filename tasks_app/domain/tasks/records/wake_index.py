@@ -1,4 +1,8 @@
-"""Reads the index of `wake_at`, which lists each application's tasks by when their next transition is due."""
+"""Reads the index of `wake_at`, which lists each application's tasks by when their next transition is due.
+
+While a long transaction keeps an old snapshot open, the database cannot remove the index entries of earlier changes. A
+*bookmark* is the time from which reads then start, so that they do not pass all these dead rows.
+"""
 
 from tasks_app.databases.bookmarks import start_time
 from tasks_app.databases.transactions import Tx
@@ -13,7 +17,7 @@ def due_by_application(tx: Tx, now_us: int) -> list[tuple[str, int]]:
 
 
 def next_due_sql(tx: Tx, within_us: int) -> str:
-    """A query for the first `wake_at`. It may give NULL if that is more than `within_us` away."""
+    """Returns a query for the first `wake_at`. It may give NULL if that is more than `within_us` away."""
     start = after_bookmark()
     # Ended tasks leave their leases and deadlines behind, so there are dead rows in the future too.
     until = f"(SELECT {tx.now_sql} + {within_us})" if start else str(_END_OF_TIME_US)
@@ -21,7 +25,7 @@ def next_due_sql(tx: Tx, within_us: int) -> str:
 
 
 def after_bookmark() -> str:
-    """A further condition that skips the dead rows of an old snapshot, if there is one."""
+    """Returns a further condition that skips the dead rows of an old snapshot, if there is one."""
     start_us = start_time("task_to_wake", _first_due)
     return "" if start_us is None else f" AND wake_at >= {start_us}"
 

@@ -1,6 +1,6 @@
 """Rechecks the resource keys for which a waiting task was skipped because it was locked.
 
-Every node does this periodically. Each key has its own transaction, and a key that fails is skipped for a while.
+Every server does this periodically. Each key has its own transaction, and a key that fails is skipped for a while.
 """
 
 from functools import partial
@@ -24,7 +24,8 @@ def recheck_resource_keys() -> int:
         if not tx.has_due("orbit_resource_key", "recheck_at"):
             return 0
         due = ResourceKey.objects.filter(recheck_at__lte=tx.now_us).order_by("recheck_at")
-    refs = [ref for ref in due.values_list("pk", flat=True)[: RECHECK_BATCH + len(skipped)] if ref not in skipped]
+    due_refs = due.values_list("pk", flat=True)[: RECHECK_BATCH + len(skipped)]
+    refs = [ref for ref in due_refs if ref not in skipped]
     for ref in refs:
         try:
             with short_lock_timeout():
@@ -37,6 +38,7 @@ def recheck_resource_keys() -> int:
 
 
 def _recheck(tx: Tx, resource_ref: int) -> None:
+    """Passes a resource key's free permits to its waiting tasks, and updates the fairness keys of those tasks."""
     changes = KeyChanges()
     changes.note_opened(resource_keys.recheck(tx, resource_ref))
     backlogs.apply(tx, changes)

@@ -19,8 +19,8 @@ from tasks_app.runtime.hints import Hint, HintKind, publish
 from tasks_app.runtime.overload import Load
 
 BATCH = 200
-OVERLOAD_SHARE_MAX = 50  # rows of one application in a batch, while the node is overloaded
-FLOODING_SHARE_MAX = 10  # rows of an application that is flooding the node
+OVERLOAD_SHARE_MAX = 50  # rows of one application in a batch, while the server is overloaded
+FLOODING_SHARE_MAX = 10  # rows of an application that is flooding the server
 APPLICATIONS_PER_BATCH = 50
 LOOKAHEAD_US = US_PER_SECOND  # longer than the interval between two sweeps
 LOCKED_SECONDS = 2.0  # how long a locked row is skipped, so that the rows behind it are swept
@@ -49,7 +49,7 @@ class BatchSelector:
     def next_batch(self, load: Load) -> Batch:
         """Reads the next batch: an equal share for each application whose turn it is, oldest tasks first.
 
-        It also wakes this node's workers for tasks that have become due, in case another node sweeps them.
+        It also wakes this server's workers for tasks that have become due, in case another server sweeps them.
         """
         skipped = self._tasks_to_skip()
         skipped_applications = self._failing_applications.skipped()
@@ -73,11 +73,15 @@ class BatchSelector:
 
     def split_off_earlier_failures(self, due: Sequence[DueTask]) -> list[list[DueTask]]:
         """Splits a batch so that rows that failed before are tried separately, after the others."""
-        found: dict[str, list[DueTask]] = defaultdict(list)
-        for one in due:
-            has_failed = one in self._failing_tasks or one.application_id in self._failing_applications
-            found[one.application_id if has_failed else ""].append(one)
-        return [found[name] for name in sorted(found)]
+        healthy: list[DueTask] = []
+        failed_by_application: dict[str, list[DueTask]] = defaultdict(list)
+        for task in due:
+            if task in self._failing_tasks or task.application_id in self._failing_applications:
+                failed_by_application[task.application_id].append(task)
+            else:
+                healthy.append(task)
+        failed = [failed_by_application[application_id] for application_id in sorted(failed_by_application)]
+        return [healthy, *failed] if healthy else failed
 
     def skip_busy_tasks(self, tasks: Iterable[DueTask]) -> None:
         """Leaves these tasks out of the next batches, because another transaction has locked them."""
@@ -119,7 +123,7 @@ class BatchSelector:
     def _applications_with_due_tasks(self, tx: Tx) -> set[str]:
         """Returns the applications that have due tasks, and wakes the workers of those that were expected to."""
         now_us = tx.now_us
-        # A task that becomes due writes no event. If another node sweeps it, only this hint wakes our workers.
+        # A task that becomes due writes no event. If another server sweeps it, only this hint wakes our workers.
         came_due = [application_id for application_id, wake_at in self.expected if wake_at <= now_us]
         publish(*(Hint(HintKind.CAME_DUE, application_id=application_id) for application_id in came_due))
         self.expected = due_by_application(tx, now_us + LOOKAHEAD_US)
@@ -149,6 +153,7 @@ def _within_shares(tasks: Sequence[DueTask], shares: Mapping[str, int]) -> list[
 
 
 def _share_max(application_id: str, load: Load) -> int:
+    """Returns the most rows that an application may have in one batch under the server's current load."""
     if application_id in load.flooding:
         return FLOODING_SHARE_MAX
     return OVERLOAD_SHARE_MAX if load.is_heavy else BATCH

@@ -1,6 +1,8 @@
-"""Wakes the heads of sequences that were locked when their turn came, or whose turn an older server has missed.
+"""Advances the sequences that could not advance when their previous task ended. Every server does this periodically.
 
-It also releases the place of an ended head once its worker no longer reports that its code runs.
+The *head* is the first task of a sequence. It is still waiting if it was locked when its turn came, or if an older
+server ended the task before it. This also releases the place of an ended head once its worker no longer reports that
+its code runs.
 """
 
 from functools import partial
@@ -37,6 +39,7 @@ def recheck_sequences() -> int:
 
 
 def _recheck(tx: Tx, sequence_id: str) -> None:
+    """Removes the places that their tasks no longer need. The ledger's flush then wakes the sequence's head."""
     abandoned = tx.rows(
         "SELECT p.task_id FROM (SELECT task_id FROM orbit_sequence_place WHERE sequence_id = %s ORDER BY position"
         f" LIMIT {_PLACES_CHECKED}) p LEFT JOIN orbit_task t ON t.task_id = p.task_id WHERE NOT {KEEPS_PLACE_SQL}",

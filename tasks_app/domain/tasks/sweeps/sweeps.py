@@ -1,6 +1,6 @@
 """Applies time-based state changes: scheduled tasks that are due, passed deadlines and expired leases.
 
-Every node sweeps periodically. A sweep selects a batch of due tasks without locks. In one transaction, it then locks
+Every server sweeps periodically. A sweep selects a batch of due tasks without locks. In one transaction, it then locks
 them with SKIP LOCKED and checks each again, so a stale read changes nothing.
 """
 
@@ -41,15 +41,15 @@ def sweep_due(load: Load = UNLOADED) -> Swept:
     due, more = _selector.next_batch(load)
     if due:
         crash_points.point("sweep.read")
-    changed = run_isolating_failures(_sweep_batch, due, _selector)  # A task that fails does not hold up the others.
+    changed = run_isolating_failures(_sweep_batch, due, _selector)  # A task that fails does not stop the others.
     if not more:
         _selector.stop_skipping_busy_tasks()  # Nothing else is due, so the next sweep can return to them.
     return Swept(len(due), changed, more)
 
 
 def next_sweep_sql(tx: Tx) -> str:
-    """A query for the time from which sweeps are needed, which is shortly before the first task is due."""
-    if _selector.expected:  # This node must wake its workers, even if another node has swept the tasks.
+    """Returns a query for the time from which sweeps are needed, which is shortly before the first task is due."""
+    if _selector.expected:  # This server must wake its workers, even if another server has swept the tasks.
         return "SELECT 0"
     return f"SELECT ({wake_index.next_due_sql(tx, LOOKAHEAD_US)}) - {LOOKAHEAD_US}"
 
@@ -68,9 +68,8 @@ def _sweep_batch(due: Sequence[DueTask]) -> int:
         due_since = waits.held_back_since(tx, rows.values())
         changed = 0
         for row in rows.values():
-            if _apply_due_transition(
-                ledger, row, declarations, due_since.get(row.task_id), must_wait=row.task_id in waiting
-            ):
+            must_wait = row.task_id in waiting
+            if _apply_due_transition(ledger, row, declarations, due_since.get(row.task_id), must_wait=must_wait):
                 changed += 1
         ledger.flush()
         crash_points.point("sweep.before_commit")
@@ -84,7 +83,11 @@ def _sweep_batch(due: Sequence[DueTask]) -> int:
 def _apply_due_transition(
     ledger: Ledger, row: TaskRow, declarations: Declarations, due_since: int | None, *, must_wait: bool
 ) -> bool:
-    """Applies what is due to one locked task; False if nothing is due any more."""
+    """Applies what is due to one locked task. Returns False if nothing is due any more.
+
+    `due_since` is when a postponed or throttled task was first due. `must_wait` means that a canceled task with the
+    same unique key is still running.
+    """
     now = ledger.tx.now_us
     if row.state is TaskState.SCHEDULED and row.available_at <= now and is_placeholder(row):
         # Its cancel has not arrived. If it expired, a replay of the expired tasks would run it.
@@ -93,12 +96,7 @@ def _apply_due_transition(
         ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "EXPIRED")
         ledger.move(row, TaskState.EXPIRED, event=EventType.EXPIRED)
     elif row.state is TaskState.SCHEDULED and row.available_at <= now:
-        if restored.must_not_start(row):
-            restored.make_unknown(ledger, row)
-        elif must_wait:
-            ledger.note(row, changes={"available_at": stopping.next_check_at(now, row.deadline_at)})
-        else:
-            ledger.move(row, TaskState.READY, changes=None if due_since is None else {"available_at": due_since})
+        _wake_scheduled(ledger, row, due_since, must_wait=must_wait)
     elif row.yield_has_ended(now):  # A READY task that was hidden for a while, to let higher priorities run.
         ledger.requeue_yielded(row)
     elif row.state is TaskState.RESERVED and not row.has_lease(now):
@@ -110,3 +108,15 @@ def _apply_due_transition(
     else:
         return False
     return True
+
+
+def _wake_scheduled(ledger: Ledger, row: TaskRow, due_since: int | None, *, must_wait: bool) -> None:
+    """Makes a due task READY, unless it may have run before a restore or must wait for its unique key."""
+    if restored.must_not_start(row):
+        restored.make_unknown(ledger, row)
+    elif must_wait:
+        ledger.note(row, changes={"available_at": stopping.next_check_at(ledger.tx.now_us, row.deadline_at)})
+    elif due_since is not None:
+        ledger.move(row, TaskState.READY, changes={"available_at": due_since})
+    else:
+        ledger.move(row, TaskState.READY)

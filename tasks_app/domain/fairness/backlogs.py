@@ -1,4 +1,9 @@
-"""Keeps `orbit_key_backlog`, the index of keys that claims read, in sync with the tasks. Enforces the keys' limits.
+"""Keeps `orbit_key_backlog`, the index of fairness keys that claims read, in sync with the tasks. Enforces key limits.
+
+The table has a row for each *group* of a key's claimable tasks: those with the same lane, handler and priority tier. A
+key's rows all have its *share* (its reserved and running tasks, divided by its weight) and its *turn* in the queue's
+round robin, by which claims rank the keys. Its *gate* (`limits/key_gates.py`) has its limits. The ledger calls
+`recompute` when it writes a transaction's changes.
 
 A transaction that changes a key first writes its tasks. It then locks the queue's row, checks which of the key's rows
 still have a task, and counts the key's slots if it has limits. Under that lock, each transaction sees the tasks of all
@@ -44,6 +49,8 @@ class _KeyState(NamedTuple):
 
 
 class _Row(NamedTuple):
+    """A row of `orbit_key_backlog`, and whether its group still has a task."""
+
     backlog_ref: int
     group: Group
     state: _KeyState
@@ -69,7 +76,9 @@ class _Snapshot(NamedTuple):
 def recompute(
     tx: Tx, changes: KeyChanges, *, task_writes: Sequence[Query] = (), also_lock: Collection[str] = ()
 ) -> tuple[list[int], list[Query]]:
-    """Runs `task_writes` and locks the queues, in one round trip. Raises KeyLimit.
+    """Runs `task_writes`, locks the queues, and works out the new rows of the changed keys. Raises KeyLimit.
+
+    The writes and the locks share one round trip.
 
     Returns the row counts of `task_writes`, and the statements that update the keys. `also_lock` names the other
     queues whose rows the transaction is going to update, so that all are locked in id order.
@@ -82,7 +91,7 @@ def recompute(
 
 
 def apply(tx: Tx, changes: KeyChanges) -> None:
-    """Like `settle`, and runs the statements."""
+    """Locks the queues and updates the rows of the changed keys. Raises KeyLimit."""
     _, statements = recompute(tx, changes)
     tx.script(statements)
 
@@ -124,8 +133,9 @@ def _queries(tx: Tx, changes: KeyChanges, queue_ids: Collection[str], *, lock: b
     for queue_id, queue in changes.queues.items():
         if queue.keys:
             queries += [key_gates.settings_query(queue_id, queue.keys), _rows_query(tx, queue_id, queue.keys)]
-        if counted := _always_counted(queue):
-            queries.append(key_gates.counts_query(tx, queue_id, counted))
+        counted_keys = _always_counted(queue)
+        if counted_keys:
+            queries.append(key_gates.counts_query(tx, queue_id, counted_keys))
     return queries
 
 
@@ -135,29 +145,38 @@ def _statements_from(tx: Tx, changes: KeyChanges, results: Sequence[Sequence[Seq
     queue_columns = {queue_id: columns for queue_id, *columns in next(remaining)}
     statements: list[Query] = []
     for queue_id, queue in changes.queues.items():
-        settings, rows = (next(remaining), _rows_by_key(next(remaining))) if queue.keys else ([], {})
-        counts = next(remaining) if (counted := _always_counted(queue)) else []
+        # The results are taken in the order, and under the conditions, in which `_queries` added the queries.
+        settings = next(remaining) if queue.keys else []
+        rows = _rows_by_key(next(remaining)) if queue.keys else {}
+        counted_keys = _always_counted(queue)
+        counts = next(remaining) if counted_keys else []
         if queue_id not in queue_columns:
             continue  # It was deleted before its deferred changes were written.
+
         has_keys, clock, keyless_turn, *defaults = queue_columns[queue_id]
-        gates = key_gates.with_counts(key_gates.idle_gates(Defaults._make(defaults), queue.keys, settings), counts)
-        idle = {key: gates[key] for key in gates.keys() - counted}
-        shares = {key: of_key[0].state.share for key, of_key in rows.items()}
-        gates |= gates_with_slots(tx, queue_id, idle, shares, queue.keys)
+        idle_gates = key_gates.idle_gates(Defaults._make(defaults), queue.keys, settings)
+        gates = key_gates.with_counts(idle_gates, counts)
+        uncounted_gates = {key: gates[key] for key in gates.keys() - counted_keys}
+        stored_shares = {key: key_rows[0].state.share for key, key_rows in rows.items()}
+        gates |= gates_with_slots(tx, queue_id, uncounted_gates, stored_shares, queue.keys)
+
         snapshot = _Snapshot(_Queue(bool(has_keys), clock, keyless_turn), gates, rows)
-        statements += _statements(tx, queue_id, queue, snapshot)
+        statements += _statements_for_queue(tx, queue_id, queue, snapshot)
     return statements
 
 
 def _always_counted(changes: QueueChanges) -> list[str]:
-    """Returns the changed keys, except those for which the transaction only claims or ends tasks."""
+    """Returns the changed keys whose reserved and running tasks are counted even if they have no limits.
+
+    These are all but the keys for which the transaction only claims or ends tasks. `gates_with_slots` handles those.
+    """
     return [key for key, change in changes.keys.items() if change.groups or not (change.claimed or change.slots)]
 
 
 def gates_with_slots(
     tx: Tx, queue_id: str, idle: Mapping[str, KeyGate], shares: Mapping[str, int], changes: Mapping[str, KeyChange]
 ) -> dict[str, KeyGate]:
-    """Adds to the `idle` gates the slots that their keys hold after this transaction's claims and finishes.
+    """Returns the `idle` gates with the slots that their keys occupy after this transaction's claims and finishes.
 
     Counting is slow on a busy queue, because the index still has the entries of tasks that have just ended. So only
     keys with limits are counted, in another round trip. For the others, the stored share is adjusted.
@@ -168,19 +187,21 @@ def gates_with_slots(
         if gate.has_limits:
             limited[key] = gate
         else:
-            change, before = changes[key], key_choice.running_of(shares.get(key, 0), gate.weight)
-            adjusted[key] = gate.after(running=max(change.claimed, before + change.slots), reserved=0)
+            change = changes[key]
+            running_before = key_choice.running_of(shares.get(key, 0), gate.weight)
+            running_after = max(change.claimed, running_before + change.slots)
+            adjusted[key] = gate.after(running=running_after, reserved=0)
     counts = tx.rows(*key_gates.counts_query(tx, queue_id, limited)) if limited else []
     return adjusted | key_gates.with_counts(limited, counts)
 
 
 def by_key_index(tx: Tx) -> str:
-    """The hint for finding rows by queue and key."""
+    """Returns the index hint for finding rows of `orbit_key_backlog` by queue and key."""
     return tx.dialect.force_unique_index("key_backlog_unique")
 
 
 def has_tasks_sql(tx: Tx) -> str:
-    """Selects 1 if the row with the alias `b` has a task."""
+    """Returns a subquery that selects 1 if the `orbit_key_backlog` row with the alias `b` has a ready task."""
     return (
         f"SELECT 1 FROM orbit_task t{tx.dialect.force_index('task_of_fairness_key')}"
         " WHERE t.queue_id = b.queue_id AND t.state = 'READY' AND t.fairness_key = b.fairness_key AND t.lane = b.lane"
@@ -208,20 +229,23 @@ def _rows_by_key(rows: Sequence[Sequence[Any]]) -> dict[str, list[_Row]]:
 # -- Deciding
 
 
-def _statements(tx: Tx, queue_id: str, changes: QueueChanges, snapshot: _Snapshot) -> list[Query]:
+def _statements_for_queue(tx: Tx, queue_id: str, changes: QueueChanges, snapshot: _Snapshot) -> list[Query]:
+    """Returns the statements that update one queue's changed keys, their start budgets and its round robin."""
     now_us = tx.now_us
     gates = {key: _admit(gate, changes.keys[key], now_us) for key, gate in snapshot.gates.items()}
     queue, positions = _advance_round_robin(changes, snapshot, now_us)
 
     inserts: list[Sequence[Any]] = []
-    updates: dict[int, _KeyState] = {}  # by row
+    updates: dict[int, _KeyState] = {}  # by `backlog_ref`
     deletes: list[int] = []
     for key, gate in gates.items():
         turn, turn_at, _ = positions[key]
-        state = _KeyState(key_choice.share_of(gate.running, gate.weight), turn, turn_at, opens_at(gate, now_us))
+        share = key_choice.share_of(gate.running, gate.weight)
+        state = _KeyState(share, turn, turn_at, opens_at(gate, now_us))
         rows = snapshot.rows[key]
-        if groups := changes.keys[key].groups:
-            missing = groups - {row.group for row in rows}
+        gained_groups = changes.keys[key].groups
+        if gained_groups:
+            missing = gained_groups - {row.group for row in rows}
             inserts += [(queue_id, key, *group, *state) for group in sorted(missing)]
         for row in rows:
             if not row.has_tasks:
@@ -241,36 +265,50 @@ def _statements(tx: Tx, queue_id: str, changes: QueueChanges, snapshot: _Snapsho
 
 
 def _admit(gate: KeyGate, change: KeyChange, now_us: int) -> KeyGate:
-    """Checks this transaction's claims and starts, and returns the gate after them. Its counts include them already."""
-    if change.starts and (budget := gate.budget) is not None:
+    """Checks the transaction's claims and starts against a key's limits, and returns the gate with the starts spent.
+
+    The gate's counts already include the claimed tasks. Raises KeyLimit.
+    """
+    budget = gate.budget
+    if change.starts and budget is not None:
         level = budget.level_now(now_us) - change.starts * budget.per_us
         if level < 0:
             raise KeyLimit
         gate = gate._replace(budget=replace(budget, level=level, level_at=max(now_us, budget.level_at)))
-    if change.claimed and (gate.allowance(now_us) or 0) < 0:
-        raise KeyLimit
+    if change.claimed:
+        allowance = gate.allowance(now_us)
+        if allowance is not None and allowance < 0:
+            raise KeyLimit
     return gate
 
 
 def _advance_round_robin(changes: QueueChanges, snapshot: _Snapshot, now_us: int) -> tuple[_Queue, dict[Key, Position]]:
     """Returns the queue and the position of each changed key, after the claims."""
     queue = snapshot.queue
+    # The tasks without a key take part under the key None.
     positions: dict[Key, Position] = {None: Position(queue.keyless_turn, turn_at=0, weight=1)}
     for number, (key, gate) in enumerate(snapshot.gates.items()):
         # Adding the number keeps keys that arrive together in order.
-        positions[key] = Position(key_choice.next_turn(queue.key_clock, gate.weight), now_us + number, gate.weight)
-        if rows := snapshot.rows[key]:
-            stored = Position(rows[0].state.turn, rows[0].state.turn_at, gate.weight)
-            # A raised weight brings the key's turn forward.
-            positions[key] = min(stored, positions[key]) if changes.keys[key].has_new_settings else stored
-    after = RoundRobin(queue.key_clock, positions)
-    after.replay(changes.turns, now_us)
-    return queue._replace(key_clock=after.clock, keyless_turn=after.positions[None].turn), after.positions
+        as_newcomer = Position(key_choice.next_turn(queue.key_clock, gate.weight), now_us + number, gate.weight)
+        rows = snapshot.rows[key]
+        if not rows:
+            positions[key] = as_newcomer
+            continue
+        stored = Position(rows[0].state.turn, rows[0].state.turn_at, gate.weight)
+        # A raised weight brings the key's turn forward.
+        positions[key] = min(stored, as_newcomer) if changes.keys[key].has_new_settings else stored
+
+    round_robin = RoundRobin(queue.key_clock, positions)
+    round_robin.replay(changes.turns, now_us)
+    queue = queue._replace(key_clock=round_robin.clock, keyless_turn=round_robin.positions[None].turn)
+    return queue, round_robin.positions
 
 
 def opens_at(gate: KeyGate, now_us: int) -> int:
     """Returns the value of the column `opens_at` for a key with this gate."""
-    return OPEN if gate.closed_reason(now_us) is None else gate.next_start_at(now_us) or CLOSED
+    if gate.closed_reason(now_us) is None:
+        return OPEN
+    return gate.next_start_at(now_us) or CLOSED
 
 
 # -- Writing
@@ -284,8 +322,8 @@ def _row_statements(
         sql = f"DELETE FROM orbit_key_backlog WHERE backlog_ref IN ({dialect.placeholders(deletes)})"
         statements.append((sql, deletes))
     if updates:
-        refs, columns = list(updates), [state._asdict() for state in updates.values()]
-        statements.append(tx.dialect.update_by_id("orbit_key_backlog", "backlog_ref", refs, columns))
+        columns = [state._asdict() for state in updates.values()]
+        statements.append(tx.dialect.update_by_id("orbit_key_backlog", "backlog_ref", list(updates), columns))
     if inserts:
         names = ("queue_id", "fairness_key", *Group._fields, *_KeyState._fields)
         statements.append(insert_statement("orbit_key_backlog", names, inserts))

@@ -1,4 +1,8 @@
-"""Collects what a transaction does to fairness keys. `backlogs.py` writes the result."""
+"""Collects what a transaction does to fairness keys. Each ledger has a `KeyChanges`, and `backlogs.py` writes it.
+
+A key occupies one *slot* for each of its reserved or running tasks. Each claimed task uses one *turn* of its key in the
+queue's round robin (`rules/key_choice.py`).
+"""
 
 from collections import defaultdict
 from collections.abc import Iterable
@@ -26,13 +30,17 @@ class KeyChange:
     may_be_empty: bool = False  # a group may have lost its last task
     slots: int = 0  # the change in reserved and running tasks
     slots_written: int = 0  # the part of it that the task rows show already
-    claimed: int = 0
+    claimed: int = 0  # the number of tasks claimed
     starts: int = 0  # to subtract from the start budget
     has_new_settings: bool = False
 
     @property
     def unwritten_slots(self) -> int:
         return self.slots - self.slots_written
+
+    @property
+    def only_frees_slots(self) -> bool:
+        return self.slots < 0 and not (self.groups or self.may_be_empty or self.starts)
 
 
 @dataclass(slots=True)
@@ -56,17 +64,15 @@ class KeyChanges:
 
     @property
     def only_free_slots(self) -> bool:
-        """Whether there are changes, and each is that of an ended attempt."""
+        """Whether there are changes, and all of them only free the slots of ended attempts."""
         if not self.queues:
             return False
         has_new_work = any(queue.turns or queue.has_new_tasks for queue in self.queues.values())
         changes = (change for queue in self.queues.values() for change in queue.keys.values())
-        return not has_new_work and all(
-            one.slots < 0 and not (one.groups or one.may_be_empty or one.starts) for one in changes
-        )
+        return not has_new_work and all(change.only_frees_slots for change in changes)
 
     def of(self, queue_id: str, key: str) -> KeyChange:
-        """Returns the key's changes to add to. The key's rows are recomputed, even if nothing is added."""
+        """Returns the key's `KeyChange`, to add to. The key now counts as changed, even if nothing is added."""
         return self.queues[queue_id].keys[key]
 
     def for_queue(self, queue_id: str) -> dict[str, KeyChange]:
@@ -83,6 +89,7 @@ class KeyChanges:
         self.queues[queue_id].has_new_tasks = True
 
     def note_claimable(self, queue_id: str, key: str, group: Group) -> None:
+        """Records that a task of the key became claimable, so that its group needs a row."""
         self.of(queue_id, key).groups.add(group)
 
     def note_opened(self, tasks: Iterable[Opened]) -> None:
@@ -93,14 +100,15 @@ class KeyChanges:
                 self.note_claimable(task.queue_id, task.fairness_key, group)
 
     def note_read(self, queue_id: str, read: RoundRobin) -> None:
-        """Records the turns by which the claim chooses. A key that it has read before keeps its position."""
+        """Records the round robin as a claim has read it. A key that it has read before keeps its position."""
         known = self._round_robins.setdefault(queue_id, read)
         known.positions = read.positions | known.positions
 
     def note_claim(self, queue_id: str, key: Key, *, is_started: bool = False) -> None:
         """Records that a task was claimed, which uses its key's turn."""
         round_robin = self._round_robins.get(queue_id)
-        self.queues[queue_id].turns.append(ServedKey(key, None) if round_robin is None else round_robin.serve(key))
+        served = ServedKey(key, None) if round_robin is None else round_robin.serve(key)
+        self.queues[queue_id].turns.append(served)
         if key is not None:
             change = self.of(queue_id, key)
             change.claimed += 1

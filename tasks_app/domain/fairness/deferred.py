@@ -1,4 +1,10 @@
-"""Lets a node claim and end the tasks of keys without limits while another transaction has locked their queue.
+"""Lets a server claim and end the tasks of fairness keys without limits, without locking their queue's row.
+
+Such a transaction changes only the order of the keys. The server keeps that change in memory, its claims take it into
+account, and `upkeep/key_ranks.py` writes it soon afterwards. The ledger asks `is_possible`, and then calls `apply`.
+
+This applies only while several servers share the queue, and each counts its tasks in a row of its own, its *part*
+(`limits/count_parts.py`).
 
 Such a transaction changes only the order of the keys. The node keeps that in memory, its claims take it into account,
 and `upkeep/key_ranks.py` writes it soon afterwards.
@@ -30,7 +36,7 @@ class Batch(NamedTuple):
 
 
 class Unwritten:
-    """The batches of one node."""
+    """The changes that this server has committed but not written to the keys' rows, as one batch per queue."""
 
     def __init__(self) -> None:
         self.wakeup = threading.Event()
@@ -46,6 +52,7 @@ class Unwritten:
             return set(self._batches)
 
     def add(self, changes: KeyChanges) -> None:
+        """Appends a committed transaction's changes to the batches, and wakes the job that writes them."""
         with self._lock:
             for queue_id, queue in changes.queues.items():
                 keys, turns = self.of(queue_id)
@@ -53,11 +60,12 @@ class Unwritten:
         self.wakeup.set()
 
     def remove(self, queue_id: str, written: Batch) -> None:
-        """Keeps what was added since `of` returned this batch."""
+        """Removes a batch that has been written. Changes that were added since `of` returned it remain."""
         with self._lock:
             keys, turns = self.of(queue_id)
-            self._batches[queue_id] = rest = Batch(keys[len(written.keys) :], turns[len(written.turns) :])
-            if not any(rest):
+            rest = Batch(keys[len(written.keys) :], turns[len(written.turns) :])
+            self._batches[queue_id] = rest
+            if not rest.keys and not rest.turns:
                 del self._batches[queue_id]
 
 
@@ -65,31 +73,41 @@ unwritten = Unwritten()
 
 
 def applies_to(queue_id: str) -> bool:
-    """Whether this process is a node that shares the queue with others. Only nodes write their batches."""
+    """Whether this process is a server that shares the queue with others. Only servers write their batches."""
     return bool(count_parts.writer.incarnation) and queue_id in count_parts.writer.parts
 
 
 def is_possible(tx: Tx, changes: KeyChanges, locked_parts: Collection[str]) -> bool:
-    """Whether to call `apply`. `locked_parts` names the queues whose parts the transaction is going to write."""
+    """Whether the changes can be deferred, because they affect only the order of keys without limits.
+
+    `locked_parts` names the queues whose parts the transaction is going to write.
+    """
     for queue_id, queue in changes.queues.items():
-        if not applies_to(queue_id) or sum(map(len, unwritten.of(queue_id))) >= CHANGES_MAX:
+        if not applies_to(queue_id):
+            return False
+        batch = unwritten.of(queue_id)
+        if len(batch.keys) + len(batch.turns) >= CHANGES_MAX:
             return False
         if queue.has_new_tasks or any(change.groups for change in queue.keys.values()):
-            return False  # If the node crashed, claims would not find these tasks.
+            return False  # If the server crashed, claims would not find these tasks.
         moves_tasks = any(change.slots or change.claimed or change.starts for change in queue.keys.values())
         if moves_tasks and queue_id not in locked_parts:
             return False
     if unwritten.queues_with_limits.isdisjoint(changes.queues):
-        return True
+        return True  # `apply` checks for limits that this server does not know of yet.
     rows = tx.rows(*_limits_query(tx, changes))
     unwritten.queues_with_limits.difference_update(queue_id for queue_id, has_limits, _ in rows if not has_limits)
     return not any(is_affected for _, _, is_affected in rows)
 
 
 def apply(tx: Tx, changes: KeyChanges, *, after: Sequence[Query]) -> list[int]:
-    """Runs the statements `after`, which must lock the parts, and returns their row counts. Raises Restart."""
+    """Runs the statements `after`, and keeps the changes in memory once they commit. Returns the row counts.
+
+    The statements must lock the parts. Raises Restart if a changed key turns out to have a limit or a pause.
+    """
     row_counts, (rows,) = tx.script_then_queries(after, [_limits_query(tx, changes)])
-    if limited := [queue_id for queue_id, _, is_affected in rows if is_affected]:
+    limited = [queue_id for queue_id, _, is_affected in rows if is_affected]
+    if limited:
         # The queue's lock comes before the part's, so it is too late to take it.
         raise Restart("a fairness key has a limit", partial(unwritten.queues_with_limits.update, limited))
     tx.after_commit(partial(unwritten.add, changes))
@@ -98,7 +116,7 @@ def apply(tx: Tx, changes: KeyChanges, *, after: Sequence[Query]) -> list[int]:
 
 def _limits_query(tx: Tx, changes: KeyChanges) -> Query:
     """Selects each queue, whether any of its keys has a limit or a pause, and whether a changed one has."""
-    arms, params = [], []
+    selects, params = [], []
     for queue_id, queue in changes.queues.items():
         is_affected = "FALSE"
         if queue.keys:
@@ -109,6 +127,6 @@ def _limits_query(tx: Tx, changes: KeyChanges) -> Query:
             )
             params += [queue_id, *queue.keys]
         columns = f"q.queue_id, {key_gates.HAS_KEY_LIMITS_SQL}, {is_affected}"
-        arms.append(f"SELECT {columns} FROM orbit_queue q WHERE q.queue_id = %s")
+        selects.append(f"SELECT {columns} FROM orbit_queue q WHERE q.queue_id = %s")
         params.append(queue_id)
-    return tx.dialect.union_all(arms), params
+    return tx.dialect.union_all(selects), params

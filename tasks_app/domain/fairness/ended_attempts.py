@@ -1,7 +1,11 @@
-"""Updates `orbit_key_backlog` in a transaction that only ends attempts. `backlogs.py` handles all other changes.
+"""Updates the ranking of fairness keys (`orbit_key_backlog`) in a transaction that only ends attempts.
 
-Such a transaction adds and removes no rows, and changes no turns. Most keys have no settings, so one statement lowers
-their shares without reading them. Only keys with a weight or limits are read and recomputed.
+The ledger uses this as a shortcut for `backlogs.py`, which handles all other changes. Such a transaction adds and
+removes no rows, and leaves the round robin alone. It lowers each key's *share*: its reserved and running tasks, divided
+by its weight.
+
+Most keys have no settings, so one statement lowers their shares without reading them. Only keys with a weight or limits
+are read and recomputed.
 """
 
 from collections.abc import Mapping, Sequence
@@ -20,10 +24,9 @@ from tasks_app.rules import key_choice
 def apply(tx: Tx, changes: KeyChanges, *, after: Sequence[Query]) -> list[int]:
     """Runs the statements `after`, which must lock the queues, and then updates the keys. Returns their row counts."""
     queues = {queue_id: queue.keys for queue_id, queue in changes.queues.items()}
-    row_counts, results = tx.script_then_queries(
-        [*after, *(_lower_plain_shares(tx, queue_id, keys) for queue_id, keys in queues.items())],
-        [_rows_with_settings_query(tx, queue_id, keys) for queue_id, keys in queues.items()],
-    )
+    share_updates = [_lower_plain_shares(tx, queue_id, keys) for queue_id, keys in queues.items()]
+    queries = [_rows_with_settings_query(tx, queue_id, keys) for queue_id, keys in queues.items()]
+    row_counts, results = tx.script_then_queries([*after, *share_updates], queries)
     for (queue_id, keys), rows in zip(queues.items(), results, strict=True):
         if rows:
             _recompute(tx, queue_id, keys, rows)
@@ -31,7 +34,7 @@ def apply(tx: Tx, changes: KeyChanges, *, after: Sequence[Query]) -> list[int]:
 
 
 def _lower_plain_shares(tx: Tx, queue_id: str, keys: Mapping[str, KeyChange]) -> Query:
-    """Subtracts the freed slots from the shares of the keys without settings, whose weight is 1."""
+    """Returns the statement that lowers the shares of the keys without settings, whose weight is 1."""
     amounts = [key_choice.share_of(-change.slots, weight=1) for change in keys.values()]
     amount, amount_params = dialect.value_by_id("fairness_key", list(keys), amounts)
     sql = (
@@ -65,9 +68,9 @@ def _recompute(tx: Tx, queue_id: str, keys: Mapping[str, KeyChange], rows: Seque
     updates = {}
     for key, backlog_ref, stored_share, stored_opens_at, *_ in rows:
         gate = gates[key]
-        share, opens_at = key_choice.share_of(gate.running, gate.weight), backlogs.opens_at(gate, tx.now_us)
+        share = key_choice.share_of(gate.running, gate.weight)
+        opens_at = backlogs.opens_at(gate, tx.now_us)
         if (share, opens_at) != (stored_share, stored_opens_at):
             updates[backlog_ref] = {"share": share, "opens_at": opens_at}
     if updates:
-        refs, columns = list(updates), list(updates.values())
-        tx.execute(*tx.dialect.update_by_id("orbit_key_backlog", "backlog_ref", refs, columns))
+        tx.execute(*tx.dialect.update_by_id("orbit_key_backlog", "backlog_ref", list(updates), list(updates.values())))

@@ -1,4 +1,8 @@
-"""Writes the settings of fairness keys. Callers lock the queue's row first, and publish LIMITS_CHANGED afterwards."""
+"""Writes the settings of fairness keys: their weight, limits and pause.
+
+The callers in `tenants/` lock the queue's row first, and publish LIMITS_CHANGED afterwards. A key is *closed* while a
+limit, a pause or a hold lets it start no task. Claims skip it, so new settings must reopen it.
+"""
 
 import logging
 from functools import partial
@@ -27,13 +31,15 @@ def store(tx: Tx, queue_id: str, key: str, settings: KeySettings) -> None:
 
     A changed rate keeps the remaining starts, so that changing it back and forth does not refill the bucket.
     """
-    count_parts.wait_for_writers(tx, queue_id)  # They may have found the key without limits (`deferred.py`).
+    # Open transactions may have found the key without limits, and not locked the queue (`deferred.py`).
+    count_parts.wait_for_writers(tx, queue_id)
     now_us = tx.now_us
     gate = key_gates.read(tx, queue_id, [key])[key]
     budget = gate.budget
     full_at = now_us if budget is None else key_tokens.full_at(budget, now_us)
     is_partly_spent = full_at > now_us
     is_default = settings == KeySettings()
+    # A key with default settings needs its row only until its start budget is full and its hold is over.
     needed_until = max(full_at, gate.held_until)
     if is_default and needed_until <= now_us:
         FairnessKey.objects.filter(queue_id=queue_id, fairness_key=key).delete()
@@ -59,13 +65,15 @@ def store(tx: Tx, queue_id: str, key: str, settings: KeySettings) -> None:
 
 
 def reopen_all(tx: Tx, queue_id: str) -> None:
-    """Makes claims consider every held key again, after the queue's defaults for keys have changed.
+    """Makes claims consider every closed key again, after the queue's defaults for keys have changed.
 
-    A claim checks the limits of each key that it considers, and closes those that are still held. A queue can have any
+    A claim checks the limits of each key that it considers, and closes those that may not start. A queue can have any
     number of keys, so `tx` reopens only the first batch. The others follow its commit, one transaction each.
     """
-    count_parts.wait_for_writers(tx, queue_id)  # They may have found their keys without limits (`deferred.py`).
-    if (last_key := _reopen_batch(tx, queue_id, after="")) is not None:
+    # Open transactions may have found their keys without limits, and not locked the queue (`deferred.py`).
+    count_parts.wait_for_writers(tx, queue_id)
+    last_key = _reopen_batch(tx, queue_id, after="")
+    if last_key is not None:
         tx.after_commit(partial(_reopen_rest, queue_id, last_key))
 
 
@@ -85,7 +93,7 @@ def _lock_and_reopen_batch(tx: Tx, queue_id: str, after: str) -> str | None:
 
 
 def _reopen_batch(tx: Tx, queue_id: str, after: str) -> str | None:
-    """Reopens the held keys among the next keys. Returns the last key that it read, if more may follow.
+    """Reopens the closed keys in the batch that follows `after`. Returns the last key that it read, if more may follow.
 
     It paginates by key, because claims close some of the reopened keys again between two batches.
     """
@@ -95,7 +103,9 @@ def _reopen_batch(tx: Tx, queue_id: str, after: str) -> str | None:
         " ORDER BY fairness_key LIMIT %s",
         [queue_id, after, REOPEN_BATCH],
     )
-    if held := {key for key, opens_at in rows if opens_at != backlogs.OPEN}:
-        sql = f"UPDATE {table} SET opens_at = %s WHERE queue_id = %s AND fairness_key IN ({dialect.placeholders(held)})"
-        tx.execute(sql, [backlogs.OPEN, queue_id, *held])
+    closed_keys = {key for key, opens_at in rows if opens_at != backlogs.OPEN}
+    if closed_keys:
+        placeholders = dialect.placeholders(closed_keys)
+        sql = f"UPDATE {table} SET opens_at = %s WHERE queue_id = %s AND fairness_key IN ({placeholders})"
+        tx.execute(sql, [backlogs.OPEN, queue_id, *closed_keys])
     return rows[-1][0] if len(rows) == REOPEN_BATCH else None

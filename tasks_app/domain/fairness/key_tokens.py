@@ -1,4 +1,7 @@
-"""Stores the token buckets that enforce the keys' start rates."""
+"""Stores the token buckets that enforce the start rates of fairness keys, in `orbit_fairness_key`.
+
+A key that takes its rate from the queue's defaults has no settings, so it gets a temporary row for its bucket.
+"""
 
 from collections.abc import Mapping
 
@@ -14,10 +17,12 @@ def store_statements(tx: Tx, queue_id: str, budgets: Mapping[str, StartBudget]) 
     """Returns the statements that store the budgets. A row without settings expires when its bucket is full again."""
     if not budgets:
         return []
-    rows = [
-        (queue_id, key, 1, False, tokens_of(budget, budget.level_at), budget.level_at, full_at(budget, budget.level_at))
-        for key, budget in sorted(budgets.items())
-    ]
+    default_weight, is_paused = 1, False  # for a key that has no row yet
+    rows = []
+    for key, budget in sorted(budgets.items()):
+        tokens = tokens_of(budget, budget.level_at)
+        expiry = full_at(budget, budget.level_at)
+        rows.append((queue_id, key, default_weight, is_paused, tokens, budget.level_at, expiry))
     sql, params = insert_statement("orbit_fairness_key", _COLUMNS, rows)
     # A hold that committed after this start had read the key may need the row for longer.
     expires_at = "CASE WHEN {old} IS NULL OR orbit_fairness_key.held_until > {new} THEN {old} ELSE {new} END"
@@ -32,4 +37,5 @@ def tokens_of(budget: StartBudget, now_us: int) -> int:
 
 
 def full_at(budget: StartBudget, now_us: int) -> int:
+    """Returns the time at which the bucket is full again, if no further task starts."""
     return budget.next_at(now_us, budget.starts)

@@ -1,4 +1,9 @@
-"""Opens, folds and closes the parts of a queue's counts (docs/internals/decisions/count-parts.md).
+"""Lets several servers count a queue's tasks without competing for its row (docs/internals/decisions/count-parts.md).
+
+A *part* is a row of `orbit_count_part` in which one process, its *writer*, adds up its changes to the numbers of
+unfinished and running tasks. The true count is the queue's column plus all its parts. Only queues without limits have
+parts. `upkeep/count_parts.py` *opens* them, and regularly *folds* them: it moves their values into the rows of the
+queue and its application. Setting a limit *closes* them, which folds and deletes them.
 
 While a queue has parts, every transaction counts its tasks in its process's part, and `quotas.py` cannot update the
 queue's row. Parts are added and removed only under the lock of that row.
@@ -23,10 +28,13 @@ from tasks_app.states import LEASED, UNFINISHED
 LIMITS: Final = ("max_unfinished", "max_running")
 NODE_SILENCE_SECONDS_MAX: Final = 30
 _VERSIONS_WITHOUT_PARTS: Final = [f"1.{minor}.0" for minor in range(8)]
+# Matches a queue if neither it nor its application has one of `LIMITS`.
 _IS_UNLIMITED: Final = Q(**{f"{owner}{name}": None for owner in ("", "application__") for name in LIMITS})
 
 
 class Counts(NamedTuple):
+    """The numbers of unfinished and of running tasks, or a change to them. Reserved tasks count as running."""
+
     unfinished: int = 0
     running: int = 0
 
@@ -35,6 +43,8 @@ class Counts(NamedTuple):
 
 
 class Part(NamedTuple):
+    """Identifies a row of `orbit_count_part`."""
+
     queue_id: str
     application_id: str
     writer: str
@@ -44,13 +54,19 @@ class Writer:
     """What a process knows about its parts. If that is out of date, a guarded update fails and `join` corrects it."""
 
     def __init__(self) -> None:
-        self.incarnation = ""  # Processes that are not nodes share one part.
+        self.incarnation = ""  # Identifies this run of a server. Processes that are not servers share one part.
         self.parts: dict[str, Part] = {}  # by queue
         self._written: set[str] = set()
         self._lock = threading.Lock()
 
     def parts_in(self, queue_ids: Collection[str]) -> dict[str, Part]:
-        return {queue_id: part for queue_id in sorted(queue_ids) if (part := self.parts.get(queue_id))}
+        """Returns this process's parts in those of the queues where it has one, in the order of their IDs."""
+        parts = {}
+        for queue_id in sorted(queue_ids):
+            part = self.parts.get(queue_id)
+            if part is not None:
+                parts[queue_id] = part
+        return parts
 
     def note_written(self, queue_ids: Collection[str]) -> None:
         with self._lock:
@@ -67,7 +83,10 @@ writer = Writer()
 
 
 def add_statement(part: Part, unfinished: int, running: int) -> Query:
-    """Matches no row if the part is closed, or if an older release has set a limit without closing it."""
+    """Returns the statement that adds changes of the counts to a part.
+
+    It matches no row if the part is closed, or if an older release has set a limit without closing it.
+    """
     limit = (
         "SELECT COALESCE(q.max_unfinished, q.max_running, a.max_unfinished, a.max_running)"
         " FROM orbit_queue q, orbit_application a WHERE q.queue_id = %s AND a.application_id = %s"
@@ -83,23 +102,28 @@ def add_statement(part: Part, unfinished: int, running: int) -> Query:
 
 
 def deserving_parts(tx: Tx) -> QuerySet[Queue]:
-    """The queues without limits, if another node could compete for their rows and every node knows parts."""
-    nodes = _recent_nodes(tx).exclude(state=NodeState.STOPPED)
-    has_other = Exists(nodes.exclude(incarnation=writer.incarnation))
-    return Queue.objects.filter(_IS_UNLIMITED, has_other, ~Exists(nodes.filter(version__in=_VERSIONS_WITHOUT_PARTS)))
+    """Returns the queues that should have parts.
+
+    These are the queues without limits, provided that another server is running and that every server supports parts.
+    """
+    servers = _recent_nodes(tx).exclude(state=NodeState.STOPPED)
+    has_other_server = Exists(servers.exclude(incarnation=writer.incarnation))
+    has_older_server = Exists(servers.filter(version__in=_VERSIONS_WITHOUT_PARTS))
+    return Queue.objects.filter(_IS_UNLIMITED, has_other_server, ~has_older_server)
 
 
 def needs_recount(tx: Tx) -> Q:
-    """Whether an older release may have changed a queue that has parts, and stopped a decrement at zero.
+    """Returns a filter for the queues with parts whose counts an older release may have made wrong.
 
-    A part whose node is gone counts too: the release may have run under that node's name, and left no row.
+    Such a release ignores parts, so it may have set a limit, or stopped a decrement at zero. A part whose server is
+    gone is suspect too: the release may have run under that server's name, and left no row of its own.
     """
     is_alive = Q(heartbeat_at__gte=seconds_ago(tx, NODE_SILENCE_SECONDS_MAX)) & ~Q(state=NodeState.STOPPED)
     has_run_since = Q(heartbeat_at__gte=OuterRef("parts_folded_at"))
-    older = Node.objects.filter(is_alive | has_run_since, version__in=_VERSIONS_WITHOUT_PARTS)
-    of_nodes = CountPart.objects.filter(queue=OuterRef("pk")).exclude(writer="")
-    abandoned = of_nodes.exclude(writer__in=_recent_nodes(tx).values("incarnation"))
-    return ~_IS_UNLIMITED | Q(Exists(older)) | Q(Exists(abandoned))
+    older_servers = Node.objects.filter(is_alive | has_run_since, version__in=_VERSIONS_WITHOUT_PARTS)
+    parts_of_servers = CountPart.objects.filter(queue=OuterRef("pk")).exclude(writer="")
+    abandoned = parts_of_servers.exclude(writer__in=_recent_nodes(tx).values("incarnation"))
+    return ~_IS_UNLIMITED | Q(Exists(older_servers)) | Q(Exists(abandoned))
 
 
 def _recent_nodes(tx: Tx) -> QuerySet[Node]:
@@ -107,6 +131,7 @@ def _recent_nodes(tx: Tx) -> QuerySet[Node]:
 
 
 def seconds_ago(tx: Tx, seconds: int) -> RawSQL:
+    """Returns an expression for a past time by the database's clock."""
     return RawSQL(f"{tx.now_sql} - {seconds * US_PER_SECOND}", ())  # noqa: S611 - the dialect's clock
 
 
@@ -114,16 +139,19 @@ def seconds_ago(tx: Tx, seconds: int) -> RawSQL:
 
 
 def open_for(tx: Tx, queue_ids: Collection[str]) -> None:
-    """Gives this process a part in each of the queues that deserves parts."""
+    """Gives this process a part in each of the queues that should have parts."""
     queues = _lock_queues(tx, queue_ids)
-    tx.rows(*_lock_applications(tx, queues))  # An application's limit also covers queues that it has not locked.
+    tx.rows(*_lock_applications_query(tx, queues))  # An application's limit also covers queues that it has not locked.
     deserving = list(deserving_parts(tx).filter(pk__in=queues).values_list("pk", flat=True))
     Queue.objects.filter(pk__in=deserving).filter(parts_folded_at=None).update(parts_folded_at=tx.now_us)
     _add_own_parts(tx, {queue_id: queues[queue_id] for queue_id in deserving})
 
 
 def join(queue_ids: Collection[str]) -> None:
-    """Finds out where this process must count the tasks of these queues, and adds its part where they have parts."""
+    """Brings `writer.parts` up to date for these queues, after an update of their counts has matched no row.
+
+    Where a queue has parts, this process gets one too. If the queue has a limit by now, its parts are closed instead.
+    """
 
     def run(tx: Tx) -> None:
         queues = _with_parts(_lock_queues(tx, queue_ids))
@@ -136,10 +164,12 @@ def join(queue_ids: Collection[str]) -> None:
 
 
 def _add_own_parts(tx: Tx, queues: "_Queues") -> None:
+    """Inserts this process's missing parts in the locked queues. `writer` learns of them after the commit."""
     if not queues:
         return
     # Without a heartbeat, a part of its own would look abandoned.
-    name = writer.incarnation if _recent_nodes(tx).filter(incarnation=writer.incarnation).exists() else ""
+    has_heartbeat = _recent_nodes(tx).filter(incarnation=writer.incarnation).exists()
+    name = writer.incarnation if has_heartbeat else ""
     parts = {queue_id: Part(queue_id, queue.application_id, name) for queue_id, queue in queues.items()}
     present = set(CountPart.objects.filter(queue_id__in=parts, writer=name).values_list("queue_id", flat=True))
     missing = [(*part, 0, 0) for part in parts.values() if part.queue_id not in present]
@@ -156,19 +186,25 @@ def _forget(queue_ids: Collection[str]) -> None:
 
 
 def fold(tx: Tx, queue_ids: Collection[str]) -> None:
-    """Moves the values of the parts into the rows. It waits for nothing while it holds a part."""
+    """Moves the values of the parts into the rows of their queues and applications, and sets the parts to zero.
+
+    It skips locked queues and parts, and waits for no lock once it has locked a part.
+    """
     queues = _with_parts(_lock_queues(tx, queue_ids, skip_locked=True))
-    for queue_id in _to_recount(tx, queues):  # A later `parts_folded_at` could hide the reason.
+    # Folding advances `parts_folded_at`, which could hide that a queue needs a recount.
+    for queue_id in _to_recount(tx, queues):
         del queues[queue_id]
     if not queues:
         return
     now_us = tx.now_us
-    _, parts = tx.queries(_lock_applications(tx, queues), _lock_parts(tx, queues, skip_locked=True))
+    _, parts = tx.queries(_lock_applications_query(tx, queues), _lock_parts_query(tx, queues, skip_locked=True))
     # A count is below zero if a skipped part has added the tasks that another has ended.
     totals = {queue_id: total for queue_id, total in _totals(queues, parts).items() if min(total) >= 0}
-    if refs := [ref for ref, queue_id, *_ in parts if queue_id in totals]:
-        emptied = tx.dialect.update_by_id("orbit_count_part", "part_ref", refs, [Counts()._asdict()] * len(refs))
-        tx.script([emptied, *_store(tx, queues, totals, folded_at=now_us)])
+    part_refs = [part_ref for part_ref, queue_id, *_ in parts if queue_id in totals]
+    if part_refs:
+        zeros = [Counts()._asdict()] * len(part_refs)
+        emptied = tx.dialect.update_by_id("orbit_count_part", "part_ref", part_refs, zeros)
+        tx.script([emptied, *_store_statements(tx, queues, totals, folded_at=now_us)])
 
 
 def close(tx: Tx, queue_ids: Collection[str]) -> None:
@@ -176,16 +212,18 @@ def close(tx: Tx, queue_ids: Collection[str]) -> None:
     queues = _with_parts(_lock_queues(tx, queue_ids))
     if not queues:
         return
-    # Writers of parts leave an error as it is, so they need not wait while the tasks are counted.
+    # Concurrent writers do not change by how much a count is wrong, so the tasks are counted before parts are locked.
     errors = {queue_id: _missing_from_counts(tx, queue_id) for queue_id in _to_recount(tx, queues)}
-    parts, _ = tx.queries(_lock_parts(tx, queues), _lock_applications(tx, queues))
+    parts, _ = tx.queries(_lock_parts_query(tx, queues), _lock_applications_query(tx, queues))
     totals = _totals(queues, parts)
     for queue_id, total in totals.items():
-        totals[queue_id] = Counts(*(max(0, count) for count in total.plus(*errors.get(queue_id, Counts()))))
+        corrected = total.plus(*errors.get(queue_id, Counts()))
+        totals[queue_id] = Counts(max(0, corrected.unfinished), max(0, corrected.running))
     _restore_if_deleted([queue_id for queue_id in errors if totals[queue_id].unfinished])
     removals = [("DELETE FROM orbit_count_part WHERE part_ref = %s", [ref]) for ref, *_ in parts]
-    sums = map(_sum_queues, sorted({queues[queue_id].application_id for queue_id in errors}))
-    tx.script([*removals, *_store(tx, queues, totals, folded_at=None), *sums])
+    recounted_applications = sorted({queues[queue_id].application_id for queue_id in errors})
+    sums = [_sum_queues_statement(application_id) for application_id in recounted_applications]
+    tx.script([*removals, *_store_statements(tx, queues, totals, folded_at=None), *sums])
     tx.after_commit(partial(_forget, queues))
     for queue_id, error in errors.items():
         if any(error):
@@ -193,7 +231,7 @@ def close(tx: Tx, queue_ids: Collection[str]) -> None:
 
 
 def close_application(tx: Tx, application_id: str) -> None:
-    """Closes the parts of all its queues and locks the application, so that none can be opened."""
+    """Closes the parts of all queues of an application, and locks it so that no part can be opened."""
     queues = Queue.objects.filter(application_id=application_id).values_list("pk", flat=True)
     close(tx, list(queues))
     list(Application.objects.select_for_update().filter(pk=application_id).values_list("pk"))
@@ -201,8 +239,8 @@ def close_application(tx: Tx, application_id: str) -> None:
 
 
 def wait_for_writers(tx: Tx, queue_id: str) -> None:
-    """Locks the parts of a queue that the caller has locked."""
-    tx.rows(*_lock_parts(tx, [queue_id]))
+    """Waits for the open transactions that have written a queue's parts, by locking them. The queue must be locked."""
+    tx.rows(*_lock_parts_query(tx, [queue_id]))
 
 
 def _to_recount(tx: Tx, queue_ids: Collection[str]) -> list[str]:
@@ -210,6 +248,7 @@ def _to_recount(tx: Tx, queue_ids: Collection[str]) -> list[str]:
 
 
 def _missing_from_counts(tx: Tx, queue_id: str) -> Counts:
+    """Counts a queue's tasks, and returns what must be added to its stored counts to make them right."""
     tasks = f"SELECT COUNT(*) FROM orbit_task{tx.dialect.force_index('task_to_claim')} WHERE queue_id = %s"
     differences, params = [], []
     for column, states in zip(Counts._fields, (UNFINISHED, LEASED), strict=True):
@@ -221,7 +260,10 @@ def _missing_from_counts(tx: Tx, queue_id: str) -> Counts:
 
 
 def _restore_if_deleted(queue_ids: Sequence[str]) -> None:
-    """An older release takes a queue for empty if only the parts count its tasks."""
+    """Undoes the deletion of queues that still have tasks.
+
+    An older release takes a queue for empty, and lets it be deleted, if only the parts count its tasks.
+    """
     Queue.objects.filter(pk__in=queue_ids).exclude(deleted_at=None).update(deleted_at=None, max_unfinished=None)
 
 
@@ -229,6 +271,8 @@ def _restore_if_deleted(queue_ids: Sequence[str]) -> None:
 
 
 class _Queue(NamedTuple):
+    """A locked row of `orbit_queue`. Its `stored` counts do not include the parts."""
+
     application_id: str
     has_parts: bool
     stored: Counts
@@ -246,14 +290,17 @@ def _lock_queues(tx: Tx, queue_ids: Collection[str], *, skip_locked: bool = Fals
         f" ORDER BY queue_id{tx.dialect.for_update(skip_locked=skip_locked)}",
         sorted(queue_ids),
     )
-    return {pk: _Queue(owner, folded_at is not None, Counts(*counts)) for pk, owner, folded_at, *counts in rows}
+    return {
+        queue_id: _Queue(application_id, has_parts=folded_at is not None, stored=Counts(*counts))
+        for queue_id, application_id, folded_at, *counts in rows
+    }
 
 
 def _with_parts(queues: _Queues) -> dict[str, _Queue]:
     return {queue_id: queue for queue_id, queue in queues.items() if queue.has_parts}
 
 
-def _lock_parts(tx: Tx, queues: Collection[str], *, skip_locked: bool = False) -> Query:
+def _lock_parts_query(tx: Tx, queues: Collection[str], *, skip_locked: bool = False) -> Query:
     return (
         "SELECT part_ref, queue_id, unfinished, running"
         f" FROM orbit_count_part{tx.dialect.force_unique_index('count_part_unique')}"
@@ -263,40 +310,45 @@ def _lock_parts(tx: Tx, queues: Collection[str], *, skip_locked: bool = False) -
     )
 
 
-def _lock_applications(tx: Tx, queues: _Queues) -> Query:
-    owners = sorted({queue.application_id for queue in queues.values()})
+def _lock_applications_query(tx: Tx, queues: _Queues) -> Query:
+    application_ids = sorted({queue.application_id for queue in queues.values()})
     return (
         f"SELECT 1 FROM orbit_application{tx.dialect.force_primary_key()}"
-        f" WHERE application_id IN ({placeholders(owners)}) ORDER BY application_id{tx.dialect.for_update()}",
-        owners,
+        f" WHERE application_id IN ({placeholders(application_ids)}) ORDER BY application_id{tx.dialect.for_update()}",
+        application_ids,
     )
 
 
 def _totals(queues: _Queues, parts: Sequence[tuple[int, str, int, int]]) -> dict[str, Counts]:
+    """Returns each queue's stored counts plus those of its parts, given the rows of `_lock_parts_query`."""
     totals = {queue_id: queue.stored for queue_id, queue in queues.items()}
     for _, queue_id, unfinished, running in parts:
         totals[queue_id] = totals[queue_id].plus(unfinished, running)
     return totals
 
 
-def _store(tx: Tx, queues: _Queues, totals: Mapping[str, Counts], *, folded_at: int | None) -> list[Query]:
-    """Sets the queues' counts, and changes their applications' by as much."""
+def _store_statements(tx: Tx, queues: _Queues, totals: Mapping[str, Counts], *, folded_at: int | None) -> list[Query]:
+    """Returns the statements that set the queues' counts to `totals`, and change their applications' by as much."""
     changes: dict[str, Counts] = {}
     for queue_id, total in totals.items():
-        owner, _, stored = queues[queue_id]
+        application_id, _, stored = queues[queue_id]
         change = total.unfinished - stored.unfinished, total.running - stored.running
-        changes[owner] = changes.get(owner, Counts()).plus(*change)
+        changes[application_id] = changes.get(application_id, Counts()).plus(*change)
     columns = [{**total._asdict(), "parts_folded_at": folded_at} for total in totals.values()]
     add = (
         "UPDATE orbit_application SET unfinished = GREATEST(0, unfinished + %s), running = GREATEST(0, running + %s)"
         " WHERE application_id = %s"
     )
-    additions = [(add, [*change, owner]) for owner, change in changes.items()]
+    additions = [(add, [*change, application_id]) for application_id, change in changes.items()]
     return [tx.dialect.update_by_id("orbit_queue", "queue_id", list(totals), columns), *additions]
 
 
-def _sum_queues(application_id: str) -> Query:
-    """A transaction that has yet to commit a queue's row waits for the application's, and then adds its change."""
+def _sum_queues_statement(application_id: str) -> Query:
+    """Returns the statement that sets an application's counts to the sums of its queues' counts.
+
+    No concurrent change is lost: a transaction that has yet to commit a queue's row waits for the application's row,
+    and then adds its change.
+    """
     sums = (
         f"{name} = (SELECT SUM(q.{name}) FROM orbit_queue q WHERE q.application_id = %s)" for name in Counts._fields
     )

@@ -1,10 +1,10 @@
 """Decides whether a queue or an application may run another task.
 
-A gate holds the two limits of a queue or an application: `max_running` and the start rate. A task must pass the gates
+A gate has the two limits of a queue or an application: `max_running` and the start rate. A task must pass the gates
 of both its queue and its application. Claims, starts and the explanation of why a task waits all use this module.
 
 Gates are read without locks, so they may be out of date. The guarded updates in `quotas.py` make the final decision.
-A count with a limit has no parts, so its column is enough.
+A count with a limit is never split among servers (`count_parts.py`), so the column `running` has all of it.
 """
 
 from collections.abc import Sequence

@@ -23,9 +23,11 @@ class Holds:
         return bool(self._until)
 
     def add(self, queue_id: str, key: str | None, until: int) -> None:
+        """Adds a hold until a time. Of several holds on the same queue or key, the latest counts."""
         self._until[queue_id, key] = max(until, self._until.get((queue_id, key), 0))
 
     def covers(self, queue_id: str, key: str | None) -> bool:
+        """Whether this transaction has put the key, or its whole queue, on hold."""
         return (queue_id, None) in self._until or (queue_id, key) in self._until
 
     def write(self, tx: Tx, *, lock: Collection[str]) -> None:
@@ -34,6 +36,7 @@ class Holds:
         tx.rows(f"SELECT 1 FROM {queues} ORDER BY queue_id{tx.dialect.for_update()}", sorted(lock))
         statements: list[Query] = []
         for (queue_id, key), until in self._until.items():
+            # `keys_held_until` tells claims that they must read the gates of this queue's keys.
             column = "held_until" if key is None else "keys_held_until"
             sql = f"UPDATE orbit_queue SET {column} = %s WHERE queue_id = %s AND COALESCE({column}, 0) < %s"
             statements.append((sql, [until, queue_id, until]))
@@ -43,6 +46,7 @@ class Holds:
 
 
 def _key_statement(tx: Tx, queue_id: str, key: str, until: int) -> Query:
+    """Returns the statement that stores a key's hold. A key without settings gets a row that expires with the hold."""
     sql, params = insert_statement("orbit_fairness_key", _KEY_COLUMNS, [(queue_id, key, 1, False, 0, until, until)])
     changes = {
         "held_until": "CASE WHEN {old} > {new} THEN {old} ELSE {new} END",

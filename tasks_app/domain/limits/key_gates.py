@@ -1,5 +1,8 @@
 """Decides whether a fairness key may run another task.
 
+A key's *gate* has its limits, from its own settings or its queue's defaults, and how much of them is used. The key is
+*closed* while they let it start no task.
+
 Claims, starts and the explanation of why a task waits read gates without locks. `fairness/backlogs.py` reads them
 again while the queue's row is locked, and makes the final decision for keys with limits.
 """
@@ -81,7 +84,9 @@ class KeyGate(NamedTuple):
 
     def allowance(self, now_us: int) -> int | None:
         """Returns how many more tasks may be claimed, or None without limits. It is negative above a limit."""
-        free = [] if self.max_running is None else [self.max_running - self.running]
+        free = []  # what each limit leaves
+        if self.max_running is not None:
+            free.append(self.max_running - self.running)
         if self.budget is not None:
             free.append(self.budget.left(now_us) - self.reserved)
         if self.paused or self.held_until > now_us:
@@ -102,14 +107,13 @@ class KeyGate(NamedTuple):
 
     def next_start_at(self, now_us: int) -> int | None:
         """Returns when a hold or the start rate allows the next claim, or None if the key does not wait for a time."""
-        if self.closed_reason(now_us) is ClosedReason.HELD:
+        reason = self.closed_reason(now_us)
+        if reason is ClosedReason.HELD:
             return self.held_until
-        if (
-            self.budget is None
-            or self.closed_reason(now_us) is not ClosedReason.START_RATE
-            or self.reserved >= self.budget.starts
-        ):
+        if self.budget is None or reason is not ClosedReason.START_RATE:
             return None
+        if self.reserved >= self.budget.starts:
+            return None  # Even a full bucket has no start left beyond those of the reserved tasks.
         return self.budget.next_at(now_us, self.reserved + 1)
 
     @property
@@ -128,7 +132,7 @@ class KeyGate(NamedTuple):
 
 
 def idle_gate(defaults: Defaults, row: KeyRow) -> KeyGate:
-    """Returns the gate of a key that holds no slots."""
+    """Returns a key's gate as if it had no reserved or running tasks. Its own settings override the defaults."""
     max_running = defaults.max_running if row.max_running is None else row.max_running
     starts, per_ms = (defaults.starts, defaults.per_ms) if row.starts is None else (row.starts, row.per_ms)
     budget = None
@@ -153,6 +157,7 @@ def read(tx: Tx, queue_id: str, keys: Collection[str]) -> dict[str, KeyGate]:
 
 
 def settings_query(queue_id: str, keys: Collection[str]) -> Query:
+    """Selects the key and `KEY_COLUMNS`, for those of the keys that have a row."""
     sql = (
         f"SELECT fairness_key, {KEY_COLUMNS} FROM orbit_fairness_key k"
         f" WHERE queue_id = %s AND fairness_key IN ({dialect.placeholders(keys)})"
@@ -161,7 +166,7 @@ def settings_query(queue_id: str, keys: Collection[str]) -> Query:
 
 
 def idle_gates(defaults: Defaults, keys: Collection[str], settings: Sequence[Sequence[Any]]) -> dict[str, KeyGate]:
-    """Returns the gates for the rows of `settings_query`, as if the keys held no slots."""
+    """Returns the gates for the rows of `settings_query`, as if the keys had no reserved or running tasks."""
     default_gate = idle_gate(defaults, KeyRow())
     own = {key: idle_gate(defaults, KeyRow._make(columns)) for key, *columns in settings}
     return {key: own.get(key, default_gate) for key in keys}

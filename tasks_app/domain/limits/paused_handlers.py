@@ -1,7 +1,7 @@
 """Finds the handlers that an operator has paused.
 
 A pause changes no task. The claim index, resource keys and fairness keys all group waiting tasks by handler, so a claim
-only leaves out the paused groups, and their tasks are in nobody's way.
+only leaves out the paused groups, and their tasks delay no others.
 """
 
 from typing import Final

@@ -1,4 +1,8 @@
-"""Reads what decides whether a queue's tasks may be claimed or started. It takes no locks."""
+"""Reads the limits, pauses and holds that decide whether a queue's tasks may be claimed or started. It takes no locks.
+
+Callers run `of_queues_query` or `of_tasks_query`, often in one round trip with other queries, and pass the rows to
+`by_queue`.
+"""
 
 from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
@@ -13,12 +17,14 @@ _JOINS = f"JOIN orbit_application a ON a.application_id = q.application_id {paus
 
 
 class QueueLimits(NamedTuple):
+    """The state of one queue, with the gates (`gates.py`) of the queue itself and of its application."""
+
     queue_id: str
     application_id: str
     weight: int
     paused: bool
     has_fairness_keys: bool
-    has_key_limits: bool
+    has_key_limits: bool  # whether any fairness key has a limit, a pause or a hold
     queue: Gate
     application: Gate
     paused_handlers: set[int]
@@ -26,11 +32,13 @@ class QueueLimits(NamedTuple):
 
 
 def of_queues_query(tx: Tx, namespace_id: str, queue_ids: Collection[str]) -> Query:
+    """Selects the limits of these queues. A queue has one row for each paused handler, and at least one."""
     where = f"q.queue_id IN ({dialect.placeholders(queue_ids)}) AND q.namespace_id = %s"
     return f"SELECT {_columns(tx)} FROM orbit_queue q {_JOINS} WHERE {where}", [*queue_ids, namespace_id]
 
 
 def of_tasks_query(tx: Tx, task_ids: Sequence[str]) -> Query:
+    """Selects the same rows as `of_queues_query`, for the queues of these tasks."""
     queues = (
         f"SELECT DISTINCT queue_id FROM orbit_task{tx.dialect.force_primary_key()}"
         f" WHERE task_id IN ({dialect.placeholders(task_ids)})"
@@ -46,16 +54,18 @@ def by_queue(tx: Tx, rows: Sequence[Sequence[Any]]) -> dict[str, QueueLimits]:
         tx.set_now(now_us)
         if queue_id not in found:
             held_until, keys_held_until, *gates = rest
+            is_queue_on_hold = (held_until or 0) > tx.now_us
+            is_any_key_on_hold = (keys_held_until or 0) > tx.now_us
             found[queue_id] = QueueLimits(
                 queue_id,
                 application_id,
                 weight,
                 paused,
                 has_keys,
-                has_key_limits or (keys_held_until or 0) > tx.now_us,
+                has_key_limits or is_any_key_on_hold,
                 *gates_from(gates),
                 paused_handlers=set(),
-                held_until=held_until if (held_until or 0) > tx.now_us else None,
+                held_until=held_until if is_queue_on_hold else None,
             )
         if paused_ref is not None:
             found[queue_id].paused_handlers.add(paused_ref)

@@ -2,10 +2,11 @@
 
 They are columns of the queue and application rows. They are updated just before COMMIT, queues first, which measured
 1.7 times the throughput of the reverse order. Each limit is part of the update's WHERE clause, so the row count shows
-whether the limit allowed the change. Without a limit, several nodes write to parts instead (`count_parts.py`).
+whether the limit allowed the change. If several servers share a queue without limits, each writes to a row of its own
+instead, its *part* (`count_parts.py`).
 
-A decrement is never rejected: a counter that is too low stays at 0, and the task still ends. `observation.py` and
-`orbit_check` find wrong counters by comparing them with the tasks.
+A decrement is never rejected: a counter that is too low stays at 0, and the task still ends. `upkeep/observation.py`
+and `orbit_check` find wrong counters by comparing them with the tasks.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -40,35 +41,54 @@ def counter_statements(
 
     `parts` has this process's parts in the queues, in id order. They are locked even if their deltas are zero.
     """
-    changed = {one: Counts(*queues[one]) for one in sorted(queues) if any(queues[one]) or one in parts}
-    count_parts.writer.note_written(changed)
-    in_rows = {queue_id: change for queue_id, change in changed.items() if queue_id not in parts}
-    owners = {identity: Counts(*applications[identity]) for identity in sorted(applications)}
-    for queue_id, part in parts.items():  # A part counts for the application too.
-        owners[part.application_id] = owners[part.application_id].plus(*(-amount for amount in changed[queue_id]))
-    owners = {identity: change for identity, change in owners.items() if any(change)}
-    statements = [
-        *(_row_statement("queue", *pair, checks_limits=checks_limits) for pair in in_rows.items()),
-        *(count_parts.add_statement(part, *changed[queue_id]) for queue_id, part in parts.items()),
-        *(_row_statement("application", *pair, checks_limits=checks_limits) for pair in owners.items()),
-    ]
+    queue_changes = {
+        queue_id: Counts(*queues[queue_id]) for queue_id in sorted(queues) if any(queues[queue_id]) or queue_id in parts
+    }
+    count_parts.writer.note_written(queue_changes)
+    queue_rows = {queue_id: change for queue_id, change in queue_changes.items() if queue_id not in parts}
+    application_rows = _application_row_changes(applications, queue_changes, parts)
 
-    def check(counts: Sequence[int]) -> None:
-        unmatched = [one for one, count in zip([*in_rows, *parts, *owners], counts, strict=True) if count != 1]
-        queue_ids = [identity for identity in unmatched if identity in changed]
+    statements = []
+    for queue_id, change in queue_rows.items():
+        statements.append(_row_statement("queue", queue_id, change, checks_limits=checks_limits))
+    for queue_id, part in parts.items():
+        statements.append(count_parts.add_statement(part, *queue_changes[queue_id]))
+    for application_id, change in application_rows.items():
+        statements.append(_row_statement("application", application_id, change, checks_limits=checks_limits))
+
+    def check(row_counts: Sequence[int]) -> None:
+        row_ids = [*queue_rows, *parts, *application_rows]  # in the order of the statements
+        unmatched = [row_id for row_id, count in zip(row_ids, row_counts, strict=True) if count != 1]
+        queue_ids = [row_id for row_id in unmatched if row_id in queue_changes]
         for queue_id in queue_ids:
-            if checks_limits and queue_id in in_rows and _is_refused_by_limit(queue_id, in_rows[queue_id]):
-                raise _refusal(in_rows[queue_id], QueueFull)
+            if checks_limits and queue_id in queue_rows and _is_refused_by_limit(queue_id, queue_rows[queue_id]):
+                raise _refusal(queue_rows[queue_id], QueueFull)
         if queue_ids:
             raise Restart("the parts of a queue's counts were opened or closed", partial(count_parts.join, queue_ids))
         if unmatched:
-            raise _refusal(owners[unmatched[0]], ApplicationFull)
+            raise _refusal(application_rows[unmatched[0]], ApplicationFull)
 
     return statements, check
 
 
+def _application_row_changes(
+    applications: Mapping[str, Sequence[int]], queue_changes: Mapping[str, Counts], parts: Mapping[str, Part]
+) -> dict[str, Counts]:
+    """Returns the changes to the applications' own rows. What goes into a part counts for its application already."""
+    changes = {application_id: Counts(*applications[application_id]) for application_id in sorted(applications)}
+    for queue_id, part in parts.items():
+        in_part = queue_changes[queue_id]
+        changes[part.application_id] = changes[part.application_id].plus(-in_part.unfinished, -in_part.running)
+    return {application_id: change for application_id, change in changes.items() if any(change)}
+
+
 def _row_statement(kind: str, identity: str, change: Counts, *, checks_limits: bool) -> Query:
-    changes, guard = [], " AND parts_folded_at IS NULL" if kind == "queue" else ""
+    """Returns the update that changes the counters in one row. `kind` is "queue" or "application".
+
+    It matches no row if an increment would exceed its limit, or if the queue has parts.
+    """
+    changes = []
+    guard = " AND parts_folded_at IS NULL" if kind == "queue" else ""
     params: list[Any] = []
     for column, amount in change._asdict().items():
         if amount > 0:
@@ -79,7 +99,9 @@ def _row_statement(kind: str, identity: str, change: Counts, *, checks_limits: b
         elif amount < 0:
             changes.append(f"{column} = CASE WHEN {column} > %s THEN {column} - %s ELSE 0 END")
             params += [-amount, -amount]
-    params += [identity, *(amount for amount in change if amount > 0 and checks_limits)]
+    params.append(identity)
+    if checks_limits:
+        params += [amount for amount in change if amount > 0]  # for the guard
     return f"UPDATE orbit_{kind} SET {', '.join(changes)} WHERE {kind}_id = %s{guard}", params
 
 
@@ -95,13 +117,20 @@ def _is_refused_by_limit(queue_id: str, change: Counts) -> bool:
 
 
 def _refusal(change: Counts, full: Callable[[], Exception]) -> Exception:
-    """If both counters rise, either limit may have refused. Repeating it without the claim shows which."""
+    """Returns the exception for a change that a limit has refused.
+
+    If both counters rise, either limit may have refused. RunningLimit makes the caller repeat the transaction without
+    its claim, which shows whether the task fits.
+    """
     return full() if change.unfinished > 0 and change.running <= 0 else RunningLimit()
 
 
 @dataclass(frozen=True, slots=True)
 class StartBudget:
-    """A token bucket of `starts`, refilled evenly over `per_us`. Its level is in start x microsecond, an integer."""
+    """A token bucket that enforces a start rate. It has room for `starts` starts, and refills evenly over `per_us`.
+
+    `level` is its content at the time `level_at`. To keep that an integer, one start counts as `per_us` units.
+    """
 
     starts: int
     per_us: int
@@ -118,14 +147,16 @@ class StartBudget:
         return min(self.starts * self.per_us, self.level + max(0, now_us - self.level_at) * self.starts)
 
     def left(self, now_us: int) -> int:
+        """Returns how many whole starts are available."""
         return self.level_now(now_us) // self.per_us
 
     def next_at(self, now_us: int, starts: int = 1) -> int:
-        """Returns the earliest time at which this many starts are available. The number must not exceed the bucket
-        size.
-        """
+        """Returns the earliest time at which this many starts are available. They must fit into the bucket."""
         missing = starts * self.per_us - self.level_now(now_us)
-        return now_us if missing <= 0 else now_us + -(-missing // self.starts)
+        if missing <= 0:
+            return now_us
+        refill_us = -(-missing // self.starts)  # rounded up
+        return now_us + refill_us
 
 
 def columns_of(settings: Mapping[str, Any], budget: StartBudget | None, now_us: int) -> dict[str, Any]:
@@ -139,20 +170,25 @@ def columns_of(settings: Mapping[str, Any], budget: StartBudget | None, now_us: 
         starts, per_ms = columns.pop("start_rate") or (None, None)
         level = 0
         if starts is not None and per_ms is not None:
-            level = (starts if budget is None else min(budget.left(now_us), starts)) * per_ms * 1000
+            starts_left = starts if budget is None else min(budget.left(now_us), starts)
+            level = starts_left * per_ms * 1000
         columns.update(start_rate_starts=starts, start_rate_per_ms=per_ms, start_level=level, start_level_at=now_us)
     return columns
 
 
 def spend_statement(table: str, key: str, identity: str, *, amount: int, now_us: int) -> Query:
-    """Spends `amount` starts of a row that has a start rate; matches no row when the budget is too small."""
+    """Returns the update that spends `amount` starts of a queue's or an application's start budget.
+
+    `key` is the table's ID column, and `identity` its value. The update matches no row if the budget is too small.
+    """
     now, period = f"{now_us:d}", "start_rate_per_ms * 1000"
     # The bucket is full after one period at most. Capping the elapsed time there keeps every product within 64 bits.
     elapsed = (
         f"(CASE WHEN {now} - start_level_at > {period} THEN {period}"
         f" WHEN {now} > start_level_at THEN {now} - start_level_at ELSE 0 END)"
     )
-    size, refilled = f"start_rate_starts * {period}", f"start_level + {elapsed} * start_rate_starts"
+    size = f"start_rate_starts * {period}"
+    refilled = f"start_level + {elapsed} * start_rate_starts"
     level = f"(CASE WHEN {refilled} > {size} THEN {size} ELSE {refilled} END)"
     cost = f"{amount:d} * {period}"
     # start_level is assigned before start_level_at: MySQL reads columns as already assigned, from left to right.

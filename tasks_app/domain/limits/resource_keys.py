@@ -1,8 +1,9 @@
 """Enforces resource keys: at most `resource_limit` tasks of a namespace with the same key run concurrently.
 
-A READY task with a key is in lane KEYED (visible to claims) or HELD (hidden). For each queue and handler, only as many
-waiting tasks are KEYED as the key has free permits. Held tasks therefore do not slow claims down, and a released permit
-goes to the first task in order. If a fairness key holds that task back, the first tasks that may run are KEYED too.
+A key has that many *permits*, and its column `held` counts those in use. Its READY tasks, the *waiters*, are in lane
+KEYED (visible to claims) or HELD (hidden). In each *group*, which is a queue and a handler, only as many waiters are
+KEYED as the key has free permits. The hidden ones therefore do not slow claims down, and a released permit goes to the
+first task in order. If that task's fairness key may start nothing, the first tasks that may run are KEYED too.
 
 Lanes change only while the key's row is locked, so a task that commits just after a permit was released is not missed.
 Rows of other tasks are locked with SKIP LOCKED, which keeps the lock order free of cycles. Maintenance rechecks a key
@@ -46,7 +47,7 @@ class Changes:
     """A transaction's changes to keys: permits acquired and released, and groups whose waiting tasks changed."""
 
     def __init__(self) -> None:
-        self.held: dict[int, int] = defaultdict(int)
+        self.held: dict[int, int] = defaultdict(int)  # the change in permits in use, by `resource_ref`
         # The part of `held` that may exceed the limit: a waiting task that becomes UNKNOWN cannot be refused.
         self.forced: dict[int, int] = defaultdict(int)
         self.groups: dict[int, set[Group]] = defaultdict(set)
@@ -55,6 +56,7 @@ class Changes:
         return bool(self.held)
 
     def note(self, resource_ref: int, *, held: int, group: Group | None) -> None:
+        """Records that `held` permits were acquired (released, if negative), and that `group` has other waiters."""
         if held or group is not None:  # a start changes nothing, and need not wait for the key
             self.held[resource_ref] += held
         if group is not None:
@@ -62,7 +64,10 @@ class Changes:
 
 
 def update_permits(tx: Tx, changes: Changes) -> list[Opened]:
-    """Applies the changes key by key, in the order of their ids. Raises NoPermit when one has too few permits left."""
+    """Writes the permits in use, and moves waiters between lanes to match. Returns the tasks that became claimable.
+
+    Keys are locked in the order of their IDs. Raises NoPermit if one has too few permits left.
+    """
     opened: list[Opened] = []
     for resource_ref, change in sorted(changes.held.items()):
         held, limit = _lock_key(tx, resource_ref)
@@ -72,11 +77,12 @@ def update_permits(tx: Tx, changes: Changes) -> list[Opened]:
         held = max(0, held + change)  # a counter that is too low must not prevent a task from finishing
         if change:
             tx.execute("UPDATE orbit_resource_key SET held = %s WHERE resource_ref = %s", [held, resource_ref])
-        free, groups = max(0, limit - held), changes.groups[resource_ref]
+        free = max(0, limit - held)
+        groups = changes.groups[resource_ref]
         if change < 0:
             groups = {*_waiting_groups(tx, resource_ref), *groups}  # a released permit affects all waiting tasks
         elif change > 0:
-            _hold_excess_waiters(tx, resource_ref, free)
+            _hide_excess_waiters(tx, resource_ref, free)
         if free or change < 0:
             moved = _open_first_waiters(tx, resource_ref, groups, free)
             opened += moved.tasks
@@ -90,7 +96,7 @@ def recheck(tx: Tx, resource_ref: int) -> list[Opened]:
     """Reassigns the lanes of all waiters of a key: after some were skipped, or the namespace's limit was changed."""
     held, limit = _lock_key(tx, resource_ref)
     free = max(0, limit - held)
-    _hold_excess_waiters(tx, resource_ref, free)
+    _hide_excess_waiters(tx, resource_ref, free)
     key = ResourceKey.objects.filter(pk=resource_ref)
     moved = _open_first_waiters(tx, resource_ref, set(_waiting_groups(tx, resource_ref)), free)
     if moved.is_complete:
@@ -113,7 +119,7 @@ def free_permits(tx: Tx, resource_ref: int, *, skip_locked: bool = False) -> int
 
 
 def wanted_permits(task_ids: Sequence[str]) -> dict[str, tuple[int, int]]:
-    """task_id -> (resource_ref, its free permits) of the tasks that have a key. Takes no locks."""
+    """Returns (resource_ref, free permits) by task ID, for those of the tasks that have a key. Takes no locks."""
     tasks = with_ids(Task, task_ids).filter(resource__isnull=False)
     rows = tasks.values_list("task_id", "resource_id", "resource__namespace__resource_limit", "resource__held")
     return {task_id: (resource_ref, limit - held) for task_id, resource_ref, limit, held in rows}
@@ -125,6 +131,8 @@ def hide_from_claims(tx: Tx, task_id: str) -> None:
 
 
 class _KeyRow(NamedTuple):
+    """How many of a key's permits are in use, and how many it has."""
+
     held: int
     limit: int
 
@@ -136,6 +144,8 @@ class _Waiter(NamedTuple):
 
 
 class _Moved(NamedTuple):
+    """The tasks that have changed their lane."""
+
     tasks: list[Opened]
     is_complete: bool  # False if a locked task was skipped
 
@@ -176,7 +186,8 @@ def _waiting_groups(tx: Tx, resource_ref: int) -> Iterable[Group]:
             (sql.format(after="queue_id = %s AND handler_ref > %s"), [*base, queue_id, handler_ref]),
             (sql.format(after="queue_id > %s"), [*base, queue_id]),
         )
-        if not (found := same_queue or next_queue):
+        found = same_queue or next_queue
+        if not found:
             return
         queue_id, handler_ref = found[0]
         yield queue_id, handler_ref
@@ -187,14 +198,16 @@ def _open_first_waiters(tx: Tx, resource_ref: int, groups: Iterable[Group], free
     opened: list[Opened] = []
     is_complete = True
     for queue_id, handler_ref in sorted(groups):
-        waiters = _first_waiters(tx, resource_ref, (queue_id, handler_ref), free)
+        group = (queue_id, handler_ref)
+        waiters = _first_waiters(tx, resource_ref, group, free)
         first = set(waiters[:free])
-        if len(_not_held_back(tx, queue_id, waiters[:free])) < len(first):
-            waiters = _first_waiters(tx, resource_ref, (queue_id, handler_ref), free + RESOURCE_WAITERS_SEARCHED_MAX)
-            first.update(_not_held_back(tx, queue_id, waiters)[:free])
-        to_close = [waiter.task_id for waiter in waiters if waiter.lane == Lane.KEYED and waiter not in first]
+        if len(_allowed_by_fairness_keys(tx, queue_id, waiters[:free])) < len(first):
+            # Some of them cannot start because of their fairness keys, so later ones must be visible too.
+            waiters = _first_waiters(tx, resource_ref, group, free + RESOURCE_WAITERS_SEARCHED_MAX)
+            first.update(_allowed_by_fairness_keys(tx, queue_id, waiters)[:free])
+        to_hide = [waiter.task_id for waiter in waiters if waiter.lane == Lane.KEYED and waiter not in first]
         to_open = [waiter.task_id for waiter in waiters if waiter.lane == Lane.HELD and waiter in first]
-        _move_unlocked(tx, to_close, Lane.KEYED, Lane.HELD)
+        _move_unlocked(tx, to_hide, Lane.KEYED, Lane.HELD)
         moved = _move_unlocked(tx, to_open, Lane.HELD, Lane.KEYED)
         opened += moved.tasks
         is_complete &= moved.is_complete
@@ -216,15 +229,15 @@ def _first_waiters(tx: Tx, resource_ref: int, group: Group, count: int) -> list[
     return [_Waiter(task_id, lane, fairness_key) for task_id, lane, fairness_key, *_ in rows]
 
 
-def _not_held_back(tx: Tx, queue_id: str, waiters: Sequence[_Waiter]) -> list[_Waiter]:
+def _allowed_by_fairness_keys(tx: Tx, queue_id: str, waiters: Sequence[_Waiter]) -> list[_Waiter]:
     """Returns the waiters whose fairness keys allow them to run. Tasks without such a key need no query."""
     gates = key_gates.read(tx, queue_id, {waiter.fairness_key for waiter in waiters if waiter.fairness_key is not None})
-    held = {key for key, gate in gates.items() if gate.closed_reason(tx.now_us) is not None}
-    return [waiter for waiter in waiters if waiter.fairness_key not in held]
+    closed_keys = {key for key, gate in gates.items() if gate.closed_reason(tx.now_us) is not None}
+    return [waiter for waiter in waiters if waiter.fairness_key not in closed_keys]
 
 
-def _hold_excess_waiters(tx: Tx, resource_ref: int, free: int) -> None:
-    """A permit was taken: in each group only the first `free` waiters may stay KEYED."""
+def _hide_excess_waiters(tx: Tx, resource_ref: int, free: int) -> None:
+    """Moves all but the first `free` KEYED waiters of each group to the lane HELD."""
     index = tx.dialect.force_index("task_waiting_for_resource")
     rows = tx.rows(
         f"SELECT task_id, queue_id, handler_ref FROM orbit_task{index}"
@@ -232,13 +245,13 @@ def _hold_excess_waiters(tx: Tx, resource_ref: int, free: int) -> None:
         [resource_ref, _READY, Lane.KEYED.value],
     )
     seen: dict[Group, int] = defaultdict(int)
-    close: list[str] = []
+    to_hide: list[str] = []
     for task_id, queue_id, handler_ref in rows:
         seen[queue_id, handler_ref] += 1
         if seen[queue_id, handler_ref] > free:
-            close.append(task_id)
+            to_hide.append(task_id)
     # If a claim has locked a skipped task, it finds that no permit is free when it locks the key.
-    _move_unlocked(tx, close, Lane.KEYED, Lane.HELD)
+    _move_unlocked(tx, to_hide, Lane.KEYED, Lane.HELD)
 
 
 def _move_unlocked(tx: Tx, task_ids: Sequence[str], before: Lane, after: Lane) -> _Moved:

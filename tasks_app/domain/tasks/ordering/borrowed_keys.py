@@ -1,7 +1,10 @@
-"""Lets the replay of a halting task borrow its unique key from a task that waits for its turn in a sequence.
+"""Lets a replay borrow its unique key from a later task of the same sequence.
 
-The waiting task may wait for that replay, so refusing the replay would be a deadlock. It keeps the key's row, and a
-second row names the replay. The lock on the first row protects both.
+A failed task halts its sequence until it is replayed or dismissed. A task that waits behind it may have taken the same
+unique key. Refusing the replay as a duplicate would be a deadlock, because that task waits for the replay.
+
+So the waiting task, the *lender*, keeps the key's row in `UniqueKey`, and a second row, the *loan*, names the replay.
+The lock on the first row protects both. `submission/unique_keys.py` writes loans, and claims check them.
 """
 
 import hashlib
@@ -31,7 +34,7 @@ def lenders_that_must_wait(task_ids: Collection[str]) -> set[str]:
 
 
 def key_id(queue_id: str, handler: str, unique_key: str) -> str:
-    """Returns the ID of a key's row. It has no handler version, so that a key holds through a deploy."""
+    """Returns the ID of a key's row. It has no handler version, so that a key still applies after a deploy."""
     return _stored_id([queue_id, handler, unique_key])
 
 
@@ -41,5 +44,5 @@ def loan_id(key_id: str) -> str:
 
 
 def _stored_id(parts: list[str]) -> str:
-    """The format must never change."""
+    """Hashes the parts into the ID of a row. The IDs are stored, so the format must never change."""
     return hashlib.sha256(json.dumps(parts).encode("ascii")).hexdigest()[:32]

@@ -1,8 +1,12 @@
 """Follows attempts that still run after their lease has expired, so that their work never runs twice at once.
 
-The worker keeps renewing such an attempt, and sends `finish` when it has ended. Most attempts must stop at once. A
-Celery task that nothing would repeat or reconcile may continue (docs/internals/decisions/inquiries.md). A task in a
-sequence keeps its place meanwhile (docs/internals/decisions/sequences.md).
+The worker keeps renewing such an attempt, and sends `finish` when it has ended. These renewals are refused, but each
+one moves the attempt's `runs_until` a lease period ahead. Until then, the attempt counts as *reported*. Claims postpone
+the retry or replay of a Celery task meanwhile, and a task in a sequence keeps its place
+(docs/internals/decisions/sequences.md).
+
+Most late attempts must stop at once. That of a Celery task which nothing would repeat or reconcile may continue
+(docs/internals/decisions/inquiries.md).
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -27,33 +31,49 @@ _TASKS_PER_READ = 1000
 
 
 def note_renewals(tx: Tx, rows: Mapping[str, TaskRow], refused: Sequence[AttemptRef]) -> set[str]:
-    """Records that these attempts of locked tasks still run. Returns the IDs of those that may continue."""
-    newest = {
-        held.attempt_id: row
-        for held in refused
-        if (row := rows.get(held.task_id)) is not None
-        and (row.namespace_id, row.fencing_token) == (held.namespace_id, held.fencing_token)
-        and (row.retry_mode != RetryMode.SAFE or row.state is TaskState.UNKNOWN or row.sequence_key is not None)
-    }
-    if not newest:
+    """Records that attempts whose renewals were refused still run. Returns the IDs of those that may continue.
+
+    `rows` has their locked tasks, by ID.
+    """
+    task_by_attempt: dict[str, TaskRow] = {}
+    for ref in refused:
+        row = rows.get(ref.task_id)
+        if row is not None and _is_newest_attempt(ref, row) and _follows_late_attempts(row):
+            task_by_attempt[ref.attempt_id] = row
+    if not task_by_attempt:
         return set()
+
     running = [
         attempt
-        for attempt in with_ids(Attempt, newest).defer(*_LARGE_COLUMNS)
-        if attempt.fencing_token == newest[attempt.pk].fencing_token and not _has_ended(attempt)
+        for attempt in with_ids(Attempt, task_by_attempt).defer(*_LARGE_COLUMNS)
+        if attempt.fencing_token == task_by_attempt[attempt.pk].fencing_token and not _has_ended(attempt)
     ]
     if not running:
         return set()
     lease_end = tx.now_us + settings.ORBIT.lease_ms * US_PER_MS
     Attempt.objects.filter(pk__in=[attempt.pk for attempt in running]).update(runs_until=lease_end)
-    plain = _plain_celery_tasks([newest[attempt.pk] for attempt in running if not _is_declared(attempt)])
-    not_repeated = [row for row in plain if row.state not in WAITING and row.replayed_as is None]
-    allowed = _without_max_running(tx, not_repeated)
-    return {attempt.pk for attempt in running if attempt.task_id in allowed}
+
+    not_reconciled = [task_by_attempt[attempt.pk] for attempt in running if not _can_be_reconciled(attempt)]
+    celery_tasks = _plain_celery_tasks(not_reconciled)
+    not_repeated = [row for row in celery_tasks if row.state not in WAITING and row.replayed_as is None]
+    may_continue = _without_max_running(tx, not_repeated)
+    return {attempt.pk for attempt in running if attempt.task_id in may_continue}
+
+
+def _is_newest_attempt(ref: AttemptRef, task: TaskRow) -> bool:
+    return task.namespace_id == ref.namespace_id and task.fencing_token == ref.fencing_token
+
+
+def _follows_late_attempts(task: TaskRow) -> bool:
+    """Whether to record that a late attempt still runs. Most tasks that are safe to repeat do not need that."""
+    return task.retry_mode != RetryMode.SAFE or task.state is TaskState.UNKNOWN or task.sequence_key is not None
 
 
 def ended_statement(attempt_id: str) -> Query:
-    """Records that an attempt has ended without an outcome. A renewal that was delayed cannot undo this."""
+    """Returns the statement that marks an attempt as ended without an outcome. A delayed renewal cannot undo it.
+
+    The mark is a `runs_until` that equals `started_at`.
+    """
     return "UPDATE orbit_attempt SET runs_until = started_at WHERE attempt_id = %s", [attempt_id]
 
 
@@ -75,23 +95,36 @@ def with_reported_run(tx: Tx, tasks: Collection[TaskRow]) -> set[str]:
 
 
 def _by_last_run(tasks: Sequence[TaskRow]) -> dict[str, TaskRow]:
-    """Maps each task's ID to the task. A replay that has not started is listed under the ID of its original."""
-    return {(task.replayed_from if not task.attempts else None) or task.task_id: task for task in tasks}
+    """Maps the ID of the task that ran last to each task: its own, or the original's if a replay has not started."""
+    by_last_run = {}
+    for task in tasks:
+        if task.replayed_from and not task.attempts:
+            by_last_run[task.replayed_from] = task
+        else:
+            by_last_run[task.task_id] = task
+    return by_last_run
 
 
 def _with_unfinished_celery_run(tx: Tx, tasks: Sequence[TaskRow]) -> set[str]:
-    """After an outage, a decision can come before the worker has reconnected. So a silent one gets one more lease."""
+    """Returns the IDs of the Celery tasks whose lost last attempt, or that of their original, may still be running.
+
+    After an outage, a task can be retried or replayed before its worker has reconnected. So an attempt that has not
+    been reported yet is assumed to run for one more lease period.
+    """
     if not tasks:
         return set()
     successors = _by_last_run(tasks)
-    now, lease = to_datetime(tx.now_us), timedelta(milliseconds=settings.ORBIT.lease_ms)
-    return {
-        successors[attempt.task_id].task_id
-        for attempt in _last_if_lost(successors)
-        if not _has_ended(attempt)
-        and not _is_declared(attempt)
-        and now < (attempt.runs_until or (attempt.finished_at or now) + lease)
-    }
+    now = to_datetime(tx.now_us)
+    lease = timedelta(milliseconds=settings.ORBIT.lease_ms)
+    must_wait = set()
+    for attempt in _last_if_lost(successors):
+        if _has_ended(attempt) or _can_be_reconciled(attempt):
+            continue
+        lost_at = attempt.finished_at or now
+        may_run_until = attempt.runs_until or lost_at + lease
+        if now < may_run_until:
+            must_wait.add(successors[attempt.task_id].task_id)
+    return must_wait
 
 
 def reporting_workers(task_ids: Collection[str]) -> dict[str, str]:
@@ -103,7 +136,7 @@ def reporting_workers(task_ids: Collection[str]) -> dict[str, str]:
 
 
 def is_still_reported(attempt: Attempt, now_us: int) -> bool:
-    """Whether the worker has renewed the attempt in vain within the last lease period, and not finished it since."""
+    """Whether the attempt has had a refused renewal within the last lease period, and has not finished since."""
     return attempt.runs_until is not None and attempt.runs_until > to_datetime(now_us) and not _has_ended(attempt)
 
 
@@ -120,11 +153,13 @@ def _last_in(task_ids: Collection[str], states: Sequence[AttemptState]) -> list[
 
 
 def _has_ended(attempt: Attempt) -> bool:
+    """Whether the worker has reported an outcome, or an end without one (see `ended_statement`)."""
     has_report = attempt.report_digest is not None or attempt.late_report_at is not None
     return has_report or attempt.runs_until == attempt.started_at
 
 
-def _is_declared(attempt: Attempt) -> bool:
+def _can_be_reconciled(attempt: Attempt) -> bool:
+    """Whether a worker can find out what the attempt did, because it is atomic or has a `reconcile` function."""
     return attempt.is_atomic or attempt.reconcile_after_ms is not None
 
 
@@ -139,7 +174,7 @@ def _plain_celery_tasks(tasks: Sequence[TaskRow]) -> list[TaskRow]:
 
 
 def _without_max_running(tx: Tx, tasks: Sequence[TaskRow]) -> set[str]:
-    """Returns the IDs of the tasks to which no `max_running` applies. One may have been set since their offers."""
+    """Returns the IDs of the tasks to which no `max_running` applies. One may have been set since their claim."""
     if not tasks:
         return set()
     query = queue_limits.of_tasks_query(tx, [task.task_id for task in tasks])

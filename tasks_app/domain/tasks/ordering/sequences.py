@@ -1,7 +1,14 @@
 """Moves sequences forward when their tasks end (docs/internals/decisions/sequences.md).
 
-Every task behind the head of its sequence is SCHEDULED for `NEVER_AT`. Places change only while the sequence's row is
-locked, so a task that is accepted while the head ends is not missed. `submission/sequence_places.py` adds them.
+The tasks with one sequence key run one at a time, in order. Each has a *place*, a row of `orbit_sequence_place`, and
+the first is the *head*. Every task behind the head is SCHEDULED for `NEVER_AT`. A head that fails keeps its place and
+so *halts* the sequence, unless it was submitted to let the sequence continue.
+
+The ledger calls `advance` when it writes ended tasks. If the next head cannot be woken yet, the sequence gets a
+`recheck_at`, and `sweeps/sequence_rechecks.py` tries again then.
+
+Places change only while the sequence's row is locked, so a task that is accepted while the head ends is not missed.
+`submission/sequence_places.py` adds them.
 """
 
 import hashlib
@@ -37,6 +44,8 @@ recheck_expected: Final = threading.Event()  # set once this process has left a 
 
 @dataclass(slots=True)
 class SequenceRow:
+    """A locked row of `orbit_sequence`."""
+
     sequence_id: str
     head_id: str
     head_position: int
@@ -49,6 +58,8 @@ _COLUMNS: Final = [field.name for field in fields(SequenceRow)]
 
 
 class Place(NamedTuple):
+    """A row of `orbit_sequence_place`. `due_at` is the end of the task's own delay, if it has one."""
+
     task_id: str
     sequence_id: str
     position: int
@@ -76,6 +87,7 @@ class Changes:
         return bool(self.sequence_ids)
 
     def note_end(self, task: TaskRow, *, leaves: bool) -> None:
+        """Records that a task has ended or was dismissed. Unless it `leaves`, it keeps its place."""
         if task.sequence_key is not None:
             self.sequence_ids.add(sequence_id(task.namespace_id, task.sequence_key))
             if leaves:
@@ -88,62 +100,90 @@ def advance(tx: Tx, changes: Changes) -> tuple[list[NewHead], list[Query]]:
     if not locked:
         return [], []
     still_running = _still_running_heads(tx, locked.values(), changes)
-    first = _first_remaining(tx, locked.values(), changes.leaving - still_running)
-    changed = [place for place in first if _needs_update(locked[place.sequence_id], place, changes)]
-    # Tasks come before sequences in the lock order, so a locked one is left to a recheck.
-    tasks = rows.lock(tx, {one.task_id for one in changed} - changes.tasks.keys(), skip_locked=True) | changes.tasks
+    first_places = _first_remaining(tx, locked.values(), changes.leaving - still_running)
+    changed = [place for place in first_places if _needs_update(locked[place.sequence_id], place, changes)]
+
+    # Tasks come before sequences in the lock order, so a head that another transaction has locked is left to a recheck.
+    to_lock = {place.task_id for place in changed} - changes.tasks.keys()
+    tasks = rows.lock(tx, to_lock, skip_locked=True) | changes.tasks
     for place in changed:
-        sequence, head = locked[place.sequence_id], tasks.get(place.task_id)
-        sequence.head_id, sequence.head_position = place.task_id, place.position
-        if place.task_id in still_running:
-            sequence.recheck_at, sequence.halted_at = tx.now_us + stopping.RECHECK_US, None
-            continue
-        sequence.recheck_at = tx.now_us if head is None else None
-        is_halted = head is not None and head.state is TaskState.FAILED
-        sequence.halted_at = (sequence.halted_at or tx.now_us) if is_halted else None
-    writes = [update_statement(tx, [locked[place.sequence_id] for place in changed])] if changed else []
-    if empty := locked.keys() - {place.sequence_id for place in first}:
-        writes.append(tx.dialect.delete_by_id("orbit_sequence", "sequence_id", empty))
+        head = tasks.get(place.task_id)
+        _set_head(tx, locked[place.sequence_id], place, head, is_still_running=place.task_id in still_running)
+
+    writes = []
+    if changed:
+        writes.append(update_statement(tx, [locked[place.sequence_id] for place in changed]))
+    emptied = locked.keys() - {place.sequence_id for place in first_places}
+    if emptied:
+        writes.append(tx.dialect.delete_by_id("orbit_sequence", "sequence_id", emptied))
+
     heads = [(tasks[place.task_id], place.due_at) for place in changed if place.task_id in tasks]
-    if still_running or len(heads) < len(changed):
+    has_skipped_head = len(heads) < len(changed)
+    if still_running or has_skipped_head:
         tx.after_commit(recheck_expected.set)
-    return _turns(tx, [(task, due_at) for task, due_at in heads if is_behind(task)]), writes
+    return _new_heads(tx, [(task, due_at) for task, due_at in heads if is_behind(task)]), writes
+
+
+def _set_head(tx: Tx, sequence: SequenceRow, place: Place, head: TaskRow | None, *, is_still_running: bool) -> None:
+    """Makes `place` the head in the unwritten row. `head` is its task, or None if that could not be locked."""
+    sequence.head_id = place.task_id
+    sequence.head_position = place.position
+    if is_still_running:
+        sequence.recheck_at = tx.now_us + stopping.RECHECK_US
+        sequence.halted_at = None
+    elif head is None:
+        sequence.recheck_at = tx.now_us
+        sequence.halted_at = None
+    elif head.state is TaskState.FAILED:
+        sequence.recheck_at = None
+        sequence.halted_at = sequence.halted_at or tx.now_us
+    else:
+        sequence.recheck_at = None
+        sequence.halted_at = None
 
 
 def _still_running_heads(tx: Tx, sequences: Collection[SequenceRow], changes: Changes) -> set[str]:
-    """Returns the heads that keep their places although they have ended, because a worker still reports their code."""
+    """Returns the heads that keep their places although they have ended, because a worker still runs their code."""
     leaving = changes.leaving & changes.tasks.keys() & {sequence.head_id for sequence in sequences}
     return late_attempts.with_reported_run(tx, [changes.tasks[task_id] for task_id in leaving])
 
 
 def _needs_update(sequence: SequenceRow, first: Place, changes: Changes) -> bool:
+    """Whether the sequence has a new head, this transaction has changed its head, or it is being rechecked."""
     is_new_head = first.task_id != sequence.head_id
     return is_new_head or first.task_id in changes.tasks or sequence.sequence_id in changes.rechecked
 
 
 def _first_remaining(tx: Tx, sequences: Collection[SequenceRow], leaving: Collection[str]) -> list[Place]:
-    """Deletes the places of `leaving`, and returns each sequence's first place. The seek starts after deleted rows."""
+    """Deletes the places of `leaving`, and returns each sequence's first place.
+
+    The search starts at the old head's position, to skip the index entries of places that were deleted earlier.
+    """
     select = (
         f"SELECT {', '.join(Place._fields)} FROM orbit_sequence_place{tx.dialect.force_index('place_in_sequence')}"
         " WHERE sequence_id = {sequence} AND position >= {start} ORDER BY position LIMIT 1"
     )
-    starts = [(one.sequence_id, one.head_position) for one in sequences]
+    starts = [(sequence.sequence_id, sequence.head_position) for sequence in sequences]
     deletes = [tx.dialect.delete_by_id("orbit_sequence_place", "task_id", leaving)] if leaving else []
     _, (found,) = tx.script_then_queries(deletes, [tx.dialect.for_each(select, ("sequence", "start"), starts)])
     return [Place._make(row) for row in found]
 
 
-def _turns(tx: Tx, heads: Sequence[tuple[TaskRow, int | None]]) -> list[NewHead]:
-    """Decides when each head is due, given the end of its own delay. Sweeps have the rules for the unusual cases."""
+def _new_heads(tx: Tx, heads: Sequence[tuple[TaskRow, int | None]]) -> list[NewHead]:
+    """Decides when each head is due, given the end of its own delay, and whether it can become READY at once.
+
+    The unusual cases are left to the sweeps, which have the rules for them: a unique key whose canceled task still
+    runs, a deadline that has passed, and a task that may have run before a restore.
+    """
     must_wait = stopping.with_key_of_stopping_task(tx, [task.task_id for task, due_at in heads if due_at is not None])
-    turns = []
+    new_heads = []
     for task, due_at in heads:
         now_us = max(tx.now_us, task.created_at)  # It may have been accepted after we read the clock.
         available_at = max(now_us, due_at or 0)
         needs_sweep = task.task_id in must_wait or task.is_past_deadline(now_us) or may_have_run(task.fencing_token)
         is_ready = task.state is TaskState.SCHEDULED and available_at == now_us and not needs_sweep
-        turns.append(NewHead(task, available_at, is_ready))
-    return turns
+        new_heads.append(NewHead(task, available_at, is_ready))
+    return new_heads
 
 
 def sequence_id(namespace_id: str, key: str) -> str:
@@ -179,7 +219,7 @@ def delay_turns(tasks: Collection[TaskRow], until: int) -> None:
 
 
 def halts(task: Task) -> bool:
-    """Whether this failed task keeps its place for as long as it has no replay."""
+    """Whether this is a failed task that keeps its place, and so halts its sequence, until it is replayed."""
     is_dead = task.state == TaskState.FAILED and task.dismissed_at is None
     return task.sequence_key is not None and is_dead and not task.sequence_continues
 
@@ -195,8 +235,10 @@ def lock(tx: Tx, sequence_ids: Collection[str], *, after: Sequence[Query] = ()) 
 
 
 def update_statement(tx: Tx, sequences: Collection[SequenceRow]) -> Query:
-    values = [{name: getattr(one, name) for name in _COLUMNS[1:]} for one in sequences]
-    return tx.dialect.update_by_id("orbit_sequence", "sequence_id", [one.sequence_id for one in sequences], values)
+    """Returns the statement that writes these rows of `orbit_sequence`."""
+    values = [{name: getattr(sequence, name) for name in _COLUMNS[1:]} for sequence in sequences]
+    sequence_ids = [sequence.sequence_id for sequence in sequences]
+    return tx.dialect.update_by_id("orbit_sequence", "sequence_id", sequence_ids, values)
 
 
 def hand_over(tx: Tx, from_id: str, to_id: str, due_at: int | None = None) -> bool:

@@ -1,6 +1,8 @@
 """Keeps a unique task SCHEDULED while a canceled task with its key is still running.
 
-Sweeps check it again at intervals, so that ending a task needs no further lock or statement.
+Canceling a task frees its unique key at once, but its worker needs time to stop it. Submissions and sweeps therefore
+postpone the next task with that key by `RECHECK_US` at a time. This way, ending a task needs no further lock or
+statement.
 """
 
 from collections.abc import Collection
@@ -34,10 +36,11 @@ def with_key_of_stopping_task(tx: Tx, task_ids: Collection[str]) -> set[str]:
         " AND state = 'RUNNING' AND cancel_requested_at IS NOT NULL AND unique_key IS NOT NULL",
         queue_ids,
     )
+    # A unique key applies within a queue and a handler.
     scopes = {tuple(scope) for _, *scope in stopping}
     return {task_id for task_id, *scope in unique if tuple(scope) in scopes}
 
 
 def next_check_at(now_us: int, deadline_at: int | None) -> int:
-    """The next `available_at` of a task that has to wait. It must be before the deadline."""
+    """Returns the next `available_at` of a task that has to wait, which is always before its deadline."""
     return now_us + RECHECK_US if deadline_at is None else min(now_us + RECHECK_US, deadline_at - 1)

@@ -20,16 +20,18 @@ _WAS_CANCELED = Q(state=TaskState.CANCELED) | Q(cancel_requested_at__isnull=Fals
 
 
 def caused_by_cancel(namespace_ids: Sequence[str], criteria: Criteria, task_ids: Sequence[str]) -> set[str]:
-    """Returns those of the tasks that follow a canceled task which matches `criteria`, and their children."""
+    """Returns those of the tasks that were submitted because a task that matches `criteria` was canceled.
+
+    The idempotency key of such a follow-up task names its cause. A child counts if its parent is a follow-up task.
+    """
     caused: set[str] = set()
     for batch in in_batches(task_ids):
         parents = with_ids(Task, batch).values_list("task_id", "parent_task_id")
-        call_ids = {task_id: parent_id or task_id for task_id, parent_id in parents}
-        submitted = with_ids(Task, call_ids.values()).filter(reference__isnull=False)
-        keys = idempotency_keys(list(submitted.values_list("task_id", flat=True)))
-        caused |= keys_caused_by_cancel(
-            namespace_ids, criteria, {task_id: keys.get(call_ids[task_id], "") for task_id in call_ids}
-        )
+        key_owners = {task_id: parent_id or task_id for task_id, parent_id in parents}
+        submitted = with_ids(Task, key_owners.values()).filter(reference__isnull=False)
+        keys_by_owner = idempotency_keys(list(submitted.values_list("task_id", flat=True)))
+        keys = {task_id: keys_by_owner.get(owner_id, "") for task_id, owner_id in key_owners.items()}
+        caused |= keys_caused_by_cancel(namespace_ids, criteria, keys)
     return caused
 
 

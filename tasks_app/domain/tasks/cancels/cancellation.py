@@ -13,7 +13,10 @@ CANCELABLE: Final = UNFINISHED - {TaskState.UNKNOWN}
 
 
 def require_cancelable(row: TaskRow, revision: int | None) -> None:
-    """Raises FailedPrecondition if the task is UNKNOWN or has ended, and RevisionConflict. A repeated cancel passes."""
+    """Checks that a task can be canceled and has this revision. A task that is already being canceled passes.
+
+    Raises FailedPrecondition if it is UNKNOWN or has ended in another way, and RevisionConflict.
+    """
     was_asked_to_stop = row.state is TaskState.RUNNING and row.cancel_requested_at is not None
     if row.state is TaskState.CANCELED or was_asked_to_stop or is_being_canceled(row):
         return
@@ -28,7 +31,10 @@ def require_cancelable(row: TaskRow, revision: int | None) -> None:
 def add_cancel(
     ledger: Ledger, row: TaskRow, *, reason: str | None, actor: Actor, request_data: dict[str, Any] | None = None
 ) -> None:
-    """Cancels a cancelable task with the ledger's next flush. `request_data` is added to a running task's event."""
+    """Cancels a cancelable task with the ledger's next flush, or asks its worker to stop if it is running.
+
+    `request_data` is added to the CANCEL_REQUESTED event of a running task.
+    """
     revision = row.revision
     data = {"reason": reason} if reason else None
     if row.state is TaskState.RUNNING:

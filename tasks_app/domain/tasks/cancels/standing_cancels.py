@@ -1,7 +1,8 @@
 """Applies a bulk cancel to the tasks that were enqueued before it, but reach Orbit after it.
 
-Orbit cannot search a project's outbox. It stores the filter instead, and relays say when each task was enqueued. A task
-that matches is accepted and canceled in one transaction, so it has a result and its idempotency key is taken.
+Orbit cannot search a project's outbox. It stores the filter instead, as a *standing cancel*, and relays say when each
+task was enqueued. `submission/` accepts and cancels a matching task in one transaction, so the task has a result and
+its idempotency key is taken.
 """
 
 import json
@@ -18,12 +19,12 @@ from tasks_app.domain.tasks.queries.reads import TaskView
 from tasks_app.instants import US_PER_SECOND, to_datetime
 from tasks_app.models import ActorKind, StandingCancel
 
-TRANSIT_US_MAX: Final = US_PER_SECOND
+TRANSIT_US_MAX: Final = US_PER_SECOND  # up to which a sender's clock counts as right
 _CLOCK_READ_EVERY_US: Final = 10 * US_PER_SECOND
 
 
 class Criteria(NamedTuple):
-    """What an arriving task must match. None matches everything. It is stored by these names."""
+    """What an arriving task must match. None matches everything. The field names are part of the stored form."""
 
     queue_ids: Sequence[str] | None = None
     states: Sequence[str] | None = None
@@ -48,9 +49,10 @@ class Criteria(NamedTuple):
         )
 
     def encode(self) -> str:
-        """Returns the stored form, in which a tag forms a pair with the fairness key.
+        """Returns the criteria as JSON for the database. A tag is stored as a pair with the fairness key.
 
-        Servers before 1.9.0 fail on an unknown name. For them the pair matches no task, and they accept no tagged one.
+        Servers before 1.9.0 would fail on a member named `tag`. For them the pair matches no task, which is right,
+        because they accept no tagged tasks.
         """
         members = self._asdict()
         if members.pop("tag") is not None:
@@ -66,7 +68,7 @@ class Criteria(NamedTuple):
 
 
 class Order(NamedTuple):
-    """One stored bulk cancel."""
+    """One standing cancel: an order to cancel the matching tasks that were enqueued before a time."""
 
     enqueued_before: int
     criteria: Criteria
@@ -78,13 +80,18 @@ class Order(NamedTuple):
         return cls(enqueued_before, Criteria.decode(criteria), Actor(ActorKind(actor_kind), actor), reason)
 
     def covers(self, task: TaskView, enqueued_at: int) -> bool:
+        """Whether this order cancels an arriving task."""
         wanted = self.criteria
         is_in_period = (wanted.enqueued_from or 0) <= enqueued_at < self.enqueued_before
-        return is_in_period and (wanted.states is None or task.state in wanted.states) and wanted.matches(task)
+        has_wanted_state = wanted.states is None or task.state in wanted.states
+        return is_in_period and has_wanted_state and wanted.matches(task)
 
 
 def store(namespace_ids: Sequence[str], order: Order) -> None:
-    """The caller has checked the actor's permission. Storing an order twice has no further effect."""
+    """Stores the order for each namespace. Storing it twice has no further effect.
+
+    The caller must have checked the actor's permission.
+    """
 
     def run(tx: Tx) -> None:
         StandingCancel.objects.bulk_create(
@@ -113,7 +120,10 @@ def query(namespace_id: str, enqueued_at: int) -> Query:
 
 
 def exists(namespace_id: str, enqueued_at: int | None) -> Query:
-    """An expression for whether `query` finds an order. None covers a task that was not in an outbox."""
+    """Returns an SQL expression for whether `query` finds an order.
+
+    `enqueued_at` is None for a task that was not in an outbox, to which no order applies.
+    """
     if enqueued_at is None:
         return "FALSE", ()
     sql, params = query(namespace_id, enqueued_at)
@@ -121,8 +131,12 @@ def exists(namespace_id: str, enqueued_at: int | None) -> Query:
 
 
 def clock_correction(sent_at: int) -> int:
-    """What to add to a sender's times to get the database's. A small difference is the request's time in transit."""
+    """Returns what to add to a sender's times to get the database's, given when it sent its request.
+
+    A small difference is taken for the request's time in transit, and is not corrected.
+    """
     monotonic_us = time.monotonic_ns() // 1000
+    # The estimate usually saves reading the database's clock.
     estimated_now = monotonic_us + _clock_offset_us(monotonic_us // _CLOCK_READ_EVERY_US)
     if abs(estimated_now - sent_at) <= TRANSIT_US_MAX:
         return 0
@@ -132,5 +146,5 @@ def clock_correction(sent_at: int) -> int:
 
 @lru_cache(maxsize=1)
 def _clock_offset_us(_period: int) -> int:
-    """How far the database's clock is ahead of the monotonic one. It is read once in each period."""
+    """Returns how far the database's clock is ahead of the monotonic one. `_period` only makes the cache expire."""
     return database_now_us() - time.monotonic_ns() // 1000

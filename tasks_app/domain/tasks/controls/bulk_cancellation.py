@@ -1,4 +1,9 @@
-"""Cancels the tasks that match a filter, page by page. Every function here is safe to repeat."""
+"""Cancels the tasks that match a filter, page by page, for the HTTP API. Every function here is safe to repeat.
+
+A cancel makes two passes over the matches (docs/internals/decisions/cancels.md). The first *defers* the tasks whose end
+would let another matching task start, such as running ones. The second cancels those. The client's cursor has a
+`Position`, which says where in which pass to continue.
+"""
 
 import json
 from collections.abc import Callable
@@ -28,14 +33,15 @@ PAGE_TASKS_MAX: Final = 500
 COUNTED_TASKS_MAX: Final = 5000  # per page of a dry run
 TRANSACTION_TASKS_MAX: Final = 50
 _SEPARATOR: Final = "~"
-_MATCHES_AGAIN: Final = (Outcome.DEFERRED, Outcome.UNFINISHED, Outcome.REFUSED)
+_LEFT_TO_SECOND_PASS: Final = (Outcome.DEFERRED, Outcome.UNFINISHED, Outcome.REFUSED)
+# The events with which a task stops running without having been canceled.
 _OWN_ENDINGS: Final = (EventType.SUCCEEDED, EventType.FAILED, EventType.EXPIRED, EventType.UNKNOWN)
 
 
 class Position(NamedTuple):
     """Where to continue. A cursor has these values."""
 
-    after: str | None = None
+    after: str | None = None  # the last task that the current pass has handled
     deferred_since: int | None = None  # since when a second pass is needed
     is_second_pass: bool = False
     deferred_after: str | None = None  # where the second pass begins
@@ -55,7 +61,9 @@ class Position(NamedTuple):
     @classmethod
     def decode(cls, text: str | None) -> Self:
         _, separator, values = (text or "").partition(_SEPARATOR)
-        return cls(*json.loads(values)) if separator else cls(text)
+        if not separator:
+            return cls(after=text)
+        return cls(*json.loads(values))
 
 
 def count_page(principal: Principal, wanted: TaskFilter, start: Position) -> tuple[int, Position | None]:
@@ -82,21 +90,28 @@ def cancel_page(
             done.descendants += _cancel_orphans(principal, wanted, cancel, ended_since=start.deferred_since)
         return done, rest
 
-    postponed = [task_id for task_id, outcome in done.outcomes.items() if outcome in _MATCHES_AGAIN]
-    for task_id in postponed:
+    deferred = [task_id for task_id, outcome in done.outcomes.items() if outcome in _LEFT_TO_SECOND_PASS]
+    for task_id in deferred:
         del done.outcomes[task_id]
     # A tree also covers the children of a task that starts and ends before the first pass reaches it.
-    needs_second_pass = bool(postponed) or cancel.covers_tree
-    deferred_since = start.deferred_since or (began_at if needs_second_pass else None)
-    deferred_after = start.after if start.deferred_since is None else start.deferred_after
+    needs_second_pass = bool(deferred) or cancel.covers_tree
+    if start.deferred_since is None:
+        deferred_since = began_at if needs_second_pass else None
+        deferred_after = start.after
+    else:  # An earlier page has already fixed where the second pass begins.
+        deferred_since = start.deferred_since
+        deferred_after = start.deferred_after
     if rest is not None:
         return done, Position(rest.after, deferred_since, deferred_after=deferred_after)
     if deferred_since is None:
         return done, None
+
     second_pass = Position(deferred_after, deferred_since, is_second_pass=True)
-    if start != Position() or is_over():
+    is_only_page = start == Position()
+    if not is_only_page or is_over():
         return done, second_pass
-    second, rest = cancel_page(principal, wanted, cancel, second_pass, is_over=is_over)  # One page takes one request.
+    # A cancel that fits into one page makes both passes in one request.
+    second, rest = cancel_page(principal, wanted, cancel, second_pass, is_over=is_over)
     done.update(second)
     return done, rest
 
@@ -104,17 +119,19 @@ def cancel_page(
 def _cancel_next(
     principal: Principal, wanted: TaskFilter, cancel: Cancel, start: Position, is_over: Callable[[], bool]
 ) -> tuple[Cancellations, Position | None]:
-    """Continues one pass until `is_over()`, or for a page. It always makes some progress."""
+    """Continues one pass for a page, or until `is_over()`. It always makes some progress.
+
+    Returns the results, and the position to continue from, which is None at the end of the pass.
+    """
     task_ids, after = reads.matching_ids(principal, wanted, limit=PAGE_TASKS_MAX, after=start.after)
     cancel = replace(cancel, stops_running=TaskState.RUNNING in wanted.states, is_resumable=True)
-    spared: set[str] = set()
+    spared: set[str] = set()  # the `on_failure` and `on_settled` tasks that this cancel has caused
     if wanted.parent_task_id is None:
         spared = caused_by_cancel([principal.namespace_id], _criteria(principal, wanted), task_ids)
+    outcome_if_spared = Outcome.SKIPPED if cancel.is_final else Outcome.DEFERRED
     done = Cancellations()
     for batch in in_batches(task_ids, TRANSACTION_TASKS_MAX):
-        done.outcomes |= dict.fromkeys(
-            spared.intersection(batch), Outcome.SKIPPED if cancel.is_final else Outcome.DEFERRED
-        )
+        done.outcomes |= dict.fromkeys(spared.intersection(batch), outcome_if_spared)
         cancels = {task_id: cancel for task_id in batch if task_id not in spared}
         done.update(trees.cancel_tasks(principal, cancels, is_over=is_over))
         if is_over():
@@ -129,7 +146,10 @@ def _cancel_next(
 
 
 def _cancel_orphans(principal: Principal, wanted: TaskFilter, cancel: Cancel, *, ended_since: int) -> int:
-    """Cancels the descendants of matching tasks that ended or became UNKNOWN before the second pass reached them."""
+    """Cancels the descendants of matching tasks that ended or became UNKNOWN before the second pass reached them.
+
+    Returns how many it has canceled. The filter no longer finds such parents, so their events are searched.
+    """
     if cancel.scope is Scope.TASK or (wanted.states and TaskState.RUNNING not in wanted.states):
         return 0
     is_parent = Exists(Child.objects.filter(parent_id=OuterRef("task_id")))
@@ -138,7 +158,9 @@ def _cancel_orphans(principal: Principal, wanted: TaskFilter, cancel: Cancel, *,
     endings = using_index(Event.objects.filter(is_ending, is_parent, pk__gte=ids.id_floor(ended_since)), PRIMARY)
     ended = endings.values_list("task_id", "namespace_id")
     parent_ids = sorted({task_id for task_id, namespace_id in ended if namespace_id == principal.namespace_id})
-    criteria, count = _criteria(principal, wanted), 0
+
+    criteria = _criteria(principal, wanted)
+    count = 0
     for batch in in_batches(parent_ids):
         selected = [
             task.task_id
@@ -154,7 +176,10 @@ def _cancel_orphans(principal: Principal, wanted: TaskFilter, cancel: Cancel, *,
 
 
 def cancel_on_arrival(principal: Principal, wanted: TaskFilter, cancel: Cancel, *, before: int) -> None:
-    """Covers the matching tasks that were written to an outbox before a time. Raises what `cancel_page` raises."""
+    """Stores a standing cancel for the matching tasks that were written to an outbox before a time.
+
+    Raises NotFound or PermissionDenied for the queue of the filter.
+    """
     if wanted.parent_task_id is not None:  # Children do not pass through an outbox.
         return
     if wanted.queue_id is not None:
@@ -164,6 +189,7 @@ def cancel_on_arrival(principal: Principal, wanted: TaskFilter, cancel: Cancel, 
 
 
 def _criteria(principal: Principal, wanted: TaskFilter) -> standing_cancels.Criteria:
+    """Returns the filter in the form that can be checked against a single task, limited to the principal's queues."""
     scope = None if principal.queue_scope is None else sorted(principal.queue_scope)
     return standing_cancels.Criteria(
         queue_ids=scope if wanted.queue_id is None else [wanted.queue_id],
@@ -178,4 +204,5 @@ def _criteria(principal: Principal, wanted: TaskFilter) -> standing_cancels.Crit
 
 
 def _cancelable(wanted: TaskFilter) -> TaskFilter:
+    """Returns the filter, limited to the cancelable states if it names no states."""
     return replace(wanted, states=wanted.states or sorted(CANCELABLE))

@@ -1,4 +1,8 @@
-"""Shortens the waits that workers have imposed on a handler's tasks. The cost does not grow with their number."""
+"""Shortens the waits of a handler's postponed tasks, for `POST /v1/tasks:advance`.
+
+A task is *postponed* if a worker has made it wait although the task did not ask to, for example to keep a rate limit.
+When the worker has room sooner, it asks for the next of them. The cost does not grow with their number.
+"""
 
 from collections.abc import Collection
 from functools import partial
@@ -14,7 +18,7 @@ from tasks_app.models import Handler, Queue
 from tasks_app.states import Lane, TaskState
 
 TASKS_MAX: Final = 500
-HORIZON_US: Final = 15 * US_PER_SECOND
+HORIZON_US: Final = 15 * US_PER_SECOND  # how far ahead one call schedules tasks
 TOLERANCE_US: Final = 5 * US_PER_SECOND  # A backlog that is on time causes no writes.
 
 
@@ -35,15 +39,24 @@ def advance(principal: Principal, queue_ids: Collection[str], handler: str, *, d
     queues = Queue.objects.filter(namespace_id=principal.namespace_id, pk__in=queue_ids, paused=False)
     handlers = Handler.objects.filter(namespace_id=principal.namespace_id, handler=handler)
     with reading() as tx:
-        groups = product(queues.values_list("pk", flat=True), handlers.values_list("pk", flat=True))
-        first = sorted(task for group in groups for task in _first(tx, *group, limit=len(offsets)))
-        turns = {task: tx.now_us + offset for task, offset in zip(first, offsets, strict=False)}
-    late = {task: turn for task, turn in turns.items() if task.available_at > turn + TOLERANCE_US}
-    return run_idempotent_transaction(partial(_move, turns=late)) if late else 0
+        postponed: list[_Postponed] = []
+        for queue_id, handler_ref in product(
+            queues.values_list("pk", flat=True), handlers.values_list("pk", flat=True)
+        ):
+            postponed += _first_postponed(tx, queue_id, handler_ref, limit=len(offsets))
+        wanted_times = {task: tx.now_us + offset for task, offset in zip(sorted(postponed), offsets, strict=False)}
+    due_times = {task: due_at for task, due_at in wanted_times.items() if task.available_at > due_at + TOLERANCE_US}
+    if not due_times:
+        return 0
+    return run_idempotent_transaction(partial(_reschedule, due_times=due_times))
 
 
-def _first(tx: Tx, queue_id: str, handler_ref: int, *, limit: int) -> list[_Postponed]:
-    """A wait that the task has asked for ends at `available_at`. An imposed one keeps the time at which it was due."""
+def _first_postponed(tx: Tx, queue_id: str, handler_ref: int, *, limit: int) -> list[_Postponed]:
+    """Returns a handler's first postponed tasks in a queue.
+
+    They are recognized by a wait whose `until` has passed. A postponed task keeps the time at which it was due there,
+    whereas a wait that the task has asked for ends at `available_at`.
+    """
     found = tx.rows(
         f"SELECT t.available_at, t.task_id, t.attempts FROM orbit_task t{tx.dialect.force_index('task_to_claim')}"
         " WHERE t.queue_id = %s AND t.state = 'SCHEDULED' AND t.lane = %s AND t.handler_ref = %s"
@@ -54,12 +67,14 @@ def _first(tx: Tx, queue_id: str, handler_ref: int, *, limit: int) -> list[_Post
     return [_Postponed._make(row) for row in found]
 
 
-def _move(tx: Tx, turns: dict[_Postponed, int]) -> int:
-    ledger, moved = Ledger(tx), 0
-    for row in rows.lock(tx, [task.task_id for task in turns], skip_locked=True).values():
-        turn = turns.get(_Postponed(row.available_at, row.task_id, row.attempts))  # None if it has changed meanwhile
-        if turn is not None and row.state is TaskState.SCHEDULED:
-            ledger.note(row, changes={"available_at": turn})
+def _reschedule(tx: Tx, due_times: dict[_Postponed, int]) -> int:
+    """Sets `available_at` of the tasks, and returns their number. It skips those that are locked or have changed."""
+    ledger = Ledger(tx)
+    moved = 0
+    for row in rows.lock(tx, [task.task_id for task in due_times], skip_locked=True).values():
+        due_at = due_times.get(_Postponed(row.available_at, row.task_id, row.attempts))  # None if it has changed
+        if due_at is not None and row.state is TaskState.SCHEDULED:
+            ledger.note(row, changes={"available_at": due_at})
             moved += 1
     ledger.flush()
     return moved

@@ -18,7 +18,11 @@ _PENDING: Final = {Outcome.DEFERRED: DEFERRED, Outcome.UNFINISHED: UNFINISHED}
 def cancel_for_relay(
     principal: Principal, requests: Mapping[str, CancelRequest], actor: Actor
 ) -> dict[str, CancelAnswer]:
-    """Returns the answers by task ID. Tasks that are missing or outside the principal's scope have none."""
+    """Cancels the tasks for up to `WORK_SECONDS`, and returns the answers by task ID.
+
+    An answer that is `pending` tells the relay to send the cancel again. Tasks that are missing or outside the
+    principal's scope have no answer.
+    """
     cancels = {task_id: _cancel_of(request, actor) for task_id, request in requests.items()}
     ends_at = time.monotonic() + WORK_SECONDS
     done = cancel_tasks(principal, cancels, is_over=lambda: time.monotonic() >= ends_at)

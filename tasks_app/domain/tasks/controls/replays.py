@@ -1,7 +1,7 @@
 """Replays and dismisses tasks that ended without success.
 
-A replay submits a new task. In the same transaction, the original gets `replayed_as` and is removed from the dead
-letters. The original's row is locked first, so a task can be replayed only once.
+A replay submits a new task. In the same transaction, the original (the *source*) gets `replayed_as` and is removed from
+the dead letters. The original's row is locked first, so a task can be replayed only once.
 """
 
 import hashlib
@@ -89,14 +89,11 @@ def replay(
     """
     if edits.signal is not None and not steps:
         raise errors.InvalidArgument.field("signal", "cannot be corrected in a replay that discards all steps")
-    content: dict[str, Any] = {"task_id": source_id, "priority": priority, "delay_ms": delay_ms or None}
-    if not steps:
-        content["steps"] = False
-    if edits != NO_EDITS:
-        content["edits"] = asdict(edits)
-    digest = _digest(_REPLAY_DIGEST_PREFIX, content)
+    digest = _replay_digest(source_id, priority, delay_ms, edits, keeps_steps=steps)
     author = actor or principal.actor
-    changes = edits.for_audit() | ({} if steps else {"steps_discarded": "all"})
+    audit_data = edits.for_audit()
+    if not steps:
+        audit_data["steps_discarded"] = "all"
 
     def earlier_receipt(otherwise: OrbitError) -> Receipt:
         receipt = find_receipt(principal, operation=operation, action=Action.TASKS_REPLAY, key=key, digest=digest)
@@ -113,7 +110,7 @@ def replay(
     request = _replay_request(source, priority, delay_ms, edits.payload)
     steps_status = replay_steps_status(source_id, edits) if steps else Steps.NONE
     handler_ref = None
-    if steps_status is Steps.RECORDED:
+    if steps_status is Steps.RECORDED:  # Only workers that support steps may claim the replay.
         handler = (request.handler, request.handler_version)
         handler_ref = handler_refs(principal.namespace_id, [handler], with_steps=True)[handler]
 
@@ -135,7 +132,9 @@ def replay(
         replayed_tags=decode_tags(source.tags),
         origin=origin_of(source_id, source.origin),
         traceparent=traceparent,
-        before_insert=lambda tx, task: _mark_replayed(tx, principal, source, task, revision, author, reason, changes),
+        before_insert=lambda tx, task: _mark_replayed(
+            tx, principal, source, task, revision, author, reason, audit_data
+        ),
         after_insert=inherit,
         handler_ref=handler_ref,
         fencing_token=restored.token_of_replay(source),
@@ -148,9 +147,23 @@ def replay(
         return earlier_receipt(otherwise=error)  # the same key may have replayed it while we waited for the row
 
 
+def _replay_digest(
+    source_id: str, priority: int | None, delay_ms: int | None, edits: Edits, *, keeps_steps: bool
+) -> bytes:
+    """Returns the digest by which a repeated idempotency key is compared with its first request."""
+    content: dict[str, Any] = {"task_id": source_id, "priority": priority, "delay_ms": delay_ms or None}
+    if not keeps_steps:
+        content["steps"] = False
+    if edits != NO_EDITS:
+        content["edits"] = asdict(edits)
+    return _digest(_REPLAY_DIGEST_PREFIX, content)
+
+
 def _replay_request(task: Task, priority: int, delay_ms: int | None, payload: str | None) -> SubmitRequest:
+    """Returns the request that submits a copy of the task. A `payload` of None keeps the original's."""
     retry = NEVER
-    if (mode := mode_of(task.retry_mode, task.retry_on_request)) != RetryMode.NEVER:
+    mode = mode_of(task.retry_mode, task.retry_on_request)
+    if mode != RetryMode.NEVER:
         with reading() as tx:
             added_by_waits = waits.count(tx, task.task_id)
         attempts = max(task.max_attempts - added_by_waits, 1)  # A task that is still running may have waited again.
@@ -178,7 +191,10 @@ def _replay_request(task: Task, priority: int, delay_ms: int | None, payload: st
 
 
 def _expires_in_ms(task: Task) -> int | None:
-    """Returns the period from a task's call to its deadline. A placeholder's deadline is not the caller's."""
+    """Returns the period from a task's call to its deadline, or None if its caller set no deadline.
+
+    A placeholder (`records/placeholders.py`) has a deadline, but not one that the caller chose.
+    """
     if task.deadline_at is None:
         return None
     millisecond = timedelta(milliseconds=1)
@@ -189,7 +205,8 @@ def _expires_in_ms(task: Task) -> int | None:
 
 
 def _lock_with_parent(tx: Tx, task_id: str) -> dict[str, TaskRow]:
-    return lock(tx, [task_id, *Child.objects.filter(child_id=task_id).values_list("parent_id", flat=True)])
+    parent_ids = Child.objects.filter(child_id=task_id).values_list("parent_id", flat=True)
+    return lock(tx, [task_id, *parent_ids])
 
 
 def _mark_replayed(
@@ -200,9 +217,12 @@ def _mark_replayed(
     revision: int | None,
     actor: Actor,
     reason: str | None,
-    changes: dict[str, Any],
+    audit_data: dict[str, Any],
 ) -> None:
-    """`source` is the task as it was before its steps were read, without a lock."""
+    """Locks the original, checks that it may be replayed, and records `task` as its replay.
+
+    `source` is the original as it was read without a lock, before its steps were read.
+    """
     family = _lock_with_parent(tx, source.task_id)
     row = family.get(source.task_id)
     if row is None:
@@ -228,13 +248,13 @@ def _mark_replayed(
         message = "the task cannot be replayed, because its sensitive payload was erased"
         raise errors.FailedPrecondition.about("task_id", "was erased", message)
     # The replay becomes a child of an unfinished parent, which then waits for it.
-    if any(one.state not in FINAL_STATES and not principal.in_scope(one.queue_id) for one in family.values()):
+    if any(member.state not in FINAL_STATES and not principal.in_scope(member.queue_id) for member in family.values()):
         message = "the task has an unfinished parent in a queue outside the credential's scope"
         raise errors.PermissionDenied.about("task_id", "has a parent outside the credential's scope", message)
     ledger = Ledger(tx)
     data = {"replayed_as": task.task_id}
     ledger.note(row, event=EventType.REPLAYED, data=data, changes=data)
-    ledger.write_audit(actor, "task.replayed", row, revision=row.revision - 1, reason=reason, data=data | changes)
+    ledger.write_audit(actor, "task.replayed", row, revision=row.revision - 1, reason=reason, data=data | audit_data)
     ledger.flush()
 
 
@@ -275,6 +295,7 @@ def undo(principal: Principal, source_id: str, *, actor: Actor) -> None:
         if Child.objects.filter(child_id=new.task_id).exists():
             raise errors.FailedPrecondition("a parent task is waiting for the new task: cancel it instead")
         if source.sequence_key is not None and sequences.halts(Task.objects.get(pk=source_id)):
+            # The original takes its place back, and halts the sequence again.
             sequences.lock(tx, [sequences.sequence_id(source.namespace_id, source.sequence_key)])
             sequences.hand_over(tx, new.task_id, source_id)
         ledger = Ledger(tx)
@@ -368,7 +389,9 @@ def replay_many(
 
 def _frozen_selection(principal: Principal, criteria: ReplayCriteria, key: str, actor: Actor) -> list[str]:
     """Returns the tasks stored for the idempotency key. The first use of the key selects and stores them."""
-    namespace_id, operation, states = principal.namespace_id, Operation.TASKS_REPLAY.value, sorted(criteria.states)
+    namespace_id = principal.namespace_id
+    operation = Operation.TASKS_REPLAY.value
+    states = sorted(criteria.states)
     identity = {"namespace_id": namespace_id, "operation": operation, "idempotency_key": key}
     content = {**asdict(criteria), "states": states}
     if criteria.tag is None:
@@ -415,7 +438,7 @@ def _require_valid(principal: Principal, criteria: ReplayCriteria) -> None:
 
 
 def _select(principal: Principal, criteria: ReplayCriteria) -> list[str]:
-    """Selects tasks oldest first. Ids begin with the acceptance time."""
+    """Returns the IDs of the oldest matching tasks. IDs begin with the acceptance time, so they give the order."""
     wanted = Task.objects.filter(
         namespace_id=principal.namespace_id, queue_id=criteria.queue_id, replayed_as=None, dismissed_at=None
     )
@@ -432,7 +455,7 @@ def _select(principal: Principal, criteria: ReplayCriteria) -> list[str]:
 
 def _with_children(tx: Tx, oldest: list[str], criteria: ReplayCriteria) -> list[str]:
     """Puts matching descendants before their parents. The limit applies afterwards, so it cuts off parents first."""
-    selection: dict[str, None] = {}
+    selection: dict[str, None] = {}  # an ordered set
     for parents in in_batches(oldest, _FAMILIES_PER_READ):
         for batch in in_batches(children_first(tx, parents)):
             matching = {*oldest, *_matching(set(batch).difference(oldest), criteria)}
@@ -443,7 +466,10 @@ def _with_children(tx: Tx, oldest: list[str], criteria: ReplayCriteria) -> list[
 
 
 def _matching(task_ids: set[str], criteria: ReplayCriteria) -> list[str]:
-    """The queue and the state are compared here, so that the database cannot prefer their index to the primary key."""
+    """Returns those of the tasks that match the criteria.
+
+    The queue and the state are compared in Python, so that the database cannot prefer their index to the primary key.
+    """
     open_tasks = with_ids(Task, task_ids).filter(replayed_as=None, dismissed_at=None, superseded_by=None)
     rows = open_tasks.values_list("task_id", "queue_id", "state", "handler__handler", "tags")
     return [

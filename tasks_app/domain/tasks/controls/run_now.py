@@ -29,11 +29,14 @@ PAGE_TASKS_MAX: Final = 200
 _CHANGED: Final = "the task has run or changed since it was selected"
 _WORKFLOW_WAIT: Final = "the task's own code waits for a time, a signal or child tasks, and would only wait again"
 _CANCELED: Final = "the task was canceled before it left the outbox, and will not run"
-_HELD_BACK: Final = "the task is already due, but is held back, for example by a rate limit"
+_ALREADY_DUE: Final = "the task is already due, but is held back, for example by a rate limit"
 
 
 def run_now(principal: Principal, task_id: str, *, revision: int, reason: str | None, actor: Actor) -> None:
-    """Does nothing if the task is due. Raises NotFound, PermissionDenied, FailedPrecondition and RevisionConflict."""
+    """Makes a delayed or retrying task due now. Does nothing if it is already due.
+
+    Raises NotFound, PermissionDenied, FailedPrecondition and RevisionConflict.
+    """
 
     def run(tx: Tx) -> None:
         ledger = Ledger(tx)
@@ -46,7 +49,10 @@ def run_now(principal: Principal, task_id: str, *, revision: int, reason: str | 
 def run_many_now(
     principal: Principal, revisions: Mapping[str, int], *, reason: str | None, actor: Actor
 ) -> dict[str, str | None]:
-    """Handles the tasks in one transaction. Returns, by task ID, None or why the task was skipped."""
+    """Makes the tasks due in one transaction. `revisions` has the revision that each must have, by task ID.
+
+    Returns, by task ID, why the task was skipped, or None if it was not.
+    """
 
     def run(tx: Tx) -> dict[str, str | None]:
         refusals: dict[str, str | None] = dict.fromkeys(revisions, _CHANGED)
@@ -67,6 +73,7 @@ def run_many_now(
 
 
 def _make_due(ledger: Ledger, row: rows.TaskRow, revision: int, reason: str | None, actor: Actor) -> None:
+    """Makes a locked task due with the ledger's next flush. Raises FailedPrecondition and RevisionConflict."""
     now_us = ledger.tx.now_us
     if row.state not in NOT_STARTED:
         message = f"only a delayed or retrying task can be run now; this one is {row.state.value}"
@@ -78,9 +85,10 @@ def _make_due(ledger: Ledger, row: rows.TaskRow, revision: int, reason: str | No
     rows.require_revision(row, revision)  # A task that has failed again keeps its new backoff.
     if row.state is not TaskState.SCHEDULED or row.available_at <= now_us:
         return
-    if row.attempts and (wait := waits.current(row)) is not None:
-        is_held_back = wait.until is not None and from_datetime(wait.until) <= now_us
-        raise rows.wrong_state(row, "cannot be run now", _HELD_BACK if is_held_back else _WORKFLOW_WAIT)
+    wait = waits.current(row) if row.attempts else None
+    if wait is not None:
+        is_already_due = wait.until is not None and from_datetime(wait.until) <= now_us
+        raise rows.wrong_state(row, "cannot be run now", _ALREADY_DUE if is_already_due else _WORKFLOW_WAIT)
     data = {"attempt": row.attempts + 1, "was_due_at": format_rfc3339(row.available_at)}
     ledger.note(row, changes={"available_at": now_us})
     ledger.write_audit(actor, AUDIT_ACTION, row, revision=revision, reason=reason, data=data)
@@ -113,8 +121,10 @@ def select_page(
         tag=criteria.tag,
         created_to=as_of + 1,
     )
+    # A task that waits for a retry is in the lane BACK_OFF.
+    has_wanted_wait = "(t.lane = %s OR t.attempts = 0)" if criteria.delayed else "t.lane = %s"
     conditions: list[Query] = [
-        ("(t.lane = %s OR t.attempts = 0)" if criteria.delayed else "t.lane = %s", [Lane.BACK_OFF.value]),
+        (has_wanted_wait, [Lane.BACK_OFF.value]),
         ("t.available_at > %s", [as_of]),
         (f"NOT {IS_PLACEHOLDER_SQL} AND NOT {sequences.IS_BEHIND_SQL}", []),
     ]

@@ -1,4 +1,8 @@
-"""Finds the tasks that a large cancel must end last, because their end would let another of its tasks start."""
+"""Finds the tasks that a large cancel must end last, because their end would let another of its tasks start.
+
+These *blockers* are running tasks, tasks that have a resource key's permit, and tasks with followers in a sequence. The
+first pass of `trees.py` leaves them out, and its second pass cancels them.
+"""
 
 from collections.abc import Collection, Sequence
 from typing import Final
@@ -17,17 +21,21 @@ ABANDONED_AFTER_US: Final = 3600 * US_PER_SECOND
 def defer_blockers(
     ledger: Ledger, rows: Sequence[TaskRow], *, with_descendants: Collection[str], parents_last: Collection[str]
 ) -> set[str]:
-    """Returns the IDs of the blockers among locked, cancelable tasks, and keeps the cancel from waking those.
+    """Returns the IDs of the blockers among locked, cancelable tasks, and keeps the first pass from waking them.
 
-    The cancel covers the descendants of the tasks `with_descendants`. Those in `parents_last` must outlast theirs.
+    A blocker that waits in a sequence or for its children stays asleep for `ABANDONED_AFTER_US`, in case the second
+    pass never comes.
+
+    `with_descendants` names the tasks whose descendants the cancel covers too. Those in `parents_last` count as
+    blockers if they have children, so that they end after their descendants.
     """
     parents = _parents_among([row for row in rows if row.task_id in with_descendants])
     blocker_ids = sequences.with_followers(ledger.tx, rows) | parents.intersection(parents_last)
     for row in rows:
-        holds_resource_key = row.state in LEASED and row.resource_ref is not None
+        has_resource_permit = row.state in LEASED and row.resource_ref is not None
         # A running parent is stopped at once, or it would go on submitting children.
-        holds_slot = row.state is TaskState.RUNNING and row.task_id not in parents
-        if holds_resource_key or holds_slot:
+        occupies_slot = row.state is TaskState.RUNNING and row.task_id not in parents
+        if has_resource_permit or occupies_slot:
             blocker_ids.add(row.task_id)
 
     blockers = [row for row in rows if row.task_id in blocker_ids]

@@ -3,6 +3,9 @@
 The children's states are read while the parent is locked, instead of being counted, so the parent is woken even if its
 last two children end concurrently. Ending a child adds no work to its own transaction: a hint after the commit wakes
 the parent quickly, and a sweep over all waiting parents covers lost hints.
+
+A waiting parent *watches* only its newest unfinished child (`orbit_wait.child_id`). When that one has ended, the parent
+is woken, or watches the next.
 """
 
 import threading
@@ -36,6 +39,7 @@ class ParentWaker:
         self._after = ""  # the child after which the sweep continues
 
     def step(self) -> None:
+        """Checks the parents that hints have named, and the sweep's next batch, each in a transaction of its own."""
         if not self._is_listening:
             self._is_listening = True
             subscribe(self._on_hint)
@@ -55,7 +59,7 @@ class ParentWaker:
             self.wakeup.set()
 
     def _from_hints(self) -> list[str]:
-        """The hinted parents whose watched child has ended."""
+        """Returns the hinted parents whose watched child has ended."""
         if not self._hinted:
             return []
         time.sleep(HINT_BATCH_SECONDS)
@@ -71,7 +75,10 @@ class ParentWaker:
 
 
 def _watched(condition: str, params: Sequence[str]) -> Sequence[tuple[str, str, bool]]:
-    """Returns (parent, watched child, whether it ended or was pruned). Locks would block a busy parent."""
+    """Returns (parent, watched child, whether it has ended or was pruned) for the waits that match an SQL condition.
+
+    It takes no locks, because they would block a busy parent.
+    """
     with reading() as tx:
         return tx.rows(
             "SELECT w.task_id, w.child_id, c.finished_at IS NOT NULL OR c.task_id IS NULL"
@@ -88,18 +95,18 @@ def _wake(tx: Tx, *, parent_id: str) -> None:
         return
     ledger = Ledger(tx)
     wait = waits.current(row)
-    left = None
+    next_child_id = None
     if wait is not None and wait.child_id is not None:
-        left = waits.last_unfinished_child(tx, parent_id, wait.child_id)
-        if left is None:
+        next_child_id = waits.last_unfinished_child(tx, parent_id, wait.child_id)
+        if next_child_id is None:
             waits.wake(ledger, row)
-    ledger.also("UPDATE orbit_wait SET child_id = %s WHERE task_id = %s", [left, parent_id])
+    ledger.also("UPDATE orbit_wait SET child_id = %s WHERE task_id = %s", [next_child_id, parent_id])
     ledger.flush()
     crash_points.point("children.before_commit")
 
 
 def is_flow(namespace_id: str, task_id: str) -> bool:
-    """Whether the task is a flow. Its children are its parts, so canceling it always cancels them."""
+    """Whether the task is a flow: a chain, a group or a chord. Canceling one always cancels its children."""
     return Task.objects.filter(task_id=task_id, namespace_id=namespace_id, handler__handler=FLOW_HANDLER).exists()
 
 

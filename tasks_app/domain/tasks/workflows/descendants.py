@@ -1,4 +1,7 @@
-"""Counts a task's children, and its unfinished descendants with a limit on the work, so that a page can show them."""
+"""Counts a task's children and its unfinished descendants, for the API and the admin site.
+
+A tree can be of any size, so the count of descendants stops after `EXAMINED_MAX` tasks or `QUERIES_MAX` queries.
+"""
 
 from collections import Counter
 from typing import Final, NamedTuple
@@ -17,6 +20,8 @@ _PARENTS_PER_QUERY: Final = 500
 
 
 class Unfinished(NamedTuple):
+    """The numbers of a task's unfinished descendants."""
+
     cancelable: int
     unknown: int  # These cannot be canceled.
     is_complete: bool  # False if the counts are lower bounds
@@ -37,6 +42,7 @@ def count_unfinished(task_id: str) -> Unfinished:
         while parents and queries < QUERIES_MAX and states.total() <= EXAMINED_MAX:
             batch, parents = parents[:_PARENTS_PER_QUERY], parents[_PARENTS_PER_QUERY:]
             # The left join counts links to pruned tasks too, so that the limit is noticed.
+            # The rows are counts by state, except that each child with children of its own has a separate row.
             rows = tx.rows(
                 "SELECT t.state, (SELECT g.parent_id FROM orbit_child g WHERE g.parent_id = c.child_id LIMIT 1),"
                 f" COUNT(*) FROM (SELECT child_id FROM orbit_child WHERE parent_id IN ({dialect.placeholders(batch)})"
@@ -50,4 +56,5 @@ def count_unfinished(task_id: str) -> Unfinished:
                 if child_with_children is not None:
                     parents.append(child_with_children)
     is_complete = not parents and states.total() <= EXAMINED_MAX
-    return Unfinished(sum(states[state.value] for state in CANCELABLE), states[TaskState.UNKNOWN.value], is_complete)
+    cancelable = sum(states[state.value] for state in CANCELABLE)
+    return Unfinished(cancelable, states[TaskState.UNKNOWN.value], is_complete)

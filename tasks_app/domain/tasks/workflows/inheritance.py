@@ -1,4 +1,8 @@
-"""Decides which recorded steps and signals a replay inherits, and copies them.
+"""Decides which recorded steps and signals a replay inherits, and copies them. `controls/replays.py` calls it.
+
+A *record* is a row of `orbit_step`, and an *entry* is one thing that the handler did, which can take two records
+(`step_records.py`). A *once-only* step must not run twice, and is the only kind whose record has `begun_at`. A *gather*
+submits children and waits for them.
 
 The original task's records never change, so they still show what went wrong. No edit here removes a once-only step or
 the record of submitted children: only a replay with `steps=False` repeats those.
@@ -71,32 +75,40 @@ class Records:
         self._entries = step_records.decode(self.all)
         self._waits_by_signal: dict[str, list[Entry]] = {}  # those that have ended
         for entry in self._entries:
-            for name in entry.signals if entry.last else ():
+            if entry.last is None:
+                continue
+            for name in entry.signals:
                 self._waits_by_signal.setdefault(name, []).append(entry)
 
     def inherited(self, edits: Edits) -> list[Step]:
-        """The records that a replay keeps unchanged. Raises FailedPrecondition if the task has no such signal."""
+        """Returns the records that a replay keeps unchanged. Raises FailedPrecondition if the signal is unknown."""
         signal = None if edits.signal is None else edits.signal.name
         discarded = self.repeatable(after_signal=signal) if edits.rerun_repeatable else []
         if signal is not None:
             # A replay that kept the deadline or the timeout of the wait would not wait.
-            discarded += [step for wait in self._ended_waits(signal) for step in (wait.first, wait.last) if step]
-        names = {step.name for step in discarded if step.begun_at is None}
-        return [step for step in self.all if step.name not in names]
+            for wait in self._ended_waits(signal):
+                discarded.append(wait.first)
+                if wait.last is not None:
+                    discarded.append(wait.last)
+        discarded_names = {step.name for step in discarded if step.begun_at is None}  # never a once-only step
+        return [step for step in self.all if step.name not in discarded_names]
 
     def signals(self) -> dict[str, str | None]:
-        """The payload of each received signal by name, and None for each wait for a signal that timed out."""
+        """Returns the payload of each received signal by name, and None for each signal whose wait timed out."""
         found: dict[str, str | None] = {}
         for name in sorted(self._waits_by_signal, key=self.number_of_signal):
             ending = self._ended_waits(name)[0].last
-            found[name] = (ending.result or "null") if ending and ending.state == StepState.SIGNAL else None
+            if ending is not None and ending.state == StepState.SIGNAL:
+                found[name] = ending.result or "null"
+            else:
+                found[name] = None
         return found
 
     def once_only(self) -> list[Step]:
         return [step for step in self.all if step.begun_at is not None]
 
     def repeatable(self, *, after_signal: str | None = None) -> list[Step]:
-        """The steps that the handler allows to run twice. Waits and gathers are not among them."""
+        """Returns the steps that the handler allows to run twice. Waits and gathers are not among them."""
         first = 0 if after_signal is None else self.number_of_signal(after_signal)
         own = [entry.first for entry in self._entries if entry.kind is Kind.STEP]
         return [step for step in own if step.begun_at is None and step.number > first]
@@ -106,11 +118,11 @@ class Records:
         return has_parts or any(entry.kind is Kind.GATHER for entry in self._entries)
 
     def number_of_signal(self, name: str) -> int:
-        """The position of the signal among the records, or of the timeout of the wait for it if that came first."""
+        """Returns the signal's position among the records, or that of its wait's timeout if that came first."""
         return min(wait.last.number for wait in self._ended_waits(name) if wait.last)
 
     def _ended_waits(self, name: str) -> list[Entry]:
-        """The waits that received the signal, or else the last one that timed out and then the late signal, if any.
+        """Returns the waits that received the signal, or else the last one that timed out and any late signal.
 
         Earlier timeouts are left out, so that a replay reaches the corrected signal by the same path.
         """
@@ -119,12 +131,19 @@ class Records:
             message = "the task has not received this signal"
             raise errors.FailedPrecondition.about("signal", "was not received", message)
         received = [entry for entry in found if entry.last and entry.last.state == StepState.SIGNAL]
-        if any(entry.first is not entry.last for entry in received):
+        # A signal that no wait has received is an entry of a single record.
+        was_awaited = any(entry.first is not entry.last for entry in received)
+        if was_awaited:
             return received
-        return [entry for entry in found if entry not in received][-1:] + received
+        timed_out = [entry for entry in found if entry not in received]
+        return timed_out[-1:] + received
 
 
 def _interrupted_gathers(task_id: str, recorded: Sequence[Step]) -> list[Step]:
+    """Returns unsaved records for the children that a gather submitted but did not get to record.
+
+    The children are found by their idempotency keys. With these records, a replay does not submit them again.
+    """
     prefix = gathers.key_prefix(task_id)
     receipts = IdempotencyRecord.objects.filter(
         namespace_id=Subquery(Task.objects.filter(pk=task_id).values("namespace_id")[:1]),
@@ -163,16 +182,20 @@ def copy_to_replay(tx: Tx, source_id: str, task_id: str, status: Steps, edits: E
         name, payload = SIGNAL_PREFIX + edits.signal.name, edits.signal.payload
         number = records.number_of_signal(edits.signal.name)
         corrected = Step(name=name, number=number, state=StepState.SIGNAL, result=payload, decided_by=actor.name)
-        corrected.size, corrected.done_at = steps.result_bytes(payload), to_datetime(tx.now_us)
+        corrected.size = steps.result_bytes(payload)
+        corrected.done_at = to_datetime(tx.now_us)
         copies = sorted([*copies, corrected], key=lambda step: step.number)
         _require_room_in_frame(copies, "payload")
     for step in copies:
-        step.step_id, step.task_id, step.attempt = ids.new_id(tx.now_us), task_id, 0
+        step.step_id = ids.new_id(tx.now_us)
+        step.task_id = task_id
+        step.attempt = 0
         step.done_at = step.done_at or to_datetime(tx.now_us)
     Step.objects.bulk_create(copies)
     Task.objects.filter(task_id=task_id).update(steps=status)
 
 
 def _require_room_in_frame(records: Sequence[Step], field: str) -> None:
+    """Raises FailedPrecondition about `field` unless the records fit into one message to a worker."""
     if sum(steps.entry_bytes(step.name, step.size) for step in records) > steps.STEPS_BYTES_MAX:
         raise errors.FailedPrecondition.about(field, steps.FRAME_FULL, steps.FRAME_FULL)

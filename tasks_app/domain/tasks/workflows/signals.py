@@ -1,4 +1,4 @@
-"""Sends a named message to one task. It is recorded like a finished step, and ends a wait for it."""
+"""Sends a signal (a named message) to one task. It is recorded like a finished step, and ends a wait for it."""
 
 import hashlib
 import json
@@ -40,8 +40,9 @@ def signal(
         idempotency_locks.acquire(tx, caller.namespace_id, Operation.TASK_SIGNAL, key)
         if _is_repeat(caller, records.select_for_update().first(), digest):
             return
-        row, ledger = lock_own(tx, caller, task_id), Ledger(tx)
-        # A locking read of an absent key locks nothing: a call with the same key may have held the task until now.
+        row = lock_own(tx, caller, task_id)
+        ledger = Ledger(tx)
+        # Locking an absent record locks nothing, so a call with the same key may have committed while we waited.
         if _is_repeat(caller, records.first(), digest):
             return
         _deliver(ledger, row, name, payload)
@@ -69,6 +70,7 @@ def _is_repeat(caller: Principal, record: IdempotencyRecord | None, digest: byte
 
 
 def _deliver(ledger: Ledger, row: TaskRow, name: str, payload: str) -> None:
+    """Stores the signal among the steps of a locked task, and wakes the task if it waits for this signal."""
     if row.state in FINAL_STATES:
         raise wrong_state(row, "must be unfinished", f"the task has ended: it is {row.state.value}")
     step = SIGNAL_PREFIX + name
@@ -90,7 +92,10 @@ def _deliver(ledger: Ledger, row: TaskRow, name: str, payload: str) -> None:
 
 
 def _require_room_for_early_signal(task_steps: steps.TaskSteps, added_bytes: int) -> None:
-    """Steps and signals reach a worker in one frame. This limit keeps room in it for steps and awaited signals."""
+    """Enforces the limits on signals that the task does not wait for yet.
+
+    Steps and signals reach a worker in one frame. These limits keep room in it for steps and awaited signals.
+    """
     advice = "send this signal again when the task waits for it"
     count = task_steps.counts[StepState.SIGNAL]
     if count >= SIGNALS_MAX:

@@ -1,6 +1,9 @@
 """Tells a task's own steps apart from the records in which the SDK keeps its sleeps, signal waits and gathers.
 
-The SDK stores all of them as steps (see `orbit_sdk/worker/workflows/step_codec.py`):
+`decode` groups a task's rows of `orbit_step`, its *records*, into one `Entry` for each thing that the handler did. The
+admin site shows these, and replays use them. A *gather* submits children and waits for them.
+
+The SDK uses these names and results (see `orbit_sdk/worker/workflows/step_codec.py`):
 
     NAME                      {"until": ...}, a sleep or the timeout of a signal wait; the UTC offset says which
     NAME:over                 the signal wait NAME timed out
@@ -43,6 +46,7 @@ _EXCEPTION: Final = re.compile(r"exception \d+ of step [0-9a-f]{16}")
 _FAILED_TRY: Final = re.compile(r"try \d+ of step [0-9a-f]{16}")
 _SIGNAL_WAIT: Final = re.compile(r"wait \d+ for signals [0-9a-f]{16}")
 _ID_DIGITS: Final = 32
+_SIGNAL_WAIT_OFFSET: Final = "-00:01"
 
 
 class Kind(Enum):
@@ -94,11 +98,16 @@ def conceal(steps: Iterable[Step]) -> None:
 def decode(steps: Iterable[Step], awaited_signals: Collection[str] = ()) -> list[Entry]:
     """Group the records of one task into entries, keeping their order."""
     records = {step.name: step for step in steps}
-    hidden = (is_result_marker, is_gather_part, is_loose_match, is_failed_try)
-    shown = [step for name, step in records.items() if not any(matches(name) for matches in hidden)]
+    shown = [step for name, step in records.items() if not _is_bookkeeping(name)]
     found = [_entry(step, records, awaited_signals) for step in shown]
+    # A record that ends another entry is no entry of its own.
     endings = {entry.last.name for entry in found if entry.last is not None and entry.last is not entry.first}
     return [entry for entry in found if entry.first.name not in endings]
+
+
+def _is_bookkeeping(name: str) -> bool:
+    """Whether a record with this name only serves the SDK, and stands for nothing that the handler did."""
+    return is_result_marker(name) or is_gather_part(name) or is_loose_match(name) or is_failed_try(name)
 
 
 def is_result_marker(name: str) -> bool:
@@ -122,44 +131,71 @@ def _digest(name: str) -> str:
 
 
 def _entry(step: Step, records: Mapping[str, Step], awaited_signals: Collection[str]) -> Entry:
+    """Return the entry that a record begins. One that has none of the SDK's forms is an ordinary step."""
     if step.state == StepState.SIGNAL:
         signal = step.name.removeprefix(SIGNAL_PREFIX)
         return Entry(Kind.SIGNAL, signal, step, step, signals=(signal,))
-    if _SIGNAL_WAIT.fullmatch(step.name) and (wait := _numbered_wait(step, records)) is not None:
-        return wait
-    if _EXCEPTION.fullmatch(step.name):
-        match json.loads(step.result or "null", parse_int=float):
-            case {"step": str(name), "exception": {"classes": [str(path), *_], "message": str(message)}}:
-                error = path.rpartition(".")[2] + (f": {message}" if message else "")
-                return Entry(Kind.EXCEPTION, name, step, records.get(f"{step.name}:released"), error=error)
+
+    entry = None
+    if _SIGNAL_WAIT.fullmatch(step.name):
+        entry = _numbered_wait(step, records)
+    elif _EXCEPTION.fullmatch(step.name):
+        entry = _caught_exception(step, records)
+    if entry is not None:
+        return entry
+
     members = _wait_members(step, records)
     # A result with an invalid date or invalid base64 belongs to an ordinary step.
     with contextlib.suppress(ValueError, OverflowError):
-        if members.keys() == {"until"} and (deadline := _DEADLINE.fullmatch(members["until"])):
-            # A timeout is final: this wait ignores a signal that arrives after it.
-            last = records.get(f"{step.name}:over") or records.get(SIGNAL_PREFIX + step.name)
-            # Older workers write the offset Z for both kinds of wait.
-            is_old_signal_wait = deadline["offset"] == "Z" and (last is not None or step.name in awaited_signals)
-            until = datetime.fromisoformat(members["until"]).astimezone(UTC)
-            if deadline["offset"] == "-00:01" or is_old_signal_wait:
-                return Entry(Kind.SIGNAL, step.name, step, last, until, signals=(step.name,))
-            return Entry(Kind.SLEEP, step.name, step, until=until)
-        if members.keys() == {"parent", "children"} and (parent := _PARENT.fullmatch(members["parent"])):
-            digits = b64decode(members["children"], validate=True).hex()
-            child_ids = tuple(digits[start : start + _ID_DIGITS] for start in range(0, len(digits), _ID_DIGITS))
-            name = "" if _GENERATED_NAME.fullmatch(step.name) else step.name
-            last = records.get(f"{step.name}:ended")
-            is_loose = f"loose match of gather {_digest(step.name)}" in records
-            return Entry(
-                Kind.GATHER,
-                name,
-                step,
-                last,
-                parent_id=parent["task_id"],
-                child_ids=child_ids,
-                matched_loosely=is_loose,
-            )
-    return Entry(Kind.STEP, step.name, step)
+        if members.keys() == {"until"}:
+            entry = _sleep_or_signal_wait(step, members["until"], records, awaited_signals)
+        elif members.keys() == {"parent", "children"}:
+            entry = _gather(step, members, records)
+    return entry or Entry(Kind.STEP, step.name, step)
+
+
+def _caught_exception(step: Step, records: Mapping[str, Step]) -> Entry | None:
+    """Return the entry of an exception that the task caught, or None if the result has another form."""
+    match json.loads(step.result or "null", parse_int=float):
+        case {"step": str(name), "exception": {"classes": [str(path), *_], "message": str(message)}}:
+            class_name = path.rpartition(".")[2]
+            error = f"{class_name}: {message}" if message else class_name
+            return Entry(Kind.EXCEPTION, name, step, records.get(f"{step.name}:released"), error=error)
+    return None
+
+
+def _sleep_or_signal_wait(
+    step: Step, until_text: str, records: Mapping[str, Step], awaited_signals: Collection[str]
+) -> Entry | None:
+    """Return the entry of a record that has only a deadline, or None if the deadline is not in the SDK's format."""
+    deadline = _DEADLINE.fullmatch(until_text)
+    if deadline is None:
+        return None
+    # A timeout is final: this wait ignores a signal that arrives after it.
+    last = records.get(f"{step.name}:over") or records.get(SIGNAL_PREFIX + step.name)
+    # Older workers write the offset Z for both kinds of wait.
+    is_old_signal_wait = deadline["offset"] == "Z" and (last is not None or step.name in awaited_signals)
+    until = datetime.fromisoformat(until_text).astimezone(UTC)
+    if deadline["offset"] == _SIGNAL_WAIT_OFFSET or is_old_signal_wait:
+        return Entry(Kind.SIGNAL, step.name, step, last, until, signals=(step.name,))
+    return Entry(Kind.SLEEP, step.name, step, until=until)
+
+
+def _gather(step: Step, members: Mapping[str, str], records: Mapping[str, Step]) -> Entry | None:
+    """Return the entry of a gather, or None if its `parent` is not in the SDK's format."""
+    parent = _PARENT.fullmatch(members["parent"])
+    if parent is None:
+        return None
+    digits = b64decode(members["children"], validate=True).hex()
+    return Entry(
+        Kind.GATHER,
+        name="" if _GENERATED_NAME.fullmatch(step.name) else step.name,
+        first=step,
+        last=records.get(f"{step.name}:ended"),
+        parent_id=parent["task_id"],
+        child_ids=tuple(digits[start : start + _ID_DIGITS] for start in range(0, len(digits), _ID_DIGITS)),
+        matched_loosely=f"loose match of gather {_digest(step.name)}" in records,
+    )
 
 
 def _numbered_wait(step: Step, records: Mapping[str, Step]) -> Entry | None:

@@ -6,7 +6,8 @@ outcome is reported.
 - DONE: the step completed with this result. A repeatable step reports only this event.
 - UNDONE: the step definitely had no effect, and its record is removed.
 
-`endings.py` decides the state of a task whose attempt ends with an open step.
+`rules/endings.py` decides the state of a task whose attempt ends with an open step. Signals are stored as steps too. A
+starting attempt receives all steps of its task in one WebSocket frame, which limits their total size.
 """
 
 import json
@@ -38,7 +39,7 @@ CONFLICT, LIMIT = "STEP_CONFLICT", "STEP_LIMIT"
 STEPS_BYTES_MAX = FRAME_BYTES_MAX - 64 * KIB  # per response to `start`; the steps of a single task always fit
 _ENTRY_BYTES = 64  # overhead of a step in a message, excluding its name and result
 _ENTRY_BYTES_MAX = _ENTRY_BYTES + 4 * NAME_LENGTH_MAX  # with the longest name
-_OUTCOMES_SUFFIX = ":ended"
+_OUTCOMES_SUFFIX = ":ended"  # of the step in which the SDK keeps a copy of the outcomes of a gather's children
 FINISHED = (StepState.DONE, StepState.SIGNAL)
 FRAME_FULL = f"a task's steps and signals must not exceed {STEPS_BYTES_MAX} bytes in total, including their names"
 
@@ -52,7 +53,11 @@ class StepRefused(Exception):
 
 
 def record(items: Sequence[StepItem], *, wait: bool = True) -> list[Result]:
-    """Records a step. Returns RECORDED, ALREADY (a repeat by this attempt), LOST (as for a renewal) or INVALID."""
+    """Records the step events that workers report, in one transaction, and returns a result for each.
+
+    The answer is RECORDED, ALREADY (this attempt has reported it before), LOST (the attempt no longer owns the task) or
+    INVALID. `wait` says whether to wait for tasks that another transaction has locked.
+    """
     if not items:
         return []
     results = run_idempotent_transaction(lambda tx: _record_in(tx, items, wait=wait))
@@ -75,13 +80,14 @@ def _record_in(tx: Tx, items: Sequence[StepItem], *, wait: bool) -> list[Result]
             inquiry_rows.restart_wait(tx, tasks.rows.get(item.ref.task_id), item.ref)
             results.append(tasks.refusal(item.ref))
             continue
-        may_be_repeat = by_task[row.task_id].may_repeat_lost_step(item)
+        task_steps = by_task[row.task_id]
+        may_be_repeat = task_steps.may_repeat_lost_step(item)
         try:
-            answer = by_task[row.task_id].report(item)
+            answer = task_steps.report(item)
         except StepRefused as refused:
             results.append(Result(item.ref.attempt_id, Answer.INVALID, code=refused.code, message=refused.message))
             continue
-        if may_be_repeat:
+        if may_be_repeat:  # The worker must not run the step, and the task becomes UNKNOWN below.
             in_doubt.add(row.task_id)
         results.append(Result(item.ref.attempt_id, Answer.LOST if may_be_repeat else answer))
         if answer is Answer.RECORDED:
@@ -130,8 +136,8 @@ class TaskSteps:
     counts: Counter[str] = field(default_factory=Counter)  # by state
     sizes: Counter[str] = field(default_factory=Counter)  # bytes of results, by state
     last_number: int = 0
-    changed: set[str] = field(default_factory=set)
-    copies: list[_Step] | None = None  # of the outcomes of gathers; loaded only at a limit
+    changed: set[str] = field(default_factory=set)  # the names of the steps to write
+    copies: list[_Step] | None = None  # the cache of `_outcome_copies`; loaded only at a limit
 
     def report(self, item: StepItem) -> Answer:
         """Applies a worker's report: RECORDED or ALREADY. Raises StepRefused."""
@@ -152,7 +158,7 @@ class TaskSteps:
         return Answer.RECORDED
 
     def may_repeat_lost_step(self, item: StepItem) -> bool:
-        """Whether this begins a once step that may have run before a restore, and that nobody has decided yet."""
+        """Whether this begins a once-only step that may have run before a restore, and that nobody has decided yet."""
         step = self.steps.get(item.name)
         is_first_start = item.event is StepEvent.BEGUN and (step is None or step.begun_at is None)
         return is_first_start and may_have_run(self.row.fencing_token)
@@ -171,7 +177,8 @@ class TaskSteps:
             self._require_room_in_frame(entry_bytes(name, size) if is_new else added_bytes)
         if step is None:
             self.last_number += 1
-            step = self.steps[name] = _Step(self.row.task_id, name, ids.new_id(now_us), self.last_number, state.value)
+            step = _Step(self.row.task_id, name, ids.new_id(now_us), self.last_number, state.value)
+            self.steps[name] = step
         else:
             self.counts[step.state] -= 1
             self.sizes[step.state] -= step.size
@@ -179,33 +186,43 @@ class TaskSteps:
         self.sizes[state] += size
         if state is StepState.OPEN:
             step.begun_at = now_us
-        step.state, step.size, step.result, step.attempt = state.value, size, result, self.row.attempts
+        step.state = state.value
+        step.size = size
+        step.result = result
+        step.attempt = self.row.attempts
         step.done_at = now_us if state in FINISHED else None
         self.changed.add(name)
         return step
 
     def _make_room(self, added_bytes: int, *, is_new: bool) -> None:
-        """Drops copies of children's outcomes if the step then fits. A worker reads those outcomes again."""
+        """Drops copies of children's outcomes if a step would exceed the limits, and fits without them.
+
+        The SDK stores such a copy as a step when a gather ends. If it is missing, a worker reads the outcomes again.
+        """
         excess_steps = self.counts[StepState.OPEN] + self.counts[StepState.DONE] + is_new - STEPS_MAX
         excess_bytes = self.sizes[StepState.DONE] + added_bytes - STEP_RESULTS_BYTES_MAX
         if excess_steps <= 0 and excess_bytes <= 0:
             return
-        copies = [one for one in self._outcome_copies if one.state == StepState.DONE]
-        for count, freed_bytes in enumerate(accumulate(one.size for one in copies), start=1):
+        copies = [copy for copy in self._outcome_copies if copy.state == StepState.DONE]
+        for count, freed_bytes in enumerate(accumulate(copy.size for copy in copies), start=1):
             if count >= excess_steps and freed_bytes >= excess_bytes:
-                for one in copies[:count]:
-                    self.put(one.name, StepState.UNDONE, None)
+                for copy in copies[:count]:
+                    self.put(copy.name, StepState.UNDONE, None)
                 return
 
     @property
     def _outcome_copies(self) -> list[_Step]:
-        """The largest come first. Those with a failure come last, because a child's replay can change its outcome."""
+        """The steps that are copies of children's outcomes, in the order in which to drop them.
+
+        The largest come first. Those with a failure come last, because a child's replay can change its outcome.
+        """
         if self.copies is None:
             entries = decode(Step.objects.filter(task_id=self.row.task_id, state=StepState.DONE))
             names = [entry.last.name for entry in entries if entry.kind is Kind.GATHER and entry.last is not None]
             if names:
                 self.steps = load(self.tx, [self.row], names)[self.row.task_id].steps | self.steps
-            self.copies = sorted((self.steps[name] for name in names), key=lambda one: (_has_failure(one), -one.size))
+            copies = [self.steps[name] for name in names]
+            self.copies = sorted(copies, key=lambda copy: (_has_failure(copy), -copy.size))
         return self.copies
 
     def _require_budget(self, added_bytes: int, *, is_new: bool) -> None:
@@ -217,12 +234,15 @@ class TaskSteps:
             raise StepRefused(LIMIT, message)
 
     def _require_room_in_frame(self, added_bytes: int) -> None:
+        """Raises StepRefused unless all steps and signals would still fit into one message to a worker."""
         # The names are read only if the longest possible ones would fill the frame.
-        if added_bytes and self.sizes.total() + _ENTRY_BYTES_MAX * self.counts.total() + added_bytes > STEPS_BYTES_MAX:
-            sql = f"SELECT COALESCE(SUM({_entry_bytes_sql(self.tx)}), 0) FROM orbit_step WHERE task_id = %s"
-            ((taken,),) = self.tx.rows(sql, [self.row.task_id])
-            if int(taken) + added_bytes + self._unwritten_bytes() > STEPS_BYTES_MAX:
-                raise StepRefused(LIMIT, FRAME_FULL)
+        upper_bound = self.sizes.total() + _ENTRY_BYTES_MAX * self.counts.total()
+        if not added_bytes or upper_bound + added_bytes <= STEPS_BYTES_MAX:
+            return
+        sql = f"SELECT COALESCE(SUM({_entry_bytes_sql(self.tx)}), 0) FROM orbit_step WHERE task_id = %s"
+        ((stored_bytes,),) = self.tx.rows(sql, [self.row.task_id])
+        if int(stored_bytes) + added_bytes + self._unwritten_bytes() > STEPS_BYTES_MAX:
+            raise StepRefused(LIMIT, FRAME_FULL)
 
     def _unwritten_bytes(self) -> int:
         return sum(entry_bytes(name, self.steps[name].size) for name in self.changed)
@@ -230,12 +250,13 @@ class TaskSteps:
 
 def _has_failure(copy: _Step) -> bool:
     outcomes = json.loads(copy.result or "null", parse_int=float)  # `int` refuses very long numbers.
-    return isinstance(outcomes, list) and any(
-        isinstance(one, dict) and one.get("state") != "SUCCEEDED" for one in outcomes
-    )
+    if not isinstance(outcomes, list):
+        return False
+    return any(isinstance(outcome, dict) and outcome.get("state") != "SUCCEEDED" for outcome in outcomes)
 
 
 def result_bytes(result: str | None) -> int:
+    """Returns the size of a step's result as the limits count it. A null result takes no room."""
     return 0 if result is None or result == "null" else len(result.encode())
 
 
@@ -247,7 +268,7 @@ def _entry_bytes_sql(tx: Tx) -> str:
 
 
 def entry_bytes(name: str, size: int) -> int:
-    """What `_entry_bytes_sql` gives for a step whose result has `size` bytes."""
+    """Returns the size in a message of a step whose result has `size` bytes. It must agree with `_entry_bytes_sql`."""
     return size + len(name.encode()) + name.count('"') + name.count("\\") + _ENTRY_BYTES
 
 
@@ -273,7 +294,8 @@ def load(tx: Tx, rows: Iterable[TaskRow], names: Iterable[str]) -> dict[str, Tas
         task_steps.counts[state] = int(count)
         task_steps.sizes[state] = int(size)
         task_steps.last_number = max(task_steps.last_number, int(number))
-    for step in (_Step(*values) for values in named):
+    for values in named:
+        step = _Step(*values)
         by_task[step.task_id].steps[step.name] = step
     return by_task
 
@@ -281,13 +303,19 @@ def load(tx: Tx, rows: Iterable[TaskRow], names: Iterable[str]) -> dict[str, Tas
 def write(ledger: Ledger, tasks: Iterable[TaskSteps]) -> dict[str, dict[str, Any]]:
     """Adds the changed steps to the ledger as one statement. Returns the columns of each task that change with them."""
     changed = [task for task in tasks if task.changed]
-    if rows := [attrgetter(*_COLUMNS)(task.steps[name]) for task in changed for name in sorted(task.changed)]:
+    values_of = attrgetter(*_COLUMNS)
+    rows = [values_of(task.steps[name]) for task in changed for name in sorted(task.changed)]
+    if rows:
         ledger.also(*ledger.tx.dialect.insert_or_replace("orbit_step", "step_id", _COLUMNS, rows))
-    return {task.row.task_id: _task_changes(ledger.tx, task.row, status_of(+task.counts)) for task in changed}
+    task_changes = {}
+    for task in changed:
+        states = {state for state, count in task.counts.items() if count > 0}
+        task_changes[task.row.task_id] = _task_changes(ledger.tx, task.row, status_of(states))
+    return task_changes
 
 
 def status_of(states: Container[str]) -> Steps:
-    """The `steps` column of a task that has steps in these states."""
+    """Returns the `steps` column of a task that has steps in these states."""
     if StepState.OPEN in states:
         return Steps.OPEN
     if StepState.DONE in states:
@@ -296,16 +324,22 @@ def status_of(states: Container[str]) -> Steps:
 
 
 def _task_changes(tx: Tx, row: TaskRow, status: Steps) -> dict[str, Any]:
-    """Moves a task with steps to the handler's `with_steps` row, claimed only by workers with step support."""
+    """Returns the columns of a task that change when its `steps` column becomes `status`.
+
+    A task with recorded steps moves to its handler's `with_steps` row, which only workers with step support claim.
+    """
     if row.steps == status:
         return {}
     changes: dict[str, Any] = {"steps": status.value}
-    if (row.steps >= Steps.RECORDED) is not (status >= Steps.RECORDED):
-        changes["handler_ref"] = _handler_variant(tx, row.handler_ref, with_steps=status >= Steps.RECORDED)
+    had_steps = row.steps >= Steps.RECORDED
+    has_steps = status >= Steps.RECORDED
+    if has_steps != had_steps:
+        changes["handler_ref"] = _handler_variant(tx, row.handler_ref, with_steps=has_steps)
     return changes
 
 
 def _handler_variant(tx: Tx, handler_ref: int, *, with_steps: bool) -> int:
+    """Returns the `handler_ref` of the same handler and version with this `with_steps`. Creates the row if needed."""
     find = (
         "SELECT other.handler_ref FROM orbit_handler one JOIN orbit_handler other"
         " ON other.namespace_id = one.namespace_id AND other.handler = one.handler"
@@ -327,7 +361,7 @@ def _handler_variant(tx: Tx, handler_ref: int, *, with_steps: bool) -> int:
 
 
 def of_task(principal: Principal, task_id: str) -> list[Step]:
-    """All steps of a task in the order in which they were first recorded. Raises NotFound, PermissionDenied."""
+    """Returns all steps of a task in the order of their first record. Raises NotFound and PermissionDenied."""
     require_own(principal, task_id)
     found = list(Step.objects.filter(task_id=task_id).exclude(state=StepState.UNDONE).order_by("number"))
     if found and Task.objects.filter(task_id=task_id, is_sensitive=True).exists():
@@ -353,7 +387,7 @@ def exceeding_frame_limit(tx: Tx, sessions: Mapping[str, str]) -> set[str]:
 
 
 def for_workers(tx: Tx, task_ids: Collection[str]) -> dict[str, tuple[RecordedStep, ...]]:
-    """The steps that a starting attempt receives, in order, by task."""
+    """Returns the steps that a starting attempt receives, in order, by task."""
     found: dict[str, tuple[RecordedStep, ...]] = {}
     for task_id, name, state, result in tx.rows(
         f"SELECT task_id, name, state, result {_of_tasks(tx, task_ids)} AND state <> 'UNDONE' ORDER BY task_id, number",
@@ -377,7 +411,7 @@ def open_step(task_id: str) -> Step | None:
 
 
 def open_step_as_details(task_id: str) -> str | None:
-    """Which step is open and since when, as JSON text for `error.details`."""
+    """Returns which step is open and since when, as JSON text for `error.details`."""
     step = open_step(task_id)
     if step is None or step.begun_at is None:
         return None

@@ -2,7 +2,8 @@
 
 A large cancel takes many transactions, and must not start a task that it has yet to reach. It therefore makes two
 passes. The first leaves out the *blockers*: the tasks whose end would let another task start. The second cancels them.
-Each pass reads a generation of descendants after it has handled their parents, so it misses no child.
+Each pass reads a generation of descendants after it has handled their parents, so it misses no child. A task that the
+caller names is a *root*.
 """
 
 import json
@@ -33,7 +34,7 @@ from tasks_app.shared.child_counts import with_continued_originals
 from tasks_app.states import FINAL_STATES, EventType, TaskState
 
 BATCH_TASKS_MAX: Final = 200  # in one transaction
-_TREE_MARK: Final = "tree"  # in a CANCEL_REQUESTED event
+_TREE_MARK: Final = "tree"  # in a CANCEL_REQUESTED event: the task's later children are canceled on arrival
 
 
 class Scope(Enum):
@@ -76,6 +77,8 @@ class Cancel:
 
 @dataclass(slots=True)
 class Cancellations:
+    """The results of canceling several roots."""
+
     outcomes: dict[str, Outcome] = field(default_factory=dict)  # by task ID, in the order of the request
     errors: dict[str, OrbitError] = field(default_factory=dict)  # why a task was skipped or refused
     descendants: int = 0  # that were canceled or asked to stop
@@ -109,10 +112,13 @@ def cancel_tasks(
 ) -> Cancellations:
     """Cancels the named tasks. Once `is_over()`, it leaves the remaining descendants to a later call. Idempotent."""
     flows = flows_among([task_id for task_id, cancel in cancels.items() if cancel.scope is Scope.TASK])
-    cancels = {**cancels, **{task_id: replace(cancels[task_id], scope=Scope.CHILDREN) for task_id in flows}}
+    cancels = dict(cancels)
+    for task_id in flows:  # A chain, group or chord is always canceled with its children.
+        cancels[task_id] = replace(cancels[task_id], scope=Scope.CHILDREN)
+
     done = _Pass(principal, cancels, is_first=True).run(is_over)
     deferred = done.task_ids(Outcome.DEFERRED)
-    if done.task_ids(Outcome.UNFINISHED):
+    if done.task_ids(Outcome.UNFINISHED):  # The second pass must not begin before the first is complete.
         done.outcomes |= dict.fromkeys(deferred, Outcome.UNFINISHED)
         return done
     final = {task_id: cancels[task_id] for task_id in deferred if cancels[task_id].is_final}
@@ -131,7 +137,7 @@ def cancel_of_late_child(parent: TaskRow | None) -> Order | None:
 
 
 class _Member(NamedTuple):
-    """A task in the tree of a *root*, which is a task that a cancel names."""
+    """A descendant of a root, as it was read without a lock."""
 
     task_id: str
     root_id: str
@@ -148,6 +154,7 @@ class _Pass:
         self._is_first = is_first
 
     def run(self, is_over: Callable[[], bool]) -> Cancellations:
+        # A root stays REFUSED only if `_cancel_roots` never gets it.
         done = Cancellations(outcomes=dict.fromkeys(self._cancels, Outcome.REFUSED), errors=self._out_of_scope())
         allowed = [task_id for task_id in self._cancels if task_id not in done.errors]
         for batch in in_batches(allowed, BATCH_TASKS_MAX):
@@ -173,7 +180,10 @@ class _Pass:
         return errors
 
     def _cancel_roots(self, task_ids: Sequence[str], tx: Tx) -> Cancellations:
-        done, ledger, locked = Cancellations(), Ledger(tx), lock(tx, task_ids)
+        """Checks and cancels a batch of roots, without their descendants."""
+        done = Cancellations()
+        ledger = Ledger(tx)
+        locked = lock(tx, task_ids)
         rows = []
         for task_id in task_ids:
             cancel = self._cancels[task_id]
@@ -185,6 +195,7 @@ class _Pass:
             except OrbitError as error:
                 done.errors[task_id] = error
                 continue
+            # A spared root that was already asked to stop still takes part, so that its request can get the tree mark.
             if not cancel.spares_root or row.cancel_requested_at is not None:
                 rows.append(row)
         done.outcomes |= self._cancel_locked(ledger, rows, self._cancels)
@@ -192,7 +203,9 @@ class _Pass:
         return done
 
     def _cancel_descendants(self, members: Sequence[_Member], tx: Tx) -> Cancellations:
-        ledger, root_ids = Ledger(tx), {member.task_id: member.root_id for member in members}
+        """Cancels a batch of descendants. The root of each one that is deferred gets the outcome DEFERRED."""
+        ledger = Ledger(tx)
+        root_ids = {member.task_id: member.root_id for member in members}
         locked = lock(tx, root_ids).values()
         rows = [row for row in locked if row.state in CANCELABLE and self._principal.in_scope(row.queue_id)]
         not_yet_asked = {row.task_id for row in rows if row.cancel_requested_at is None}
@@ -220,27 +233,32 @@ class _Pass:
         return outcomes
 
     def _is_one_task(self) -> bool:
-        return len(self._cancels) == 1 and all(
-            cancel.scope is Scope.TASK and cancel.is_final for cancel in self._cancels.values()
-        )
+        """Whether the whole cancel concerns a single task, so that the order cannot matter."""
+        if len(self._cancels) != 1:
+            return False
+        (cancel,) = self._cancels.values()
+        return cancel.scope is Scope.TASK and cancel.is_final
 
     def _generations(self, root_ids: Sequence[str]) -> Iterator[list[_Member]]:
         """Yields the descendants, level by level. A replay is one level below its original."""
-        roots = {task_id: task_id for task_id in root_ids if self._cancels[task_id].scope is not Scope.TASK}
-        roots |= self._continued_originals([task_id for task_id in roots if self._cancels[task_id].covers_tree])
+        # `parents` and `replays` map task IDs to their roots.
+        parents = {task_id: task_id for task_id in root_ids if self._cancels[task_id].scope is not Scope.TASK}
+        parents |= self._continued_originals([task_id for task_id in parents if self._cancels[task_id].covers_tree])
         replays: dict[str, str] = {}
-        while roots:
-            generation, next_replays = [], {}
-            for parent_id, task_id, queue_id, state, replayed_as in self._children_and_replays(roots, replays):
-                root_id = replays.get(task_id) or roots[parent_id]
+        while parents:
+            generation = []
+            next_replays = {}
+            for parent_id, task_id, queue_id, state, replayed_as in self._children_and_replays(parents, replays):
+                root_id = replays.get(task_id) or parents[parent_id]
                 generation.append(_Member(task_id, root_id, queue_id, state))
                 if replayed_as and self._cancels[root_id].covers_tree:
                     next_replays[replayed_as] = root_id
             yield generation
-            roots, replays = {member.task_id: member.root_id for member in generation}, next_replays
+            parents = {member.task_id: member.root_id for member in generation}
+            replays = next_replays
 
     def _continued_originals(self, root_ids: Sequence[str]) -> dict[str, str]:
-        """Maps the tasks whose children a root has inherited through a replay to that root."""
+        """Returns the earlier tasks whose children a root has inherited as their replay, each mapped to that root."""
         originals: dict[str, str] = {}
         for batch in in_batches(root_ids):
             replays = with_ids(Task, batch).filter(replayed_from__isnull=False).values_list("task_id", flat=True)
@@ -250,6 +268,7 @@ class _Pass:
         return originals
 
     def _children_and_replays(self, parent_ids: Collection[str], replay_ids: Collection[str]) -> list[Any]:
+        """Returns (parent_id, task_id, queue_id, state, replayed_as) of the parents' children and of the replays."""
         rows: list[Any] = []
         with reading() as tx:
             for batch in in_batches(list(parent_ids)):
@@ -276,8 +295,8 @@ def _check_root(row: TaskRow, cancel: Cancel) -> None:
 def _cancel(ledger: Ledger, row: TaskRow, cancel: Cancel) -> Outcome:
     """Cancels a locked task, unless it has ended or is UNKNOWN."""
     if row.state is TaskState.RUNNING and row.cancel_requested_at is not None:
-        if cancel.covers_tree and _TREE_MARK not in (earlier := _latest_request(row)):
-            ledger.note(row, event=EventType.CANCEL_REQUESTED, data=earlier | {_TREE_MARK: True})
+        if cancel.covers_tree:
+            _add_tree_mark(ledger, row)
     elif row.state in CANCELABLE:
         request_data = {_TREE_MARK: True} if cancel.covers_tree else None
         add_cancel(ledger, row, reason=cancel.reason, actor=cancel.actor, request_data=request_data)
@@ -286,6 +305,14 @@ def _cancel(ledger: Ledger, row: TaskRow, cancel: Cancel) -> Outcome:
     return Outcome.CANCELED if row.state is TaskState.CANCELED else Outcome.REQUESTED
 
 
+def _add_tree_mark(ledger: Ledger, row: TaskRow) -> None:
+    """Extends an earlier request to stop a running task to the children that it has yet to submit."""
+    request = _latest_request(row)
+    if _TREE_MARK not in request:
+        ledger.note(row, event=EventType.CANCEL_REQUESTED, data=request | {_TREE_MARK: True})
+
+
 def _latest_request(row: TaskRow) -> dict[str, Any]:
+    """Returns the data of the task's latest CANCEL_REQUESTED event."""
     requests = Event.objects.filter(task_id=row.task_id, type=EventType.CANCEL_REQUESTED).order_by("-revision")
     return dict(json.loads(requests.values_list("data", flat=True).first() or "{}"))

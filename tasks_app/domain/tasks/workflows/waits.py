@@ -1,7 +1,10 @@
-"""Suspends a task until a time, a signal or the end of all its children. It holds no permits meanwhile.
+"""Suspends a task until a time, a signal or the end of all its children. It occupies no worker meanwhile.
 
 Such a task is SCHEDULED like any other that is not due: `available_at` is when its wait ends at the latest, and a sweep
 wakes it. What may end the wait earlier is stored in `orbit_wait`.
+
+A task can also be SCHEDULED although it has nothing to wait for: a worker has *postponed* it, or it is *throttled*
+because it keeps restarting without progress. Then `orbit_wait.until` says when it was due, before its `available_at`.
 """
 
 import json
@@ -39,30 +42,31 @@ def suspend(
     """Ends a running attempt in a wait. If the signal has come or the children have ended, the task is due at once.
 
     A wait after an `error` is a retry that the task's own library counts, so the retry policy does not apply.
+
+    `is_postponed` means that the worker has imposed the wait, and `is_snoozed` that the task has snoozed.
     """
     tx = ledger.tx
-    due_at = NEVER_AT if wait.until is None else max(wait.until, tx.now_us)
+    until = None if wait.until is None else max(wait.until, tx.now_us)
     child_id = last_unfinished_child(tx, row.task_id) if wait.children else None
-    if _is_signaled(tx, row, wait) or (wait.children and child_id is None):
+    have_children_ended = wait.children and child_id is None
+    due_at = NEVER_AT if until is None else until
+    if _is_signaled(tx, row, wait) or have_children_ended:
         due_at = tx.now_us
     due_at = _throttled_due_at(tx, row, due_at)
-    data: dict[str, Any] = {"attempt": row.attempts}
-    if wait.until is not None:
-        data["until"] = format_rfc3339(wait.until)
-    if wait.signals:
-        data["signals"] = list(wait.signals)
+
+    data = _event_data(row, wait)
     if wait.children:
-        data["children"] = True
         # The last child may end while this commits, so the parent is checked again after the commit.
         ledger.hint(Hint(HintKind.CHILD_ENDED, namespace_id=row.namespace_id, task_id=row.task_id))
     signals = json.dumps(wait.signals, ensure_ascii=False)
-    # Between the end of its own wait and `available_at`, a task is due but held back.
-    until = None if wait.until is None else max(wait.until, tx.now_us)
-    values = (row.task_id, row.attempts, row.available_at if is_postponed else until, signals, child_id)
+    # Between the end of its own wait and `available_at`, a task is due but postponed or throttled.
+    own_wait_end = row.available_at if is_postponed else until
+    values = (row.task_id, row.attempts, own_wait_end, signals, child_id)
     ledger.also(*tx.dialect.insert_or_replace("orbit_wait", "task_id", _COLUMNS, [values]))
-    # Reaching a wait shows that the task does not crash its workers. A task that polls for a month must survive their
-    # restarts.
     tx.after_commit(telemetry.WAITS.inc)
+
+    # A wait uses up no attempt. It also resets `losses`: reaching a wait shows that the task does not crash its
+    # workers, and a task that polls for a month must survive their restarts.
     changes: dict[str, Any] = {"available_at": due_at, "max_attempts": row.max_attempts + 1, "losses": 0}
     state = TaskState.SCHEDULED if due_at > tx.now_us else TaskState.READY
     if error is not None:
@@ -77,8 +81,23 @@ def suspend(
     ledger.move(row, state, event=EventType.WAITING, data=data, changes=changes)
 
 
+def _event_data(row: TaskRow, wait: Wait) -> dict[str, Any]:
+    """Returns what the task's event says about the wait."""
+    data: dict[str, Any] = {"attempt": row.attempts}
+    if wait.until is not None:
+        data["until"] = format_rfc3339(wait.until)
+    if wait.signals:
+        data["signals"] = list(wait.signals)
+    if wait.children:
+        data["children"] = True
+    return data
+
+
 def held_back_since(tx: Tx, rows: Iterable[TaskRow]) -> dict[str, int]:
-    """Returns when the postponed or throttled ones were due, by ID. Their aging and queue wait count from then."""
+    """Returns when each of the postponed or throttled tasks among `rows` was due, by ID.
+
+    Their aging and their time in the queue count from then.
+    """
     resuming = {row.task_id: row for row in rows if row.state is TaskState.SCHEDULED and row.attempts}
     if not resuming:
         return {}
@@ -104,7 +123,7 @@ def count(tx: Tx, task_id: str) -> int:
 
 
 def _throttled_due_at(tx: Tx, row: TaskRow, due_at: int) -> int:
-    """`due_at`, or later for a task that keeps restarting without recording a step or receiving a signal."""
+    """Returns `due_at`, or a later time if the task keeps restarting without recording a step or getting a signal."""
     started_at = row.started_at or tx.now_us
     if row.attempts <= IDLE_RESTARTS_FREE or due_at >= started_at + _LONGEST_INTERVAL_US:
         return due_at
@@ -116,7 +135,10 @@ def _throttled_due_at(tx: Tx, row: TaskRow, due_at: int) -> int:
 def restart_interval_us(idle_restarts: int) -> int:
     """Returns the minimum time between two starts of a task after this many starts without progress."""
     excess = idle_restarts - IDLE_RESTARTS_FREE
-    return 0 if excess <= 0 else min(_FIRST_INTERVAL_US << min(excess - 1, 10), _LONGEST_INTERVAL_US)
+    if excess <= 0:
+        return 0
+    doublings = min(excess - 1, 10)
+    return min(_FIRST_INTERVAL_US << doublings, _LONGEST_INTERVAL_US)
 
 
 def _is_signaled(tx: Tx, row: TaskRow, wait: Wait) -> bool:
@@ -141,14 +163,14 @@ def ignore_children(ledger: Ledger, row: TaskRow, until: int) -> None:
 
 
 def current(row: TaskRow) -> models.Wait | None:
-    """The wait that a locked task is in, if any."""
+    """Returns the wait that a locked task is in, if any."""
     if row.state is not TaskState.SCHEDULED or row.lane == Lane.BACK_OFF:
         return None
     return models.Wait.objects.filter(task_id=row.task_id, attempt=row.attempts).first()
 
 
 def last_unfinished_child(tx: Tx, parent_id: str, up_to: str = "~") -> str | None:
-    """Returns the newest unfinished child up to `up_to`.
+    """Returns the newest unfinished child whose ID is at most `up_to`. The default sorts after every ID.
 
     Children usually end in submission order, so the parent watches only this one. An ended child stays ended, so the
     next search can start here. A replay is newer, and becomes the watched child.

@@ -1,4 +1,7 @@
-"""Applies one decision to the UNKNOWN tasks of a selection, which the operator has not looked at one by one."""
+"""Applies one decision to the UNKNOWN tasks of a selection, which the operator has not looked at one by one.
+
+The API and bulk operations call `resolve` for each task. It refuses a task that needs individual attention.
+"""
 
 import json
 from functools import partial
@@ -32,14 +35,17 @@ def resolve(
     task = first_or_not_found(own.defer("payload", "result", "error"), NO_SUCH_TASK)
     principal.require_queue(task.queue_id)
     if task.revision == revision:
-        check = partial(_require_suitable, task, decision)  # It needs the lock: a late report keeps the revision.
+        # The check must run under the task's lock, because a late report does not change the revision.
+        check = partial(_require_suitable, task, decision)
         try:
             reconcile(principal, task_id, Verdict(decision, reason), revision=revision, actor=actor, check=check)
         except (FailedPrecondition, RevisionConflict):
-            if own.filter(revision=revision).exists():
+            is_unchanged = own.filter(revision=revision).exists()
+            if is_unchanged:
                 raise
         else:
             return
+    # The task has changed since it was selected. That is no error if this very decision has changed it.
     if not _is_repeat(task_id, decision, revision=revision, reason=reason, actor=actor):
         raise RevisionConflict(CHANGED)
 
@@ -56,7 +62,11 @@ def _require_suitable(task: Task, decision: Decision) -> None:
 
 
 def _has_reported_success(task: Task) -> bool:
-    """A worker that does not ask for late results leaves its report as evidence, which only the task's page shows."""
+    """Whether the last attempt reported a success after its lease had expired.
+
+    Such a report decides the task only if its worker asks for that. Otherwise it is kept as evidence, which only the
+    task's page shows, so the operator may not have seen it.
+    """
     reports = Attempt.objects.filter(task_id=task.task_id, number=task.attempts).values_list("late_report", flat=True)
     return any(json.loads(report, parse_int=str)["outcome"] == Report.SUCCEEDED.value for report in reports if report)
 

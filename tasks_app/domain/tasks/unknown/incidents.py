@@ -2,16 +2,19 @@
 
 Incidents are computed from the tasks and their last attempts, so the transaction that ends a task writes nothing for
 them. An incident ends when its last task is resolved.
+
+The API, the admin site and alerts list them. A task *needs a person* unless workers are being asked about its outcome
+(`inquiries/`).
 """
 
 import hashlib
 import json
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
-from typing import Final
+from typing import Any, Final
 
 from django.db.models import Case, F, FilteredRelation, Q, When
 
@@ -38,6 +41,8 @@ class Cause(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class UnknownTask:
+    """An UNKNOWN task, with what its last attempt tells about the cause."""
+
     task_id: str
     revision: int
     namespace_id: str
@@ -59,12 +64,20 @@ class UnknownTask:
 
     @property
     def incident_id(self) -> str:
-        origin = {Cause.WORKER_LOST: self.session_id, Cause.RESTORED: ""}.get(self.cause, self.handler)
+        """The ID that the task shares with the others of its incident. `Cause` says what they have in common."""
+        if self.cause is Cause.WORKER_LOST:
+            origin = self.session_id
+        elif self.cause is Cause.RESTORED:
+            origin = ""
+        else:
+            origin = self.handler
         return hashlib.sha256(f"{self.namespace_id} {self.cause} {origin}".encode()).hexdigest()[:32]
 
 
 @dataclass(frozen=True, slots=True)
 class Incident:
+    """The UNKNOWN tasks that have the same `incident_id`."""
+
     incident_id: str
     namespace_id: str
     cause: Cause
@@ -85,7 +98,7 @@ class Incident:
 
     @property
     def by_handler(self) -> dict[str, list[UnknownTask]]:
-        """The largest group comes first."""
+        """The tasks by handler name, with the largest group first."""
         groups: dict[str, list[UnknownTask]] = defaultdict(list)
         for task in self.tasks:
             groups[task.handler].append(task)
@@ -103,7 +116,7 @@ def open_incidents(namespace_ids: Iterable[str]) -> list[Incident]:
 
 
 def unknown_tasks(namespace_id: str, *, after: str | None = "", tag: str | None = None) -> Iterator[UnknownTask]:
-    """Yields the tasks whose IDs come after a given one, in order."""
+    """Yields a namespace's UNKNOWN tasks whose IDs come after a given one, in the order of their IDs."""
     unknown = Task.objects.filter(namespace_id=namespace_id, attention="UNKNOWN").order_by("task_id")
     unknown = unknown.filter(with_tag(namespace_id, tag, ()))
     last_attempt = FilteredRelation("starts", condition=Q(starts__number=F("attempts")))
@@ -116,38 +129,43 @@ def unknown_tasks(namespace_id: str, *, after: str | None = "", tag: str | None 
     while after is not None:
         page = list(rows.filter(task_id__gt=after)[:READ_TASKS])
         for row in page:
-            cause = _cause(row["error_code"], row["last__state"])
-            has_attempt = cause is not Cause.RESTORED  # The attempts since the backup are not recorded.
-            since = from_datetime((has_attempt and row["last__finished_at"]) or row["updated_at"])
-            left_at = _left_to_person_at(row["inquiry__due_at"], row["inquiry__asked_at"])
-            loss = reported_loss(row["loss"] if cause is Cause.WORKER_LOST else None)
-            yield UnknownTask(
-                task_id=row["task_id"],
-                revision=row["revision"],
-                namespace_id=namespace_id,
-                queue_id=row["queue_id"],
-                handler=row["handler__handler"],
-                error_code=row["error_code"],
-                has_open_step=row["steps"] == Steps.OPEN,
-                since=since,
-                cause=cause,
-                session_id=row["last__session_id"] if has_attempt else None,
-                worker_name=row["last__worker_name"] if has_attempt else None,
-                needs_person_since=max(since, left_at) if row["needs_person"] else None,
-                loss_code=loss.get("code"),
-                loss_message=None if row["is_sensitive"] else loss.get("message"),
-            )
+            yield _unknown_task(namespace_id, row)
         after = page[-1]["task_id"] if len(page) == READ_TASKS else None
 
 
+def _unknown_task(namespace_id: str, row: Mapping[str, Any]) -> UnknownTask:
+    cause = _cause(row["error_code"], row["last__state"])
+    has_attempt = cause is not Cause.RESTORED  # The attempts since the backup are not recorded.
+    attempt_ended_at = row["last__finished_at"] if has_attempt else None
+    since = from_datetime(attempt_ended_at or row["updated_at"])
+    left_at = _left_to_person_at(row["inquiry__due_at"], row["inquiry__asked_at"])
+    loss = reported_loss(row["loss"] if cause is Cause.WORKER_LOST else None)
+    return UnknownTask(
+        task_id=row["task_id"],
+        revision=row["revision"],
+        namespace_id=namespace_id,
+        queue_id=row["queue_id"],
+        handler=row["handler__handler"],
+        error_code=row["error_code"],
+        has_open_step=row["steps"] == Steps.OPEN,
+        since=since,
+        cause=cause,
+        session_id=row["last__session_id"] if has_attempt else None,
+        worker_name=row["last__worker_name"] if has_attempt else None,
+        needs_person_since=max(since, left_at) if row["needs_person"] else None,
+        loss_code=loss.get("code"),
+        loss_message=None if row["is_sensitive"] else loss.get("message"),
+    )
+
+
 def reported_loss(error: str | None) -> dict[str, str]:
-    """The `code` and `message` in a LOST attempt's stored error. Empty if its lease expired."""
+    """Returns the `code` and `message` in a LOST attempt's stored error. It has none if its lease just expired."""
     members = json.loads(error or "{}", parse_int=str)  # `details` may hold more digits than int() accepts.
     return {name: members[name] for name in ("code", "message") if name in members}
 
 
 def _left_to_person_at(due_at: datetime | None, asked_at: datetime | None) -> int:
-    """When a task's inquiry became overdue or was given up. 0 if it never kept the task from a person."""
+    """Returns when a task's inquiry became overdue or was given up, or 0 if the task needed a person from the start."""
     if due_at is not None:
         return from_datetime(due_at) + INQUIRY_OVERDUE_SECONDS * US_PER_SECOND
     return 0 if asked_at is None else from_datetime(asked_at)

@@ -1,4 +1,9 @@
-"""Applies an operator's or a worker's decision about a task whose outcome is UNKNOWN."""
+"""Applies an operator's or a worker's decision about a task whose outcome is UNKNOWN.
+
+`reconcile` takes an operator's decision, and `inquiries/` calls `decide` with a worker's. A task has an *open step* if
+it was interrupted in a step that must not run twice. CONTINUE says that this step completed, and RETRY that it had no
+effect. `correct_step` mends a result that an operator entered for such a step.
+"""
 
 import json
 from collections.abc import Callable
@@ -82,6 +87,7 @@ def reconcile(
         decide(tx, row, verdict, actor)
         return row
 
+    # If it is unclear whether the commit succeeded, the second run looks for the decision first.
     row = run_transaction(run, on_unknown=lambda: run_transaction(lambda tx: run(tx, may_be_done=True)))
     crash_points.point("reconcile.committed")
     return row
@@ -123,7 +129,7 @@ def _require_open_step(principal: Principal, task_id: str, name: str | None) -> 
 
 
 def _outcome(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor) -> tuple[TaskState, dict[str, Any]]:
-    """The state that the decision leads to, and the columns that change with it."""
+    """Returns the state that the decision leads to, and the columns that change with it. Resolves any open step."""
     if verdict.ending is not None:
         return verdict.ending, {}
     if verdict.decision is Decision.FAILED:
@@ -132,17 +138,23 @@ def _outcome(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor) -> tu
     changes: dict[str, Any] = {"error": None, "error_code": None}
     if verdict.decision is Decision.SUCCEEDED:
         return TaskState.SUCCEEDED, {**changes, "result": verdict.result or "null"}
+
+    # RETRY and CONTINUE let the task run again.
     step_changes = _resolve_open_step(ledger, row, verdict, actor)
     changes |= step_changes
     is_automatic = verdict.source is not None  # Only an operator can override a cancellation or a deadline.
-    if (step_changes or is_automatic) and row.cancel_requested_at is not None:
+    had_open_step = bool(step_changes)
+    if (had_open_step or is_automatic) and row.cancel_requested_at is not None:
         return TaskState.CANCELED, changes  # the cancellation was deferred while the outcome was unknown
     if is_automatic and row.is_past_deadline(ledger.tx.now_us):
         return TaskState.EXPIRED, changes
     if is_behind(row):  # It was canceled or has expired after a restore.
         raise wrong_state(row, "cannot be retried yet", BEHIND_MESSAGE)
     changes |= {"available_at": ledger.tx.now_us, "cancel_requested_at": None}
-    changes["max_attempts"] = row.max_attempts + 1 if step_changes else max(row.max_attempts, row.attempts + 1)
+    if had_open_step:  # The interrupted attempt does not count against the retry policy.
+        changes["max_attempts"] = row.max_attempts + 1
+    else:
+        changes["max_attempts"] = max(row.max_attempts, row.attempts + 1)
     if row.is_past_deadline(ledger.tx.now_us):
         changes["deadline_at"] = None  # the decision overrides a deadline that passed while the outcome was unknown
     return TaskState.READY, changes
@@ -151,26 +163,29 @@ def _outcome(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor) -> tu
 def _resolve_open_step(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor) -> dict[str, Any]:
     """Records the open step as done (CONTINUE) or undone (RETRY). Returns the task's columns that change."""
     step = steps.open_step(row.task_id)
-    name, happened = None if step is None else step.name, verdict.decision is Decision.CONTINUE
-    if name is None:
+    if step is None:
         return {}
-    task_steps = steps.load(ledger.tx, [row], [name])[row.task_id]
-    if happened:
-        _set_result(task_steps, name, verdict.result or "null", actor.name if verdict.source is None else None)
+    task_steps = steps.load(ledger.tx, [row], [step.name])[row.task_id]
+    if verdict.decision is Decision.CONTINUE:
+        operator = actor.name if verdict.source is None else None
+        _set_result(task_steps, step.name, verdict.result or "null", operator)
     else:
-        task_steps.put(name, StepState.UNDONE, None).decided_by = None
+        undone = task_steps.put(step.name, StepState.UNDONE, None)
+        undone.decided_by = None
     return steps.write(ledger, [task_steps])[row.task_id]
 
 
 def _set_result(task_steps: steps.TaskSteps, name: str, result: str, operator: str | None) -> None:
+    """Marks a step as done. `operator` is None for a worker's result. Raises FailedPrecondition at a limit."""
     try:
-        task_steps.put(name, StepState.DONE, result).decided_by = operator
+        step = task_steps.put(name, StepState.DONE, result)
     except steps.StepRefused as refused:
         raise FailedPrecondition.about("step.result", refused.message, refused.message) from None
+    step.decided_by = operator
 
 
 def count_corrections(task_id: str) -> int:
-    """How often the task's steps were corrected. A correction does not change the task's revision."""
+    """Returns how often the task's steps were corrected. A correction does not change the task's revision."""
     return AuditEntry.objects.filter(object_id=task_id, action=CORRECT_STEP).count()
 
 
@@ -187,8 +202,10 @@ def correct_step(
 ) -> TaskRow:
     """Replaces the result that an operator gave a step, so that a replay continues with the right one. Idempotent.
 
-    Only for a dead letter, which no worker reads, and never for a result that a worker reported. `revision` and
-    `corrections` are what the operator saw. Raises NotFound, PermissionDenied, FailedPrecondition and RevisionConflict.
+    The task must be a dead letter, whose steps no worker reads. A result that a worker reported cannot be changed.
+    `revision` and `corrections` are what the operator saw.
+
+    Raises NotFound, PermissionDenied, FailedPrecondition and RevisionConflict.
     """
 
     def run(tx: Tx) -> TaskRow:

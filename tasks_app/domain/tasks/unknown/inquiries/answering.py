@@ -1,4 +1,9 @@
-"""Applies a worker's answer to an inquiry: reconciles the task, or schedules the next question."""
+"""Applies a worker's answer to an inquiry: reconciles the task, or schedules the next question.
+
+An *inquiry* asks workers whether the work of an UNKNOWN task, or of its open step, was done. A worker answers from the
+task's `reconcile` function, or from the completion record of an atomic task. An inquiry can be asked several times, and
+a `Call` identifies each time (`asking.py`).
+"""
 
 import json
 from dataclasses import astuple, replace
@@ -25,9 +30,10 @@ class Answered(NamedTuple):
 
 
 def answer(respondent: Respondent, reply: Reply) -> Answered:
-    """Returns COMMITTED for a decision, RECORDED or INVALID without one, and LOST if the inquiry is not open.
+    """Applies a worker's reply, if it belongs to an inquiry that is still open.
 
-    Raises Unauthenticated and PermissionDenied.
+    The status is COMMITTED if the reply decided the task, RECORDED or INVALID if it did not, and LOST if the inquiry is
+    not open. Raises Unauthenticated and PermissionDenied.
     """
 
     def run(tx: Tx) -> Answered:
@@ -43,9 +49,10 @@ def answer(respondent: Respondent, reply: Reply) -> Answered:
 
 
 def _was_asked(inquiry: Inquiry, row: TaskRow, respondent: Respondent, call: Call) -> bool:
+    """Whether the call belongs to this inquiry and this revision of the task, and the worker may answer it."""
     return (
         inquiry.asked_at is not None
-        and inquiry.kind != InquiryKind.RESTORED  # A lease changes that kind.
+        and inquiry.kind != InquiryKind.RESTORED  # Asking would have replaced this kind with the handler's.
         and call.revision == row.revision
         and from_datetime(inquiry.opened_at) <= call.began_at <= from_datetime(inquiry.asked_at)
         and respondent.can_answer(Subject(inquiry.queue_id, inquiry.handler_ref, inquiry.kind))
@@ -53,15 +60,16 @@ def _was_asked(inquiry: Inquiry, row: TaskRow, respondent: Respondent, call: Cal
 
 
 def _apply(tx: Tx, inquiry: Inquiry, row: TaskRow, respondent: Respondent, reply: Reply) -> Answered:
+    """Reconciles the task if the reply is conclusive, and otherwise only records the reply."""
     if reply.fault is not None or reply.finding is Finding.UNDECIDED:
         return _record(tx, inquiry, reply)
     if reply.finding is Finding.NOT_DONE:
         began_at = to_datetime(reply.call.began_at)
-        if began_at < inquiry.conclusive_at:
+        if began_at < inquiry.conclusive_at:  # The lost attempt could still do the work after this check.
             return _record(tx, inquiry, reply)
         restarts = inquiry.ending is None and row.cancel_requested_at is None and not row.is_past_deadline(tx.now_us)
         if restarts and (_has_canceled_ancestor(row) or not _use_retry(inquiry)):
-            inquiry.due_at = None
+            inquiry.due_at = None  # Stop asking, and leave the task to an operator.
             return _record(tx, inquiry, reply)
     actor = Actor(ActorKind.CREDENTIAL, respondent.credential_id)
     try:
@@ -72,6 +80,10 @@ def _apply(tx: Tx, inquiry: Inquiry, row: TaskRow, respondent: Respondent, reply
 
 
 def _verdict(inquiry: Inquiry, reply: Reply, worker_name: str) -> Verdict:
+    """Returns the decision that a conclusive reply leads to.
+
+    If the work was not done, the task runs again, or gets the final state that was deferred until this check.
+    """
     reason = f"Worker {worker_name} checked the outcome: {reply.finding.label}."
     if reply.finding is Finding.DONE:
         decision = Decision.SUCCEEDED if inquiry.step is None else Decision.CONTINUE
@@ -85,10 +97,16 @@ def _verdict(inquiry: Inquiry, reply: Reply, worker_name: str) -> Verdict:
 
 
 def _has_canceled_ancestor(row: TaskRow) -> bool:
-    """Canceling a family skips its UNKNOWN tasks, so only an operator can tell whether this one is still wanted."""
+    """Whether the task's parent, or one further up, was canceled or asked to stop.
+
+    Canceling a tree skips its UNKNOWN tasks, so only an operator can tell whether this one is still wanted.
+    """
     task_id = row.parent_task_id
     ancestors = Task.objects.only("state", "cancel_requested_at", "parent_task_id")
-    while task_id is not None and (task := ancestors.filter(pk=task_id).first()) is not None:
+    while task_id is not None:
+        task = ancestors.filter(pk=task_id).first()
+        if task is None:
+            break
         if task.state == TaskState.CANCELED or task.cancel_requested_at is not None:
             return True
         task_id = task.parent_task_id
@@ -108,13 +126,17 @@ def _use_retry(inquiry: Inquiry) -> bool:
 
 
 def _record(tx: Tx, inquiry: Inquiry, reply: Reply) -> Answered:
-    """Stores an answer that decides nothing. Only the answer to the latest call ends the lease."""
-    now, error = to_datetime(tx.now_us), reply.fault or reply.error
+    """Stores an answer that decides nothing. If it answers the latest call, it also schedules the next one."""
+    now = to_datetime(tx.now_us)
+    error = reply.fault or reply.error
     inquiry.finding = (reply.finding if reply.fault is None else Finding.UNDECIDED).value
     inquiry.message = None if error is None else f"{error.code}: {error.message}"
     inquiry.answered_at = now
-    if inquiry.due_at is not None and inquiry.asked_at == to_datetime(reply.call.began_at):
+    is_latest_call = inquiry.asked_at == to_datetime(reply.call.began_at)
+    if inquiry.due_at is not None and is_latest_call:
         due_at = now + backoff(inquiry.asks)
-        inquiry.due_at = min(due_at, inquiry.conclusive_at) if inquiry.finding == Finding.NOT_DONE else due_at
+        if inquiry.finding == Finding.NOT_DONE:  # Ask again as soon as the same answer would be conclusive.
+            due_at = min(due_at, inquiry.conclusive_at)
+        inquiry.due_at = due_at
     inquiry.save()
     return Answered(Answer.RECORDED if reply.fault is None else Answer.INVALID, fault=reply.fault)

@@ -1,4 +1,8 @@
-"""Finds the inquiries that are due, and leases them to workers."""
+"""Finds the inquiries that are due, and leases them to workers.
+
+An *inquiry* asks whether the work of an UNKNOWN task, or of its open step, was done. A worker's connection calls
+`take`. Leasing an inquiry moves its `due_at` ahead, so it is asked again if no answer arrives (`answering.py`).
+"""
 
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -36,9 +40,8 @@ def take(respondent: Respondent) -> Question | None:
     """Leases the inquiry that has been due longest, if any. Raises Unauthenticated and PermissionDenied."""
     answerable = Q()
     for kind in InquiryKind:
-        answerable |= Q(
-            kind=kind, handler_ref__in=[ref for ref in respondent.handlers if respondent.supports(ref, kind)]
-        )
+        handler_refs = [ref for ref in respondent.handlers if respondent.supports(ref, kind)]
+        answerable |= Q(kind=kind, handler_ref__in=handler_refs)
 
     def run(tx: Tx) -> Question | None:
         reload_principal(tx, respondent.credential_id).require(Action.WORKERS_CONSUME)
@@ -48,8 +51,10 @@ def take(respondent: Respondent) -> Question | None:
             still_due = Inquiry.objects.filter(answerable, pk=task_id, due_at__lte=tx.now_us)
             if row is None:
                 if not Task.objects.filter(pk=task_id).exists():
-                    still_due.delete()  # A node of a release without inquiries has pruned the task.
-            elif (inquiry := still_due.first()) is not None and not close_if_decided(tx, inquiry):
+                    still_due.delete()  # A server of a release without inquiries has pruned the task.
+                continue
+            inquiry = still_due.first()
+            if inquiry is not None and not close_if_decided(tx, inquiry):
                 _lease(inquiry, respondent, to_datetime(tx.now_us))
                 return _question(inquiry, row, Call(row.revision, tx.now_us))
         return None
@@ -58,6 +63,7 @@ def take(respondent: Respondent) -> Question | None:
 
 
 def due_subjects(tx: Tx) -> frozenset[Subject]:
+    """Returns the combinations of queue, handler and kind that have a due inquiry."""
     return frozenset(map(Subject._make, _due(tx).values_list("queue_id", "handler_ref", "kind").distinct()))
 
 
@@ -66,34 +72,46 @@ def _due(tx: Tx) -> QuerySet[Inquiry]:
 
 
 def close_if_decided(tx: Tx, inquiry: Inquiry) -> bool:
-    """A node of a release without inquiries leaves one open when it reconciles the task."""
+    """Closes an inquiry whose task has been resolved since it was opened, and returns whether it did.
+
+    A server of a release without inquiries leaves the inquiry open when it reconciles the task.
+    """
     unchanged = Task.objects.filter(pk=inquiry.pk, state=TaskState.UNKNOWN, updated_at__lte=inquiry.opened_at)
-    if is_decided := not unchanged.exists():
+    is_decided = not unchanged.exists()
+    if is_decided:
         tx.execute(*close_statement(inquiry.pk))
     return is_decided
 
 
 def _lease(inquiry: Inquiry, respondent: Respondent, now: datetime) -> None:
+    """Records that the inquiry is being asked now, and when to ask again if no answer arrives.
+
+    The inquiry about a restored task does not know how its handler is checked, so it adopts what this worker declares.
+    """
     declared = respondent.handlers[inquiry.handler_ref]
     if inquiry.kind == InquiryKind.RESTORED and declared.kind is not None:
         inquiry.kind, inquiry.after_ms = declared.kind.value, declared.reconcile_after_ms or 0
     inquiry.asks += 1
     inquiry.asked_at = now
-    is_last = now >= inquiry.opened_at + timedelta(milliseconds=inquiry.after_ms, seconds=INQUIRY_SECONDS_MAX)
-    inquiry.due_at = None if is_last else now + max(timedelta(seconds=INQUIRY_LEASE_SECONDS), backoff(inquiry.asks))
+    give_up_at = inquiry.opened_at + timedelta(milliseconds=inquiry.after_ms, seconds=INQUIRY_SECONDS_MAX)
+    if now >= give_up_at:
+        inquiry.due_at = None  # This is the last time that it is asked.
+    else:
+        inquiry.due_at = now + max(timedelta(seconds=INQUIRY_LEASE_SECONDS), backoff(inquiry.asks))
     inquiry.save()
 
 
 def _question(inquiry: Inquiry, row: TaskRow, call: Call) -> Question:
     attempt = Attempt.objects.filter(task_id=row.task_id, number=row.attempts)
-    step_call = (
-        None if inquiry.step is None else Step.objects.get(task_id=row.task_id, name=inquiry.step).reconcile_call
-    )
+    step_call = None
+    if inquiry.step is not None:
+        step_call = Step.objects.get(task_id=row.task_id, name=inquiry.step).reconcile_call
     attempt_id = attempt.values_list("pk", flat=True).first()
     return Question(call, InquiryKind(inquiry.kind), _as_offer(row), attempt_id, inquiry.step, step_call)
 
 
 def _as_offer(row: TaskRow) -> Offer:
+    """Returns the task with its payload, in the form in which workers receive tasks."""
     task = Task.objects.select_related("resource").get(pk=row.task_id)
     resource_key = None if task.resource is None else task.resource.resource_key
     parent_queue_id = None

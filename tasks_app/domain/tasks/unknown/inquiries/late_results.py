@@ -1,7 +1,7 @@
 """Reconciles an UNKNOWN task with a success that its attempt reported too late.
 
 This runs after the report was answered LOST, in transactions of its own, so timely reports do not pay for it. The
-worker gets its reply only afterwards, and sends the report again if the node fails in between.
+worker gets its reply only afterwards, and sends the report again if the server fails in between.
 """
 
 from collections.abc import Sequence
@@ -29,36 +29,38 @@ def expire_leases(attempts: Sequence[AttemptRef]) -> set[str]:
     """
 
     def run(tx: Tx) -> set[str]:
-        rows, ledger = lock(tx, {held.task_id for held in attempts}), Ledger(tx)
+        rows = lock(tx, {ref.task_id for ref in attempts})
+        ledger = Ledger(tx)
         declarations = Declarations(tx, rows.values())
-        for held in attempts:
-            row = rows.get(held.task_id)
-            if row is not None and row.is_held_by(held, TaskState.RUNNING) and not row.has_lease(tx.now_us):
+        for ref in attempts:
+            row = rows.get(ref.task_id)
+            if row is not None and row.is_held_by(ref, TaskState.RUNNING) and not row.has_lease(tx.now_us):
                 expire_lease(ledger, row, declarations)
         ledger.flush()
         newest = {(row.task_id, row.fencing_token) for row in rows.values() if row.state in _DECIDABLE}
-        return {held.task_id for held in attempts if (held.task_id, held.fencing_token) in newest}
+        return {ref.task_id for ref in attempts if (ref.task_id, ref.fencing_token) in newest}
 
     return run_idempotent_transaction(run)
 
 
 def accept_success(item: FinishItem, worker: Starter) -> Result:
-    """Returns COMMITTED if the report decided the task, ALREADY if it had done so before, and otherwise LOST.
+    """Makes an UNKNOWN task SUCCEEDED with the result that its newest attempt reported late.
 
-    Call `expire_leases` first.
+    The answer is COMMITTED if the report decided the task, ALREADY if it had done so before, and otherwise LOST. Call
+    `expire_leases` first.
     """
-    held = item.ref
-    attempt = Attempt.objects.filter(pk=held.attempt_id)
+    ref = item.ref
+    attempt = Attempt.objects.filter(pk=ref.attempt_id)
 
     def run(tx: Tx) -> Result:
-        row = _lock_if_newest(tx, held)
+        row = _lock_if_newest(tx, ref)
         if row is not None and attempt.filter(report_digest=item.digest()).exists():
-            return Result(held.attempt_id, Answer.ALREADY, state=row.state, revision=row.revision)
+            return Result(ref.attempt_id, Answer.ALREADY, state=row.state, revision=row.revision)
         if row is None or row.state is not TaskState.UNKNOWN or row.steps == Steps.OPEN:
-            return Result(held.attempt_id, Answer.LOST)
+            return Result(ref.attempt_id, Answer.LOST)
         attempt.update(report_digest=item.digest())
         _decide(tx, row, worker, item.result)
-        return Result(held.attempt_id, Answer.COMMITTED, state=row.state, revision=row.revision)
+        return Result(ref.attempt_id, Answer.COMMITTED, state=row.state, revision=row.revision)
 
     return run_idempotent_transaction(run)
 
@@ -81,12 +83,12 @@ def accept_step(item: StepItem, worker: Starter) -> bool:
     return run_idempotent_transaction(run)
 
 
-def _lock_if_newest(tx: Tx, held: AttemptRef) -> TaskRow | None:
+def _lock_if_newest(tx: Tx, ref: AttemptRef) -> TaskRow | None:
     """Locks the task, and returns it if this attempt started and the task has not been reserved since."""
-    row = lock(tx, [held.task_id]).get(held.task_id)
-    if row is None or (row.namespace_id, row.fencing_token) != (held.namespace_id, held.fencing_token):
+    row = lock(tx, [ref.task_id]).get(ref.task_id)
+    if row is None or (row.namespace_id, row.fencing_token) != (ref.namespace_id, ref.fencing_token):
         return None
-    started = Attempt.objects.filter(pk=held.attempt_id, task_id=row.task_id, fencing_token=row.fencing_token)
+    started = Attempt.objects.filter(pk=ref.attempt_id, task_id=row.task_id, fencing_token=row.fencing_token)
     return row if started.exists() else None
 
 

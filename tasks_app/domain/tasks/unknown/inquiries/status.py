@@ -1,4 +1,7 @@
-"""Tells UNKNOWN tasks that workers are resolving from those that need an operator."""
+"""Tells UNKNOWN tasks that workers are resolving from those that need an operator.
+
+Workers resolve a task by answering its *inquiry*, the question whether its work was done.
+"""
 
 from django.db.models import Exists, F, OuterRef, Q
 
@@ -10,16 +13,20 @@ from tasks_app.states import InquiryKind
 
 
 def needs_person(now_us: int) -> Q:
-    """A filter for UNKNOWN tasks: there is no inquiry, Orbit has given up, or no worker takes it."""
+    """Returns a filter for the UNKNOWN tasks that have no inquiry, or one that Orbit gave up or no worker takes."""
     active = Inquiry.objects.filter(pk=OuterRef("pk"), due_at__gt=now_us - INQUIRY_OVERDUE_SECONDS * US_PER_SECOND)
     return Q(~Exists(active))
 
 
 def is_being_checked(task_id: str) -> bool:
+    """Whether workers are being asked about the task's outcome."""
     return Task.objects.filter(~needs_person(database_now_us()), pk=task_id).exists()
 
 
 def start_waiting_for_workers(tx: Tx) -> None:
-    """Call this when a node starts. Until the first one after a recovery, no worker could take its inquiries."""
+    """Makes the untouched inquiries about restored tasks due from now, so that they do not count as overdue.
+
+    A server calls this when it starts. Between a recovery and the first start, no worker could take them.
+    """
     waiting = Inquiry.objects.filter(kind=InquiryKind.RESTORED, due_at__lte=tx.now_us, due_at=F("opened_at"))
     waiting.update(due_at=tx.now_us)

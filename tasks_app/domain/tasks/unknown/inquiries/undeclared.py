@@ -1,6 +1,8 @@
 """Closes the inquiries about restored tasks whose handlers have neither a reconcile function nor completion records.
 
-A backup does not tell which handlers those are, so a node finds out from the workers that connect to it.
+After a restore from a backup, an *inquiry* asks workers whether a task's work was done in the meantime. For these
+handlers, no worker can tell. The backup does not say which handlers they are, so a server finds out from the workers
+that connect to it.
 """
 
 from collections.abc import Iterable
@@ -25,23 +27,29 @@ _REASON: Final = "The handler is not atomic, so there is no completion record to
 
 
 def close_some(subjects: Iterable[Subject]) -> None:
-    """A task whose ending was deferred gets that state. Any other is left to an operator."""
-    for task_id in islice(chain.from_iterable(map(_task_ids, subjects)), BATCH_TASKS):
+    """Closes up to `BATCH_TASKS` inquiries about restored tasks of these queues and handlers.
+
+    A task whose final state was deferred until the inquiry gets that state. Any other is left to an operator.
+    """
+    task_ids = chain.from_iterable(_task_ids(subject) for subject in subjects)  # read only as far as needed
+    for task_id in islice(task_ids, BATCH_TASKS):
         run_idempotent_transaction(partial(_close, task_id=task_id))
 
 
-def _open() -> QuerySet[Inquiry]:
+def _open_inquiries() -> QuerySet[Inquiry]:
     return Inquiry.objects.filter(kind=InquiryKind.RESTORED, due_at__isnull=False)
 
 
 def _task_ids(subject: Subject) -> list[str]:
-    found = using_index(_open().filter(queue_id=subject.queue_id, handler_ref=subject.handler_ref), "inquiry_to_ask")
+    found = using_index(
+        _open_inquiries().filter(queue_id=subject.queue_id, handler_ref=subject.handler_ref), "inquiry_to_ask"
+    )
     return run_idempotent_transaction(lambda tx: list(found.values_list("pk", flat=True)[:BATCH_TASKS]))
 
 
 def _close(tx: Tx, *, task_id: str) -> None:
     row = lock(tx, [task_id], skip_locked=True).get(task_id)
-    inquiry = _open().filter(pk=task_id).first()
+    inquiry = _open_inquiries().filter(pk=task_id).first()
     if row is None or inquiry is None or close_if_decided(tx, inquiry):
         return
     if inquiry.ending is None:

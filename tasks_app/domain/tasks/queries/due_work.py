@@ -31,8 +31,8 @@ class Due(Enum):
     """The kinds of work. The first one that exists is reported."""
 
     TASKS = "TASKS"  # The worker runs a task, or can start one as soon as the limits allow.
-    MAINTENANCE = "MAINTENANCE"  # A node has yet to fire a plan, sweep a task or wake a parent.
-    INQUIRIES = "INQUIRIES"
+    MAINTENANCE = "MAINTENANCE"  # A server has yet to fire a schedule, sweep a task or wake a parent.
+    INQUIRIES = "INQUIRIES"  # Workers are to be asked, or are being asked, about the outcome of an UNKNOWN task.
     NOTHING = "NOTHING"
 
 
@@ -44,16 +44,21 @@ def find(
     *,
     resource_keys: bool,
 ) -> Due:
-    """Raises PermissionDenied for a queue outside the scope. One that does not exist counts as empty."""
+    """Returns the first kind of work that is due for a worker with these queues and (name, version) handlers.
+
+    `resource_keys` says whether the worker takes tasks that have one. A queue that does not exist counts as empty.
+    Raises PermissionDenied for a queue outside the scope.
+    """
     for queue_id in queue_ids:
         principal.require_queue(queue_id)
     now_us = database_now_us()
     namespace = Namespace.objects.get(pk=principal.namespace_id)
     queues = Queue.objects.filter(namespace=namespace, pk__in=queue_ids).annotate(closed=_is_paused_or_held(now_us))
     is_closed = dict(queues.values_list("pk", "closed"))
-    served = list(_served(namespace, handlers).values_list("pk", flat=True))
+    served = list(_unpaused_handlers(namespace, handlers).values_list("pk", flat=True))
     tasks = Task.objects.filter(queue_id__in=list(is_closed))
 
+    # Tasks that the worker runs or could run.
     open_queues = [queue_id for queue_id, closed in is_closed.items() if not closed]
     # The lane precedes the handler in the claim index. Without it, the backlogs of other handlers would be read.
     ready = _unblocked(namespace, now_us).filter(queue_id__in=open_queues, lane__in=Lane.values, handler__in=served)
@@ -63,10 +68,11 @@ def find(
     reserved = tasks.filter(state=TaskState.RESERVED, handler__in=served)
     own_attempt = Attempt.objects.filter(pk=OuterRef("attempt_id"), worker_name=worker_name)
     running = tasks.filter(Exists(own_attempt), state=TaskState.RUNNING)
-    held_back = _held_back(now_us).filter(queue_id__in=open_queues, handler__in=served)
+    postponed = _postponed_or_throttled(now_us).filter(queue_id__in=open_queues, handler__in=served)
     if not resource_keys:
-        held_back = held_back.filter(resource=None)
+        postponed = postponed.filter(resource=None)
 
+    # Maintenance that may make tasks ready.
     unswept = tasks.filter(application_id=namespace.application_id, wake_at__lte=now_us)
     plans = Plan.objects.filter(namespace=namespace, next_fire_at__lte=now_us)
     sequences = TaskSequence.objects.filter(namespace_id=namespace.pk, recheck_at__lte=now_us)
@@ -82,18 +88,19 @@ def find(
     kind = Case(
         When(Exists(running) | Exists(reserved) | Exists(ready), then=Value(Due.TASKS.value)),
         When(Exists(unswept) | Exists(plans) | Exists(parents) | Exists(sequences), then=Value(Due.MAINTENANCE.value)),
-        When(Exists(held_back), then=Value(Due.TASKS.value)),
+        When(Exists(postponed), then=Value(Due.TASKS.value)),
         When(Exists(inquiries.filter(is_to_be_asked | is_being_asked)), then=Value(Due.INQUIRIES.value)),
         default=Value(Due.NOTHING.value),
     )
     return Due(Namespace.objects.annotate(due=kind).values_list("due", flat=True).get(pk=namespace.pk))
 
 
-def _served(namespace: Namespace, handlers: Collection[tuple[str, str]]) -> QuerySet[Handler]:
-    """Those of the worker's handlers that are not paused."""
+def _unpaused_handlers(namespace: Namespace, handlers: Collection[tuple[str, str]]) -> QuerySet[Handler]:
+    """Returns those of the worker's handlers that are not paused."""
     matches = Q(pk__in=[])
     for version in {version for _, version in handlers}:
-        matches |= Q(handler_version=version, handler__in=[name for name, own in handlers if own == version])
+        names = [name for name, its_version in handlers if its_version == version]
+        matches |= Q(handler_version=version, handler__in=names)
     paused = HandlerPause.objects.filter(namespace=namespace).values("handler")
     return Handler.objects.filter(matches, namespace=namespace).exclude(handler__in=paused)
 
@@ -103,18 +110,22 @@ def _is_paused_or_held(now_us: int) -> Q:
 
 
 def _has_closed_key(now_us: int) -> Exists:
+    """Returns a filter for the tasks whose fairness key is paused or on hold."""
     own_key = FairnessKey.objects.filter(queue=OuterRef("queue"), fairness_key=OuterRef("fairness_key"))
     return Exists(own_key.filter(_is_paused_or_held(now_us)))
 
 
-def _held_back(now_us: int) -> QuerySet[Task]:
-    """Tasks that are SCHEDULED only because a worker has postponed them, or because their restarts are throttled."""
+def _postponed_or_throttled(now_us: int) -> QuerySet[Task]:
+    """Returns the tasks that are SCHEDULED only because a worker postponed them, or their restarts are throttled."""
     is_due = Q(wait__until__lte=now_us) | Q(wait__until__lte=F("updated_at"))
     return Task.objects.filter(is_due, ~_has_closed_key(now_us), wait__attempt=F("attempts"), state=TaskState.SCHEDULED)
 
 
 def _unblocked(namespace: Namespace, now_us: int) -> QuerySet[Task]:
-    """READY tasks that none of their keys holds back. An UNKNOWN task can keep a resource key indefinitely."""
+    """Returns the READY tasks that neither their fairness key nor their resource key keeps from starting.
+
+    A task that waits for a resource key is not due work, because an UNKNOWN task can keep the key indefinitely.
+    """
     is_next = ~Q(lane=Lane.HELD) | Q(resource__recheck_at__isnull=False)
     gets_key = Q(resource__held__lt=namespace.resource_limit) & is_next
     return Task.objects.filter(~_has_closed_key(now_us), Q(resource=None) | gets_key, state=TaskState.READY)

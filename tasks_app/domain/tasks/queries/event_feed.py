@@ -4,7 +4,9 @@ An event gets its position after it is committed. The next reader of the feed as
 `EventHead`. Readers continue after the last position they saw, so an event that commits late gets a later position and
 is still read, however long its transaction was open (docs/internals/decisions/event-feed.md).
 
-A reader that wants only the events `since` some time leaves the older ones without a position, for whoever wants them.
+To *sequence* events is to assign their positions, which has nothing to do with the sequences of tasks. The *head* is
+the last position assigned. A reader that wants only the events `since` some time leaves the older ones unsequenced,
+for whoever wants them.
 """
 
 from collections import defaultdict, deque
@@ -34,7 +36,10 @@ _POSITION_MAX: Final = 2**63 - 1
 
 
 class Place(NamedTuple):
-    """Where a reader continues. An old event can get a later position, so a reader that skipped it also has a time."""
+    """Where a reader continues: after `position`, and without the events from before the time `since`.
+
+    The time is needed because an old event that the reader skipped can get a later position.
+    """
 
     position: int
     since: int = 0
@@ -46,10 +51,11 @@ class FeedPage(NamedTuple):
 
 
 def of_task(principal: Principal, task_id: str, *, limit: int, after: str | None) -> tuple[list[Event], str | None]:
-    """Up to `limit` events of a task, oldest first, and the event id to continue after (None at the end)."""
+    """Returns up to `limit` events of a task, oldest first, and the event ID to continue after (None at the end)."""
     require_own(principal, task_id)
     events = list(Event.objects.filter(task_id=task_id, event_id__gt=after or "").order_by("event_id")[: limit + 1])
-    return events[:limit], events[limit - 1].event_id if len(events) > limit else None
+    next_after = events[limit - 1].event_id if len(events) > limit else None
+    return events[:limit], next_after
 
 
 def read_feed(principal: Principal, *, after: int, limit: int, since: int = 0) -> FeedPage:
@@ -68,6 +74,7 @@ def read_feed(principal: Principal, *, after: int, limit: int, since: int = 0) -
 
 
 def _page(principal: Principal, place: Place, limit: int) -> FeedPage:
+    """Reads the next events that already have a position."""
     wanted = Event.objects.filter(namespace_id=principal.namespace_id, position__gt=place.position)
     if place.since:
         wanted = wanted.filter(created_at__gte=to_datetime(place.since))
@@ -77,7 +84,10 @@ def _page(principal: Principal, place: Place, limit: int) -> FeedPage:
     head = head_position(principal.namespace_id)
     events = list(using_index(wanted, "event_position_unique").order_by("position")[:limit])
     last = max((event.position or 0 for event in events), default=0)
-    return FeedPage(events, last if len(events) == limit else max(head, place.position, last))
+    if len(events) == limit:
+        return FeedPage(events, last)
+    # Nothing else up to the head is for this reader, so it need not look at those events again.
+    return FeedPage(events, max(head, place.position, last))
 
 
 def start_after(principal: Principal, event_id: str) -> int:
@@ -129,7 +139,7 @@ def committed_until() -> int:
 
 
 def head_position(namespace_id: str) -> int:
-    """The last position that was assigned."""
+    """Returns the last position that was assigned."""
     return EventHead.objects.filter(namespace_id=namespace_id).values_list("position", flat=True).first() or 0
 
 
@@ -142,7 +152,9 @@ def has_new_events(namespace_id: str, *, after: int, since: int = 0) -> bool:
         else:
             unsequenced = _unsequenced_sql(tx, "event_id", _unsequenced_start(namespace_id, since), 1)
         ((position, unsequenced_id),) = tx.rows(f"SELECT ({head}), ({unsequenced})", [namespace_id, namespace_id])
-    return (position or 0) > after or (unsequenced_id is not None and unsequenced_id >= ids.id_floor(since))
+    if (position or 0) > after:
+        return True
+    return unsequenced_id is not None and unsequenced_id >= ids.id_floor(since)
 
 
 def sequence(namespace_id: str, since: int = 0) -> int:
@@ -170,10 +182,11 @@ def _sequence_in(tx: Tx, namespace_id: str, since: int) -> int:
     table = f"orbit_event{tx.dialect.force_primary_key()}"
     updates = []
     for first in range(0, len(positions), _STATEMENT_ROWS):
-        some = positions[first : first + _STATEMENT_ROWS]
-        case, params = dialect.case_by_id("event_id", some)
-        where = f"event_id IN ({dialect.placeholders(some)}) AND position IS NULL"
-        updates.append((f"UPDATE {table} SET position = {case} WHERE {where}", [*params, *dict(some)]))
+        batch = positions[first : first + _STATEMENT_ROWS]
+        event_ids = [event_id for event_id, _ in batch]
+        case, params = dialect.case_by_id("event_id", batch)
+        where = f"event_id IN ({dialect.placeholders(event_ids)}) AND position IS NULL"
+        updates.append((f"UPDATE {table} SET position = {case} WHERE {where}", [*params, *event_ids]))
     tx.script(updates)  # an event that retention deleted meanwhile leaves a gap, which is harmless
     EventHead.objects.filter(namespace_id=namespace_id).update(position=head.position + len(positions))
     crash_points.point("event_feed.before_commit")
@@ -181,7 +194,10 @@ def _sequence_in(tx: Tx, namespace_id: str, since: int) -> int:
 
 
 def _unsequenced_ids(tx: Tx, namespace_id: str, limit: int, since: int = 0) -> list[str]:
-    """Returns the oldest events without a position. In another order, a task's later revision could come first."""
+    """Returns the IDs of the oldest events without a position.
+
+    In another order, a task's later revision could get its position first.
+    """
     if since and not tx.dialect.seeks_among_nulls:
         recent = _all_unsequenced_since(tx, namespace_id, since)
         if recent is not None:
@@ -191,7 +207,10 @@ def _unsequenced_ids(tx: Tx, namespace_id: str, limit: int, since: int = 0) -> l
 
 
 def _all_unsequenced_since(tx: Tx, namespace_id: str, since: int) -> list[str] | None:
-    """Reads the index backwards as far as `since`, so that it passes no older entries. Returns None if that is far."""
+    """Returns the IDs of all events without a position from `since` on, or None if there are too many.
+
+    It reads the index backwards, so that it need not pass the entries of older events.
+    """
     first_id = ids.id_floor(since)
     for count in _BACKWARD_READS:
         newest = tx.rows(_newest_sql(tx, count), [namespace_id])
@@ -202,8 +221,13 @@ def _all_unsequenced_since(tx: Tx, namespace_id: str, since: int) -> list[str] |
 
 
 def _unsequenced_start(namespace_id: str, since: int) -> int | None:
+    """Returns the time from which to search for events without a position, or None to search from the beginning.
+
+    It is `since`, or the time that `databases/bookmarks.py` remembers for this index, if that is later.
+    """
     first_time = partial(_first_unsequenced_time, namespace_id, since)
-    return max(start_time(("event_unsequenced", namespace_id, since), first_time) or 0, since) or None
+    bookmark_us = start_time(("event_unsequenced", namespace_id, since), first_time) or 0
+    return max(bookmark_us, since) or None
 
 
 def _first_unsequenced_time(namespace_id: str, since: int, tx: Tx, start_us: int) -> int | None:
@@ -212,12 +236,14 @@ def _first_unsequenced_time(namespace_id: str, since: int, tx: Tx, start_us: int
 
 
 def _newest_sql(tx: Tx, limit: int) -> str:
+    """Selects the IDs of a namespace's newest events without a position, newest first."""
     index = tx.dialect.force_unique_index("event_position_unique")
     newest_first = tx.dialect.newest_nulls_first("position", "event_id")
     return f"SELECT event_id FROM orbit_event{index} WHERE namespace_id = %s AND {newest_first} LIMIT {limit}"
 
 
 def _unsequenced_sql(tx: Tx, column: str, start_us: int | None, limit: int) -> str:
+    """Selects a column of a namespace's oldest events without a position, from `start_us` on."""
     index = tx.dialect.force_unique_index("event_position_unique")
     start = "" if start_us is None else f" AND event_id >= '{ids.id_floor(start_us)}'"
     order = tx.dialect.oldest_first("event_id")
@@ -226,8 +252,10 @@ def _unsequenced_sql(tx: Tx, column: str, start_us: int | None, limit: int) -> s
 
 
 def _unsequenced(tx: Tx, namespace_id: str, limit: int, since: int = 0) -> set[_Unsequenced]:
-    """A batch of events without a position, plus all others of the same tasks, so that the order of one task's
-    events does not depend on where the batch ends."""
+    """Returns a batch of events without a position, plus all other such events of the same tasks.
+
+    That way, the order of one task's events does not depend on where the batch ends.
+    """
     may_skip_events = since or bookmarks.has_old_snapshot  # A task's earlier event can then be before the start.
     event_ids = _unsequenced_ids(tx, namespace_id, limit, since)
     if not event_ids:

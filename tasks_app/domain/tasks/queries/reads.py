@@ -1,6 +1,9 @@
 """Reads tasks: one by id, or a page of a filtered list. Takes no locks.
 
 A task is looked up by id and namespace together, so another tenant's id costs the same as one that was never issued.
+
+No index serves every filter, so a list is read in three steps. `_plan` sorts the filter's conditions by the indexes
+that can serve them, `_search` finds the IDs of a page within a time limit, and `summaries` reads those tasks.
 """
 
 import time
@@ -107,6 +110,7 @@ _JOINS: Final = (
 
 
 def _view(row: Sequence[Any]) -> TaskView:
+    """Returns the task in a row of `_COLUMNS`."""
     values = list(row)
     values[_TAGS_COLUMN] = decode_tags(row[_TAGS_COLUMN])
     mode, on_request, *numbers = row[_RETRY_COLUMNS]
@@ -115,7 +119,7 @@ def _view(row: Sequence[Any]) -> TaskView:
 
 
 def get(principal: Principal, task_id: str) -> TaskView:
-    """Raises NotFound; PermissionDenied for a task of a queue outside the credential's scope."""
+    """Returns a task. Raises NotFound, or PermissionDenied if its queue is outside the credential's scope."""
     task = find(principal, task_id)
     if task is None:
         raise NotFound(NO_SUCH_TASK)
@@ -153,7 +157,9 @@ class TaskFilter:
 def page(
     principal: Principal, wanted: TaskFilter, *, limit: int, before: str | None
 ) -> tuple[list[TaskView], str | None]:
-    """Up to `limit` summaries in the credential's scope, newest first, and the id to continue before (None at the end).
+    """Returns up to `limit` summaries in the credential's scope, newest first, and the ID to continue before.
+
+    That ID is None at the end.
 
     If a filter matches few of very many tasks, the page may be short or empty although there is an id to continue at.
     Raises NotFound or PermissionDenied for the queue of the filter.
@@ -211,7 +217,9 @@ def matching_ids(
         is_scoped = principal.queue_scope is not None
         plan = _through_tag(tx, plan, principal.namespace_id, wanted)
         found, last = _search(tx, plan, _OLDEST_FIRST, start=after, count=limit + 1, is_scoped=is_scoped)
-    return (found[:limit], found[limit - 1]) if len(found) > limit else (found, last)
+    if len(found) > limit:
+        return found[:limit], found[limit - 1]
+    return found, last
 
 
 class _Order(NamedTuple):
@@ -229,7 +237,11 @@ _OLDEST_FIRST: Final = _Order("ASC", ">", "<=", "f")
 
 @dataclass(slots=True)
 class _Plan:
-    """The conditions of a filter, grouped by the index that serves them."""
+    """The conditions of a filter, grouped by the index that serves them.
+
+    `_search` has two ways to find the matches. It can scan `scan_index`, which has the order of the page, and check
+    `rest` on each task. If `index` matches only few tasks, it reads all of those instead, and sorts them.
+    """
 
     scan: list[Query]  # served by `scan_index`, in the order of ids
     scan_index: str = "task_in_namespace"
@@ -242,7 +254,7 @@ class _Plan:
 
 
 def _through_tag(tx: Tx, plan: _Plan, namespace_id: str, wanted: TaskFilter) -> _Plan:
-    """Returns a plan that scans the tag's rows `g`, and looks up each task."""
+    """Returns a plan that scans the tag's rows `g` and looks up each task, or `plan` itself if no tag is wanted."""
     if wanted.tag is None:
         return plan
     states = [TaskState.FAILED] if wanted.dead else wanted.states
@@ -254,7 +266,7 @@ def _through_tag(tx: Tx, plan: _Plan, namespace_id: str, wanted: TaskFilter) -> 
 
 
 def children_sql(tx: Tx) -> str:
-    """The tables for reading the children of given parents: the links as `c`, and the children's tasks as `t`."""
+    """Returns the FROM clause for reading children by parent, with the links as `c` and the children as `t`."""
     by_parent, by_id = tx.dialect.force_index("child_of_parent"), tx.dialect.force_primary_key()
     return f"orbit_child c{by_parent} JOIN orbit_task t{by_id} ON t.task_id = c.child_id"
 
@@ -262,10 +274,16 @@ def children_sql(tx: Tx) -> str:
 def _children(
     tx: Tx, namespace_id: str, wanted: TaskFilter, plan: _Plan, *, limit: int, before: str | None
 ) -> tuple[list[str], str | None]:
+    """Returns the IDs of a parent's matching children, newest first, and the ID to continue before.
+
+    With results, the page ends as soon as their size reaches `CHILD_RESULTS_BYTES_MAX`.
+    """
     parent = wanted.parent_task_id  # an ID or a reference
     newest, newest_params = newest_task_query(namespace_id, parent)
     of_parent = (f"c.parent_id = COALESCE(({newest}), %s)", [*newest_params, parent])
-    family: list[Query] = [of_parent, *_before("c.child_id", before)]
+    family: list[Query] = [of_parent]
+    if before is not None:
+        family.append(("c.child_id < %s", [before]))
     if wanted.tag is not None:
         family.append(has_tag(wanted.tag))
     where, params = _where([*plan.scan, *plan.rest, *family])
@@ -274,20 +292,25 @@ def _children(
         f"SELECT c.child_id, {size} FROM {children_sql(tx)} WHERE {where} ORDER BY c.child_id DESC LIMIT {limit + 1}",
         params,
     )
-    found, left = [], CHILD_RESULTS_BYTES_MAX
-    for child_id, taken in rows[:limit]:
+    found = []
+    bytes_left = CHILD_RESULTS_BYTES_MAX
+    for child_id, result_bytes in rows[:limit]:
         found.append(child_id)
-        left -= taken
-        if left <= 0:
+        bytes_left -= result_bytes
+        if bytes_left <= 0:
             break
-    return found, found[-1] if len(rows) > len(found) else None
+    next_before = found[-1] if len(rows) > len(found) else None
+    return found, next_before
 
 
 def _in_sequence(
     tx: Tx, sequence: str, tag: str | None, plan: _Plan, *, limit: int, after: str | None
 ) -> tuple[list[str], str | None]:
     """Returns the IDs of a sequence's matching tasks, head first, and the position to continue after."""
-    matches, values = _where([*plan.scan, *plan.rest, *([] if tag is None else [has_tag(tag)])])
+    task_conditions = [*plan.scan, *plan.rest]
+    if tag is not None:
+        task_conditions.append(has_tag(tag))
+    matches, values = _where(task_conditions)
     conditions: list[Query] = [
         ("p.sequence_id = %s", [sequence]),
         (f"(SELECT CASE WHEN {matches} THEN 1 END FROM orbit_task t WHERE t.task_id = p.task_id) = 1", values),
@@ -298,7 +321,8 @@ def _in_sequence(
     places = f"orbit_sequence_place p{tx.dialect.force_index('place_in_sequence')}"
     sql = f"SELECT p.task_id, p.position FROM {places} WHERE {where} ORDER BY p.position LIMIT {limit + 1}"
     rows = tx.rows(sql, params)
-    return [task_id for task_id, _ in rows[:limit]], str(rows[limit - 1][1]) if len(rows) > limit else None
+    next_after = str(rows[limit - 1][1]) if len(rows) > limit else None
+    return [task_id for task_id, _ in rows[:limit]], next_after
 
 
 def _search(
@@ -306,9 +330,9 @@ def _search(
 ) -> tuple[list[str], str | None]:
     """Returns up to `count` ids that come after `start`, and the id at which the search stopped if it timed out.
 
-    If the second index matches few rows, all of them are read. Otherwise the first index is scanned in chunks, so that
-    a filter that matches nothing never reads millions of rows in one statement. The longer that scan gets, the more
-    rows count as few, so that a search for a long backlog does not read the whole history.
+    If `plan.index` matches few rows, all of them are read. Otherwise `plan.scan_index` is scanned in chunks, so that a
+    filter that matches nothing never reads millions of rows in one statement. The longer that scan gets, the more rows
+    count as few, so that a search for a long backlog does not read the whole history.
     """
     id_column = "g.task_id" if plan.tag_seeks else "t.task_id"
     source = plan.tag_seeks or plan.scan_index
@@ -316,30 +340,46 @@ def _search(
     scan = plan.scan if start is None else [*plan.scan, (beyond, [start])]
     found: list[str] = []
     ends_at = time.monotonic() + LIST_SECONDS_MAX
-    scanned, few = 0, LIST_SCAN_ROWS
+    scanned = 0
+    few_rows = LIST_SCAN_ROWS
     while True:
-        if plan.indexed and 2 * scanned + LIST_SCAN_ROWS >= few:
-            if _has_at_most(tx, plan, few):
+        # The other index is tried at the start, and again whenever the scan has roughly doubled in length.
+        if plan.indexed and 2 * scanned + LIST_SCAN_ROWS >= few_rows:
+            if _has_at_most(tx, plan, few_rows):
                 return found + _ids(tx, plan.index, scan + plan.rest, order, count - len(found)), None
-            few *= 2
+            few_rows *= 2
+
         # Usually all rows of a tag's seeks match, so their first chunk is only as long as the page.
-        size = min(count, LIST_SCAN_ROWS) if plan.tag_seeks and not scanned else LIST_SCAN_ROWS
-        boundary = _ids(tx, source, scan, order, 1, offset=size - 1) if plan.rest else []
-        if boundary and is_scoped:
-            # The boundary may become a cursor, which the caller can decode, and it may be a task outside the scope.
-            boundary = [boundary[0][:_ID_TIME_DIGITS].ljust(len(boundary[0]), order.last_digit)]
-        chunk = [*scan, (f"{id_column} {order.within} %s", boundary)] if boundary else scan
+        chunk_size = min(count, LIST_SCAN_ROWS) if plan.tag_seeks and not scanned else LIST_SCAN_ROWS
+        # Without further conditions, every scanned row matches, so the scan needs no bound.
+        chunk_end = _chunk_end(tx, source, scan, order, chunk_size, is_scoped=is_scoped) if plan.rest else None
+        chunk = scan if chunk_end is None else [*scan, (f"{id_column} {order.within} %s", [chunk_end])]
         found += _ids(tx, source, chunk + plan.rest, order, count - len(found))
-        if not boundary or len(found) == count:
+        if chunk_end is None or len(found) == count:
             return found, None
         if time.monotonic() >= ends_at:
-            return found, boundary[0]
-        scan = [*plan.scan, (beyond, boundary)]
-        scanned += size
+            return found, chunk_end
+        scan = [*plan.scan, (beyond, [chunk_end])]
+        scanned += chunk_size
+
+
+def _chunk_end(
+    tx: Tx, source: str | Sequence[Query], scan: list[Query], order: _Order, size: int, *, is_scoped: bool
+) -> str | None:
+    """Returns the ID at which the scan's next `size` rows end, or None if fewer are left."""
+    last_ids = _ids(tx, source, scan, order, 1, offset=size - 1)
+    if not last_ids:
+        return None
+    last_id = last_ids[0]
+    if not is_scoped:
+        return last_id
+    # The ID may become a cursor, which the caller can decode, and it may be that of a task outside the scope. So its
+    # random part is replaced.
+    return last_id[:_ID_TIME_DIGITS].ljust(len(last_id), order.last_digit)
 
 
 def _has_at_most(tx: Tx, plan: _Plan, rows_max: int) -> bool:
-    """Returns whether the plan's second index matches at most so many rows."""
+    """Returns whether the plan's `index` matches at most so many rows."""
     where, params = _where(plan.indexed)
     rows = f"SELECT 1 FROM orbit_task t{tx.dialect.force_index(plan.index)} WHERE {where} LIMIT {rows_max + 1}"
     return bool(tx.rows(f"SELECT COUNT(*) FROM ({rows}) few", params)[0][0] <= rows_max)
@@ -414,7 +454,7 @@ def _plan(principal: Principal, wanted: TaskFilter) -> _Plan | None:
         plan.id_range.append((">=", ids.id_floor(max(0, wanted.created_from))))
         plan.rest.append(("t.created_at >= %s", [wanted.created_from]))
     if wanted.created_to is not None:
-        slack = wanted.created_to + 2 * US_PER_SECOND  # ids of one burst may run ahead of the clock by a second
+        slack = wanted.created_to + 2 * US_PER_SECOND  # IDs issued in quick succession can be a second ahead
         plan.id_range.append(("<", ids.id_floor(max(0, slack))))
         plan.rest.append(("t.created_at < %s", [wanted.created_to]))
     plan.scan += [(f"t.task_id {comparison} %s", [bound]) for comparison, bound in plan.id_range]
@@ -453,9 +493,6 @@ def _in_condition(column: str, values: Sequence[Any]) -> Query:
     return f"{column} IN ({dialect.placeholders(values)})", values
 
 
-def _before(column: str, task_id: str | None) -> list[Query]:
-    return [] if task_id is None else [(f"{column} < %s", [task_id])]
-
-
 def _where(conditions: Sequence[Query]) -> Query:
+    """Joins the conditions with AND, and their parameters in the same order."""
     return " AND ".join(sql for sql, _ in conditions), [value for _, values in conditions for value in values]

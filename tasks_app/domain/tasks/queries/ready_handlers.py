@@ -16,7 +16,10 @@ class QueueHandlers(NamedTuple):
 
 
 def page(principal: Principal, *, limit: int, after: str | None) -> tuple[list[QueueHandlers], str | None]:
-    """Up to `limit` queues in the credential's scope, and the id to continue after (None at the end)."""
+    """Returns up to `limit` queues in the credential's scope with their handlers, and the ID to continue after.
+
+    That ID is None at the end.
+    """
     found, last = queues.page(principal, limit=limit, after=after)
     if not found:
         return [], last
@@ -47,6 +50,7 @@ def _groups_sql(tx: Tx, queue_ids: Sequence[str]) -> str:
             f" {join} orbit_handler own ON own.namespace_id = q.namespace_id WHERE {in_queues}"
             f" AND ({in_lane} LIMIT 1) = 1 AND ({in_lane} AND t.handler_ref = own.handler_ref LIMIT 1) = 1"
         )
+    # This skips from each handler to the next with one index seek.
     following = (
         f"SELECT CAST(t.handler_ref AS bigint) FROM {ready} AND t.queue_id = w.queue_id AND t.lane = w.lane"
         " AND t.handler_ref > w.handler_ref ORDER BY t.handler_ref LIMIT 1"

@@ -17,7 +17,10 @@ T = TypeVar("T")
 
 
 def children_first(tx: Tx, task_ids: Sequence[str]) -> list[str]:
-    """The tasks in their order, each preceded by its descendants that did not succeed, or by their latest replays."""
+    """Returns the tasks in their order, each preceded by its descendants that did not succeed.
+
+    A descendant that has been replayed is represented by its latest replay.
+    """
     children: dict[str, list[str]] = {}
     level = set(task_ids)
     while level:
@@ -31,7 +34,8 @@ def first_dead_child(tx: Tx, task_id: str) -> str | None:
     """Returns the oldest child, or replay of a child, that is a dead letter and should be replayed before the task."""
     for batch in in_batches(_unsuccessful_children(tx, [task_id])[task_id]):
         rows = with_ids(Task, batch).values_list("task_id", "state", "dismissed_at")
-        if dead := [child for child, state, dismissed_at in rows if state == TaskState.FAILED and not dismissed_at]:
+        dead = [child for child, state, dismissed_at in rows if state == TaskState.FAILED and not dismissed_at]
+        if dead:
             return str(min(dead))
     return None
 
@@ -41,10 +45,14 @@ def in_batches(items: Sequence[T], size: int = IDS_PER_QUERY) -> Iterator[Sequen
 
 
 def _unsuccessful_children(tx: Tx, task_ids: Sequence[str]) -> dict[str, list[str]]:
-    """A replay keeps the children of the tasks that it replays."""
+    """Returns the children of each task that did not succeed, or their latest replays.
+
+    A task that is itself a replay keeps the children of the tasks that it replays.
+    """
     originals = chains(task_ids, "replayed_from")
     submitted: dict[str, list[str]] = defaultdict(list)
-    for batch in in_batches(sorted({one for chain in originals.values() for one in chain})):
+    parent_ids = {parent_id for chain in originals.values() for parent_id in chain}
+    for batch in in_batches(sorted(parent_ids)):
         for parent_id, child_id in tx.rows(
             f"SELECT c.parent_id, c.child_id FROM {children_sql(tx)}"
             f" WHERE c.parent_id IN ({dialect.placeholders(batch)}) AND t.state <> 'SUCCEEDED'",
@@ -59,7 +67,7 @@ def _unsuccessful_children(tx: Tx, task_ids: Sequence[str]) -> dict[str, list[st
 
 
 def chains(task_ids: Collection[str], column: str) -> dict[str, list[str]]:
-    """For each task, itself and the tasks that are reached by following `column`."""
+    """Returns for each task a list of itself and the tasks that are reached by following `column` repeatedly."""
     found = {task_id: [task_id] for task_id in task_ids}
     growing = list(found.values())
     while growing:
@@ -73,12 +81,17 @@ def chains(task_ids: Collection[str], column: str) -> dict[str, list[str]]:
 
 
 def _depth_first(task_ids: Sequence[str], children: Mapping[str, Sequence[str]]) -> list[str]:
-    """This is not recursive, because tasks that publish their successors form a family of any depth."""
-    ordered: dict[str, None] = {}
-    unvisited, stack = dict(children), list(reversed(task_ids))
+    """Returns the tasks and their descendants, each once, with children before their parents.
+
+    It is not recursive, because tasks that submit their successors form a family of any depth.
+    """
+    ordered: dict[str, None] = {}  # an ordered set
+    unvisited = dict(children)
+    stack = list(reversed(task_ids))
     while stack:
-        if own := unvisited.pop(stack[-1], None):
-            stack += reversed(own)
+        own_children = unvisited.pop(stack[-1], None)
+        if own_children:
+            stack += reversed(own_children)
         else:
             ordered[stack.pop()] = None
     return list(ordered)

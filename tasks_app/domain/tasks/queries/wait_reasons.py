@@ -25,7 +25,7 @@ from tasks_app.models import Application, Attempt, Child, Queue, Task, TaskSeque
 from tasks_app.states import HOLDS_RESOURCE_KEY, LEASED, WAITING, Lane, Steps, TaskState
 
 AHEAD_MAX: Final = 1000  # tasks ahead are counted up to this number
-HOLDERS_MAX: Final = 10
+HOLDERS_MAX: Final = 10  # task IDs that one reason lists
 _HEAD_COLUMNS: Final = ("state", "dismissed_at", "sequence_key", "sequence_continues")
 
 
@@ -79,7 +79,7 @@ _workers_of: Callable[..., Sequence[Worker]] | None = None
 
 
 def register_worker_lookup(lookup: Callable[..., Sequence[Worker]]) -> None:
-    """Registers the function that returns the workers of the given namespaces, on all nodes."""
+    """Registers the function that returns the workers of the given namespaces, on all servers."""
     global _workers_of
     _workers_of = lookup
 
@@ -105,40 +105,74 @@ def explain(task_id: str) -> Waiting | None:
     if task.sequence_key is not None and sequences.is_behind(task):
         return _by_sequence(task.namespace_id, task.sequence_key)
     now_us = database_now_us()
+    found = _by_time(task, now_us) or _by_pause(task)
+    if found is not None:
+        return found
+
+    # The reasons of a fairness key rank in three places.
+    by_key = _by_fairness_key(task, now_us)
+    if by_key is not None and by_key.reason is Reason.KEY_PAUSED:
+        return by_key
+    held_until = task.queue.held_until
+    if held_until is not None and held_until > to_datetime(now_us):
+        return Waiting(Reason.QUEUE_HELD, {"next_at": from_datetime(held_until)})
+    if by_key is not None and by_key.reason is Reason.KEY_HELD:
+        return by_key
+
+    workers = _compatible_workers(task)
+    if workers is not None and not workers:
+        return Waiting(Reason.NO_COMPATIBLE_WORKER, _needs_of(task))
+    found = by_key or _by_permits(task, now_us)
+    if found is not None:
+        return found
+    if workers and not _has_free_slot(task, workers):
+        capacity = sum(worker.capacity for worker in workers)
+        return Waiting(Reason.NO_FREE_WORKER, {"workers": len(workers), "capacity": capacity})
+    return _behind_others(task)
+
+
+def _by_time(task: Task, now_us: int) -> Waiting | None:
+    """Returns the reason of a task that is not due yet, or that a worker has yielded for a while."""
     now = to_datetime(now_us)
     if task.available_at > now:
         wait = None if task.lane == Lane.BACK_OFF else getattr(task, "wait", None)
         if wait is not None and wait.attempt == task.attempts and task.state == TaskState.SCHEDULED:
             return Waiting(Reason.WAITS, _waits_for(task, wait))
-        return Waiting(
-            Reason.SNOOZED if _is_snoozed(task) else Reason.NOT_DUE, {"available_at": from_datetime(task.available_at)}
-        )
+        reason = Reason.SNOOZED if _is_snoozed(task) else Reason.NOT_DUE
+        return Waiting(reason, {"available_at": from_datetime(task.available_at)})
     if task.lane == Lane.YIELDED and task.visible_at is not None and task.visible_at > now:
         return Waiting(Reason.YIELD_DELAY, {"visible_at": from_datetime(task.visible_at), "yields": task.yields})
+    return None
+
+
+def _by_pause(task: Task) -> Waiting | None:
     if task.queue.paused:
         return Waiting(Reason.QUEUE_PAUSED, {"pause_reason": task.queue.pause_reason})
-    if (pause := pause_of(task.handler)) is not None:
+    pause = pause_of(task.handler)
+    if pause is not None:
         return Waiting(Reason.HANDLER_PAUSED, {"handler": pause.handler, "pause_reason": pause.reason})
-    by_key = _by_fairness_key(task, now_us)
-    if by_key is not None and by_key.reason is Reason.KEY_PAUSED:
-        return by_key
-    if (held_until := task.queue.held_until) is not None and held_until > now:
-        return Waiting(Reason.QUEUE_HELD, {"next_at": from_datetime(held_until)})
-    if by_key is not None and by_key.reason is Reason.KEY_HELD:
-        return by_key
-    workers = None if _workers_of is None else [one for one in _workers_of(task.namespace_id) if _can_run(one, task)]
-    if workers == []:
-        detail = {"handler": task.handler.handler, "handler_version": task.handler.handler_version}
-        if task.resource is not None:
-            detail["resource_key"] = task.resource.resource_key
-        if task.steps >= Steps.RECORDED:
-            detail["steps"] = "recorded"
-        return Waiting(Reason.NO_COMPATIBLE_WORKER, detail)
-    if (found := by_key or _by_permits(task, now_us)) is not None:
-        return found
-    if workers and not _has_free_slot(task, workers):
-        capacity = sum(worker.capacity for worker in workers)
-        return Waiting(Reason.NO_FREE_WORKER, {"workers": len(workers), "capacity": capacity})
+    return None
+
+
+def _compatible_workers(task: Task) -> list[Worker] | None:
+    """Returns the connected workers that can run the task, or None if no lookup of workers is registered."""
+    if _workers_of is None:
+        return None
+    return [worker for worker in _workers_of(task.namespace_id) if _can_run(worker, task)]
+
+
+def _needs_of(task: Task) -> dict[str, str]:
+    """Returns what a worker must support to run the task."""
+    needs = {"handler": task.handler.handler, "handler_version": task.handler.handler_version}
+    if task.resource is not None:
+        needs["resource_key"] = task.resource.resource_key
+    if task.steps >= Steps.RECORDED:
+        needs["steps"] = "recorded"
+    return needs
+
+
+def _behind_others(task: Task) -> Waiting:
+    """Returns the task's place in its queue, which is the reason if there is no other."""
     with reading() as tx:
         ahead = _ahead(tx, task)
     place: dict[str, Any] = {"ahead": min(ahead, AHEAD_MAX), "more": ahead > AHEAD_MAX}
@@ -164,10 +198,12 @@ def _is_snoozed(task: Task) -> bool:
 
 
 def _waits_for(task: Task, wait: Wait) -> dict[str, Any]:
+    """Returns what a suspended task waits for: a time, signals or children."""
     detail: dict[str, Any] = {}
     if wait.until is not None:
-        detail["until"] = format_rfc3339(max(wait.until, task.available_at))  # It may be held back.
-    if signals := json.loads(wait.signals):
+        detail["until"] = format_rfc3339(max(wait.until, task.available_at))  # It may be postponed or throttled.
+    signals = json.loads(wait.signals)
+    if signals:
         detail["signals"] = signals
     if wait.child_id is not None:
         children = Child.objects.filter(parent_id=wait.task_id).values("child_id")
@@ -175,7 +211,8 @@ def _waits_for(task: Task, wait: Wait) -> dict[str, Any]:
         detail["children_left"] = left.count()
         # These children need an operator's decision, which also blocks the parent.
         unknown = left.filter(state=TaskState.UNKNOWN).order_by("task_id").values_list("task_id", flat=True)
-        if unknown_children := list(unknown[:HOLDERS_MAX]):
+        unknown_children = list(unknown[:HOLDERS_MAX])
+        if unknown_children:
             detail["unknown_children"] = unknown_children
     return detail
 
@@ -202,6 +239,7 @@ def _by_fairness_key(task: Task, now_us: int) -> Waiting | None:
 
 
 def _by_permits(task: Task, now_us: int) -> Waiting | None:
+    """Returns the running limit, resource key or start rate that keeps the task from starting, if any."""
     application, queue = _gate_of(task.application), _gate_of(task.queue)
     for reason, gate in ((Reason.APPLICATION_LIMIT, application), (Reason.QUEUE_LIMIT, queue)):
         if gate.is_full:
@@ -234,16 +272,18 @@ def _has_free_slot(task: Task, workers: Sequence[Worker]) -> bool:
     queue_ids = sorted({queue_id for worker in workers for queue_id in worker.queue_ids})
     leased = using_index(Task.objects.filter(queue_id__in=queue_ids, state__in=sorted(LEASED)), "task_to_claim")
     counts = leased.values_list("session_id").annotate(total=Count("*"), urgent=Count("pk", filter=Q(priority__gt=0)))
-    held = {session_id: (total, urgent) for session_id, total, urgent in counts}
+    used_slots = {session_id: (total, urgent) for session_id, total, urgent in counts}
     for worker in workers:
-        total, urgent = held.get(worker.session_id, (0, 0))
-        if total < worker.capacity and (task.priority <= 0 or urgent < worker.capacity - worker.normal_reserved_slots):
+        total, urgent = used_slots.get(worker.session_id, (0, 0))
+        # An urgent task must leave the slots that the worker reserves for normal ones.
+        priority_allows = task.priority <= 0 or urgent < worker.capacity - worker.normal_reserved_slots
+        if total < worker.capacity and priority_allows:
             return True
     return False
 
 
 def _ahead(tx: Tx, task: Task) -> int:
-    """The number of READY tasks ahead in the queue, counted up to `AHEAD_MAX + 1` with one index seek a handler.
+    """Counts the READY tasks ahead in the queue, up to `AHEAD_MAX + 1`, with one index seek per handler.
 
     Fairness keys take turns, so only tasks with the same key, or also without one, are ahead.
     """
@@ -261,7 +301,8 @@ def _ahead(tx: Tx, task: Task) -> int:
     )
     dispatch_at, available_at = from_datetime(task.dispatch_at), from_datetime(task.available_at)
     place = [task.tier, task.tier, dispatch_at, dispatch_at, available_at, available_at, task.task_id]
-    total, paused = 0, paused_handlers.in_queue(tx, task.queue_id)
+    total = 0
+    paused = paused_handlers.in_queue(tx, task.queue_id)
     for lane in (Lane.OPEN, Lane.KEYED):
         prefix = [task.queue_id, TaskState.READY.value, *keys, lane.value]
         handler_ref = 0

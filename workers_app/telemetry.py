@@ -71,7 +71,7 @@ def worker_cannot_use_api(session_id: str, worker_name: str, reason: str) -> Non
 
 
 def connection_closed(*, session_id: str | None, code: int, reason: str) -> None:
-    """Records a connection that this node closed."""
+    """Records a connection that this server closed."""
     CONNECTIONS_CLOSED.labels(code=str(code)).inc()
     _log.info("connection closed", session_id=session_id, code=code, reason=reason)
 

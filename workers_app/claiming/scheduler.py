@@ -447,8 +447,7 @@ class ClaimScheduler:
         If all slots are taken, the request stays unqueued until the next cycle, and then goes before any later request.
         """
         oldest_unqueued_cycle = next(iter(self._unqueued.values()), self._cycle)
-        others_waited_longer = oldest_unqueued_cycle < self._cycle
-        if others_waited_longer or not self._find_request_slot():
+        if oldest_unqueued_cycle < self._cycle or not self._find_request_slot():
             self._leave_unqueued(connection)
         else:
             self._request_slots[connection] = None

@@ -22,7 +22,7 @@ class Debounce:
     max_wait_ms: int | None = None
 
 
-class OpenBurst(NamedTuple):
+class OpenGroup(NamedTuple):
     """A debounce group whose newest task has never started, so that the next submit replaces it."""
 
     task_id: str
@@ -30,7 +30,7 @@ class OpenBurst(NamedTuple):
     due_at: int
 
 
-def due_at(debounce: Debounce, now_us: int, group: OpenBurst | None) -> int:
+def due_at(debounce: Debounce, now_us: int, group: OpenGroup | None) -> int:
     """Returns when a task that is accepted at `now_us` is due. `group` is None for the first task of a group."""
     after_wait = now_us + debounce.wait_ms * US_PER_MS
     if group is None or debounce.max_wait_ms is None:

@@ -18,7 +18,7 @@ from typing import Final
 from tasks_app import limits
 from tasks_app.errors import InvalidArgument, OrbitError, PayloadTooLarge
 from tasks_app.instants import US_PER_MS
-from tasks_app.rules.debounce import Debounce, OpenBurst, check_debounce, due_at, read_debounce
+from tasks_app.rules.debounce import Debounce, OpenGroup, check_debounce, due_at, read_debounce
 from tasks_app.rules.restores import RAISED_TOKEN
 from tasks_app.rules.retries import NEVER, RetryPolicy
 from tasks_app.shared import call_digests
@@ -191,7 +191,7 @@ def semantic_fault(request: SubmitRequest, policy: Policy) -> OrbitError | None:
     return faults.refusal()
 
 
-def time_fault(request: SubmitRequest, now_us: int, group: OpenBurst | None = None) -> InvalidArgument | None:
+def time_fault(request: SubmitRequest, now_us: int, group: OpenGroup | None = None) -> InvalidArgument | None:
     """Returns the error in the times of a valid request, if it were accepted at `now_us` into this debounce group."""
     faults = Faults(request.path)
     if request.available_at is not None and request.available_at > now_us + limits.HORIZON_MS_MAX * US_PER_MS:
@@ -203,7 +203,7 @@ def time_fault(request: SubmitRequest, now_us: int, group: OpenBurst | None = No
 
 
 def resolve_times(
-    request: SubmitRequest, now_us: int, group: OpenBurst | None = None, *, enqueued_at: int | None = None
+    request: SubmitRequest, now_us: int, group: OpenGroup | None = None, *, enqueued_at: int | None = None
 ) -> tuple[int, int | None]:
     """Returns `available_at` and `deadline_at` of the task, if it is accepted at `now_us`.
 

@@ -39,7 +39,7 @@ from tasks_app.domain.tasks.workflows.trees import cancel_of_late_child
 from tasks_app.domain.tenants.credentials import Principal, current_query, principal_of
 from tasks_app.domain.tenants.queues import queue_deleted
 from tasks_app.errors import OrbitError
-from tasks_app.rules.debounce import OpenBurst
+from tasks_app.rules.debounce import OpenGroup
 from tasks_app.rules.restores import may_have_run
 from tasks_app.rules.submission_request import (
     CONTINUE,
@@ -347,7 +347,7 @@ def _tags(submission: Submission, parent: TaskRow | None) -> tuple[str, ...]:
 
 
 def _build_task(
-    tx: Tx, submission: Submission, priority: int, parent: TaskRow | None, debounce_group: OpenBurst | None
+    tx: Tx, submission: Submission, priority: int, parent: TaskRow | None, debounce_group: OpenGroup | None
 ) -> TaskView:
     request = submission.request
     available_at, deadline_at = resolve_times(

@@ -21,7 +21,7 @@ from tasks_app.domain.tasks.ledger.transitions import Ledger
 from tasks_app.domain.tasks.records.rows import TaskRow
 from tasks_app.domain.tasks.submission.values import KeyTaken, NewTask
 from tasks_app.instants import US_PER_MS
-from tasks_app.rules.debounce import OpenBurst
+from tasks_app.rules.debounce import OpenGroup
 from tasks_app.rules.submission_request import SubmitRequest
 from tasks_app.runtime.hints import HintKind
 from tasks_app.states import NOT_STARTED, EventType, TaskState
@@ -43,15 +43,15 @@ class DebounceGroups:
         self.replaced: dict[str, NewTask] = {}  # id of a replaced task -> the task that replaces it
         self._tasks = tasks
         self._stored: set[str] = set()
-        self._open: dict[str, OpenBurst] = {}
+        self._open: dict[str, OpenGroup] = {}
         self._changed: dict[str, GroupRow] = {}
         for group_id, task_id, began_at in locked:
             self._stored.add(group_id)
             task = tasks.get(task_id)
             if task is not None and task.state in NOT_STARTED and task.attempts == 0:
-                self._open[group_id] = OpenBurst(task_id, began_at, task.available_at)
+                self._open[group_id] = OpenGroup(task_id, began_at, task.available_at)
 
-    def open_for(self, request: SubmitRequest) -> OpenBurst | None:
+    def open_for(self, request: SubmitRequest) -> OpenGroup | None:
         """Returns the group whose newest task the request would replace, if any."""
         group_id = _group_id(request)
         return None if group_id is None else self._open.get(group_id)
@@ -67,7 +67,7 @@ class DebounceGroups:
         if group is not None:
             self.replaced[group.task_id] = new
             began_at = group.began_at
-        self._open[group_id] = OpenBurst(new.task.task_id, began_at, new.task.available_at)
+        self._open[group_id] = OpenGroup(new.task.task_id, began_at, new.task.available_at)
         self._changed[group_id] = GroupRow(group_id, new.task.task_id, began_at)
 
     def store(self, tx: Tx) -> None:

@@ -14,7 +14,7 @@ from tasks_app.domain.upkeep import checks, retention, row_checks
 from tasks_app.errors import ApplicationFull, IdempotencyConflict, InvalidArgument, PermissionDenied, QueueFull
 from tasks_app.models import Burst, Wait
 from tasks_app.rules.attempt_items import Answer
-from tasks_app.rules.debounce import Debounce, OpenBurst, due_at
+from tasks_app.rules.debounce import Debounce, OpenGroup, due_at
 from tasks_app.rules.endings import Report
 from tasks_app.rules.retries import RetryPolicy
 from tasks_app.runtime.hints import Hint, HintKind
@@ -42,17 +42,17 @@ def age_bursts(seconds: int) -> None:
     [
         (None, None, 105),
         (5_000, None, 105),
-        (None, OpenBurst("t", began_at=0, due_at=101 * SECOND), 105),
-        (60_000, OpenBurst("t", began_at=50 * SECOND, due_at=101 * SECOND), 105),
-        (60_000, OpenBurst("t", began_at=42 * SECOND, due_at=101 * SECOND), 102),
-        (60_000, OpenBurst("t", began_at=10 * SECOND, due_at=70 * SECOND), 70),  # overdue: keeps its place
-        (60_000, OpenBurst("t", began_at=10 * SECOND, due_at=15 * SECOND), 70),
-        (5_000, OpenBurst("t", began_at=10 * SECOND, due_at=70 * SECOND), 70),  # a lower limit gains no place
-        (5_000, OpenBurst("t", began_at=10 * SECOND, due_at=200 * SECOND), 100),
+        (None, OpenGroup("t", began_at=0, due_at=101 * SECOND), 105),
+        (60_000, OpenGroup("t", began_at=50 * SECOND, due_at=101 * SECOND), 105),
+        (60_000, OpenGroup("t", began_at=42 * SECOND, due_at=101 * SECOND), 102),
+        (60_000, OpenGroup("t", began_at=10 * SECOND, due_at=70 * SECOND), 70),  # overdue: keeps its place
+        (60_000, OpenGroup("t", began_at=10 * SECOND, due_at=15 * SECOND), 70),
+        (5_000, OpenGroup("t", began_at=10 * SECOND, due_at=70 * SECOND), 70),  # a lower limit gains no place
+        (5_000, OpenGroup("t", began_at=10 * SECOND, due_at=200 * SECOND), 100),
     ],
 )
 def test_a_task_is_due_after_its_wait_or_at_the_limit_of_its_burst(
-    max_wait_ms: int | None, burst: OpenBurst | None, due: int
+    max_wait_ms: int | None, burst: OpenGroup | None, due: int
 ):
     assert due_at(Debounce("k", 5_000, max_wait_ms), 100 * SECOND, burst) == due * SECOND
 

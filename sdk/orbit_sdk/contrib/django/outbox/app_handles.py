@@ -1,4 +1,8 @@
-"""Tasks of an App that go through the outbox of a Django project (`Config(outbox=True)`)."""
+"""Sends the tasks of an App through the outbox of a Django project (`Config(outbox=True)`).
+
+`orbit_sdk.app` calls the class methods of `OutboxHandle` to write and find such tasks. Its instances are the handles
+that the caller gets.
+"""
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -99,7 +103,7 @@ class OutboxHandle(TaskHandle[Any]):
 
     @staticmethod
     def project_client() -> OrbitClient | None:
-        """The client of the main alias in TASKS, whose relay sends the entries of Apps."""
+        """Return the client of the main alias in TASKS, whose relay sends the entries of Apps."""
         main_backend = next(iter(orbit_backends().values()), None)
         return None if main_backend is None else main_backend.client
 
@@ -131,18 +135,19 @@ class OutboxHandle(TaskHandle[Any]):
     @property
     def state(self) -> TaskState:
         entry = outbox.find(self.reference)
-        return (entry and _state_before_sending(entry)) or super().state
+        state_in_outbox = None if entry is None else _state_before_sending(entry)
+        return state_in_outbox or super().state
 
     def get(self, timeout: float | None = None) -> Any:
         slot_waits.warn_if_in_task(timeout)
         try:
-            _, left = self._wait_until_sent(timeout)
+            _, seconds_left = self._wait_until_sent(timeout)
         except ApiError:
             if newer := outbox.superseded_by(self.reference):
                 raise SupersededInOutbox(self.reference, newer) from None
             raise
         with outbox.reporting_whole_timeout(timeout):
-            return super().get(left)
+            return super().get(seconds_left)
 
     def cancel(self, reason: str | None = None) -> Task | None:
         """Cancel the task. If Orbit has it and can be reached, this takes effect at once, even inside a transaction."""
@@ -154,6 +159,10 @@ class OutboxHandle(TaskHandle[Any]):
         return super().cancel(reason)
 
     def _wait_until_sent(self, timeout: float | None) -> tuple[str, float | None]:
+        """Return the Orbit task ID and the remainder of `timeout`, once the task has been sent.
+
+        If there is no entry, it may have been pruned, so Orbit is asked for the task.
+        """
         if outbox.find(self.reference) is None:
             try:
                 return self._reader().task(self.reference).task_id, timeout
@@ -165,10 +174,15 @@ class OutboxHandle(TaskHandle[Any]):
     @property
     def _client(self) -> OrbitClient:
         """The project's client, unless the App was given a client or credentials in code."""
-        return (None if self._app.has_own_client else self.project_client()) or self._app.client
+        if self._app.has_own_client:
+            return self._app.client
+        return self.project_client() or self._app.client
 
     def _reader(self) -> TaskReader:
-        main_backend = None if self._app.has_own_client else next(iter(orbit_backends().values()), None)
+        """Return the reader of the project's main backend, unless the App has its own client."""
+        if self._app.has_own_client:
+            return super()._reader()
+        main_backend = next(iter(orbit_backends().values()), None)
         return super()._reader() if main_backend is None else main_backend.reader
 
     def _control(self) -> Control:
@@ -179,11 +193,13 @@ class OutboxHandle(TaskHandle[Any]):
 
 
 def _state_before_sending(entry: OutboxEntry) -> TaskState | None:
-    """The state of a task that is only in the outbox. None if Orbit has accepted or refused it."""
+    """Return the state of a task that is only in the outbox, or None if Orbit has accepted or refused it."""
     if entry.superseded_by or entry.error_code == CANCELED:
         return TaskState.CANCELED
     if not is_pending(entry) and entry.error_code != CANCELING:
         return None
     task = outbox.decode_request(entry.request)
     starts_later = task.available_at is not None and task.available_at > datetime.now(UTC)
-    return TaskState.SCHEDULED if starts_later or task.delay_ms or task.debounce else TaskState.READY
+    if starts_later or task.delay_ms or task.debounce:
+        return TaskState.SCHEDULED
+    return TaskState.READY

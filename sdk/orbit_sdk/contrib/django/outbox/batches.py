@@ -1,4 +1,8 @@
-"""Writes many submissions to the outbox with few statements, all or none."""
+"""Writes many submissions to the outbox with few statements, all or none.
+
+`add_many` serves bulk enqueues, and `add_new` is the fast path of a single `enqueue()`. Both insert with plain SQL.
+`entries` defines the terms.
+"""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -50,14 +54,18 @@ class NewEntry(NamedTuple):
 
 
 class Written(NamedTuple):
-    """The time of the new entries. For each call, `earlier` has the entry that already held its key, or None."""
+    """The result of `add_many`.
+
+    `created_at` is the time of the new entries. For each call, `earlier` has the entry that already had its key, or
+    None.
+    """
 
     created_at: datetime
     earlier: list[OutboxEntry | None]
 
 
 def request_encoder(template: SubmitTask) -> Callable[[Any], str]:
-    """A faster `outbox.encode_request` for submissions that differ from `template` only in their payload."""
+    """Return a faster `outbox.encode_request` for submissions that differ from `template` only in their payload."""
     before_payload = outbox.encode_request(replace(template, payload=None)).removesuffix("null}")
 
     def encode(payload: Any) -> str:
@@ -85,35 +93,38 @@ def add_many(
     """
     alias, destination, now = outbox.database(), destination_of(backend), timezone.now()
     with transaction.atomic(using=alias):
-        holders = _stored([entry.key for entry in entries if not entry.is_new], alias)
-        first_with_key = {entry.key: entry for entry in reversed(entries)}
-        missing = [first_with_key[key] for key in dict.fromkeys(entry.key for entry in entries) if key not in holders]
-        holders |= _insert_unless_taken(missing, alias, destination, now)
-        if sensitive := [entry.key for entry in missing if entry.key not in holders and is_sensitive(entry.request)]:
-            outbox.schedule_erasures(_stored(sensitive, alias).values(), alias)
-        if tagged := [entry.key for entry in missing if entry.key not in holders and tags_in(entry.request)]:
-            index_tags(_stored(tagged, alias).values(), alias)
-        if ordered := [entry.key for entry in missing if entry.key not in holders and sequence_key_in(entry.request)]:
-            add_places(_stored(ordered, alias).values(), alias)
+        existing_by_key = _stored([entry.key for entry in entries if not entry.is_new], alias)
+        first_with_key: dict[str, NewEntry] = {}
+        for entry in entries:
+            first_with_key.setdefault(entry.key, entry)
+        missing = [entry for key, entry in first_with_key.items() if key not in existing_by_key]
+        existing_by_key |= _insert_unless_taken(missing, alias, destination, now)
+        inserted = [entry for entry in missing if entry.key not in existing_by_key]
+        _add_related_rows(inserted, alias)
+
         earlier: list[OutboxEntry | None] = []
         for index, entry in enumerate(entries):
-            holder = holders.get(entry.key)
-            if holder is None and first_with_key[entry.key] is not entry:
-                holder = _model(first_with_key[entry.key], destination, now)
-            if holder is not None:
+            existing = existing_by_key.get(entry.key)
+            repeats_key_in_batch = first_with_key[entry.key] is not entry
+            if existing is None and repeats_key_in_batch:
+                existing = _model(first_with_key[entry.key], destination, now)
+            if existing is not None:
                 try:
-                    _require_same_call(holder, _model(entry, destination, now), index, other_forms, definition)
+                    _require_same_call(existing, _model(entry, destination, now), index, other_forms, definition)
                 except outbox.OutboxConflict as conflict:
                     prefix_call_index(conflict, index)
                     raise
-            earlier.append(holder)
+            earlier.append(existing)
     if missing:
         wake_relay_on_commit(alias, destination)
     return Written(now, earlier)
 
 
 def add_new(key: str, task: SubmitTask, *, backend: str | None = None) -> datetime:
-    """A faster `outbox.add` for a generated key. It returns only the time of the entry. Raises InvalidRequest."""
+    """Write one entry with a generated key, and return its time. Raises InvalidRequest.
+
+    This is faster than `outbox.add`, because it usually builds no model instance.
+    """
     if task.sensitive or task.tags or task.sequence_key:
         return outbox.add(key, task, is_new=True, backend=backend).created_at
     alias, destination, now = outbox.database(), destination_of(backend), timezone.now()
@@ -124,22 +135,40 @@ def add_new(key: str, task: SubmitTask, *, backend: str | None = None) -> dateti
     return now
 
 
+def _add_related_rows(inserted: Sequence[NewEntry], alias: str) -> None:
+    """Write the rows that sensitive entries, tagged entries and those in sequences need in other tables.
+
+    The rows contain the entries' IDs, so these entries are read back.
+    """
+    sensitive_keys = [entry.key for entry in inserted if is_sensitive(entry.request)]
+    if sensitive_keys:
+        outbox.schedule_erasures(_stored(sensitive_keys, alias).values(), alias)
+    tagged_keys = [entry.key for entry in inserted if tags_in(entry.request)]
+    if tagged_keys:
+        index_tags(_stored(tagged_keys, alias).values(), alias)
+    keys_in_sequences = [entry.key for entry in inserted if sequence_key_in(entry.request)]
+    if keys_in_sequences:
+        add_places(_stored(keys_in_sequences, alias).values(), alias)
+
+
 def _require_same_call(
-    holder: OutboxEntry,
+    existing: OutboxEntry,
     entry: OutboxEntry,
     index: int,
     other_forms: Callable[[int], Sequence[SubmitTask]],
     definition: Definition | None,
 ) -> None:
+    """Raise OutboxConflict unless `existing` is the same call as `entry`, in any of that call's forms."""
     try:
-        outbox.require_same(holder, entry)
+        outbox.require_same(existing, entry)
     except outbox.OutboxConflict as conflict:
         if conflict.entry is None:
             raise
-        outbox.require_same_call(holder, [outbox.decode_request(entry.request), *other_forms(index)], definition)
+        outbox.require_same_call(existing, [outbox.decode_request(entry.request), *other_forms(index)], definition)
 
 
 def _stored(keys: Sequence[str], alias: str) -> dict[str, OutboxEntry]:
+    """Return the stored entries that have these keys, by key."""
     if keys:
         outbox.begin_writing(alias)
     found: dict[str, OutboxEntry] = {}
@@ -152,11 +181,14 @@ def _stored(keys: Sequence[str], alias: str) -> dict[str, OutboxEntry]:
 def _insert_unless_taken(
     entries: Sequence[NewEntry], alias: str, destination: str, now: datetime
 ) -> dict[str, OutboxEntry]:
-    """Insert the entries, except those whose keys another transaction takes meanwhile. Return its entries by key."""
+    """Insert the entries, except those whose keys another transaction takes meanwhile.
+
+    Return the entries of those other transactions, by key.
+    """
     if all(entry.is_new for entry in entries):
         _insert(entries, alias, destination, now)
         return {}
-    # SQLite has one writer at a time.
+    # SQLite has one writer at a time, so its transactions cannot deadlock.
     ordered = entries if connections[alias].vendor == "sqlite" else _in_lock_order(entries, now)
     taken: dict[str, OutboxEntry] = {}
     try:
@@ -164,9 +196,13 @@ def _insert_unless_taken(
             _insert(ordered, alias, destination, now)
     except IntegrityError:
         models = [_model(entry, destination, now) for entry in ordered]
-        taken = {own.key: stored for own in models if (stored := outbox.get_or_insert(own, alias)) is not own}
+        for model in models:
+            stored = outbox.get_or_insert(model, alias)
+            if stored is not model:
+                taken[model.key] = stored
     last_calls = {entry.keys.burst: entry.key for entry in entries if entry.keys.burst and entry.key not in taken}
-    _supersede_overtaking([entry for entry in ordered if entry.key not in taken], last_calls, alias)
+    inserted = [entry for entry in ordered if entry.key not in taken]
+    _supersede_overtaking(inserted, last_calls, alias)
     return taken
 
 
@@ -184,17 +220,23 @@ def _in_lock_order(entries: Sequence[NewEntry], now: datetime) -> list[NewEntry]
 
 
 def _supersede_overtaking(inserted: Sequence[NewEntry], last_calls: Mapping[str, str], alias: str) -> None:
-    """Supersede the entries inserted after their burst's last call, because relays let the highest ID win."""
+    """Supersede the entries that were inserted after the last call of their debounce group.
+
+    Relays let the highest ID win, but `_in_lock_order` can give an earlier call a higher ID. `last_calls` has the key
+    of each group's last call.
+    """
     seen: set[str] = set()
     for entry in inserted:
-        if entry.keys.burst is not None and (last_key := last_calls[entry.keys.burst]) in seen:
+        debounce_group = entry.keys.burst
+        if debounce_group is not None and last_calls[debounce_group] in seen:
+            last_key = last_calls[debounce_group]
             row = OutboxEntry.objects.using(alias).filter(key_digest=outbox.digest_of(entry.key))
             row.update(**superseded_columns(outbox.digest_of(last_key)))
         seen.add(entry.key)
 
 
 def _insert(entries: Sequence[NewEntry], alias: str, destination: str, now: datetime) -> None:
-    """Not `bulk_create`: building and preparing model instances would take most of the time."""
+    """Insert the entries with plain SQL. With `bulk_create`, preparing model instances would take most of the time."""
     connection = connections[alias]
     moment = connection.ops.adapt_datetimefield_value(now)
     traceparent = current_traceparent()
@@ -224,6 +266,7 @@ def _insert(entries: Sequence[NewEntry], alias: str, destination: str, now: date
 
 
 def _statement_parts(entries: Sequence[NewEntry]) -> Iterator[list[NewEntry]]:
+    """Split the entries into lists that each fit one INSERT statement."""
     part: list[NewEntry] = []
     bytes_left = STATEMENT_BYTES
     for entry in entries:
@@ -244,4 +287,5 @@ def _model(entry: NewEntry, destination: str, now: datetime) -> OutboxEntry:
 
 
 def _size(text: str) -> int:
+    """Return the length of the text in UTF-8, in bytes."""
     return len(text) if text.isascii() else len(text.encode())

@@ -1,4 +1,8 @@
-"""Stores the cancels of up to `CANCELS_MAX` tasks with three statements, in the caller's transaction."""
+"""Stores the cancels of up to `CANCELS_MAX` tasks with three statements, in the caller's transaction.
+
+`find_entries` reads the tasks' outbox entries. `store` marks the unsent ones as CANCELING, so that no relay sends them,
+and inserts a cancel command for each task, which a relay delivers.
+"""
 
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
@@ -15,11 +19,14 @@ from orbit_sdk.shared.outbox import tree_cancels
 from orbit_sdk.shared.outbox.statements import by_index, id_list
 from orbit_sdk.shared.outbox.table import COMMAND_TABLE, ENTRY_TABLE
 
-# In place of `post_save`. Its sender is the connection, and it has the commands' `references` and `created_at`.
+# Sent by `store`, whose plain SQL sends no `post_save`. The sender is the connection, and the arguments are the
+# commands' `references` and `created_at`.
 stored = Signal()
 
 
 class Entry(NamedTuple):
+    """The columns of an outbox entry that a cancel needs."""
+
     pk: int
     state: str
     destination: str
@@ -27,7 +34,10 @@ class Entry(NamedTuple):
 
 
 def find_entries(references: Collection[str]) -> dict[str, Entry]:
-    """The entries that exist, by reference. As in `entries.with_reference`, each engine needs its own condition."""
+    """Return the entries that exist, by reference.
+
+    As in `entries.with_reference`, each engine needs its own condition to use the index.
+    """
     if not references:
         return {}
     connection = connections[entries.database()]
@@ -35,8 +45,10 @@ def find_entries(references: Collection[str]) -> dict[str, Entry]:
     values: list[Any]
     if connection.vendor == "postgresql":
         # Without the order, the planner can expect a scan of the table to find the entry soon.
-        one = f"{select}key_digest ~>=~ prefix AND key_digest ~<~ (prefix || 'g') ORDER BY key_digest USING ~<~ LIMIT 1"
-        statement, values = f"SELECT e.* FROM unnest(%s::text[]) prefix, LATERAL ({one}) e", [list(references)]
+        first_match = (
+            f"{select}key_digest ~>=~ prefix AND key_digest ~<~ (prefix || 'g') ORDER BY key_digest USING ~<~ LIMIT 1"
+        )
+        statement, values = f"SELECT e.* FROM unnest(%s::text[]) prefix, LATERAL ({first_match}) e", [list(references)]
     elif connection.vendor == "sqlite":
         statement = " UNION ALL ".join([f"{select} key_digest >= %s AND key_digest < %s"] * len(references))
         values = [bound for reference in references for bound in (reference, f"{reference}g")]
@@ -49,30 +61,39 @@ def find_entries(references: Collection[str]) -> dict[str, Entry]:
 
 
 def store(tasks: Mapping[str, Entry | None], reason: str | tree_cancels.Payload | None, destination: str) -> None:
-    """`tasks` has the entry of each reference or task ID. `destination` is for those without one."""
+    """Stop the tasks' unsent entries from being sent, and insert a cancel command for each task.
+
+    `tasks` maps each reference or task ID to its entry, or to None. `destination` is for the tasks without an entry.
+    """
     if not tasks:
         return
     connection, created_at = connections[entries.database()], timezone.now()
     now = connection.ops.adapt_datetimefield_value(created_at)
     # An entry that Orbit refused is canceled too, or an operator could send it again.
-    unsent = [entry.pk for entry in tasks.values() if entry and entry.state != OutboxState.SENT]
-    rows = [(one, entry and entry.pk, entry.destination if entry else destination) for one, entry in tasks.items()]
+    unsent_ids = [entry.pk for entry in tasks.values() if entry and entry.state != OutboxState.SENT]
+    rows: list[tuple[str, int | None, str]] = []
+    for reference, entry in tasks.items():
+        if entry is None:
+            rows.append((reference, None, destination))
+        else:
+            rows.append((reference, entry.pk, entry.destination))
     due_at = connection.ops.adapt_datetimefield_value(due_time_of_command(connection.alias, created_at))
-    common = (encode_text(reason), due_at, now)
+    shared_values = (encode_text(reason), due_at, now)
     with connection.cursor() as cursor:
-        if unsent:
+        if unsent_ids:
             cursor.execute(
                 f"UPDATE {by_index(connection, 'PRIMARY')}"
                 " SET state = 'REFUSED', error_code = %s, error_message = %s, updated_at = %s"
-                f" WHERE id IN ({id_list(unsent)}) AND (state <> 'SENT' AND error_code NOT IN (%s, %s)) IS TRUE",
+                f" WHERE id IN ({id_list(unsent_ids)}) AND (state <> 'SENT' AND error_code NOT IN (%s, %s)) IS TRUE",
                 [CANCELING, "The task was canceled before it left the outbox.", now, CANCELING, CANCELED],
             )
         cursor.execute(
             f"INSERT INTO {COMMAND_TABLE} (reference, entry_id, destination, payload, next_attempt_at, created_at,"
             " action, state, attempts, name, error_code, error_message) VALUES "
             + ", ".join(["(%s, %s, %s, %s, %s, %s, 'CANCEL', 'PENDING', 0, '', '', '')"] * len(rows)),
-            [value for row in rows for value in (*row, *common)],
+            [value for row in rows for value in (*row, *shared_values)],
         )
     stored.send(connection, references=list(tasks), created_at=created_at)
-    for relay in {row[2] for row in rows}:
-        wake_relay_on_commit(connection.alias, relay)
+    destinations = {row_destination for _reference, _entry_id, row_destination in rows}
+    for row_destination in destinations:
+        wake_relay_on_commit(connection.alias, row_destination)

@@ -13,7 +13,7 @@ _WHOLE_REQUEST = "request"
 
 
 def different_members(stored: str, request: str, destination: str) -> list[str]:
-    """The names of the members that keep two requests from having the same content.
+    """Return the names of the JSON members in which two requests differ.
 
     The order of an object's members does not matter, numbers count as written, and an omitted option is its default.
     Defaults are filled in here and not when an entry is written, because earlier releases store requests as given.
@@ -25,15 +25,19 @@ def different_members(stored: str, request: str, destination: str) -> list[str]:
         if not all(isinstance(members, dict) for members in both):
             return [_WHOLE_REQUEST]
         policy = policy_of(destination)
-        first, second = (
-            {name: canonical(value) for name, value in _with_defaults(members, policy).items()} for members in both
-        )
+        first = _canonical_members(both[0], policy)
+        second = _canonical_members(both[1], policy)
     except InvalidJson:  # A damaged entry equals no valid request.
         return [_WHOLE_REQUEST]
     return sorted(name for name in first.keys() | second.keys() if first.get(name) != second.get(name))
 
 
+def _canonical_members(members: dict[str, Any], policy: Policy | None) -> dict[str, object]:
+    return {name: canonical(value) for name, value in _with_defaults(members, policy).items()}
+
+
 def _with_defaults(members: dict[str, Any], policy: Policy | None) -> dict[str, Any]:
+    """Return a request's members as they are compared: with defaults, and without those that do not count."""
     complete = {**members, "retry": _complete_retry(members.get("retry", {"mode": RetryMode.NEVER.value}))}
     complete.pop("restore_token", None)
     complete.pop("tags", None)
@@ -51,16 +55,17 @@ def _with_defaults(members: dict[str, Any], policy: Policy | None) -> dict[str, 
 
 
 def _complete_retry(retry: Any) -> Any:
+    """Return a request's retry policy with Orbit's defaults filled in."""
     if not isinstance(retry, dict):
         return retry
     if retry.get("mode") not in (RetryMode.SAFE, RetryMode.ON_REQUEST):
         return {"max_attempts": 1, **retry}
     initial = retry.get("initial_backoff_ms", limits.RETRY_INITIAL_BACKOFF_MS_DEFAULT)
-    is_long = isinstance(initial, Literal) and float(initial) > limits.RETRY_MAX_BACKOFF_MS_DEFAULT
+    exceeds_default_max = isinstance(initial, Literal) and float(initial) > limits.RETRY_MAX_BACKOFF_MS_DEFAULT
     return {
         "max_attempts": limits.RETRY_ATTEMPTS_DEFAULT,
         "initial_backoff_ms": initial,
-        "max_backoff_ms": initial if is_long else limits.RETRY_MAX_BACKOFF_MS_DEFAULT,
+        "max_backoff_ms": initial if exceeds_default_max else limits.RETRY_MAX_BACKOFF_MS_DEFAULT,
         "multiplier": limits.RETRY_MULTIPLIER_DEFAULT,
         **retry,
     }

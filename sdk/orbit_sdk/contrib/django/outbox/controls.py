@@ -44,17 +44,19 @@ class OutboxControl:
         return self._cancel(tree_cancels.payload_of(reason))
 
     def _cancel(self, payload: str | tree_cancels.Payload | None) -> Task | None:
+        """Store a cancel. Return the task if the cancel could be delivered at once, or else None."""
         is_autocommit = self._is_autocommit()
         with transaction.atomic(using=self._alias):
             entries.begin_writing(self._alias)
             entry = self._entry_to_cancel()
-            if not is_autocommit or (entry is not None and entry.state != OutboxState.SENT):
+            if not is_autocommit or _is_unsent(entry):
                 cancels.store({self._reference: entry}, payload, self._destination)
                 return None
             command = self._store(entry, action=OutboxCommand.Action.CANCEL, payload=encode_text(payload))
         return self._deliver_now(entry, command)
 
     def signal(self, name: str, payload: Any) -> None:
+        """Store a signal, and deliver it at once if possible. Raises an OrbitError if it is refused."""
         text = encode_text(payload)
         with transaction.atomic(using=self._alias):
             entries.begin_writing(self._alias)
@@ -67,10 +69,14 @@ class OutboxControl:
         self._deliver_now(entry, command)
 
     def id_in_orbit(self) -> str | None:
+        """Return the ID by which Orbit knows the task, or None if its entry has not been sent."""
         entry = entries.find(self._reference)
-        return self._reference if entry is None else entry.task_id or None
+        if entry is None:
+            return self._reference
+        return entry.task_id or None
 
     def refusals(self) -> list[Refusal]:
+        """Return the task's cancels and signals that Orbit refused, oldest first."""
         refused = self._commands.filter(state=OutboxState.REFUSED).exclude(COMMAND_AWAITS_UPGRADE).order_by("id")
         return [Refusal(*row) for row in refused.values_list("action", "name", "error_code", "error_message")]
 
@@ -83,6 +89,7 @@ class OutboxControl:
         return not connection.in_atomic_block and connection.get_autocommit()
 
     def _entry_to_cancel(self) -> cancels.Entry | None:
+        """Return the task's outbox entry, or None if it has none."""
         found = cancels.find_entries([self._reference])
         if not found:  # On MySQL, a change reveals an entry that is newer than the transaction's snapshot.
             unsent = entries.with_reference(self._reference).exclude(state=OutboxState.SENT)
@@ -91,19 +98,19 @@ class OutboxControl:
         return found.get(self._reference)
 
     def _refusal_of_signal(self, entry: OutboxEntry | None, name: str, text: str) -> OrbitError | None:
-        """The error that is certain without asking Orbit, if there is one."""
+        """Return the error that the signal is certain to get, if that is known without asking Orbit."""
         if entry is not None and is_refused(entry):
             message = f"the task cannot receive a signal: {entry.error_message}"
             return FailedPrecondition(code="FAILED_PRECONDITION", status=409, message=message)
         # Names are compared here, because the database's collation may ignore case.
-        for earlier_name, earlier_text in self._commands.filter(state=OutboxState.PENDING).values_list(
-            "name", "payload"
-        ):
+        pending = self._commands.filter(state=OutboxState.PENDING)
+        for earlier_name, earlier_text in pending.values_list("name", "payload"):
             if earlier_name == name and decode(earlier_text) != decode(text):
                 return already_signaled(name)
         return None
 
     def _store(self, entry: OutboxEntry | cancels.Entry | None, **fields: str) -> OutboxCommand:
+        """Insert a command for this task."""
         now = timezone.now()
         return OutboxCommand.objects.using(self._alias).create(
             reference=self._reference,
@@ -116,12 +123,7 @@ class OutboxControl:
 
     def _deliver_now(self, entry: OutboxEntry | cancels.Entry | None, command: OutboxCommand) -> Task | None:
         """Deliver the command if it is committed and nothing has to be sent before it. Raises Orbit's refusal."""
-        is_unsent = entry is not None and entry.state != OutboxState.SENT
-        if (
-            not self._is_autocommit()
-            or is_unsent
-            or self._commands.filter(state=OutboxState.PENDING, id__lt=command.pk).exists()
-        ):
+        if not self._is_autocommit() or _is_unsent(entry) or self._has_pending_before(command):
             wake_relay_on_commit(self._alias, command.destination)
             return None
         try:
@@ -135,3 +137,10 @@ class OutboxControl:
             _log.info("A relay will deliver %s, because this process cannot: %s", command, error)
             wake_relay_on_commit(self._alias, command.destination)
             return None
+
+    def _has_pending_before(self, command: OutboxCommand) -> bool:
+        return self._commands.filter(state=OutboxState.PENDING, id__lt=command.pk).exists()
+
+
+def _is_unsent(entry: OutboxEntry | cancels.Entry | None) -> bool:
+    return entry is not None and entry.state != OutboxState.SENT

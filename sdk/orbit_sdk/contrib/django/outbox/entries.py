@@ -1,4 +1,9 @@
-"""Writes, finds and retries outbox entries."""
+"""Writes, finds and retries outbox entries. An entry is the row that stores one submission for a relay to send.
+
+The backend and the App handles call this module in the caller's transaction. An entry's *key* is its idempotency key,
+its *reference* is the start of the key's digest and serves as the result's ID, and its *request* is the submission as
+JSON. Its *destination* says which relay sends it (see `destinations`).
+"""
 
 import hashlib
 import time
@@ -57,7 +62,7 @@ class OutboxConflict(OrbitError):
 
 
 def database() -> str:
-    """The alias of the outbox's database. Reads use it too, because a replica may not have an entry yet."""
+    """Return the alias of the outbox's database. Reads use it too, because a replica may not have an entry yet."""
     alias: str = router.db_for_write(OutboxEntry)
     return alias
 
@@ -80,6 +85,7 @@ def submit(key: str, task: SubmitTask, *, using: str | None = None) -> OutboxEnt
 
 
 def new_key() -> str:
+    """Generate a key for a call that has none."""
     return new_outbox_key()
 
 
@@ -99,24 +105,33 @@ def get_or_add(
 ) -> tuple[OutboxEntry, bool]:
     """Like `add`, but also return whether this call created the entry."""
     alias = using or database()
-    request, destination = encode_request(task), destination_of(backend)
+    request = encode_request(task)
+    destination = destination_of(backend)
     entry = new_entry(key, request, sending_priority(task), destination, timezone.now(), keys_of(task))
-    with transaction.atomic(using=alias) if task.sensitive or task.tags or task.sequence_key else nullcontext():
+    has_related_rows = task.sensitive or task.tags or task.sequence_key
+    with transaction.atomic(using=alias) if has_related_rows else nullcontext():
         if is_new:
             entry.save(using=alias, force_insert=True)
             stored = entry
         else:
             stored = get_or_insert(entry, alias)
             require_same(stored, entry)
-        if task.sensitive and stored is entry:
-            schedule_erasures([entry], alias)
-        if task.tags and stored is entry:
-            index_tags([entry], alias)
-        if task.sequence_key and stored is entry:
-            add_places([entry], alias)
-    if stored is entry:
+        is_created = stored is entry
+        if is_created:
+            _add_related_rows(entry, task, alias)
+    if is_created:
         wake_relay_on_commit(alias, entry.destination)
-    return stored, stored is entry
+    return stored, is_created
+
+
+def _add_related_rows(entry: OutboxEntry, task: SubmitTask, alias: str) -> None:
+    """Write the rows that a new entry needs in other tables if it is sensitive, tagged or in a sequence."""
+    if task.sensitive:
+        schedule_erasures([entry], alias)
+    if task.tags:
+        index_tags([entry], alias)
+    if task.sequence_key:
+        add_places([entry], alias)
 
 
 def schedule_erasures(entries: Iterable[OutboxEntry], alias: str) -> None:
@@ -139,7 +154,7 @@ def schedule_erasures(entries: Iterable[OutboxEntry], alias: str) -> None:
 def new_entry(
     key: str, request: str, priority: int, destination: str, now: datetime, keys: EntryKeys = NO_KEYS
 ) -> OutboxEntry:
-    """An unsaved entry."""
+    """Build an unsaved entry that is due at `now`."""
     return OutboxEntry(
         key=key,
         key_digest=digest_of(key),
@@ -164,9 +179,11 @@ def require_same(stored: OutboxEntry, entry: OutboxEntry) -> None:
 
 
 def require_same_call(stored: OutboxEntry, forms: Sequence[SubmitTask], definition: Definition | None) -> None:
-    """Raise OutboxConflict unless the entry holds one of a call's forms, apart from what their `definition` has set.
+    """Raise OutboxConflict unless the stored entry is the same call as one of `forms`.
 
-    The first form is the call as it was made. The error names only the members that cause the conflict.
+    `forms` are the submissions that mean the same call, beginning with the call as it was made. Options that come from
+    the task's `definition` are ignored, because a deploy may have changed them. The error names only the members that
+    cause the conflict.
     """
     differences = []
     for task in forms:
@@ -174,9 +191,10 @@ def require_same_call(stored: OutboxEntry, forms: Sequence[SubmitTask], definiti
             if not different:
                 return
             differences.append(different)
-    fewest = min(differences, key=len)
-    causes = set(fewest)
-    if "payload" in causes and "priority" in differences[0] and not (definition and definition.explains(["priority"])):
+    causes = set(min(differences, key=len))
+    is_priority_from_definition = definition is not None and definition.explains(["priority"])
+    call_has_other_priority = "priority" in differences[0] and not is_priority_from_definition
+    if "payload" in causes and call_has_other_priority:
         causes.add("priority")  # In the other forms, a Django task's priority differs only inside the payload.
     raise _conflict(stored, sorted(causes)) from None
 
@@ -189,38 +207,51 @@ def _conflict(stored: OutboxEntry, different: list[str]) -> OutboxConflict:
 
 
 def _differences(stored: OutboxEntry, task: SubmitTask, definition: Definition | None) -> Iterator[list[str]]:
-    """The members in which the entry differs from `task`: first all, then without what the definition has set."""
+    """Yield the members in which the entry differs from `task`, once for each way to compare the two.
+
+    The first comparison is exact. The others ignore what the task's definition has set.
+    """
     yield different_members(stored.request, encode_request(task), stored.destination)
     if definition is None:
         return
     if is_refused(stored) and stored.error_code not in (CANCELING, CANCELED):
         return  # The deploy may have corrected the cause, and the caller must learn that nothing will run.
     try:
-        first = decode_request(stored.request)
+        original = decode_request(stored.request)
     except InvalidRequest:  # A damaged entry equals no valid request.
         return
-    if first.handler in definition.aliases:
-        task = replace(task, handler=first.handler)
+    if original.handler in definition.aliases:
+        task = replace(task, handler=original.handler)
     if definition.explains(["sensitive"]):  # It decides whether payloads are compared by their digests.
-        task = replace(task, sensitive=first.sensitive)
-    for form in _with_priority_of(first, task, definition):
+        task = replace(task, sensitive=original.sensitive)
+    for form in _with_priority_of(original, task, definition):
         different = different_members(stored.request, encode_request(form), stored.destination)
         yield [name for name in different if not definition.explains([name])]
 
 
-def _with_priority_of(first: SubmitTask, task: SubmitTask, definition: Definition) -> list[SubmitTask]:
-    """A Django task's priority is also in its payload. If that was erased, the level narrows it down."""
+def _with_priority_of(original: SubmitTask, task: SubmitTask, definition: Definition) -> list[SubmitTask]:
+    """Return the forms that `task` could have had with the priority of the `original` call.
+
+    A Django task's priority is also in its payload. If the original payload was erased, there is one form for each
+    Django priority that maps to the original's level in Orbit.
+    """
     if "priority" not in task.payload:
         return [task]
-    priorities: Iterable[object] = [task.payload["priority"]]
-    if definition.explains(["priority"]):
-        of_level = (one for one in range(-100, 101) if first.priority in possible_levels(one))
-        priorities = [first.payload.get("priority")] if isinstance(first.payload, dict) else of_level
-    return [replace(task, priority=first.priority, payload={**task.payload, "priority": one}) for one in priorities]
+    priorities: list[object]
+    if not definition.explains(["priority"]):
+        priorities = [task.payload["priority"]]
+    elif isinstance(original.payload, dict):
+        priorities = [original.payload.get("priority")]
+    else:
+        priorities = [priority for priority in range(-100, 101) if original.priority in possible_levels(priority)]
+    return [
+        replace(task, priority=original.priority, payload={**task.payload, "priority": priority})
+        for priority in priorities
+    ]
 
 
 def sending_priority(task: SubmitTask) -> int:
-    """The task's priority, limited so that it fits the column. Orbit refuses an invalid one later."""
+    """Return the task's priority, limited so that it fits the column. Orbit refuses an invalid one later."""
     if not isinstance(task.priority, int):
         return 0
     return max(-AGED_PRIORITY_MAX, min(task.priority, AGED_PRIORITY_MAX))
@@ -234,8 +265,10 @@ def get_or_insert(entry: OutboxEntry, alias: str) -> OutboxEntry:
     vendor = connections[alias].vendor
     same_key = OutboxEntry.objects.using(alias).filter(key_digest=entry.key_digest)
     # On SQLite, a transaction that has read does not wait for another writer: it fails with "database is locked".
-    if vendor != "sqlite" and (stored := same_key.first()) is not None:
-        return stored
+    if vendor != "sqlite":
+        stored = same_key.first()
+        if stored is not None:
+            return stored
     try:
         _insert(entry, alias)
     except IntegrityError:
@@ -274,19 +307,19 @@ def _read_past_snapshot(digest: str, alias: str) -> OutboxEntry | None:
 
 
 def find(reference: str) -> OutboxEntry | None:
-    """The entry whose key has this reference (see `reference_of`)."""
+    """Return the entry whose key has this reference (see `reference_of`), or None."""
     # Not first(): its ORDER BY id could make the planner scan the primary key.
     return next(iter(with_reference(reference)), None)
 
 
 def superseded_by(reference: str) -> str | None:
-    """The reference of the entry that replaced this one before it was sent, if any."""
+    """Return the reference of the entry that replaced this one before it was sent, if any."""
     entry = find(reference)
     return None if entry is None else entry.superseded_by
 
 
 def with_reference(reference: str) -> QuerySet[OutboxEntry]:
-    """A query for the entry whose key has this reference."""
+    """Return a query for the entry whose key has this reference."""
     alias = database()
     # A range depends on the collation: in Danish, "aa" sorts after "z". Each engine needs its own form to use an index.
     if connections[alias].vendor == "sqlite":  # compares bytes, and has no index for LIKE
@@ -308,7 +341,8 @@ def wait_until_sent(reference: str, *, timeout: float | None) -> tuple[str, floa
     while True:
         entry = find(reference)
         if entry is not None and entry.state == OutboxState.SENT:
-            return entry.task_id, None if deadline is None else max(0.0, deadline - time.monotonic())
+            seconds_left = None if deadline is None else max(0.0, deadline - time.monotonic())
+            return entry.task_id, seconds_left
         if entry is not None and is_refused(entry) and entry.error_code != CANCELING:
             raise api_error(
                 code=entry.error_code, status=_STATUSES.get(entry.error_code, 409), message=entry.error_message
@@ -324,6 +358,7 @@ def wait_until_sent(reference: str, *, timeout: float | None) -> tuple[str, floa
 
 
 def _still_in_outbox(reference: str, entry: OutboxEntry | None, seconds: float) -> WaitTimeout:
+    """Build the error for a wait that ended before the entry was sent. It says what the entry waits for."""
     if entry is None:
         commit = "the commit of its transaction, which may have been rolled back"
         return WaitTimeout(reference, "not in the outbox", seconds, held_back_by="COMMIT", waits_for=commit)
@@ -361,7 +396,8 @@ def retry_all(entries: QuerySet[OutboxEntry], destination: str = MAIN) -> int:
     now = timezone.now()
     refused = entries.filter(state=OutboxState.REFUSED).exclude(error_code__in=(CANCELING, CANCELED, CANCEL_REFUSED))
     refused = refused.filter(fairness_hash__gt=BEFORE_ALL_KEYS)  # An index then skips superseded entries.
-    if count := refused.update(state=OutboxState.PENDING, attempts=0, next_attempt_at=now, updated_at=now):
+    count = refused.update(state=OutboxState.PENDING, attempts=0, next_attempt_at=now, updated_at=now)
+    if count:
         wake_relay_on_commit(refused.db, destination)
     return count
 
@@ -378,7 +414,7 @@ def encode_request(task: SubmitTask) -> str:
 
 
 def decode_request(text: str) -> SubmitTask:
-    """The reverse of `encode_request`. Numbers in the payload keep every digit. Raises InvalidRequest."""
+    """Parse a stored request. Numbers in the payload keep every digit. Raises InvalidRequest."""
     try:
         members = decode(text)
         if isinstance(members, dict) and "payload" in members:

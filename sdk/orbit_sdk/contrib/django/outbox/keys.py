@@ -12,6 +12,12 @@ from orbit_sdk.shared.outbox.key_rotation import FIRST_WITH_QUEUE, KEY_BITS, QUE
 
 
 class EntryKeys(NamedTuple):
+    """The values of an entry's two grouping columns.
+
+    `fairness_hash` has a hash of the queue in its high bits, and one of the fairness key in its low bits. `burst`
+    identifies the entry's debounce group: the calls with the same queue, handler and debounce key.
+    """
+
     fairness_hash: int = 0
     burst: str | None = None
 
@@ -20,11 +26,11 @@ NO_KEYS = EntryKeys()
 
 
 def keys_of(task: SubmitTask) -> EntryKeys:
-    """The keys of a submission that `entries.encode_request` accepts."""
+    """Compute the grouping columns of a submission that `entries.encode_request` accepts."""
     key_hash = 0 if task.fairness_key is None else _hash(task.fairness_key, KEY_BITS)
     fairness_hash = FIRST_WITH_QUEUE + (_hash(task.queue, QUEUE_BITS) << KEY_BITS) + key_hash
-    burst = None if task.debounce is None else _digest(task.queue, task.handler, task.debounce.key)[:32]
-    return EntryKeys(fairness_hash, burst)
+    debounce_group = None if task.debounce is None else _digest(task.queue, task.handler, task.debounce.key)[:32]
+    return EntryKeys(fairness_hash, debounce_group)
 
 
 def _hash(name: str, bits: int) -> int:

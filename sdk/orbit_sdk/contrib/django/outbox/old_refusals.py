@@ -1,4 +1,8 @@
-"""Identifies what is stored as REFUSED but only waits for an upgrade (see `orbit_sdk.shared.outbox.too_old`)."""
+"""Tells real refusals from rows that only wait for an upgrade.
+
+Relays before 1.10.0 mark an entry or command as REFUSED if they or the server are too old for it. A newer relay makes
+such a row pending again (see `orbit_sdk.shared.outbox.too_old`), so readers must count it as pending.
+"""
 
 from django.db.models import Q, QuerySet
 
@@ -8,6 +12,7 @@ from orbit_sdk.shared.outbox.too_old import COMMAND_REFUSALS, UNKNOWN_FIELD_REFU
 
 
 def _refused_with(*refusals: tuple[str, str]) -> Q:
+    """Return a filter for REFUSED rows that match one of these pairs of an error code and a part of a message."""
     matches = Q()
     for code, text in refusals:
         matches |= Q(error_code=code, error_message__contains=text)

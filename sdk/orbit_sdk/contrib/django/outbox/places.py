@@ -8,7 +8,7 @@ from orbit_sdk.shared.outbox.sequences import sequence_key_in
 
 
 def add_places(entries: Iterable[OutboxEntry], alias: str) -> None:
-    """Add entries that have sequence keys. Call it in the transaction that writes them."""
+    """Record the place of each entry in its sequence. Call it in the transaction that writes the entries."""
     places = [
         OutboxPlace(id=entry.pk, digest=reference_of(f"{entry.destination}\n{sequence_key_in(entry.request)}"))
         for entry in entries

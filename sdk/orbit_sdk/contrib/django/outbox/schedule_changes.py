@@ -14,12 +14,16 @@ from orbit_sdk.tasks.named_schedules import ScheduleChange
 
 
 def store(name: str, change: ScheduleChange, *, backend: str | None = None) -> None:
-    """`name` lacks the task's name, so changes stay in order when the task is renamed. Raises InvalidRequest."""
+    """Store the change as a command. Raises InvalidRequest.
+
+    `name` identifies the schedule without its task's name, so that changes stay in order when the task is renamed.
+    """
     alias, destination, now = entries.database(), destination_of(backend), timezone.now()
     request = None if change.task is None else entries.encode_request(change.task)
     reference = entries.digest_of(f"schedule\0{name}")[:32]
     payload = json.dumps({"deleted": change.deleted, "times": change.times, "request": request})
     if change.task is not None and (change.task.tags or change.task.sequence_key):
+        # A relay of 1.8.0 refuses these options. The mark lets a newer relay send the change again.
         payload = LATEST_CHANGE + payload.removeprefix("{")
     _supersede_earlier(alias, destination, reference, change.name)
     OutboxCommand.objects.using(alias).create(
@@ -36,7 +40,10 @@ def store(name: str, change: ScheduleChange, *, backend: str | None = None) -> N
 
 
 def _supersede_earlier(alias: str, destination: str, reference: str, plan_name: str) -> None:
-    """Keep a schedule's stored changes from being resent after an old relay's refusal, which would undo the new one."""
+    """Remove the mark LATEST_CHANGE from the schedule's stored changes.
+
+    A marked change is sent again after an old relay has refused it, which would undo the new change.
+    """
     entries.begin_writing(alias)
     commands = OutboxCommand.objects.using(alias)
     for earlier in commands.filter(reference=reference, name=plan_name, payload__startswith=LATEST_CHANGE):

@@ -1,4 +1,10 @@
-"""Stores a cancel for each task that has a tag now, so that no clock has to tell which tasks came later."""
+"""Cancels all tasks with a tag through the outbox.
+
+It stores a cancel for each task that has the tag now, in the outbox or in Orbit, so that no clock has to tell which
+tasks came later. A *follow-up* is an `on_failure` or `on_settled` call. It inherits the tags of the task that caused
+it, and its key contains that task's ID. The follow-ups of canceled tasks are spared, so that repeating a cancel does
+not cancel what the first one has caused.
+"""
 
 from collections.abc import Collection, Iterable, Mapping
 
@@ -24,22 +30,25 @@ _ENTRIES_PER_TASK = 100  # Reading a task costs about as much as reading this ma
 
 
 def cancel_all(reader: TaskReader, tag: str, reason: str | None, destination: str) -> None:
-    """Store the cancels in the caller's transaction. They spare what an earlier cancel of the same tasks has caused."""
+    """Store a cancel for each task with the tag and for its descendants, in the caller's transaction."""
     alias = entries.database()
     with transaction.atomic(using=alias):
         entries.begin_writing(alias)
         outbox = UnsentEntries(tag, destination)
-        keys, unsent = _unsent(outbox, destination)  # first, or an entry that is sent meanwhile would be missed
-        parents = reader.cancelable_with_tag(tag)
-        spared = _caused_by_cancels(
-            reader,
-            tag,
-            calls=[*((key, "") for key in keys), *_sent_follow_ups(reader, outbox, tag, destination, parents)],
-            among={*parents, *parents.values(), *unsent},
-        )
+        # The outbox is read before Orbit, or an entry that is sent meanwhile would be missed.
+        unsent_keys, unsent = _unsent(outbox, destination)
+        parents = reader.cancelable_with_tag(tag)  # the parent's ID or None, by task ID
+
+        calls = [(key, "") for key in unsent_keys]
+        calls += _sent_follow_ups(reader, outbox, tag, destination, parents)
+        spared = _caused_by_cancels(reader, tag, calls=calls, among={*parents, *parents.values(), *unsent})
+
+        # A child needs no cancel of its own: it is canceled or spared together with its parent.
         handled_parents = {*parents, *spared}
         topmost = {task_id: None for task_id in sorted(parents) if parents[task_id] not in handled_parents}
-        tasks = [(target, entry) for target, entry in {**topmost, **unsent}.items() if target not in spared]
+        candidates = {**topmost, **unsent}
+        tasks = [(target, entry) for target, entry in candidates.items() if target not in spared]
+
         payload = tree_cancels.payload_of(reason)
         payload["tree"]["scope"] = "TAGGED"  # If a task becomes UNKNOWN meanwhile, its descendants are still canceled.
         for first in range(0, len(tasks), CANCELS_MAX):
@@ -58,9 +67,11 @@ def _unsent(outbox: UnsentEntries, destination: str) -> tuple[list[str], dict[st
 def _sent_follow_ups(
     reader: TaskReader, outbox: UnsentEntries, tag: str, destination: str, parents: Mapping[str, str | None]
 ) -> list[tuple[str, str]]:
-    """Return keys and task IDs of entries, including every follow-up call among the tasks and their parents.
+    """Return the key and the task ID of each entry that may be a follow-up among Orbit's tasks with the tag.
 
-    If the tag has many entries, it is cheaper to find the entry of each task.
+    `parents` maps the ID of each such task to that of its parent. The result includes every follow-up among the tasks
+    and their parents, and may include other entries. Usually the tag's entries are searched by their keys. If the tag
+    has many entries, it is cheaper to find the entry of each task.
     """
     topmost = {parent_id or task_id for task_id, parent_id in parents.items() if parent_id not in parents}
     if not topmost:
@@ -76,11 +87,14 @@ def _sent_follow_ups(
 
 
 def _references(reader: TaskReader, tag: str, task_ids: Collection[str]) -> list[str] | None:
-    """Return the references of those tasks that may have an entry, or None if one of them cannot be read."""
-    tasks = [task for task_id in task_ids if (task := _find(reader, task_id)) is not None]
+    """Return the references of those tasks that may have an entry, or None if one of the references is unknown."""
+    tasks = [_find(reader, task_id) for task_id in task_ids]
     references: dict[str, str | None] = {}
     for task in tasks:
-        if not (task.parent_task_id or task.replayed_from or task.plan_id):
+        if task is None:
+            continue
+        bypassed_outbox = task.parent_task_id or task.replayed_from or task.plan_id
+        if not bypassed_outbox:
             call = read_payload(task.payload)
             references[task.task_id] = None if call is None else call.reference
     if None in references.values():  # Only a Django task's payload has it, but Orbit's tables have it for all.
@@ -94,9 +108,10 @@ def _references(reader: TaskReader, tag: str, task_ids: Collection[str]) -> list
 def _caused_by_cancels(
     reader: TaskReader, tag: str, *, calls: Iterable[tuple[str, str]], among: Collection[str | None]
 ) -> set[str]:
-    """Return the references and task IDs of the `on_failure` and `on_settled` calls of canceled tasks with the tag.
+    """Return the references and task IDs of the follow-ups of canceled tasks with the tag.
 
-    `calls` has keys and task IDs. It examines only those whose reference or task ID is `among` these.
+    `calls` has pairs of a key and a task ID, which is empty for an unsent entry. A call is examined only if its
+    reference or task ID is in `among`.
     """
     caused: set[str] = set()
     for key, task_id in set(calls):
@@ -107,13 +122,15 @@ def _caused_by_cancels(
             caused.add(reference)
             if task_id:
                 caused.add(task_id)
-            elif (accepted := _find(reader, reference)) is not None:  # The relay has yet to record the receipt.
-                caused.add(accepted.task_id)
+            else:  # Orbit may have the task, although the relay has yet to record the receipt.
+                accepted = _find(reader, reference)
+                if accepted is not None:
+                    caused.add(accepted.task_id)
     return caused
 
 
 def _was_canceled(reader: TaskReader, task_id: str, tag: str) -> bool:
-    """Whether the task has the tag, and was canceled or asked to stop. `task_id` can be a reference."""
+    """Return whether the task has the tag, and was canceled or asked to stop. `task_id` can be a reference."""
     task = _find(reader, task_id)
     if task is not None:
         return tag in task.tags and (task.state is TaskState.CANCELED or task.cancel_requested)

@@ -1,4 +1,9 @@
-"""Finds the unsent entries that have a tag, without reading all of the tag's entries or all unsent ones."""
+"""Finds the unsent entries that have a tag, without reading all of the tag's entries or all unsent ones.
+
+Either set can be large, and no index has their intersection. So the search reads growing parts of two indexes in turn,
+and stops when one of them ends: the index of tags, and some `ranges` of the entries' index by state. A caller passes
+one of the constants below as `ranges`. They must contain every entry that meets its `condition`.
+"""
 
 from collections.abc import Iterator
 from itertools import islice
@@ -28,23 +33,24 @@ class UnsentEntries:
 
     def __init__(self, tag: str, destination: str) -> None:
         self._entries = OutboxEntry.objects.using(entries.database())
-        self._rows = OutboxTag.objects.using(entries.database()).filter(digest=reference_of(tag))
+        self._tag_rows = OutboxTag.objects.using(entries.database()).filter(digest=reference_of(tag))
         self._destination = destination
         self._newest = self._tagged_before(None, FIRST_ROWS)
 
     def newest_first(self, ranges: tuple[Q, ...], condition: Q, *, before: int | None) -> Iterator[OutboxEntry]:
-        """Yield the entries that meet the condition and have an ID below `before`. `ranges` must contain them all."""
+        """Yield the entries that meet the condition and have an ID below `before`."""
         for batch in self._batches(ranges, condition, before, FIRST_ROWS):
             yield from batch.order_by("-pk")
 
     def columns(self, ranges: tuple[Q, ...], condition: Q, *columns: str) -> Iterator[tuple[Any, ...]]:
-        """Yield these columns of all entries that meet the condition. `ranges` must contain them all."""
+        """Yield these columns of all entries that meet the condition."""
         for batch in self._batches(ranges, condition, None, IDS_PER_QUERY):
             yield from batch.values_list(*columns)
 
     def _batches(
         self, ranges: tuple[Q, ...], condition: Q, before: int | None, size: int
     ) -> Iterator[QuerySet[OutboxEntry]]:
+        """Yield queries that each apply the condition to up to `size` candidates, newest first."""
         # Inside CASE, the condition cannot make the planner prefer another index to the primary key.
         matches = Case(When(Q(condition, destination=self._destination), then=True), default=False)
         matching = self._entries.alias(matches=matches).filter(matches=True)
@@ -53,7 +59,7 @@ class UnsentEntries:
             yield matching.filter(pk__in=batch)
 
     def _ids(self, ranges: tuple[Q, ...], before: int | None) -> Iterator[int]:
-        """Read growing parts of two indexes in turn, that of the tag and that of the ranges, until one of them ends."""
+        """Yield the IDs of the tag's unsent entries below `before`, newest first, from whichever index ends sooner."""
         count = FIRST_ROWS
         tagged = self._newest if before is None else self._tagged_before(before, count)
         while True:
@@ -69,16 +75,18 @@ class UnsentEntries:
             tagged = self._tagged_before(before, count)
 
     def _tagged_before(self, before: int | None, count: int) -> list[tuple[int, str | None]]:
-        rows = self._rows if before is None else self._rows.filter(entry_id__lt=before)
+        """Return the ID and the state of the tag's newest `count` entries below the ID `before`."""
+        rows = self._tag_rows if before is None else self._tag_rows.filter(entry_id__lt=before)
         state = Subquery(self._entries.filter(pk=OuterRef("entry_id")).values("state"))
         return list(rows.order_by("-entry_id").values_list("entry_id", state)[:count])
 
     def _in_range(self, index_range: Q) -> "QuerySet[OutboxEntry, tuple[int, int | None]]":
-        has_tag = Subquery(self._rows.filter(entry_id=OuterRef("pk")).values("entry_id")[:1])
+        """Return a query for the ID of each entry in the range, with a value that is None if it lacks the tag."""
+        has_tag = Subquery(self._tag_rows.filter(entry_id=OuterRef("pk")).values("entry_id")[:1])
         in_range = self._entries.filter(index_range, destination=self._destination)
         # The order is that of the index, so that the planner does not scan the table.
         return in_range.order_by("fairness_hash", "next_attempt_at", "pk").values_list("pk", has_tag)
 
     def has_more_entries_than(self, count: int) -> bool:
-        """Return whether the tag has that many entries, including the sent ones."""
-        return len(self._newest) == FIRST_ROWS and self._rows.order_by("-entry_id")[count:].exists()
+        """Return whether the tag has more than `count` entries, including the sent ones."""
+        return len(self._newest) == FIRST_ROWS and self._tag_rows.order_by("-entry_id")[count:].exists()

@@ -1,6 +1,8 @@
 """Wakes a relay when a transaction that wrote to the outbox has committed.
 
-A datagram reaches a relay on the same machine. On PostgreSQL, a notification also reaches one on another machine.
+A datagram reaches a relay on the same machine. On PostgreSQL, a notification also reaches one on another machine. After
+a notification, a process skips further ones for a short time, its *silence*, during which the relay polls. The silence
+is longer while the process commits a stream of entries. `relay.listening` is the receiving side.
 """
 
 import hashlib
@@ -56,7 +58,11 @@ def wake_relay_on_commit(using: str, destination: str) -> None:
 
 
 def _wake(connection: BaseDatabaseWrapper, destination: str) -> None:
-    """Every write registers this, because a savepoint's rollback drops callbacks. Only the first one notifies."""
+    """Send the datagram and the notification after a commit.
+
+    Every write registers this callback, because a savepoint's rollback drops callbacks. Only the first call after a
+    commit sends a notification.
+    """
     if IS_SUPPORTED:
         wake_relay(address_of(connection.settings_dict, destination))
     if destination in _to_notify.get(connection, ()) and notifications.is_idle(connection.connection):
@@ -65,11 +71,16 @@ def _wake(connection: BaseDatabaseWrapper, destination: str) -> None:
 
 
 def _notify(connection: BaseDatabaseWrapper, destination: str) -> None:
-    """Uses the driver directly, so that Django neither counts the statement nor connects for it."""
-    session, throttle = connection.connection, _throttles[connection.alias, destination]
-    if (silence := throttle.admit()) is None:
+    """Send a PostgreSQL notification, unless this process has just sent one.
+
+    It uses the driver directly, so that Django neither counts the statement nor connects for it.
+    """
+    session = connection.connection
+    throttle = _throttles[connection.alias, destination]
+    silence_seconds = throttle.admit()
+    if silence_seconds is None:
         return
-    payload = STREAM if silence > notifications.LONE_SECONDS else ""
+    payload = STREAM if silence_seconds > notifications.LONE_SECONDS else ""
     try:
         with connection.wrap_database_errors:
             notifications.notify(session, channel_of(destination), payload)
@@ -80,20 +91,30 @@ def _notify(connection: BaseDatabaseWrapper, destination: str) -> None:
 
 
 def uses_notifications(connection: BaseDatabaseWrapper) -> bool:
-    """Without TASKS, no relay listens. The backends share the outbox, so any of them can turn notifications off."""
-    backends = getattr(settings, "TASKS", None) if connection.vendor == "postgresql" else None
+    """Return whether writes on this connection are announced with PostgreSQL's NOTIFY.
+
+    Without TASKS, no relay listens. The backends share the outbox, so any of them can turn notifications off.
+    """
+    if connection.vendor != "postgresql":
+        return False
+    backends = getattr(settings, "TASKS", None)
     if not isinstance(backends, dict):
         return False
-    options = [one.get("OPTIONS") or {} for one in backends.values() if isinstance(one, dict) and "BACKEND" in one]
-    return bool(options) and all(one.get("NOTIFY", True) for one in options)
+    options_of_backends = [
+        backend.get("OPTIONS") or {}
+        for backend in backends.values()
+        if isinstance(backend, dict) and "BACKEND" in backend
+    ]
+    return bool(options_of_backends) and all(options.get("NOTIFY", True) for options in options_of_backends)
 
 
 def channel_of(destination: str) -> str:
+    """Return the PostgreSQL channel on which a destination's relay listens."""
     return f"orbit_outbox_{hashlib.sha256(destination.encode()).hexdigest()[:8]}"
 
 
 def address_of(database: Mapping[str, Any], destination: str) -> bytes:
-    """The socket's name for an entry of DATABASES."""
+    """Return the name of the relay's socket, for an entry of DATABASES and a destination."""
     name, host, port = str(database["NAME"]), str(database.get("HOST") or ""), str(database.get("PORT") or "")
     return socket_address(engine=database["ENGINE"], name=name, host=host, port=port, destination=destination)
 

@@ -1,4 +1,12 @@
-"""Delivers the cancels, signals and changes of schedules that are stored next to the outbox, over HTTP."""
+"""Delivers the cancels, signals and changes of schedules that are stored next to the outbox, over HTTP.
+
+These rows are called *commands*. `orbit_sdk.shared.outbox.commands` and `bulk_cancels` have the rules of delivery, and
+`CommandRelay` supplies their requests and errors. The relay calls it in each round, and `OutboxControl` calls it to
+deliver one command at once.
+
+A *placeholder* is a copy of a canceled entry's task that can never start. It is submitted to take the entry's
+idempotency key, so that Orbit cannot accept the original later.
+"""
 
 import logging
 from collections import Counter
@@ -48,10 +56,12 @@ PERMANENT = (*_INVALID, PermissionDenied, Conflict)  # errors that a retry would
 
 
 def _refusal_of(error: OrbitError) -> tuple[str, str]:
+    """Return the code and the message to store for an error."""
     return (error.code, error.message) if isinstance(error, ApiError) else ("INVALID_ARGUMENT", str(error))
 
 
 def needs_upgrade(error: OrbitError) -> bool:
+    """Return whether a command was refused only because the relay or the server is too old for it."""
     return too_old.is_too_old(*_refusal_of(error), too_old.COMMAND_REFUSALS)
 
 
@@ -76,7 +86,7 @@ class CommandRelay(RoundDelivery[Task]):
 
     @without_retries()
     def change_schedules(self, outage: Outage) -> Counter[str]:
-        """Like `deliver_due`, for the changes of schedules."""
+        """Deliver the due changes of schedules, and count their outcomes by state."""
         outcomes: Counter[str] = Counter()
         for change in schedules.claim_due(self._table, self._destination):
             release_pooled_connections()
@@ -84,7 +94,7 @@ class CommandRelay(RoundDelivery[Task]):
                 task = None if change.request is None else decode_request(change.request)
                 ScheduleChange(change.name, change.deleted, change.times, task).send(self._client)
             except PERMANENT as error:
-                # Not an outage, which would hold up the relay's other work.
+                # This does not count as an outage, which would delay the relay's other work.
                 if isinstance(error, PermissionDenied) or self.needs_upgrade(error):
                     _log.warning("The schedule %s waits for a permission or an upgrade: %s", change.name, error)
                     outcomes[OutboxState.PENDING] += 1
@@ -104,9 +114,11 @@ class CommandRelay(RoundDelivery[Task]):
 
     @without_retries()
     def deliver(self, command: OutboxCommand) -> Task | None:
+        """Deliver one command now. Return the task if the command is a cancel."""
         return self.send(Command._make(getattr(command, name) for name in Command._fields))
 
     def prune_refused(self, before: datetime) -> None:
+        """Delete the commands that were refused before a moment."""
         commands.prune_refused(self._table, self._destination, self._table.moment(before))
 
     def _is_cut_off(self) -> bool:
@@ -120,6 +132,7 @@ class CommandRelay(RoundDelivery[Task]):
         _log.error("Orbit refused the %s for the task %s: %s: %s", what, command.reference, code, message)
 
     def _back_off(self, command: Command, error: OrbitError) -> None:
+        """Postpone a command after a temporary error. In an outage, it stays due for other relays."""
         attempts, code = command.attempts + 1, type(error).__name__
         delay = jittered(attempts, first=FIRST_DELAY_SECONDS, longest=LONGEST_DELAY_SECONDS)
         if isinstance(error, ApiError):
@@ -134,6 +147,7 @@ class CommandRelay(RoundDelivery[Task]):
         return self._client.submit_task(key, _placeholder(request)).task_id
 
     def _holder(self, key: str, request: str) -> str | None:
+        """Return the ID of the task that already has the key, or None if that task is another call."""
         original = decode_request(request)
         try:
             return self._client.submit_task(key, original).task_id
@@ -162,14 +176,17 @@ class CommandRelay(RoundDelivery[Task]):
         return PermissionDenied(code="PERMISSION_DENIED", status=403, message=message)
 
     def _submit_placeholders(self, requests: Mapping[str, str]) -> dict[str, str]:
+        """Submit placeholders for these requests in one batch. Return the IDs of the accepted ones, by key."""
         try:
-            result = self._client.submit_tasks([BatchItem(key, _placeholder(one)) for key, one in requests.items()])
+            items = [BatchItem(key, _placeholder(request)) for key, request in requests.items()]
+            result = self._client.submit_tasks(items)
         except OrbitError as error:
             _log.debug("Placeholders are submitted one by one: %s", error)
             return {}
         return {key: item.receipt.task_id for key, item in zip(requests, result.items, strict=True) if item.receipt}
 
     def _cancel_together(self, requests: Mapping[str, CancelRequest]) -> dict[str, CancelAnswer]:
+        """Cancel several tasks in one request. Return an answer for each task that Orbit handled."""
         try:
             try:
                 return self._client.call(_cancels_request(requests, with_scope=True))
@@ -183,6 +200,8 @@ class CommandRelay(RoundDelivery[Task]):
 
 @dataclass(frozen=True)
 class _Handled:
+    """Orbit's answer for one task of a request that cancels several."""
+
     task_id: str
     refusal: str | None
     pending: str | None = None
@@ -201,6 +220,7 @@ def _read_answers(answer: Answer) -> dict[str, CancelAnswer]:
 
 
 def _placeholder(request: str) -> SubmitTask:
+    """Return the task of a stored request, with a start window that no worker can meet."""
     return replace(
         decode_request(request),
         available_at=None,

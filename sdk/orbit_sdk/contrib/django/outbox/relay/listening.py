@@ -1,4 +1,9 @@
-"""Waits for wake-ups from this machine and for PostgreSQL's notifications, and judges whether they can be relied on."""
+"""Waits for wake-ups from this machine and for PostgreSQL's notifications, and judges whether they can be relied on.
+
+The relay polls less often while every entry is announced. An entry is *missed* if only a poll found it, and the relay
+then keeps polling at the usual rate for DISTRUST_SECONDS. After a notification, a sender skips further ones for a short
+*silence* (see `outbox.wakeups`). A round that begins during a silence is therefore followed by another.
+"""
 
 import logging
 import math
@@ -35,24 +40,26 @@ class Announcements(WakeUps):
         self._subscription: notifications.Subscription | None = None
         self._stop_socket: socket.socket | None = None
         self._round_began_at = self._silence_ends_at = -math.inf
-        self._missed_at = self._missed_before_at = -math.inf
+        self._missed_at = self._previously_missed_at = -math.inf
         self._has_timed_out = False
         self._is_follow_up = False  # whether a sender may have skipped a notification during the last wait
         self._has_found_work = False
         self.is_poll = False  # whether the current round follows a whole wait of a subscriber, without a wake-up
 
     def are_reliable(self) -> bool:
-        """Whether notifications arrive, and the entries that were found had been announced."""
+        """Return whether notifications arrive, and the entries that were found had been announced."""
         has_heard = self._subscription is not None and self._subscription.received_at > -math.inf
-        return has_heard and self._has_found_work and time.monotonic() >= self._missed_at + DISTRUST_SECONDS
+        has_missed_recently = time.monotonic() < self._missed_at + DISTRUST_SECONDS
+        return has_heard and self._has_found_work and not has_missed_recently
 
     def record_new_work(self) -> None:
+        """Note that the current round has found new work. It counts as missed if nothing announced it."""
         if self.is_poll and not self._is_follow_up:
-            self._missed_before_at, self._missed_at = self._missed_at, self._round_began_at
+            self._previously_missed_at, self._missed_at = self._missed_at, self._round_began_at
         self._has_found_work = True
 
     def subscribe(self) -> None:
-        """Try once for each session. Call it after a round."""
+        """Listen for notifications, trying once for each database session. Call it after a round."""
         session = self._connection.connection
         if not self._may_subscribe or session is self._session or not notifications.is_idle(session):
             return
@@ -81,6 +88,7 @@ class Announcements(WakeUps):
         self.unsubscribe()
 
     def wait(self, seconds: float, stopping: threading.Event) -> bool:
+        """Wait up to `seconds`. Return whether a wake-up arrived, or a sender's silence calls for another round."""
         if self._stop_socket is None:
             return super().wait(seconds, stopping)
         self.listen()
@@ -90,7 +98,8 @@ class Announcements(WakeUps):
         if self._is_follow_up:
             ends_at = min(ends_at, self._silence_ends_at, self._round_began_at + GATHER_SECONDS)
         while not self._receive():
-            if stopping.is_set() or (remaining := ends_at - time.monotonic()) <= 0:
+            remaining = ends_at - time.monotonic()
+            if stopping.is_set() or remaining <= 0:
                 self._has_timed_out = True
                 return self._is_follow_up
             with selectors.DefaultSelector() as selector:
@@ -102,7 +111,7 @@ class Announcements(WakeUps):
         return True
 
     def clear(self) -> bool:
-        """A round begins with this."""
+        """Consume the waiting wake-ups at the start of a round, and return whether there were any."""
         was_woken = super().clear() | self._receive()
         self.is_poll = self._has_timed_out and not was_woken and self._subscription is not None
         self._round_began_at, self._has_timed_out = time.monotonic(), False
@@ -122,12 +131,14 @@ class Announcements(WakeUps):
             received_at = self._subscription.received_at
             silence = notifications.STREAM_SECONDS if STREAM in payloads else notifications.LONE_SECONDS
             self._silence_ends_at = max(self._silence_ends_at, received_at + silence)
-            if received_at < self._missed_at + OVERTAKEN_SECONDS:
-                self._missed_at = self._missed_before_at
+            was_overtaken_by_poll = received_at < self._missed_at + OVERTAKEN_SECONDS
+            if was_overtaken_by_poll:  # The last entry was not missed after all.
+                self._missed_at = self._previously_missed_at
         return bool(payloads)
 
 
 def _send_at_stop(stopping: threading.Event, sender: socket.socket) -> None:
+    """Write to the socket once `stopping` is set, which interrupts `Announcements.wait`."""
     threading.Event.wait(stopping)  # A job's own `wait` would count as a sign that the job does not hang.
     with sender, suppress(OSError):  # The relay may have ended already.
         sender.send(b"\0", getattr(socket, "MSG_NOSIGNAL", 0))

@@ -12,7 +12,7 @@ _NO_TASK = "0" * 32
 
 
 class Outage:
-    """Whether the relay has failed to reach Orbit in its current round."""
+    """Records whether the relay has failed to reach Orbit in its current round."""
 
     def __init__(self, client: OrbitClient) -> None:
         self._client = client
@@ -23,7 +23,10 @@ class Outage:
         self._answers, self.is_detected = None, False
 
     def explains(self, error: OrbitError | None, attempts: int) -> bool:
-        """Whether another relay might have succeeded. `attempts` counts the failures of the entry or command."""
+        """Return whether the error is due to an outage of this relay, and record it if so.
+
+        Another relay might then have succeeded. `attempts` counts the failures of the entry or command.
+        """
         if _is_unanswered(error):
             # A request can also fail for its content, as in a proxy's filter, and must not block those behind it.
             is_outage = attempts < ATTEMPTS_BEFORE_PROBE or not self._answers_other_requests()
@@ -33,6 +36,7 @@ class Outage:
         return is_outage
 
     def _answers_other_requests(self) -> bool:
+        """Return whether Orbit answers a harmless read. It is asked at most once in a round."""
         if self._answers is None:
             self._answers = True
             try:
@@ -43,6 +47,7 @@ class Outage:
 
 
 def _is_unanswered(error: OrbitError | None) -> bool:
+    """Return whether a request, or an item of a batch, failed without a decision by Orbit."""
     if isinstance(error, BatchItemError):
         return error.code in ("UNAVAILABLE", "BATCH_STOPPED")
     return error is not None and error.outcome_unknown

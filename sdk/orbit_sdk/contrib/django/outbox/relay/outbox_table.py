@@ -1,8 +1,12 @@
 """Runs the statements that the relay needs for every batch.
 
-They are plain SQL, because building them with the ORM takes several times longer than running them, and because
-they need index hints: with stale statistics, MySQL takes a large table for a small one and scans it. PostgreSQL has
-no hints, and its statistics usually say that no entry is pending, so some conditions are hidden from its planner.
+They are plain SQL, because building them with the ORM takes several times longer than running them, and because they
+need index hints: with stale statistics, MySQL takes a large table for a small one and scans it. PostgreSQL has no
+hints, and its statistics usually say that no entry is pending, so some conditions are hidden from its planner in
+subqueries such as `(SELECT 'PENDING')`.
+
+A *backlog* is at least a full batch of due entries. On PostgreSQL, an old snapshot keeps dead rows at the start of an
+index, and a *bookmark* is the place where the live ones begin (see `orbit_sdk.shared.bookmarks`).
 """
 
 import logging
@@ -55,6 +59,8 @@ Order = tuple[str, ...]  # as for `order_by()`
 
 
 class DueEntry(NamedTuple):
+    """The columns of a pending entry that the relay needs. `burst` identifies its debounce group."""
+
     id: int
     key: str
     request: str
@@ -91,7 +97,7 @@ class OutboxTable(Table[DueEntry]):
         self._superseded = SupersededScan(self.execute, self.moment)
 
     def refresh_bookmark(self) -> None:
-        """A relay that keeps running calls this before each round."""
+        """Update the bookmark on PostgreSQL, if that is due. A running relay calls this before each round."""
         if time.monotonic() < self._refresh_at or connections[self._using].vendor != "postgresql":
             return
         try:
@@ -102,20 +108,21 @@ class OutboxTable(Table[DueEntry]):
             self._refresh_at = math.inf
 
     def may_have_work_within(self, seconds: float) -> bool:
-        """Whether anything becomes due so soon. PostgreSQL plans this much faster than `find_work`."""
+        """Return whether anything may become due so soon. PostgreSQL plans this much faster than `find_work`."""
         if self.bookmarks.has_old_snapshot:  # This would read the dead rows.
             return True
         return bool(self._rows(_ANY_DUE, [self._destination, self.timestamp(seconds=seconds)] * 3))
 
     def find_work(self, limit: int) -> Work:
-        """The oldest due entries, in any order. This one statement is all that polling an idle outbox costs."""
+        """Read the oldest due entries, in any order. This one statement is all that polling an idle outbox costs."""
         source = f"{self._on_mysql_by_index(_DUE_INDEXES)} WHERE {_PENDING_AND_DUE}"
-        if start := self._after_bookmark():  # Only the index by age can seek it.
-            source = f"{_ENTRIES} WHERE {_PENDING_BY_AGE}{start} AND next_attempt_at <= %s"
+        after_bookmark = self._after_bookmark()
+        if after_bookmark:  # Only the index by age can seek it.
+            source = f"{_ENTRIES} WHERE {_PENDING_BY_AGE}{after_bookmark} AND next_attempt_at <= %s"
         return self._work(f"{source} ORDER BY {', '.join(BY_AGE)} LIMIT {limit:d}")
 
     def find_backlog(self, order: Order, limit: int) -> Work:
-        """Like `find_work`, but for many due entries, of which it reads only those that come first in `order`."""
+        """Read the due entries that come first in `order`, without reading the rest of a backlog."""
         vendor = connections[self._using].vendor
         table, pending = self._on_mysql_by_index(_DUE_INDEXES), self._in_backlog()
         if vendor == "sqlite" and order == BY_PRIORITY:
@@ -125,19 +132,23 @@ class OutboxTable(Table[DueEntry]):
         ordering = ", ".join(f"{name[1:]} DESC" if name.startswith("-") else name for name in order)
         keys = f"SELECT fairness_hash {self._keys_after()} ORDER BY fairness_hash"
         return self._work(
-            f"{table} WHERE {pending} AND next_attempt_at <= %s ORDER BY {ordering} {self._first(limit)}",
+            f"{table} WHERE {pending} AND next_attempt_at <= %s ORDER BY {ordering} {self._limit_clause(limit)}",
             keys_differ=f"({keys} LIMIT 1) < ({keys} DESC LIMIT 1)",
             key_values=[self._destination, BEFORE_ALL_KEYS] * 2,
         )
 
     def _work(self, source: str, *, keys_differ: str = "FALSE", key_values: Sequence[object] = ()) -> Work:
-        """Read the entries from `source`, and one more row, without an ID, that has the other fields of `Work`.
+        """Read the entries from `source`, and one more row, without an ID, that has the flags of `Work`.
 
-        From time to time, that row also says whether an older relay has refused something, which is then reopened.
+        `keys_differ` is the SQL for `has_keys`, and `key_values` are its parameters. From time to time, the extra row
+        also says whether an older relay has refused something for lack of an upgrade. Such rows are made pending, and
+        the read is repeated.
         """
-        connection, now = connections[self._using], self.timestamp()
-        started_at, is_search = time.monotonic(), self.reopener.is_due
-        any_refused, refused_values = self.reopener.condition() if is_search else ("FALSE", [])
+        connection = connections[self._using]
+        now = self.timestamp()
+        started_at = time.monotonic()
+        seeks_old_refusals = self.reopener.is_due
+        any_refused, refused_values = self.reopener.condition() if seeks_old_refusals else ("FALSE", [])
         columns = ", ".join(map(connection.ops.quote_name, DueEntry._fields))
         flags = "FALSE AS has_commands, FALSE AS has_keys, FALSE AS has_erasures, FALSE AS has_old_refusals"
         entries = f"(SELECT {columns}, {flags} FROM {source})"
@@ -146,15 +157,18 @@ class OutboxTable(Table[DueEntry]):
         commands = f"EXISTS(SELECT 1 {_COMMANDS} AND {_ENTRY_IS_DECIDED_OR_DUE} LIMIT 1)"
         erasures = f"(SELECT 1 {DUE_ERASURES} ORDER BY next_attempt_at LIMIT 1) IS NOT NULL"
         flag_values = f"{commands}, {keys_differ}, {erasures}, {any_refused}"
-        rows = self._rows(
-            f"{entries} UNION ALL SELECT {'NULL, ' * len(DueEntry._fields)}{flag_values}",
-            [self._destination, now, self._destination, now, now, *key_values, self._destination, now, *refused_values],
-        )
-        has_commands, has_keys, has_erasures, has_old_refusals = next(row[-4:] for row in rows if row[0] is None)
+        statement = f"{entries} UNION ALL SELECT {'NULL, ' * len(DueEntry._fields)}{flag_values}"
+        entry_values = [self._destination, now]
+        command_values = [self._destination, now, now]
+        erasure_values = [self._destination, now]
+        rows = self._rows(statement, [*entry_values, *command_values, *key_values, *erasure_values, *refused_values])
+
+        flag_row = next(row for row in rows if row[0] is None)
+        has_commands, has_keys, has_erasures, has_old_refusals = flag_row[-4:]
         if has_old_refusals:
             self.reopener.reopen()
             return self._work(source, keys_differ=keys_differ, key_values=key_values)
-        if is_search:
+        if seeks_old_refusals:
             self.reopener.pause(time.monotonic() - started_at)
         due = [DueEntry._make(row[:-4]) for row in rows if row[0] is not None]
         if connection.vendor == "mysql":  # In a union with NULL, MariaDB makes an unsigned integer a decimal.
@@ -162,6 +176,7 @@ class OutboxTable(Table[DueEntry]):
         return Work(due, bool(has_commands), bool(has_keys), bool(has_erasures))
 
     def still_pending(self, ids: Sequence[int]) -> list[DueEntry]:
+        """Return those of the entries that are pending."""
         if not ids:
             return []
         columns = ", ".join(map(connections[self._using].ops.quote_name, DueEntry._fields))
@@ -169,16 +184,19 @@ class OutboxTable(Table[DueEntry]):
         return [DueEntry._make(row) for state, *row in rows if state == "PENDING"]
 
     def pending_by_key(self, after: int, limit: int) -> list[tuple[int, int, bool]]:
+        """Return the ID and the fairness hash of pending entries with a hash above `after`, and whether each is due."""
         statement = (
             f"SELECT id, fairness_hash, next_attempt_at <= %s {self._keys_after()}"
-            f" ORDER BY fairness_hash, next_attempt_at, id {self._first(limit)}"
+            f" ORDER BY fairness_hash, next_attempt_at, id {self._limit_clause(limit)}"
         )
         return self._rows(statement, [self.timestamp(), self._destination, after])
 
     def burst_entries(self, burst: str, limit: int) -> list[BurstEntry]:
+        """Return the entries of a debounce group that decide which of them is sent next."""
         return statements.burst_entries(connections[self._using], self._destination, burst, limit)
 
     def behind_cancels(self, ids: Sequence[int]) -> list[tuple[int, bool]]:
+        """Return the IDs of the entries that wait for cancels, and whether one of each entry's cancels is postponed."""
         statement = behind_cancels_statement(self._by_index("PRIMARY"), ids)
         return self._rows(statement, [self.timestamp(), self._destination])
 
@@ -189,7 +207,7 @@ class OutboxTable(Table[DueEntry]):
         statements.update_pending(connections[self._using], changes, only_untried=True)
 
     def expired(self, before: datetime, limit: int, *, superseded: bool = False) -> list[int]:
-        """The IDs of the oldest entries that were sent, or else superseded, before a moment."""
+        """Return the IDs of the oldest entries that were sent before a moment, or of those that were superseded."""
         table = self._on_mysql_by_index("orbit_outbox_due")
         if superseded:
             return self._superseded.expired(table, self._destination, before, limit)
@@ -202,6 +220,7 @@ class OutboxTable(Table[DueEntry]):
         return [entry_id for (entry_id,) in self._rows(statement, [self._destination, moment, moment])]
 
     def sent(self, age: timedelta, after: SentEntry | None, limit: int) -> list[SentEntry]:
+        """Return the next page of sent entries that are older than `age`, for pruning."""
         rest, values = sent_query(self.timestamp(seconds=-age.total_seconds()), after, limit)
         columns = ", ".join(map(connections[self._using].ops.quote_name, SentEntry._fields))
         statement = f"SELECT {columns} FROM {self._by_index('orbit_outbox_due')} WHERE destination = %s AND {rest}"
@@ -209,7 +228,8 @@ class OutboxTable(Table[DueEntry]):
 
     def delete(self, ids: Sequence[int]) -> int:
         """Delete the entries, and return how many rows were deleted."""
-        connection, entries = connections[self._using], OutboxEntry.objects.using(self._using).filter(id__in=ids)
+        connection = connections[self._using]
+        entries = OutboxEntry.objects.using(self._using).filter(id__in=ids)
         if ids:
             statements.delete_tags_and_places(connection, ids)
         # The project may have foreign keys to the entries, or receivers of their deletion.
@@ -221,26 +241,31 @@ class OutboxTable(Table[DueEntry]):
         return self._rows(statement, list(values))
 
     def timestamp(self, *, seconds: float = 0.0) -> Timestamp:
+        """Return the time that is `seconds` from now, as a parameter of a statement."""
         return self.moment(timezone.now() + timedelta(seconds=seconds))
 
     def moment(self, value: datetime) -> Timestamp:
-        """A datetime as a parameter of a statement."""
+        """Convert a datetime to a parameter of a statement."""
         adapted: Timestamp = connections[self._using].ops.adapt_datetimefield_value(value)
         return adapted
 
     def enqueued_at(self, entry: DueEntry) -> datetime:
-        """When the entry was written. Of an ambiguous local time, this is the later one."""
+        """Return when the entry was written. If a local time is ambiguous, choose the later one."""
         if timezone.is_aware(entry.created_at):
             return entry.created_at
         # Without USE_TZ, the connection has no time zone, and the time is that of the process.
         return entry.created_at.replace(tzinfo=connections[self._using].timezone, fold=1).astimezone(UTC)
 
     def _keys_after(self) -> str:
+        """Return the FROM and WHERE clauses for a destination's pending entries above a fairness hash."""
         table = self._by_index("orbit_outbox_by_key")
         return f"FROM {table} WHERE {self._in_backlog()} AND fairness_hash > %s{self._seek_hint()}"
 
     def _in_backlog(self) -> str:
-        """The condition for a destination's pending entries. If PostgreSQL expected few, it would sort them all."""
+        """Return the condition for a destination's pending entries.
+
+        Its values are hidden from PostgreSQL's planner, which would expect few entries and sort them all.
+        """
         if connections[self._using].vendor == "postgresql":
             # The last test admits the partial indexes.
             pending = "state = (SELECT 'PENDING') AND destination = (SELECT %s::text) AND state <> 'SENT'"
@@ -248,23 +273,29 @@ class OutboxTable(Table[DueEntry]):
         return "state = 'PENDING' AND destination = %s"
 
     def _after_bookmark(self) -> str:
-        """A further condition that skips dead rows. PostgreSQL would take a plain range for small, and sort it."""
+        """Return a further condition that skips dead rows, or an empty string if there is no bookmark.
+
+        The value is in a subquery, because PostgreSQL would take a plain range for small, and sort it.
+        """
         start = self.bookmarks.place("pending", self._find_bookmark)
         return "" if start is None else f" AND (next_attempt_at, id) >= ((SELECT '{start}'::timestamptz), 0)"
 
     def _find_bookmark(self, previous: str | None) -> str:
-        """Read the whole range, because the project's transactions can take any time to commit."""
+        """Return the due time at which the pending entries begin.
+
+        It reads the whole range and ignores `previous`, because the project's transactions can take any time to commit.
+        """
         first = f"SELECT next_attempt_at FROM {_ENTRIES} WHERE {_PENDING_BY_AGE} ORDER BY next_attempt_at, id LIMIT 1"
         latest = self.timestamp(seconds=-_USUAL_COMMIT_SECONDS)
         ((start,),) = self._rows(f"SELECT LEAST(({first}), %s)::text", [self._destination, latest])
         return str(start)
 
-    def _first(self, limit: int) -> str:
-        """A LIMIT clause. PostgreSQL takes an unknown limit for a tenth of the rows, and so avoids sorting them."""
+    def _limit_clause(self, limit: int) -> str:
+        """Return a LIMIT clause. PostgreSQL takes a hidden limit for a tenth of the rows, and so avoids a sort."""
         return f"LIMIT (SELECT {limit:d})" if connections[self._using].vendor == "postgresql" else f"LIMIT {limit:d}"
 
     def _seek_hint(self) -> str:
-        """A further condition, which is always true and names a column that is in no index.
+        """Return a further condition for MySQL, which is always true and names a column that is in no index.
 
         If an index has all the columns of a query, MariaDB can read its pending entries instead of seeking a range.
         """
@@ -274,7 +305,7 @@ class OutboxTable(Table[DueEntry]):
         return statements.by_index(connections[self._using], name)
 
     def _on_mysql_by_index(self, names: str) -> str:
-        """The table, with a hint for MySQL to use one of these indexes, which are separated by commas."""
+        """Return the table's name. On MySQL, force one of these indexes, which are separated by commas."""
         return f"{_ENTRIES} FORCE INDEX ({names})" if connections[self._using].vendor == "mysql" else _ENTRIES
 
     def _rows(self, statement: str, values: list[Any]) -> list[Any]:

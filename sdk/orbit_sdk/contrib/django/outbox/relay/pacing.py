@@ -1,6 +1,7 @@
 """Decides when a relay without a backlog begins its next round.
 
-Every pause counts from the beginning of the previous round, so an entry that follows a quiet time is sent at once.
+Short pauses gather a stream of entries into batches. They count from the beginning of the previous round, so an entry
+that follows a quiet time is sent at once.
 """
 
 import threading
@@ -14,7 +15,11 @@ SHARED_POLL_SECONDS = 0.05  # as prompt as the polls of seven instances together
 
 
 class Pacer:
-    """The pauses of one relay. `interval` is the usual time between polls, in seconds."""
+    """Pauses one relay between its rounds.
+
+    `interval` is the usual time between polls, in seconds. `is_saturated` says that the worker has no free slot,
+    `is_shared` that other instances have relays too, and `is_announced` that a wake-up can be expected for every entry.
+    """
 
     def __init__(
         self,
@@ -38,11 +43,16 @@ class Pacer:
         self._has_unannounced_work = False  # whether an idle poll has ever found some, as from another machine
 
     def begin_round(self) -> None:
+        """Note the start of a round, and consume the wake-ups that it answers."""
         self._began_at = time.monotonic()
         self._was_woken |= self._wake_ups.clear()
 
     def wait_for_work(self, quiet_seconds: float = 0.0) -> None:
-        """Pause after a round that achieved nothing. For `quiet_seconds`, only new rows can become due."""
+        """Pause after a round that achieved nothing, until a wake-up or the next poll.
+
+        `quiet_seconds` is the time in which no stored row becomes due. If new rows are announced, no poll is needed for
+        so long.
+        """
         was_woken_in_vain = self._was_woken and not self._follows_work
         self._was_idle, self._follows_work = True, False
         seconds = max(self._interval, quiet_seconds) if self._is_announced() else self._poll_seconds()
@@ -51,7 +61,10 @@ class Pacer:
             self._stopping.wait(self._left_of(GATHER_SECONDS))
 
     def wait_after_work(self, *, may_have_more: bool) -> None:
-        """Pause after a round that sent something. If no wake-up announced that, none will announce what follows."""
+        """Pause after a round that sent something, so that further entries are gathered into one batch.
+
+        It waits for a wake-up only if one announced that round. Otherwise none will announce what follows.
+        """
         self._has_unannounced_work |= self._was_idle and not self._was_woken
         self._was_idle, self._follows_work = False, True
         expects_wake_up = self._was_woken and not may_have_more
@@ -59,14 +72,26 @@ class Pacer:
         self._stopping.wait(self._left_of(GATHER_SECONDS))
         if self._is_shared():  # Another instance may have a free slot.
             return
-        while not may_have_more and (left := self._left_of(SATURATED_GATHER_SECONDS)) and self._is_saturated():
-            if self._stopping.wait(min(left, GATHER_SECONDS)):
+        if not may_have_more:
+            self._gather_while_saturated()
+
+    def _gather_while_saturated(self) -> None:
+        """Extend the pause while the worker has no free slot for another task."""
+        while True:
+            seconds_left = self._left_of(SATURATED_GATHER_SECONDS)
+            if not seconds_left or not self._is_saturated():
+                return
+            if self._stopping.wait(min(seconds_left, GATHER_SECONDS)):
                 return
 
     def _poll_seconds(self) -> float:
-        """Standbys do not poll, so the holder makes up for them if entries depend on polling."""
+        """Return the time between two polls.
+
+        Standbys do not poll, so the holder of the lease polls more often if some entries are found only by polling.
+        """
         is_needed = self._has_unannounced_work and self._is_shared()
         return min(self._interval, SHARED_POLL_SECONDS) if is_needed else self._interval
 
     def _left_of(self, seconds: float) -> float:
+        """Return how much is left of a pause that counts from the round's start and lasts at most `interval`."""
         return max(0.0, self._began_at + min(seconds, self._interval) - time.monotonic())

@@ -5,10 +5,12 @@ with the same key and content, and Orbit returns the original receipt. For the s
 one entry without creating duplicates. No transaction is open during a request, and one statement records its outcomes.
 
 Entries are sent by priority. Every fourth batch takes those that have been due longest, so that none starves.
-Queues and fairness keys share a full batch, the newest entry of a burst wins, and a sequence keeps its order (see
-`orbit_sdk.shared.outbox`).
-Each round also delivers the stored cancels and signals (see `command_relay`).
-`orbit_project.serving.outboxes.relay` follows the same rules inside a node (docs/internals/decisions/two-relays.md).
+Queues and fairness keys share a full batch, the newest entry of a debounce group wins, and a sequence keeps its order
+(see `orbit_sdk.shared.outbox`).
+
+A *round* sends one batch, delivers the stored cancels and signals (see `command_relay`), and erases the arguments of
+sensitive tasks that have ended. Of several relays, the holder of a lease polls and the others stand by (see `turns`).
+`orbit_project.serving.outboxes.relay` follows the same rules inside a server (docs/internals/decisions/two-relays.md).
 """
 
 import itertools
@@ -69,7 +71,7 @@ POLL_SECONDS = 0.2  # how often an empty outbox is polled
 QUIET_SECONDS = 1.0  # likewise by the holder of the lease, while notifications are reliable
 FAILURE_SECONDS = 2.0  # the pause after a database error, or after Orbit rejected the relay's credential
 OUTAGE_SECONDS = 1.0  # the pause after a round in which Orbit could not be reached
-ATTEMPTS_BEFORE_WARNING = 3  # a node's restart, or a queue that is full for a moment, is not worth a warning
+ATTEMPTS_BEFORE_WARNING = 3  # a server's restart, or a queue that is full for a moment, is not worth a warning
 WARNING_SECONDS = 60.0  # between two warnings about postponed entries
 STANDBY_CHECK_SECONDS = 10.0  # between two calls of `before_round` by a standby
 PRUNE_SECONDS = 600.0
@@ -89,6 +91,8 @@ _FINAL_CODES = {
 
 @dataclass
 class RoundResult:
+    """Counts the entries and commands of one round. `later` counts those that stay pending."""
+
     seen: int = 0
     sent: int = 0
     refused: int = 0
@@ -131,18 +135,19 @@ class Relay:
         self._commands = CommandRelay(client, using=self._entries.db, destination=self._destination)
         self._rotation = KeyRotation(self._table)
         self._outage = Outage(client)
-        self._bursts = Bursts(self._table, self._read_newer_task)
+        self._debounce_groups = Bursts(self._table, self._read_newer_task)
         self._sequences = Sequences(self._table, lambda: connections[self._entries.db])
         self._pruner = Pruner(self._table, self._release, self._expire)
         self._batch = batch
         self._before_round = before_round
         self._orders = itertools.cycle(ORDERS)
         self._has_backlog = False
-        self._is_retrying = False
+        self._is_retrying = False  # whether every entry of the last batch had been tried before
+        # When each periodic action is next due, by the monotonic clock.
         self._look_ahead_at = 0.0
         self._prune_at = 0.0
         self._warn_at = 0.0
-        self._check_at = 0.0
+        self._standby_check_at = 0.0
 
     def run(
         self,
@@ -179,8 +184,8 @@ class Relay:
                         self._table.refresh_bookmark()
                         is_quiet = wake_ups.is_poll and self._is_quiet()
                         done = self._skip_round() if is_quiet else self.run_once()
-                        is_cut_off = self._outage.is_detected and not done.sent
-                        if not is_cut_off:
+                        is_unreachable = self._outage.is_detected and not done.sent
+                        if not is_unreachable:
                             report(done)
                             turns.end_round(has_sent=done.sent > 0)
                         self._update_listening(wake_ups, turns, done)
@@ -195,7 +200,7 @@ class Relay:
                     stopping.wait(FAILURE_SECONDS)
                     continue
                 release_pooled_connections()
-                if is_cut_off:
+                if is_unreachable:
                     turns.record_failure()
                     stopping.wait(OUTAGE_SECONDS)
                     continue
@@ -208,22 +213,29 @@ class Relay:
                 if made_progress:
                     pacer.wait_after_work(may_have_more=done.may_have_more)
                 else:
-                    pacer.wait_for_work(min(QUIET_SECONDS, turns.seconds_until_renewal + interval) if is_quiet else 0.0)
+                    quiet_seconds = min(QUIET_SECONDS, turns.seconds_until_renewal + interval) if is_quiet else 0.0
+                    pacer.wait_for_work(quiet_seconds)
 
     def _is_quiet(self) -> bool:
-        """Nothing announces the end of a postponement, a hold or an erasure's delay, so this looks ahead."""
+        """Return whether nothing that is stored becomes due within QUIET_SECONDS, so that the round can be skipped.
+
+        No wake-up announces a row that becomes due as time passes, such as a postponed entry or an erasure.
+        """
         if time.monotonic() < self._look_ahead_at or self._table.reopener.is_due:
             return False
-        if has_work := self._table.may_have_work_within(QUIET_SECONDS):
+        has_work = self._table.may_have_work_within(QUIET_SECONDS)
+        if has_work:
             self._look_ahead_at = time.monotonic() + QUIET_SECONDS
         return not has_work
 
     def _skip_round(self) -> RoundResult:
+        """Do only the checks with which a round begins, and return an empty result."""
         self._before_round()
         self._outage.begin_round()
         return RoundResult()
 
     def _update_listening(self, wake_ups: Announcements, turns: Turns, done: RoundResult) -> None:
+        """Note whether the round found new work, and listen for notifications only while holding the lease."""
         if done.seen and not self._is_retrying:
             wake_ups.record_new_work()
         if turns.is_holder:
@@ -232,9 +244,10 @@ class Relay:
             wake_ups.unsubscribe()
 
     def _stand_by(self, report: Callable[[RoundResult], None]) -> None:
-        if time.monotonic() >= self._check_at:
+        """Report an empty round while another relay sends, and call `before_round` from time to time."""
+        if time.monotonic() >= self._standby_check_at:
             self._before_round()
-            self._check_at = time.monotonic() + STANDBY_CHECK_SECONDS
+            self._standby_check_at = time.monotonic() + STANDBY_CHECK_SECONDS
         report(RoundResult())
         release_pooled_connections()
 
@@ -243,7 +256,8 @@ class Relay:
         done = self.run_once()
         if self._outage.is_detected and done.later and not done.sent:
             raise OrbitError("the outbox cannot be sent, because Orbit is unavailable")
-        return self._prune_if_due(None) or done.sent + done.refused > 0 or done.has_open_cancels
+        has_more_to_prune = self._prune_if_due(None)
+        return has_more_to_prune or done.sent + done.refused > 0 or done.has_open_cancels
 
     def erase_ended(self) -> None:
         """Erase the arguments of every sensitive task that has ended, without waiting. Raises OrbitError."""
@@ -254,7 +268,11 @@ class Relay:
         if time.monotonic() < self._prune_at:
             return False
         try:
-            has_more = self._pruner.step() if kept is None else self.prune_sent(timezone.now() - kept) == PRUNE_ENTRIES
+            if kept is None:
+                has_more = self._pruner.step()
+            else:
+                deleted = self.prune_sent(timezone.now() - kept)
+                has_more = deleted == PRUNE_ENTRIES
         except OrbitError as error:
             _log.warning("Old outbox entries will be deleted later, because Orbit cannot be asked: %s", error)
             has_more = False
@@ -264,6 +282,7 @@ class Relay:
         return has_more
 
     def _release(self, keys: Sequence[str]) -> Release:
+        """Ask Orbit which of these keys' entries can be deleted, because it no longer keeps their tasks."""
         release_pooled_connections()
         try:
             return self._client.call(post("/v1/outbox:release", {"keys": keys}, _read_release))
@@ -271,8 +290,11 @@ class Relay:
             return Release(None, [])
 
     def _expire(self, age: timedelta) -> bool:
+        """Delete one batch of entries that are older than `age`, and return whether there may be more."""
         before = timezone.now() - age
-        return self._delete_expired(self._table.expired(before, PRUNE_ENTRIES), before, PRUNE_ENTRIES) >= PRUNE_ENTRIES
+        sent_ids = self._table.expired(before, PRUNE_ENTRIES)
+        deleted = self._delete_expired(sent_ids, before, PRUNE_ENTRIES)
+        return deleted >= PRUNE_ENTRIES
 
     def retry_refused(self) -> int:
         """Make every refused entry pending again, and return how many there were."""
@@ -286,21 +308,23 @@ class Relay:
         entries = self._batch_of(work)
         self._is_retrying = bool(entries) and all(entry.attempts for entry in entries)
         done = RoundResult(seen=len(entries))
-        choice = self._bursts.choose(self._sequences.choose(entries))
+        in_sequence_order = self._sequences.choose(entries)
+        choice = self._debounce_groups.choose(in_sequence_order)
         self._send(choice.entries, done)
-        self._send(self._bursts.followers(choice), done)
+        self._send(self._debounce_groups.followers(choice), done)
         recorded = done.sent + done.refused + done.later
         done.seen = max(done.seen, recorded)
         done.may_have_more = work.has_commands or bool(choice.waiting) or recorded < len(work.entries)
         if work.has_commands:
             done._count(self._commands.deliver_due(self._outage))
-        if work.has_erasures and not self._outage.is_detected:
+        if work.has_erasures and not self._outage.is_detected:  # The flag also stands for changes of schedules.
             done._count(self._commands.change_schedules(self._outage))
         if work.has_erasures and not self._outage.is_detected:
             done.has_more_to_erase = self._erase_due()
         return done
 
     def _erase_due(self) -> bool:
+        """Erase the arguments of sensitive tasks that have ended, if a check is due. Return whether more are due."""
         try:
             return erase_due(self._table, self._destination, self._has_ended)
         except OrbitError as error:  # The rest stay due, because another relay may reach Orbit.
@@ -309,6 +333,7 @@ class Relay:
             return False
 
     def _has_ended(self, task_id: str) -> bool:
+        """Return whether a sensitive task has ended, so that its arguments can be erased from the outbox."""
         release_pooled_connections()
         try:
             return self._client.get_task(task_id).ended
@@ -318,7 +343,10 @@ class Relay:
             return True
 
     def _find_work(self) -> Work:
-        """Takes one statement, or two when a backlog begins. Until then, a batch holds everything that is due."""
+        """Read what is due, with the entries sorted for sending.
+
+        This takes one statement, or two when a backlog begins. Until then, a batch contains everything that is due.
+        """
         order = next(self._orders)
         work = None if self._has_backlog else self._table.find_work(self._batch)
         if work is None or len(work.entries) == self._batch:
@@ -330,6 +358,7 @@ class Relay:
         return work
 
     def _batch_of(self, work: Work) -> list[DueEntry]:
+        """Choose the entries to send: share a full batch between queues and keys, and keep it within one request."""
         entries = work.entries
         if work.has_keys and len(entries) == self._batch:
             entries = self._rotation.share(entries)
@@ -338,6 +367,7 @@ class Relay:
         return fitting
 
     def _read_newer_task(self, entry_id: int, task_id: str) -> NewerTask:
+        """Find out whether the task that was sent for a newer entry of the same debounce group has started."""
         try:
             task = self._client.get_task(task_id)
         except (NotFound, PermissionDenied):
@@ -394,7 +424,7 @@ class Relay:
             for entry in entries:
                 if not self._sequences.must_wait(entry.id):
                     yield entry, self._postponed(entry, error)
-            if isinstance(error, ApiError) and not error.outcome_unknown and error.retry_after_ms is None:
+            if _rejects_relay(error):
                 raise
         else:
             for entry, item in zip(entries, result.items, strict=True):
@@ -410,28 +440,35 @@ class Relay:
             yield from self._submit([entry])
 
     def _outcome(self, entry: DueEntry, item: BatchItemResult) -> Changes:
+        """Return the changes that record Orbit's answer for one entry of a batch."""
         if item.receipt is not None:
             return _sent(item.receipt.task_id)
-        if item.error is not None and item.error.code == "IDEMPOTENCY_CONFLICT":
-            return self._resolve_conflict(entry, item.error)
-        if item.error is not None and any("deleted" in detail for detail in item.error.details):
-            return self._resolve_deleted_queue(entry, item.error)
-        if item.error is not None and item.error.code in _FINAL_CODES:
-            return self._refused_or_postponed(entry, item.error)
-        return self._postponed(entry, item.error)
+        error = item.error
+        if error is None:
+            return self._postponed(entry, None)
+        if error.code == "IDEMPOTENCY_CONFLICT":
+            return self._resolve_conflict(entry, error)
+        if any("deleted" in detail for detail in error.details):
+            return self._resolve_deleted_queue(entry, error)
+        if error.code in _FINAL_CODES:
+            return self._refused_or_postponed(entry, error)
+        return self._postponed(entry, error)
 
     def _refused_or_postponed(self, entry: DueEntry, error: OrbitError) -> Changes:
+        """Return the changes for a final error. If an upgrade would fix it, the entry is only postponed."""
         if _needs_upgrade(error):
             return self._postponed(entry, error)
         return _refused(entry, _refusal_code(error), _message(error))
 
     def _resolve_conflict(self, entry: DueEntry, conflict: BatchItemError) -> Changes:
-        """Refuse the entry, unless the task that holds its key is the same call in another form."""
+        """Refuse the entry, unless the task that has its key is the same call in another form."""
         try:
-            holder = find_same_call(self._client, entry.key, decode_request(entry.request))
+            same_call = find_same_call(self._client, entry.key, decode_request(entry.request))
         except OrbitError as error:
             return self._postponed(entry, error)
-        return _refused(entry, conflict.code, conflict.message) if holder is None else _sent(holder.task_id)
+        if same_call is None:
+            return _refused(entry, conflict.code, conflict.message)
+        return _sent(same_call.task_id)
 
     def _resolve_deleted_queue(self, entry: DueEntry, deleted: BatchItemError) -> Changes:
         """Create the queue again, like a relay that has not cached its id. Refuse the entry if that is not allowed."""
@@ -439,9 +476,15 @@ class Relay:
             exists = look_up_again(self._client, decode_request(entry.request).queue)
         except OrbitError as error:
             return self._postponed(entry, error)
-        return self._postponed(entry, deleted) if exists else _refused(entry, deleted.code, deleted.message)
+        if exists:
+            return self._postponed(entry, deleted)
+        return _refused(entry, deleted.code, deleted.message)
 
     def _postponed(self, entry: DueEntry, error: OrbitError | None) -> Changes:
+        """Return the changes that record a failed attempt, and stop the entry's sequence at this entry.
+
+        The entry is retried after a backoff. In an outage it stays due, because another relay may reach Orbit.
+        """
         self._sequences.stop_at(entry.id)
         attempts, code = entry.attempts + 1, type(error).__name__
         delay = jittered(attempts, first=FIRST_DELAY_SECONDS, longest=LONGEST_DELAY_SECONDS)
@@ -455,7 +498,9 @@ class Relay:
             self._warn_at = time.monotonic() + WARNING_SECONDS
             _log.warning("Outbox entries cannot be sent yet, and will be retried: %s: %s", code, message)
         failure: Changes = {"attempts": attempts, "error_code": code[:64], "error_message": message}
-        return failure if self._outage.explains(error, attempts) else failure | {"next_attempt_at": due_at}
+        if self._outage.explains(error, attempts):
+            return failure
+        return failure | {"next_attempt_at": due_at}
 
     def prune_sent(self, before: datetime, *, limit: int = PRUNE_ENTRIES) -> int:
         """Delete up to `limit` entries that were sent or superseded before a moment, and return how many."""
@@ -463,16 +508,23 @@ class Relay:
         return self._delete_expired(ids, before, limit) if ids else 0
 
     def _delete_expired(self, sent_ids: Sequence[int], before: datetime, limit: int) -> int:
+        """Delete old refused commands, and up to `limit` superseded and sent entries. Return the entries' count."""
         self._commands.prune_refused(before)
         # Superseded entries are deleted first, because this query runs only while there are old sent entries.
-        return self._table.delete([*self._table.expired(before, limit, superseded=True), *sent_ids][:limit])
+        superseded_ids = self._table.expired(before, limit, superseded=True)
+        return self._table.delete([*superseded_ids, *sent_ids][:limit])
 
 
 def _is_caused_by_entry(error: OrbitError) -> bool:
-    """Whether an entry is malformed, or needs a new queue although the namespace has reached its limit."""
+    """Return whether an entry is malformed, or needs a new queue although the namespace has reached its limit."""
     if isinstance(error, FailedPrecondition):
         return bool(error.detail("field") == "queues")
     return isinstance(error, InvalidRequest | InvalidArgument | PayloadTooLarge)
+
+
+def _rejects_relay(error: OrbitError) -> bool:
+    """Return whether Orbit has refused the whole request without inviting a retry, as for a wrong credential."""
+    return isinstance(error, ApiError) and not error.outcome_unknown and error.retry_after_ms is None
 
 
 def _needs_upgrade(error: OrbitError | None) -> bool:
@@ -488,7 +540,7 @@ def _read_release(answer: Answer) -> Release:
 
 
 def _first_that_fit(entries: Sequence[DueEntry]) -> list[DueEntry]:
-    """The entries for one request: at least one, if there are any."""
+    """Return the first entries that fit into one request: at least one, if there are any."""
     chosen: list[DueEntry] = []
     bytes_left = BATCH_BODY_BYTES_MAX - _ENTRY_BYTES
     for entry in entries:
@@ -505,10 +557,11 @@ def _sent(task_id: str) -> Changes:
 
 
 def _message(error: OrbitError | None) -> str:
-    """The error's text without its code, which has a column of its own."""
+    """Return the error's text without its code, which has a column of its own."""
     return error.message if isinstance(error, ApiError | BatchItemError) else str(error)
 
 
 def _refused(entry: DueEntry, code: str, message: str) -> Changes:
+    """Log a refusal, and return the changes that record it."""
     _log.error("Orbit refused the outbox entry %s (%s): %s: %s", entry.id, entry.key, code, message)
     return {"state": _REFUSED, "error_code": code[:64], "error_message": message}

@@ -1,7 +1,8 @@
 """Decides whether this relay or that of another instance sends the outbox.
 
-Only the holder of the lease polls. Datagrams reach only their own machine, so a standby elsewhere answers a lone one
-itself. It leaves a stream of them to the holder.
+Only the holder of the lease polls, and the other relays are *standbys*. A wake-up datagram reaches only its own
+machine, so a standby on another machine than the holder's sends the outbox itself after a single wake-up. If wake-ups
+come in a stream, it leaves the entries to the holder.
 """
 
 import math
@@ -18,7 +19,7 @@ STANDBY_SECONDS = 0.5  # between two reads of the lease
 
 
 class Turns:
-    """Without a lease, it is always this relay's turn."""
+    """Tells a relay when to send, and maintains its lease. A relay without a lease always sends."""
 
     def __init__(self, lease: Lease | None, wake_ups: Listener) -> None:
         self._lease = lease
@@ -38,6 +39,7 @@ class Turns:
         return math.inf if self._lease is None else self._lease.seconds_until_due
 
     def is_shared(self) -> bool:
+        """Return whether the relays of several processes want the lease."""
         return self._lease is not None and self._lease.is_shared
 
     def wait_for_turn(self, stopping: threading.Event) -> bool:
@@ -57,13 +59,14 @@ class Turns:
         return not lease.is_standby
 
     def end_round(self, *, has_sent: bool) -> None:
-        """The lease is renewed after a round, so that no lone entry waits for that."""
+        """Renew the lease if that is due. This follows the round, so that a single entry does not wait for it."""
         if self._lease is not None:
             if has_sent:
                 self._lease.record_success()
             self._lease.refresh()
 
     def record_failure(self, error: Exception | None = None) -> None:
+        """Stop receiving wake-ups, and tell the lease that the round has failed."""
         self._wake_ups.close()
         if self._lease is not None:
             self._lease.record_failure(error)
@@ -74,11 +77,13 @@ class Turns:
             self._lease.close()
 
     def _wait_for_lone_wake_up(self, seconds: float, stopping: threading.Event) -> bool:
+        """Wait up to `seconds`, and return whether a wake-up arrived that is not part of a stream."""
         ends_at = time.monotonic() + seconds
         while self._wake_ups.wait(ends_at - time.monotonic(), stopping):
             self._wake_ups.clear()
             self._woken_at.append(time.monotonic())
-            if time.monotonic() - self._woken_at[0] >= STREAM_SECONDS:
+            is_stream = time.monotonic() - self._woken_at[0] < STREAM_SECONDS
+            if not is_stream:
                 return True
             stopping.wait(GATHER_SECONDS)
         return False

@@ -41,7 +41,10 @@ class _Alert(Model):
 
 
 class AdminMail:
-    """`options` are the OPTIONS of the backend `alias`. Each thread needs its own instance."""
+    """Claims due alerts from the server, mails them and confirms them.
+
+    `options` are the OPTIONS of the backend `alias`. Each thread needs its own instance.
+    """
 
     def __init__(self, client: OrbitClient, options: Mapping[str, object], alias: str | None = None) -> None:
         self.site_url = links.site_url(options, alias) or client.credentials.url
@@ -75,6 +78,7 @@ class AdminMail:
         return min(pause, PAUSE_SECONDS_MAX)
 
     def _send_refusals(self, refusals: Refusals) -> None:
+        """Mail a summary of the outbox's refusals, if the server says that one is due."""
         if not refusals.has_entries:
             advice, link = "The log of the relay has the details.", ""
         else:
@@ -88,6 +92,7 @@ class AdminMail:
         return f"manage.py orbit_outbox_relay --once --retry-refused{backend}"
 
     def _claim(self, request: dict[str, str], topic: str) -> tuple[_Alert, ...]:
+        """Ask the server for due alerts. `topic` names them in the warning about a server that is too old."""
         self._confirm_sent()
         if not settings.ADMINS or len(self._senders) >= SENDERS_MAX:
             return ()
@@ -100,12 +105,13 @@ class AdminMail:
             return ()
 
     def _link_of(self, alert: _Alert) -> str:
-        """The server's ORBIT_SITE_URL applies, unless the project has its own."""
+        """Return the alert's link. The server's ORBIT_SITE_URL applies, unless the project has its own."""
         if self._has_given_url or alert.link.startswith("/"):
             return f"{self.site_url}/admin/{alert.link.rpartition('/admin/')[2]}"
         return alert.link
 
     def _send(self, alert: _Alert, advice: str, link: str) -> None:
+        """Start to mail an alert, and wait up to WAIT_SECONDS. A slower mail is confirmed at a later check."""
         link_advice = self._link_advice if link.startswith(("/", self.site_url)) else ""
         paragraphs = (f"{alert.subject}.", alert.text, link_advice, f"{advice}\n{link}\n")
         sender = _Sender(alert, "\n\n".join(filter(None, paragraphs)))
@@ -115,14 +121,19 @@ class AdminMail:
         self._confirm_sent()
 
     def _confirm_sent(self) -> None:
-        for sender in [one for one in self._senders if not one.is_alive()]:
+        """Forget the senders that have ended, and confirm the alerts that they have sent."""
+        ended = [sender for sender in self._senders if not sender.is_alive()]
+        for sender in ended:
             if sender.has_sent:
                 self._client.call(post(f"/v1/alerts/{sender.alert.alert_id}:confirm", {}, any_object))
             self._senders.remove(sender)
 
 
 class _Sender(threading.Thread):
-    """Django has no mail timeout by default, and a silent mail server must not keep the worker from stopping."""
+    """Sends one mail in a thread of its own.
+
+    Django has no mail timeout by default, and a silent mail server must not keep the worker from stopping.
+    """
 
     def __init__(self, alert: _Alert, body: str) -> None:
         super().__init__(name="orbit-mail", daemon=True)

@@ -21,14 +21,15 @@ from orbit_sdk.shared.outbox import erasures, schedules
 from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 
 T = TypeVar("T")
-TURN_SECONDS = 2.0
+TURN_SECONDS = 2.0  # After so long, a call of `send` begins no further round.
 POSTPONED_MAX = timedelta(seconds=2 * LONGEST_DELAY_SECONDS)
 
 
 class BurstOutbox:
-    """Entries that a full queue has postponed get one more try after the last task, which may have made room.
+    """Sends the outbox, and decides whether the command must still wait for it.
 
-    Cancels, signals and changes of schedules must be delivered, unless they wait for an entry that stays unsent.
+    Entries that a full queue has postponed get one more try after the last task, which may have made room. Cancels,
+    signals and changes of schedules must be delivered, unless they wait for an entry that stays unsent.
     """
 
     def __init__(self, relay: Relay, alias: str) -> None:
@@ -36,24 +37,30 @@ class BurstOutbox:
         entries = OutboxEntry.objects.using(database())
         self._pending = entries.filter(destination=destination_of(alias), state=OutboxState.PENDING)
         unsent = entries.exclude(state=OutboxState.SENT).exclude(error_code__in=(CANCELING, CANCELED, CANCEL_REFUSED))
-        is_for_task = Q(~Exists(unsent.filter(pk=OuterRef("entry_id"))), state=OutboxState.PENDING)
+        is_deliverable = Q(~Exists(unsent.filter(pk=OuterRef("entry_id"))), state=OutboxState.PENDING)
+        is_schedule_change = Q(state=erasures.STATE, action=schedules.ACTION)
         self._commands = OutboxCommand.objects.using(database()).filter(
-            is_for_task | Q(state=erasures.STATE, action=schedules.ACTION), destination=destination_of(alias)
+            is_deliverable | is_schedule_change, destination=destination_of(alias)
         )
-        self._last_try_at: datetime | None = None
+        self._last_try_at: datetime | None = None  # when the last postponed entry gets its one more try
 
     def send(self, has_tasks: bool) -> bool:
-        """Return whether anything was sent or still has a try to come."""
-        with_progress, ends_at = False, time.monotonic() + TURN_SECONDS
+        """Send what is due, and return whether anything was sent or still has a try to come.
+
+        `has_tasks` says that tasks remain to be run. Raises OrbitError if something stays unsent for too long.
+        """
+        made_progress = False
+        ends_at = time.monotonic() + TURN_SECONDS
         while time.monotonic() < ends_at and self._relay.catch_up():
-            with_progress = True
-        if with_progress or has_tasks:
+            made_progress = True
+        if made_progress or has_tasks:
             self._last_try_at = None
-            return with_progress
+            return made_progress
         now = timezone.now()
         if self._last_try_at is None:
-            soon = self._pending.filter(next_attempt_at__lte=now + POSTPONED_MAX)
-            self._last_try_at = max(now, soon.aggregate(last=Max("next_attempt_at"))["last"] or now)
+            due_soon = self._pending.filter(next_attempt_at__lte=now + POSTPONED_MAX)
+            last_due_at = due_soon.aggregate(last=Max("next_attempt_at"))["last"]
+            self._last_try_at = max(now, last_due_at or now)
         is_waiting = self._pending.filter(next_attempt_at__lte=self._last_try_at).exists() or self._commands.exists()
         if is_waiting and now > self._last_try_at + POSTPONED_MAX:
             raise OrbitError("the outbox has tasks, cancels, signals or changes of schedules that cannot be sent")

@@ -20,6 +20,8 @@ OUTAGE_SECONDS_MAX = 300.0  # longer than a failover, which a restart would not 
 
 
 class _Problem(NamedTuple):
+    """Why the database is unusable, and how long that may last before the service ends."""
+
     reason: str
     seconds_max: float
 
@@ -36,7 +38,7 @@ class DatabaseWatch:
         self._worked_at = time.monotonic()
 
     def run(self, stopping: threading.Event) -> None:
-        """Raises JobFailed."""
+        """Watch the database until `stopping` is set. Raises JobFailed if it stays unusable."""
         while not stopping.wait(PAUSE_SECONDS):
             is_due = self._is_routine and time.monotonic() - self._worked_at >= ROUTINE_SECONDS
             if is_due or last_failure(self._alias) >= self._worked_at:
@@ -44,8 +46,12 @@ class DatabaseWatch:
                 self._worked_at = time.monotonic()
 
     def _await_recovery(self, stopping: threading.Event) -> None:
+        """Return when the database is usable. Raises JobFailed once a problem has lasted for its limit."""
         first_seen: dict[float, float] = {}  # by limit, so that one refused login does not end a longer outage's wait
-        while (problem := self._find_problem()) is not None:
+        while True:
+            problem = self._find_problem()
+            if problem is None:
+                return
             seconds = time.monotonic() - first_seen.setdefault(problem.seconds_max, time.monotonic())
             if seconds >= problem.seconds_max:
                 raise JobFailed(f"the database {self._alias!r} has been unusable for {seconds:.0f} s: {problem.reason}")
@@ -53,6 +59,7 @@ class DatabaseWatch:
                 return
 
     def _find_problem(self) -> _Problem | None:
+        """Try a new connection. Return None if it works, or if a restart would not help."""
         connection = connections[self._alias]  # Only this thread uses the object.
         if guard_of(connection) is None:
             return None

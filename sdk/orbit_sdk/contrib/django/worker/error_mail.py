@@ -24,7 +24,7 @@ _muted_handlers: ContextVar[tuple[logging.Handler, ...]] = ContextVar("orbit_mut
 
 
 def without_error_mail(backend: DjangoBackend, result: OrbitTaskResult) -> AbstractContextManager[None]:
-    """The context in which to send a signal about `result`."""
+    """Return the context in which to send a signal about `result`. It mutes the mail for a failed attempt."""
     if result.status != TaskResultStatus.FAILED or not isinstance(backend, SendsToOrbit):
         return nullcontext()
     return _muted(is_final=result.metadata.get("orbit_state") == TaskState.FAILED)
@@ -32,6 +32,7 @@ def without_error_mail(backend: DjangoBackend, result: OrbitTaskResult) -> Abstr
 
 @contextmanager
 def _muted(*, is_final: bool) -> Iterator[None]:
+    """Mute mail handlers in this context: only Django's default one for a final failure, or else all inherited ones."""
     candidates = _default_handlers() if is_final else _inherited_handlers()
     handlers = tuple(handler for handler in candidates if isinstance(handler, AdminEmailHandler))
     for handler in handlers:
@@ -44,14 +45,17 @@ def _muted(*, is_final: bool) -> Iterator[None]:
 
 
 def _default_handlers() -> list[logging.Handler]:
-    """Those of Django's default logging. A project that configures the logger `django` replaces them."""
+    """Return the mail handler of Django's default logging, unless the project configures the logger `django`."""
     is_replaced = not settings.LOGGING_CONFIG or (
         isinstance(settings.LOGGING, dict) and "django" in settings.LOGGING.get("loggers", ())
     )
-    return [] if is_replaced else [one for one in logging.getLogger("django").handlers if one.name == "mail_admins"]
+    if is_replaced:
+        return []
+    return [handler for handler in logging.getLogger("django").handlers if handler.name == "mail_admins"]
 
 
 def _inherited_handlers() -> Iterator[logging.Handler]:
+    """Yield the handlers of the ancestors of the tasks' loggers."""
     for name in _LOGGERS:
         logger = logging.getLogger(name)
         while logger.parent is not None:
@@ -61,6 +65,11 @@ def _inherited_handlers() -> Iterator[logging.Handler]:
 
 @dataclass(frozen=True)
 class _MayMail:
+    """A handler's logging filter, which drops the tasks' records while the handler is muted.
+
+    It drops none if the project has put a mail handler on the logger of tasks itself.
+    """
+
     handler: logging.Handler
 
     def __call__(self, record: logging.LogRecord) -> bool:

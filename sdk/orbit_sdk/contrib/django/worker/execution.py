@@ -1,5 +1,8 @@
 """Runs one attempt of a Django task in a worker, and sends Django's signals for it.
 
+`register_task` turns a task into a worker's handler, which calls `run_attempt`. So does the ImmediateBackend (see
+`immediate`).
+
 `task_finished` is sent once for each attempt. Its result is SUCCESSFUL or FAILED, or still RUNNING if the attempt does
 not decide the task: it raised `Unknown`, or the worker lost its lease. `metadata["will_retry"]` says whether another
 attempt follows a failed one. It is not sent for an attempt that ends because the task waits.
@@ -71,25 +74,28 @@ def register_task(handlers: Handlers, task: DjangoTask, alias: str) -> None:
     """Add a task of the backend `alias` to `handlers`, under its module path and its aliases. Raises ConfigError."""
     path, options = task.module_path, options_of(task, task_backends[alias])
     load = partial(_load_handler, path, alias)
-    handler, reconcile = handler_for(task, alias), _reconciler_for(task, options, alias)
+    handler = handler_for(task, alias)
+    reconcile = _reconciler_for(task, options, alias)
     register(handlers, handler, name=path, version=VERSION, options=options, load=load, reconcile=reconcile)
 
 
 def _reconciler_for(task: DjangoTask, options: TaskOptions, alias: str) -> HandlerFunction | None:
-    if (reconcile := options.load_reconcile(task.func, takes_context=task.takes_context)) is None:
+    """Return the handler that runs the task's `reconcile` function, or None if it has none."""
+    reconcile = options.load_reconcile(task.func, takes_context=task.takes_context)
+    if reconcile is None:
         return None
     middleware = _middleware_of(task_backends[alias])
 
     def enter_attempt(ctx: Context, payload: Any) -> AbstractContextManager[None]:
         result = _result_of_attempt(task, alias, ctx, payload)
         context = OrbitTaskContext(task_result=result, _context=ctx)
-        return attempt(ctx, *_arguments(result), options=options, middleware=middleware, task_context=context)
+        return attempt(ctx, *_copied_arguments(result), options=options, middleware=middleware, task_context=context)
 
     return reconciler(reconcile, enter_attempt, partial(storable, types_of(task)))
 
 
 def configuration_errors(backend: DjangoBackend, tasks: Mapping[str, DjangoTask]) -> Iterator[str]:
-    """The errors in a backend's MIDDLEWARE and in the aliases of its `tasks`, which are given by module path."""
+    """Yield the errors in a backend's MIDDLEWARE and in the aliases of its `tasks`, which are keyed by module path."""
     try:
         _middleware_of(backend)
     except ConfigError as error:
@@ -111,6 +117,7 @@ def _middleware_of(backend: DjangoBackend) -> list[Middleware]:
 
 
 def _load_handler(path: str, alias: str) -> Callable[[Context, Any], Any]:
+    """Import the project's tasks, and return the handler of one. It is for a process that has not imported them."""
     autodiscover_modules("tasks")
     task = known_task(path)
     if task is None:
@@ -131,6 +138,7 @@ def handler_for(task: DjangoTask, alias: str) -> Callable[[Context, Any], Any]:
 
 
 def _result_of_attempt(task: DjangoTask, alias: str, ctx: Context, payload: Any) -> OrbitTaskResult:
+    """Build the RUNNING result of an attempt from its payload. Raises Fail if that is not a Django task's call."""
     call = read_payload(payload)
     if call is None:
         raise Fail("INVALID_PAYLOAD", EXPECTED)
@@ -149,19 +157,24 @@ def run_attempt(
 ) -> Any:
     """Call the task, record the outcome in the RUNNING `result`, and return or raise what the worker reports.
 
-    `middleware` is that of the backend, if the caller has loaded it already. `can_wait` is for database outages.
+    `middleware` is that of the backend, if the caller has loaded it already. With `can_wait`, a task that fails because
+    its database is down may wait for the database (see `orbit_sdk.tasks.database_waits`).
     """
     # Receivers share `result`, so the function's arguments and return value are separate copies.
-    ctx.args, ctx.kwargs = _arguments(result)
-    _notify("task_started", backend, result)
+    ctx.args, ctx.kwargs = _copied_arguments(result)
+    _send_signal("task_started", backend, result)
     try:
-        call = partial(_call, task, options, _middleware_of(backend) if middleware is None else middleware, result, ctx)
+        if middleware is None:
+            middleware = _middleware_of(backend)
+        call = partial(_call_task, task, options, middleware, result, ctx)
         if options.atomic:
             may_repeat = partial(may_repeat_atomic, ctx, options)
             # The transaction includes the middleware, so that nothing can fail the task after its commit.
             value = run_atomic_task(ctx, options.atomic, call, may_repeat=may_repeat)
+        elif can_wait:
+            value = run_or_wait(ctx, options, call)
         else:
-            value = run_or_wait(ctx, options, call) if can_wait else call()
+            value = call()
     except BaseException as error:
         if is_suspension(error) or is_simulated_crash(error):
             raise
@@ -170,34 +183,39 @@ def run_attempt(
         reported = _exception_to_report(error, ctx)
         will_raise(reported, has_receivers=signals.has_receivers("task_finished"))
         _record_exception(result, ctx, options, error, reported)
-        _notify("task_finished", backend, result)  # Django's logging receiver reads the current exception.
+        _send_signal("task_finished", backend, result)  # Django's logging receiver reads the current exception.
         if reported is error:
             raise
         raise reported from error
     will_return(value, has_receivers=signals.has_receivers("task_finished"))
-    # An atomic task's numbers are the text that it committed.
-    _record_success(result, ctx, decode(encode_text(value)) if options.atomic else value)
-    _notify("task_finished", backend, result)
+    # An atomic task's value comes from its committed JSON, with numbers kept as text. Receivers get plain numbers.
+    value_for_receivers = decode(encode_text(value)) if options.atomic else value
+    _record_success(result, ctx, value_for_receivers)
+    _send_signal("task_finished", backend, result)
     return value
 
 
-def _arguments(result: OrbitTaskResult) -> Arguments:
+def _copied_arguments(result: OrbitTaskResult) -> Arguments:
+    """Return copies of the result's arguments, as the task's function takes them."""
     types = types_of(result.task)
     return types.each(lambda value, name, _: types.with_choices(_copy(value), name), result.args, result.kwargs)
 
 
 def _copy(value: Any) -> Any:
-    """A deep copy that is several times faster than `deepcopy` for JSON data."""
+    """Return a deep copy. For JSON data, this is several times faster than `deepcopy`."""
     if value is None or isinstance(value, str | int | float):
         return value
     if type(value) is dict:
         return {key: _copy(item) for key, item in value.items()}
-    return [_copy(item) for item in value] if type(value) is list else deepcopy(value)
+    if type(value) is list:
+        return [_copy(item) for item in value]
+    return deepcopy(value)
 
 
-def _call(
+def _call_task(
     task: DjangoTask, options: TaskOptions, middleware: list[Middleware], result: OrbitTaskResult, ctx: Context
 ) -> Any:
+    """Call the task's function inside its middleware, and return the value in the form in which it is stored."""
     outer_blocks = open_atomic_blocks() if options.steps else 0
     context = OrbitTaskContext(task_result=result, _context=ctx, _outer_blocks=outer_blocks)
     if options.steps:
@@ -216,20 +234,22 @@ def _call(
 
 
 def _call_async(function: Callable[[], Awaitable[object]], ctx: Context) -> object:
+    """Run an async task to its end on an event loop, and return its value."""
     state = AttemptState(ctx)
     if state.has_steps:
         state.steps.in_coroutine = True
     has_timeout = ctx.task.attempt_timeout_ms is not None  # The task's options lack a timeout that `using()` has set.
 
     async def call() -> object:
-        is_watched = has_timeout or state.has_steps
-        return await state.await_handler(_until_timeout(function(), ctx) if is_watched else function())
+        may_time_out = has_timeout or state.has_steps
+        running = _until_timeout(function(), ctx) if may_time_out else function()
+        return await state.await_handler(running)
 
     return lasting_loop.run_with_django(call, ctx.task)
 
 
 async def _until_timeout(call: Awaitable[Any], ctx: Context) -> Any:
-    """Cancel an async task when its attempt times out. No other request to stop interrupts a Django task."""
+    """Await an async task, and cancel it if its attempt times out. No other request to stop interrupts it."""
     follow_coroutine(ctx)
     scope = asyncio.timeout(None)
 
@@ -251,7 +271,8 @@ async def _until_timeout(call: Awaitable[Any], ctx: Context) -> Any:
         raise
 
 
-def _notify(name: str, backend: DjangoBackend, result: OrbitTaskResult) -> None:
+def _send_signal(name: str, backend: DjangoBackend, result: OrbitTaskResult) -> None:
+    """Send the Django signal with this name. An error in a receiver is logged, and does not affect the task."""
     try:
         with without_error_mail(backend, result):
             signals.send(name, type(backend), result)
@@ -273,6 +294,7 @@ def _exception_to_report(error: BaseException, ctx: Context) -> BaseException:
 
 
 def _record_success(result: OrbitTaskResult, ctx: Context, value: Any) -> None:
+    """Mark the result as SUCCESSFUL, unless the worker has lost its lease."""
     if ctx.cancel_reason == _LEASE_LOST:
         return  # Orbit decides whether a late result counts.
     result.metadata.update(orbit_state=str(TaskState.SUCCEEDED))
@@ -292,15 +314,18 @@ def _record_exception(
     report = report_of_exception(reported, asked_to_stop=ctx.cancelled, with_traceback=False)
     will_retry = _will_retry(result, ctx, options, report)
     state = TaskState.SCHEDULED if will_retry else TaskState.FAILED
-    kind: type[BaseException] = OrbitTaskFailed if reported is error else type(error)
+    error_class: type[BaseException] = OrbitTaskFailed if reported is error else type(error)
     if report.outcome == "CANCELED" and ctx.cancel_reason in _STOPPED:
-        state, kind = _STOPPED[ctx.cancel_reason]
-    result.errors.append(compat.TaskError(exception_class_path=class_path(kind), traceback=truncated_traceback(error)))
+        state, error_class = _STOPPED[ctx.cancel_reason]
+    result.errors.append(
+        compat.TaskError(exception_class_path=class_path(error_class), traceback=truncated_traceback(error))
+    )
     result.metadata.update(orbit_state=str(state), will_retry=will_retry)
     update_result(result, status=TaskResultStatus.FAILED, finished_at=timezone.now())
 
 
 def _will_retry(result: OrbitTaskResult, ctx: Context, options: TaskOptions, report: Report) -> bool:
+    """Predict whether Orbit will run another attempt after this failure."""
     if not report.retryable or not AttemptState(ctx).may_retry or ctx.cancel_reason in _STOPPED:
         return False
     try:

@@ -1,7 +1,8 @@
-"""Finds the outbox entries whose results have failed without a task in Orbit, whichever relay sent them.
+"""Finds the outbox entries that were refused or canceled before Orbit had a task, whichever relay sent them.
 
-Such entries are never deleted, so a row of `FeedPosition` for each watched task says from when they count. It stays
-well behind the present, because entries have the times of their relays' clocks, and can commit late.
+`failures` enqueues their `on_failure` tasks. Such entries are never deleted, so each task with that option has a
+*position*: a row of `FeedPosition` with the time from which its entries count. The position stays well behind the
+present, because entries have the times of their relays' clocks, and can commit late.
 """
 
 import hashlib
@@ -19,7 +20,7 @@ from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.shared.failures import WATCH_PERIOD
 
 OVERLAP = timedelta(hours=2)  # Without USE_TZ, the end of daylight saving time repeats an hour.
-PAUSE_RATIO = 100  # of the pause after a search to its duration, because it may also read all canceled entries
+PAUSE_RATIO = 100  # The pause after a search is so many times its duration, because it may read all canceled entries.
 PAUSE_SECONDS_MAX = 60.0
 _POSITION_IDS_FROM = 2**34  # above those of `on_settled` and Celery
 
@@ -30,7 +31,7 @@ class FailedEntries:
     def __init__(self, destination: str) -> None:
         self._destination = destination
         self._since: dict[str, datetime] = {}  # by handler
-        self._seen: set[tuple[int, datetime]] = set()
+        self._seen: set[tuple[int, datetime]] = set()  # the ID and `updated_at` of each handled entry
         self._searched_at = datetime.now(UTC)
         self._due_at = 0.0
 
@@ -46,18 +47,23 @@ class FailedEntries:
             self._since[handler] = max(datetime.fromisoformat(position.cursor), now - WATCH_PERIOD)
 
     def new(self) -> Iterator[OutboxEntry]:
-        """Yield the watched entries that this process has not handled. One is handled when the next is requested."""
+        """Yield the watched entries that this process has not handled.
+
+        An entry counts as handled when the caller asks for the next one, so it is yielded again after an error.
+        """
         self._searched_at, started_at = datetime.now(UTC), time.monotonic()
         since = project_time(min(self._since.values()))
         failed = refused_entries(database(), self._destination).filter(updated_at__gte=since)
         current = set(failed.exclude(error_code=CANCELING).values_list("pk", "updated_at"))
-        self._due_at = started_at + min((time.monotonic() - started_at) * PAUSE_RATIO, PAUSE_SECONDS_MAX)
+        search_seconds = time.monotonic() - started_at
+        self._due_at = started_at + min(search_seconds * PAUSE_RATIO, PAUSE_SECONDS_MAX)
         self._seen &= current
         for pk, updated_at in sorted(current - self._seen):
             yield from filter(self._is_watched, failed.filter(pk=pk, updated_at=updated_at))
             self._seen.add((pk, updated_at))
 
     def _is_watched(self, entry: OutboxEntry) -> bool:
+        """Return whether the entry's task has `on_failure`, and the entry failed after that task's position."""
         try:
             since = self._since.get(decode_request(entry.request).handler)
         except InvalidRequest:  # A damaged entry names no task. The relay has reported it.
@@ -65,11 +71,15 @@ class FailedEntries:
         return since is not None and entry.updated_at >= project_time(since)
 
     def advance(self) -> None:
-        """Save that every entry which `new` has yielded has its follow-up task."""
-        to = self._searched_at - OVERLAP
-        if behind := [handler for handler, since in self._since.items() if since < to - OVERLAP]:
-            FeedPosition.objects.filter(pk__in=map(self._position_id, behind)).update(cursor=to.isoformat())
-            self._since.update(dict.fromkeys(behind, to))
+        """Move the positions forward. Call it once every entry that `new` has yielded has its follow-up task.
+
+        A position is saved only if it would move by more than OVERLAP.
+        """
+        new_position = self._searched_at - OVERLAP
+        behind = [handler for handler, since in self._since.items() if since < new_position - OVERLAP]
+        if behind:
+            FeedPosition.objects.filter(pk__in=map(self._position_id, behind)).update(cursor=new_position.isoformat())
+            self._since.update(dict.fromkeys(behind, new_position))
 
     def _position_id(self, handler: str) -> int:
         digest = hashlib.sha256(f"{self._destination}\n{handler}".encode()).digest()

@@ -1,7 +1,11 @@
 """Enqueues a project's `on_failure` tasks (docs/internals/decisions/on-failure.md).
 
-Orbit lists a failure until a worker confirms it, which the worker does after it has enqueued the task. The task's
-idempotency key prevents a duplicate after a crash, or when several processes handle the same failure.
+To *follow* a failure is to enqueue its `on_failure` task, the *follower*. Failures come from Orbit, and from outbox
+entries that never reached it (see `failed_entries`). A worker *watches* the names of the tasks that have the option,
+which makes Orbit record their failures.
+
+Orbit lists a failure until a worker confirms it, which the worker does after it has enqueued the follower. The
+follower's idempotency key prevents a duplicate after a crash, or when several processes handle the same failure.
 """
 
 import logging
@@ -42,6 +46,8 @@ CHECK_SECONDS = 3.0  # less than the term of the job's lease
 
 
 class _Failure(NamedTuple):
+    """What an `on_failure` task is built from, whether a task in Orbit or an outbox entry has failed."""
+
     key: str  # of its `on_failure` task
     id: str  # of the task in Orbit, or the reference of the outbox entry
     handler: str
@@ -76,11 +82,14 @@ class FailedTasks:
     def check(self) -> float:
         """Handle some failures if that is due, and return the seconds until the next check."""
         now = time.monotonic()
-        if now >= self._due_at and self.run_once(with_outbox=self._entries.is_due) < FAILURES_MAX:
-            self._due_at = now + CHECK_SECONDS
+        if now >= self._due_at:
+            count = self.run_once(with_outbox=self._entries.is_due)
+            if count < FAILURES_MAX:  # After a full page, the next check is due at once.
+                self._due_at = now + CHECK_SECONDS
         return max(0.0, self._due_at - time.monotonic())
 
     def catch_up(self) -> None:
+        """Handle failures until no full page is left."""
         while self.run_once() >= FAILURES_MAX:
             pass
 
@@ -93,7 +102,7 @@ class FailedTasks:
         count = self._follow_tasks(restored)
         if with_outbox:
             for entry in self._entries.new():
-                name = _name_of(entries.reference_of(entry.key))
+                name = _follower_name(entries.reference_of(entry.key))
                 self._postponed.attempt(name, partial(self._follow_entry, entry, restored))
                 count += 1
             if not self._postponed:
@@ -101,18 +110,21 @@ class FailedTasks:
         return count
 
     def _follow_tasks(self, restored: RestoredEntries) -> int:
-        """Handle the first page that has a new failure, and return its length. Postponed ones stay unconfirmed."""
+        """Handle the first page that has a new failure, and return its length, or 0 if there is none.
+
+        A failure whose follower had to be postponed stays unconfirmed, so Orbit keeps listing it.
+        """
         page = self._unconfirmed()
-        while len(page) == FAILURES_MAX and all(_name_of(task_id) in self._postponed for task_id in page):
+        while len(page) == FAILURES_MAX and all(_follower_name(task_id) in self._postponed for task_id in page):
             page = self._unconfirmed(after=page[-1])
-        new = [task_id for task_id in page if _name_of(task_id) not in self._postponed]
+        new_ids = [task_id for task_id in page if _follower_name(task_id) not in self._postponed]
         handled = []
-        for task_id in new:
-            if self._postponed.attempt(_name_of(task_id), partial(self._follow_task, task_id, restored)):
+        for task_id in new_ids:
+            if self._postponed.attempt(_follower_name(task_id), partial(self._follow_task, task_id, restored)):
                 handled.append(task_id)
         if handled:
             self._client.call(post("/v1/failures:confirm", {"task_ids": handled}, lambda answer: None))
-        return len(page) if new else 0
+        return len(page) if new_ids else 0
 
     def _follow_task(self, task_id: str, restored: RestoredEntries) -> None:
         try:
@@ -126,8 +138,9 @@ class FailedTasks:
         self._follow(_failure_of_entry(entry, restored))
 
     def _unconfirmed(self, *, after: str | None = None) -> list[str]:
-        """Start or renew the watches, and return a page of the IDs of the tasks that Orbit lists."""
-        names, task_ids = sorted(self.watched()), []
+        """Start or renew the watches, and return a page of the IDs of failed tasks that no worker has confirmed."""
+        names = sorted(self.watched())
+        task_ids = []
         for first in range(0, len(names), HANDLERS_MAX):
             document = without_none({"handlers": names[first : first + HANDLERS_MAX], "after": after})
             task_ids += self._client.call(post("/v1/failures:watch", document, _read_task_ids))
@@ -135,7 +148,7 @@ class FailedTasks:
         return sorted(task_ids)[:FAILURES_MAX]
 
     def _follow(self, failure: _Failure) -> None:
-        """Enqueue the failure's task. Raise an error only if a retry may fix it."""
+        """Enqueue the failure's follower, unless the outbox has it. Raise an error only if a retry may fix it."""
         if entries.find(entries.reference_of(failure.key)) is not None:
             return
         with masking(failure.payload, when=failure.sensitive):
@@ -150,10 +163,15 @@ class FailedTasks:
                 _log.exception("The on_failure task of task %s cannot be enqueued and is skipped.", failure.id)
 
     def _enqueue(self, failure: _Failure) -> None:
+        """Enqueue the follower with the failed call's arguments, and the details that it has parameters for."""
         task = declared_task(failure.handler)
-        if task is None or (follower := follower_of(task, self._backend)) is None:
+        if task is None:
             return
-        if (call := read_payload(failure.payload)) is None:
+        follower = follower_of(task, self._backend)
+        if follower is None:
+            return
+        call = read_payload(failure.payload)
+        if call is None:
             _log.error("The on_failure task of task %s is skipped: its arguments are erased or invalid.", failure.id)
             return
         details = {"state": failure.state, "error": failure.error, "result_id": call.reference or failure.id}
@@ -164,7 +182,8 @@ class FailedTasks:
             follower.enqueue(*args, **kwargs)
 
 
-def _name_of(failure_id: str) -> str:
+def _follower_name(failure_id: str) -> str:
+    """Return the name under which `Postponed` keeps and logs a failure's follower."""
     return f"on_failure task of task {failure_id}"
 
 
@@ -193,9 +212,16 @@ def _failure_of_task(task: Task, restored: RestoredEntries) -> _Failure:
 
 
 def _token_of_canceled_call(task: Task, restored: RestoredEntries) -> str | None:
-    """Orbit does not know the age of a delayed call that was still in the outbox at the recovery."""
-    call = read_payload(task.payload) if task.state is TaskState.CANCELED else None
-    entry = entries.find(call.reference) if call and call.reference else None
+    """Return the restore token for a canceled task's follower, judging by the task's outbox entry.
+
+    Orbit does not know the age of a delayed call that was still in the outbox at the recovery (see `restored_entries`).
+    """
+    if task.state is not TaskState.CANCELED:
+        return None
+    call = read_payload(task.payload)
+    if call is None or not call.reference:
+        return None
+    entry = entries.find(call.reference)
     if entry is None or entry.task_id != task.task_id:
         return None
     return restored.token_of(entry.request, entry.created_at)

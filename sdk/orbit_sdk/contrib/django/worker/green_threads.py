@@ -1,4 +1,7 @@
-"""Names the monkey patches of gevent and eventlet, whose effects on a worker do not point to them."""
+"""Detects the monkey patches of gevent and eventlet, so that the operator can be told about them.
+
+They can crash or block a worker in ways that do not point to the cause.
+"""
 
 import sys
 
@@ -8,7 +11,7 @@ _QUERIES = {"gevent": ("gevent.monkey", "is_module_patched"), "eventlet": ("even
 
 
 def patching_notice() -> str:
-    """What to tell the operator, or an empty string. A worker survives some patches, so it refuses none."""
+    """Return a warning if the process is patched, or else an empty string. Some patches work, so none is refused."""
     for library, (module, function) in _QUERIES.items():
         is_patched = getattr(sys.modules.get(module), function, None)
         if is_patched is not None and any(map(is_patched, _MODULES)):

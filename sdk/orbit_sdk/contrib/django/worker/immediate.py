@@ -48,9 +48,8 @@ STEPS_MAX = 1000  # as on a server
 class ImmediateResult(OrbitTaskResult):  # type: ignore[misc]  # The stubs omit that the base is frozen.
     """A result of the ImmediateBackend. It is always up to date."""
 
-    _orbit: "_ImmediateOrbit | None" = field(
-        default=None, repr=False, compare=False
-    )  # None if Django itself ran the task
+    # None if Django itself ran the task.
+    _orbit: "_ImmediateOrbit | None" = field(default=None, repr=False, compare=False)
 
     def refresh(self) -> None:
         """There is nothing to reload."""
@@ -63,11 +62,13 @@ class ImmediateResult(OrbitTaskResult):  # type: ignore[misc]  # The stubs omit 
         return self
 
     def attach(self, orbit: "_ImmediateOrbit") -> None:
-        """Send cancels and signals to the Orbit that holds the task."""
+        """Send cancels and signals to the Orbit that has the task."""
         object.__setattr__(self, "_orbit", orbit)
 
     def _control(self) -> Control:
-        return _FinishedControl() if self._orbit is None else _ResumingControl(self._orbit, self.metadata["task_id"])
+        if self._orbit is None:
+            return _FinishedControl()
+        return _ResumingControl(self._orbit, self.metadata["task_id"])
 
     def _reader(self) -> TaskReader:
         assert self._orbit is not None, "a task that Django ran has no id in Orbit to read"
@@ -97,7 +98,7 @@ class _ResumingControl(DirectControl):
 
 
 class _FinishedControl:
-    """For a task without a context, which has ended when `enqueue()` returns."""
+    """Answers cancels and signals for a task that Django itself ran, which has ended when `enqueue()` returns."""
 
     def cancel(self, reason: str | None) -> None:
         self._refuse()
@@ -121,14 +122,15 @@ class _FinishedControl:
 def enqueue(
     backend: "ImmediateBackend", task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> ImmediateResult:
-    """Replaces `ImmediateBackend.enqueue`. Django itself runs a task that needs nothing of Orbit."""
+    """Run the task, in place of `ImmediateBackend.enqueue`. Django itself runs a task that needs nothing of Orbit."""
     backend.validate_task(task)
     result = _new_result(backend, task, secrets.token_hex(16), args, kwargs)
     options = options_of(task, backend)
     with as_invalid_task(task):
         tags = options.tags_for(result.args, result.kwargs, task_parameters(task))
     building.set_tags(result, tags)
-    if not task.takes_context and not backend.options.get("MIDDLEWARE") and not options.atomic:
+    needs_orbit = task.takes_context or backend.options.get("MIDDLEWARE") or options.atomic
+    if not needs_orbit:
         run_immediately(backend, result)
         return result
     orbit = _ImmediateOrbit(backend, result)
@@ -148,6 +150,7 @@ def enqueue(
 def _new_result(
     backend: "ImmediateBackend", task: DjangoTask, result_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> ImmediateResult:
+    """Build the READY result of a call."""
     ready = building.new_result(task, result_id, args=args, kwargs=kwargs, alias=backend.alias)
     names = [member.name for member in fields(compat.TaskResult) if member.init]
     # Django's constructor accepts only JSON arguments.
@@ -163,7 +166,7 @@ def _now() -> datetime:
 
 
 class _ImmediateOrbit(SimulatedOrbit):
-    """Holds one enqueued task and its descendants."""
+    """An in-memory Orbit for one enqueued task, the *root*, and its descendants."""
 
     def __init__(self, backend: "ImmediateBackend", root: ImmediateResult) -> None:
         super().__init__()
@@ -210,6 +213,7 @@ class _ImmediateOrbit(SimulatedOrbit):
         return _Publisher(self)
 
     def _run(self, task: TaskRow, handler: Handler) -> None:
+        """Run one attempt, without retries or a deadline. A KeyboardInterrupt in the task reaches the caller."""
         task.retry = {"mode": "NEVER", "max_attempts": 1}
         task.deadline_at = None  # Skipped sleeps must not expire it.
         if len(task.steps) > STEPS_MAX:  # A loop that polls and sleeps would never end.
@@ -220,11 +224,13 @@ class _ImmediateOrbit(SimulatedOrbit):
             raise self._interrupt
 
     def _finish(self, task: TaskRow, report: Report) -> None:
+        """Record an attempt's outcome. A snooze fails the task."""
         if report.snooze_ms is not None:  # Skipping the wait would call a service in a loop for as long as it refuses.
             report = failure("Snooze", "the ImmediateBackend does not run a snoozed task again", retryable=False)
         super()._finish(task, report)
 
     def _run_django_task(self, task: DjangoTask, ctx: Context, payload: Any) -> Any:
+        """Run an attempt of the root or of a child, as the handler of a Django task."""
         task_id = ctx.task.task_id
         if task_id == self._root.metadata["task_id"]:
             result = self._root
@@ -248,6 +254,8 @@ class _ImmediateOrbit(SimulatedOrbit):
 
 
 class _Publisher(ChildPublisher):
+    """Makes each child task runnable in the in-memory Orbit when its parent publishes it."""
+
     def __init__(self, orbit: _ImmediateOrbit) -> None:
         super().__init__(orbit.credentials, client=orbit)
         self._orbit = orbit
@@ -257,8 +265,11 @@ class _Publisher(ChildPublisher):
 
 
 def _waits_only_for_time(row: TaskRow) -> bool:
+    """Return whether moving the clock forward would wake the task. A wait for a signal is never skipped."""
     wait = row.wait or {}
-    return row.state is TaskState.SCHEDULED and "signals" not in wait and ("until" in wait or "children" not in wait)
+    if row.state is not TaskState.SCHEDULED or "signals" in wait:
+        return False
+    return "until" in wait or "children" not in wait
 
 
 def _too_many_steps() -> Report:

@@ -13,6 +13,8 @@ from orbit_sdk.worker.worker import ExtensibleWorker
 
 
 class TaskLibrary(Protocol):
+    """The tasks of another library. An app provides them through `orbit_library(alias)` on its AppConfig."""
+
     version: str  # of all its handlers
     advice: str  # for the log, if one of its tasks has no handler
 
@@ -23,7 +25,7 @@ class TaskLibrary(Protocol):
     def options(self) -> list[TaskOptions]: ...
 
     def running(self, concurrency: int) -> AbstractContextManager[None]:
-        """Surrounds the life of a process with a worker. Orbit has started no thread yet, so it may fork."""
+        """Return a context for the life of a process with a worker. Orbit has no thread yet, so it may fork."""
 
     def set_up_supervisor(self) -> None:
         """Prepare a process that only supervises workers."""
@@ -31,13 +33,13 @@ class TaskLibrary(Protocol):
     def register(self, handlers: Handlers) -> None: ...
 
     def serving(self, worker: ExtensibleWorker, client: OrbitClient) -> AbstractContextManager[None]:
-        """Surrounds the run of each worker."""
+        """Return a context for the run of each worker."""
 
     def follow(self, client: OrbitClient, stopping: threading.Event) -> None:
         """Keep the library's own records up to date. This is a background job of each worker."""
 
     def active_queue_ids(self, client: OrbitClient) -> set[str]:
-        """The queues of tasks that are running or postponed, which the list of READY tasks does not show."""
+        """Return the queues of tasks that are running or postponed, which the list of READY tasks does not show."""
 
     def catch_up(self, client: OrbitClient) -> None:
         """Do what `follow` would have done. `--burst` calls this instead."""
@@ -47,6 +49,6 @@ class TaskLibrary(Protocol):
 
 
 def libraries_of(alias: str) -> list[TaskLibrary]:
-    """Raises ConfigError."""
+    """Return the libraries that the installed apps add to the backend `alias`. Raises ConfigError."""
     found = [app.orbit_library(alias) for app in apps.get_app_configs() if hasattr(app, "orbit_library")]
     return [library for library in found if library is not None]

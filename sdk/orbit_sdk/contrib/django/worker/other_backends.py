@@ -38,6 +38,7 @@ def patch_test_backends() -> None:
 def _enqueue_immediately(
     self: "ImmediateBackend", task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> TaskResult:
+    """Replace `ImmediateBackend.enqueue`, and note the task for `_converted`."""
     # Imported on first use, so that only projects which use this backend load the simulation.
     from orbit_sdk.contrib.django.worker import immediate
 
@@ -49,8 +50,12 @@ def _enqueue_immediately(
 
 
 def _converted(normalize: Callable[[object], object], value: object) -> object:
-    """Convert the return value of a task that Django itself runs. Django does not say which task that is."""
-    if (task := _immediate_task.get()) is None:
+    """Convert the return value of a task that Django itself runs to the form in which it is stored.
+
+    Django does not say which task that is, so it comes from `_immediate_task`.
+    """
+    task = _immediate_task.get()
+    if task is None:
         return normalize(value)
     try:
         return normalize(types_of(task).stored_result(value, decimals_are_json=False))
@@ -65,6 +70,7 @@ def _enqueue_in_dummy(
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
 ) -> TaskResult:
+    """Wrap `DummyBackend.enqueue`, so that it takes typed arguments and its results show them."""
     call = encoded(task, Call(list(args), dict(kwargs), task.priority))
     result = enqueue(self, task, call.args, call.kwargs)
     if call.typed:  # The backend returns a copy of the result that it keeps.

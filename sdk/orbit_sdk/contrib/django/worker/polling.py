@@ -37,9 +37,9 @@ def poll(
     last_failure: type[Exception] | None = None
     while not stopping.wait(pause):
         # A retry may need a longer time limit, which the other jobs would reset on their connection.
-        borrows = shares_connection and last_failure is None
+        borrows_connection = shares_connection and last_failure is None
         try:
-            with job_connection.borrowed() if borrows else nullcontext(), own_statements():
+            with job_connection.borrowed() if borrows_connection else nullcontext(), own_statements():
                 pause = check()
             if last_failure is not None:
                 _log.warning("This worker can %s again.", purpose)

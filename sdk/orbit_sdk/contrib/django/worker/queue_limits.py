@@ -1,4 +1,4 @@
-"""Gives queues the limits that the project declares. A pause is not a limit, so it stays."""
+"""Applies QUEUE_LIMITS to Orbit's queues when `manage.py orbit` starts. A paused queue stays paused."""
 
 import logging
 from collections.abc import Callable, Mapping
@@ -18,8 +18,10 @@ def apply_limits(client: OrbitClient, declared: Mapping[str, Limits], report: Ca
     existing: dict[str, Queue] = {}
     for name, limits in declared.items():
         try:
-            existing = existing or {queue.name: queue for queue in client.list_queues(page_size=PAGE_LIMIT_MAX)}
-            changes = _update(client, existing.get(name) or _create(client, name, limits), limits)
+            if not existing:
+                existing = {queue.name: queue for queue in client.list_queues(page_size=PAGE_LIMIT_MAX)}
+            queue = existing.get(name) or _create(client, name, limits)
+            changes = _update(client, queue, limits)
         except PermissionDenied:  # A worker with a restricted credential can share its settings with other workers.
             needed = "queues:read, queues:manage and access to that queue"
             report(f"this worker cannot apply QUEUE_LIMITS[{name!r}], because its credential needs {needed}")
@@ -29,14 +31,16 @@ def apply_limits(client: OrbitClient, declared: Mapping[str, Limits], report: Ca
 
 
 def report_unlisted_limits(client: OrbitClient, declared: Mapping[str, Limits], report: Callable[[str], None]) -> None:
-    """Name the limits that stay although the project does not declare them. An operator may have set them."""
+    """Report the limits of queues that the project does not declare. They stay: an operator may have set them."""
     try:
         unlisted = [queue for queue in client.list_queues(page_size=PAGE_LIMIT_MAX) if queue.name not in declared]
     except OrbitError as error:  # A worker can start without queues:read, and it reports an unreachable server itself.
         _log.info("The limits of queues that are not in QUEUE_LIMITS cannot be read: %s", error)
         return
     for queue in unlisted:
-        if kept := [f"{name} {_text(limit)}" for name in LIMIT_NAMES if (limit := getattr(queue, name)) is not None]:
+        limits = {name: getattr(queue, name) for name in LIMIT_NAMES}
+        kept = [f"{name} {_text(limit)}" for name, limit in limits.items() if limit is not None]
+        if kept:
             report(
                 f"the queue {queue.name!r} is not in QUEUE_LIMITS, and keeps its limits: {', '.join(kept)}. "
                 f"To remove them, list it as {queue.name!r}: {{}}"
@@ -51,8 +55,11 @@ def _create(client: OrbitClient, name: str, limits: Limits) -> Queue:
 
 
 def _update(client: OrbitClient, queue: Queue, limits: Limits) -> list[str]:
-    """Return a description of each change."""
-    while changes := {name: limit for name, limit in limits.items() if getattr(queue, name) != limit}:
+    """Give the queue these limits, and return a description of each change."""
+    while True:
+        changes = {name: limit for name, limit in limits.items() if getattr(queue, name) != limit}
+        if not changes:
+            break
         try:
             client.update_queue(queue.queue_id, queue.revision, **changes)
             break

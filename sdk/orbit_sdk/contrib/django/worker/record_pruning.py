@@ -1,5 +1,7 @@
 """Deletes the completion records of tasks that can no longer run.
 
+An atomic task or step commits such a record with its writes, so that another attempt does not repeat them.
+
 A record is younger than its task, and Orbit keeps a task as long as any of its replays. So a record is obsolete once
 Orbit has no older task of its queue and handler. Every backup within the retention period then shows its task as ended.
 """
@@ -34,7 +36,7 @@ CLOCK_MARGIN = timedelta(days=1)
 
 
 class RecordPruner:
-    """A background job of `manage.py orbit`."""
+    """Deletes obsolete completion records, as a background job of `manage.py orbit`."""
 
     def __init__(self, client: OrbitClient) -> None:
         self._client = client
@@ -43,7 +45,7 @@ class RecordPruner:
     def run(self, stopping: threading.Event) -> None:
         if stopping.wait(CHECK_SECONDS):
             return
-        with closing(Lease(self._job, term_seconds=LEASE_SECONDS)) as lease:
+        with closing(Lease(self._lease_name, term_seconds=LEASE_SECONDS)) as lease:
             check_in_turn = partial(in_turn, lease, partial(self.check, stopping), standby_seconds=CHECK_SECONDS)
             poll(stopping, check_in_turn, "delete old completion records")
 
@@ -55,7 +57,7 @@ class RecordPruner:
                     break
         return CHECK_SECONDS
 
-    def _job(self) -> str:
+    def _lease_name(self) -> str:
         return job_name("pruning", self._client.credentials, _written_databases())
 
     def delete_batches(self) -> Iterator[int]:
@@ -66,13 +68,18 @@ class RecordPruner:
                 yield from self._delete(old.filter(queue_id=queue_id, handler=handler), queue_id, handler)
 
     def _delete(self, old: QuerySet[CompletionRecord], queue_id: str, handler: str) -> Iterator[int]:
-        while batch := dict(old.order_by("used_at").values_list("key", "used_at")[:BATCH_SIZE]):
+        """Delete the old records of one queue and handler, oldest first, until Orbit may have a task for some."""
+        while True:
+            batch = dict(old.order_by("used_at").values_list("key", "used_at")[:BATCH_SIZE])
+            if not batch:
+                return
             if self._may_have_task(queue_id, handler, before=max(batch.values()) + CLOCK_MARGIN):
                 self._revisit_at = time.monotonic() + REVISIT_SECONDS
                 return
             yield old.filter(key__in=list(batch)).delete()[0]
 
     def _may_have_task(self, queue_id: str, handler: str, *, before: datetime) -> bool:
+        """Return whether Orbit may have a task of this queue and handler that was created before a moment."""
         tasks = self._client.list_tasks(queue=queue_id, handler=handler, created_to=before.astimezone(UTC), page_size=1)
         try:
             return next(tasks, None) is not None
@@ -81,7 +88,7 @@ class RecordPruner:
 
 
 def _written_databases() -> list[str]:
-    """The aliases that atomic work is known to use. The others may be replicas, or unreachable for a worker."""
+    """Return the aliases that atomic work is known to use. Others may be replicas, or unreachable for a worker."""
     aliases: set[object] = {router.db_for_write(OutboxEntry)}
     if router.allow_migrate_model(DEFAULT_DB_ALIAS, CompletionRecord):  # It is no replica, so a step may name it.
         aliases.add(DEFAULT_DB_ALIAS)

@@ -14,30 +14,39 @@ from orbit_sdk.shared.outbox import schedules
 
 
 class Refusals(NamedTuple):
+    """The text of an alert, the time of the latest refusal, and whether entries are among what was refused."""
+
     text: str
     latest_at: datetime
     has_entries: bool
 
 
 def find_refusals(destination: str) -> Refusals | None:
+    """Summarize a destination's refused entries and commands for `admin_mail`. Return None if there are none."""
     refused = {"state": OutboxState.REFUSED, "destination": destination}
     commands = OutboxCommand.objects.using(database()).filter(**refused).exclude(COMMAND_AWAITS_UPGRADE)
-    changes, commands = commands.filter(action=schedules.ACTION), commands.exclude(action=schedules.ACTION)
+    changes = commands.filter(action=schedules.ACTION)
+    commands = commands.exclude(action=schedules.ACTION)
     entries = refused_entries(database(), destination)
     entries = entries.exclude(error_code__in=(CANCELING, CANCELED, CANCEL_REFUSED))
     paragraphs, times = [], []
-    if entry := entries.order_by("updated_at").last():
+    entry = entries.order_by("updated_at").last()
+    if entry is not None:
         paragraphs.append(f"Tasks: {entries.count()}\nLatest: {_handler_of(entry)} ({entry.error_code})")
         times.append(entry.updated_at)
-    if command := commands.order_by("next_attempt_at").last():  # A relay sets it to the time of the refusal.
+    command = commands.order_by("next_attempt_at").last()  # A relay sets it to the time of the refusal.
+    if command is not None:
         latest = f"a {command.action.lower()} for the task {command.reference} ({command.error_code})"
         paragraphs.append(f"Cancels and signals: {commands.count()}\nLatest: {latest}")
         times.append(command.next_attempt_at)
-    if change := changes.order_by("next_attempt_at").last():
+    change = changes.order_by("next_attempt_at").last()
+    if change is not None:
         task_name = change.name.partition(":")[0]  # The rest often identifies a customer.
         paragraphs.append(f"Changes of schedules: {changes.count()}\nLatest: {task_name} ({change.error_code})")
         times.append(change.next_attempt_at)
-    return Refusals("\n\n".join(paragraphs), max(times).astimezone(UTC), entry is not None) if times else None
+    if not times:
+        return None
+    return Refusals("\n\n".join(paragraphs), max(times).astimezone(UTC), has_entries=entry is not None)
 
 
 def _handler_of(entry: OutboxEntry) -> str:

@@ -1,4 +1,9 @@
-"""Finds the outbox entries that may have been refused or canceled in the time that a restore has erased."""
+"""Finds the outbox entries that may have been refused or canceled in the time that a restore has erased.
+
+The `on_failure` task of such an entry may have run before the restore. `failures` therefore gives it a *restore token*,
+which passes that doubt on to Orbit (see `orbit_sdk.tasks.restore_tokens`). The token is the time of Orbit's last
+recovery, in microseconds.
+"""
 
 from datetime import UTC, datetime
 from functools import cached_property
@@ -11,7 +16,10 @@ from orbit_sdk.errors import NotFound
 
 
 class RestoredEntries:
-    """Asks Orbit about its last recovery at most once, so use a new instance for each batch of entries."""
+    """Chooses the restore tokens for a batch of entries.
+
+    It asks Orbit about its last recovery at most once, so use a new instance for each batch.
+    """
 
     def __init__(self, client: OrbitClient) -> None:
         self._client = client

@@ -19,19 +19,19 @@ from orbit_sdk.tasks.schedules import DeclaredTask, ScheduleSync, TaskPlan, task
 
 
 def project_schedules(project: ProjectTasks, client: OrbitClient) -> ScheduleSync:
-    """The sync that a worker of the project runs. Raises ConfigError."""
+    """Return the job that keeps Orbit's schedules the same as those in the project's code. Raises ConfigError."""
     find = partial(find_schedules, project, client.credentials.policy)
     return ScheduleSync(client.credentials, _source(project), find, _tasks(project))
 
 
 def find_schedules(project: ProjectTasks, policy: Policy | None) -> list[TaskPlan]:
-    """The schedules of the backend's tasks. Those of the project's Apps belong to the first Orbit backend."""
+    """Return the schedules of the backend's tasks. Those of the project's Apps belong to the first Orbit backend."""
     timezone = settings.TIME_ZONE or "UTC"
     schedules: list[TaskPlan] = []
     for path, task in project.tasks.items():
         options = options_of(task, project.backend)
         with task_name_in_errors(path):
-            schedules += [project.backend.plan_of(task, one, policy) for one in options.named_schedules]
+            schedules += [project.backend.plan_of(task, named, policy) for named in options.named_schedules]
         if isinstance(options.schedule, str | timedelta):
             # A payload without an id gives each firing the id of its Orbit task as its result id.
             with task_name_in_errors(path):
@@ -45,6 +45,7 @@ def find_schedules(project: ProjectTasks, policy: Policy | None) -> list[TaskPla
 
 
 def _tasks(project: ProjectTasks) -> list[DeclaredTask]:
+    """Return the name, the queue and the aliases of each task, whether or not it has a schedule."""
     tasks = [
         DeclaredTask(path, task.queue_name, options_of(task, project.backend).aliases or ())
         for path, task in project.tasks.items()
@@ -55,7 +56,11 @@ def _tasks(project: ProjectTasks) -> list[DeclaredTask]:
 
 
 def _source(project: ProjectTasks) -> str:
-    """Uses only the top-level package of the settings, so that `shop.settings.web` and `.worker` are one project."""
+    """Return the name that marks schedules in Orbit as this project's.
+
+    The default uses only the top-level package of the settings, so that `shop.settings.web` and `.worker` are one
+    project.
+    """
     package = (settings.SETTINGS_MODULE or "django").partition(".")[0]
     source = project.backend.options.get("SCHEDULE_SOURCE", f"{package}:{project.backend.alias}")
     return checked_name(source, "SCHEDULE_SOURCE")

@@ -43,7 +43,10 @@ T = TypeVar("T")
 
 
 class ProjectService:
-    """The tasks of the backend `alias`, with a client for its Orbit. Close `client` after use. Raises ConfigError."""
+    """Builds the worker and the background jobs for the backend `alias`, and connects to its Orbit.
+
+    `warn` receives messages for the operator. Close `client` after use. Raises ConfigError.
+    """
 
     def __init__(self, alias: str, warn: Callable[[str], None], libraries: list[TaskLibrary] | None = None) -> None:
         self._alias = alias
@@ -57,7 +60,10 @@ class ProjectService:
         make_missing_queues(self.client)
 
     def warn_if_policy_differs(self) -> None:
-        """The backend converts Django's priorities for its POLICY option, whichever policy the namespace has."""
+        """Warn if the backend's POLICY option is not the namespace's policy.
+
+        The backend converts Django's priorities for that option, whichever policy the namespace has.
+        """
         credentials, assumed = self.client.credentials, self._tasks.backend.policy
         if credentials.policy in (None, assumed):
             return
@@ -78,7 +84,10 @@ class ProjectService:
         is_saturated: Callable[[], bool] = lambda: False,
         is_draining: Callable[[], bool] = lambda: False,
     ) -> list[Job]:
-        """The jobs that need no worker. A supervisor runs them, so that they continue while a process is replaced."""
+        """Return the jobs that need no worker.
+
+        A supervisor runs them, so that they continue while a worker process is replaced.
+        """
         settled = SettledTasks(self.client, backend=self._alias, has_relay=has_relay)
         jobs: list[Job] = [
             partial(settled.run, followed=self._tasks.names_with_on_settled, failures=self._failures()),
@@ -96,7 +105,10 @@ class ProjectService:
         return jobs
 
     def burst(self, worker: ExtensibleWorker, health: Health, *, has_relay: bool) -> Burst:
-        """What ends the command under `--burst`. It also sends the outbox and discovers tasks."""
+        """Return the `Burst` that ends the command under `--burst` once no work is left.
+
+        It also sends the outbox, discovers tasks, and does the work of the background jobs before the command exits.
+        """
         mail = AdminMail(self.client, self._tasks.backend.options, self._alias)
         updates = [partial(library.catch_up, self.client) for library in self._tasks.libraries]
         chores: list[Callable[[], object]] = [
@@ -128,7 +140,7 @@ class ProjectService:
         return Relay(self.client, backend=self._alias, before_round=guard.require_original)
 
     def may_relay(self) -> bool:
-        """Orbit would refuse the outbox entries if the credential cannot submit."""
+        """Return whether the credential can submit tasks, and warn if not. Orbit would refuse the outbox entries."""
         actions = self.client.credentials.actions  # empty if there is no credentials file
         if actions and "tasks:submit" not in actions:
             self._warn("this worker does not send the outbox, because its credential lacks tasks:submit")
@@ -145,7 +157,7 @@ class ProjectService:
         options.setdefault("late_results", self._tasks.backend.options.get("LATE_RESULTS", True))
 
         def create() -> ExtensibleWorker:
-            queues = self._checked(only_queues) or self._tasks.queues or ["default"]
+            queues = self._checked_queues(only_queues) or self._tasks.queues or ["default"]
             return ExtensibleWorker.from_credentials(self.client.credentials, queues=queues, **options)
 
         worker = self._once_reachable(create, wait_seconds)
@@ -170,7 +182,9 @@ class ProjectService:
         release_pooled_connections()
 
     def _once_reachable(self, call: Callable[[], T], wait_seconds: float) -> T:
-        has_warned, gives_up_at = False, time.monotonic() + wait_seconds
+        """Return the result of `call`. While Orbit does not answer, repeat the call for up to `wait_seconds`."""
+        has_warned = False
+        gives_up_at = time.monotonic() + wait_seconds
         while True:
             try:
                 return call()
@@ -182,8 +196,12 @@ class ProjectService:
                 has_warned = True
                 time.sleep(CONNECT_SECONDS)
 
-    def _checked(self, queues: Sequence[str]) -> list[str]:
-        """Refuse a name that neither the project nor Orbit knows: a worker would create that queue and stay idle."""
+    def _checked_queues(self, queues: Sequence[str]) -> list[str]:
+        """Return the names given with `--queue`, without duplicates.
+
+        Raises ConfigError for a name that neither the project nor Orbit knows, because a worker would create that queue
+        and stay idle.
+        """
         declared = self._tasks.queues or ["default"]
         for name in queues:
             if name in declared:
@@ -202,7 +220,7 @@ class ProjectService:
 
     @contextmanager
     def serving(self, worker: ExtensibleWorker, *, is_burst: bool = False) -> Iterator[None]:
-        """Surround the run of `worker` in this process."""
+        """Set up the other libraries, such as Celery, for the run of `worker` in this process."""
         with ExitStack() as entered:
             for library in self._tasks.libraries:
                 entered.enter_context(library.serving(worker, self.client))

@@ -3,7 +3,10 @@
 `@task(on_settled="shop.tasks.charge_settled")` names the task that is then enqueued, with the arguments of the first
 one, `outcome` and, if it has such a parameter, `result`. Reconciliations are read from Orbit's event feed. The feed's
 cursor is saved after the new task is enqueued, so none is missed. The task's idempotency key prevents duplicates when
-several processes read the feed. The tasks of the project's Apps are followed in the same pass.
+several processes read the feed.
+
+To *follow* an event is to enqueue that task, the *follower*. The tasks of the project's Apps are followed in the same
+pass, and the same background job also handles `on_failure` (see `failures`).
 """
 
 import logging
@@ -80,20 +83,29 @@ class SettledTasks:
         """
 
         def abilities() -> list[str]:
+            """Name what this process can follow. Processes share the lease only if these names are the same."""
             watched = failures.watched() if failures else ()
-            return [*(followed() if followed else ()), *(f"on_failure:{name}" for name in watched)]
+            names = list(followed()) if followed else []
+            return names + [f"on_failure:{name}" for name in watched]
 
         def read() -> float:
-            pause = failures.check() if failures and failures.watched() else IDLE_SECONDS
+            """Check the failures and read one page of events. Return the seconds until the next read."""
+            pause = IDLE_SECONDS
+            if failures and failures.watched():
+                pause = failures.check()
             if followed is None or followed():
-                pause = min(pause, pause_after(self.run_once(wait_ms=WAIT_MS if pause else None)))
+                wait_ms = WAIT_MS if pause else None  # A long poll would delay the failures that are due.
+                event_count = self.run_once(wait_ms=wait_ms)
+                pause = min(pause, pause_after(event_count))
             return pause
 
         while followed is not None and not abilities():
             if stopping.wait(IDLE_SECONDS):
                 return
         kind = f"on_settled:{self._destination}"
-        purpose = "enqueue on_settled tasks" + (" or on_failure tasks" if failures and failures.watched() else "")
+        purpose = "enqueue on_settled tasks"
+        if failures and failures.watched():
+            purpose += " or on_failure tasks"
         with closing(Lease(lambda: job_name(kind, self._client.credentials, abilities()))) as lease:
             poll(
                 stopping,
@@ -114,7 +126,7 @@ class SettledTasks:
         for event in page.items:
             if event.type is EventType.RECONCILED:
                 self._postponed.attempt(f"on_settled task of task {event.task_id}", partial(self._follow, event))
-        if self._postponed:  # Another process must start before their events.
+        if self._postponed:  # The cursor is not saved, so that another process would read their events again.
             self._unsaved_cursor = page.next_cursor
         elif page.next_cursor != position.cursor or self._unsaved_cursor:
             position.cursor = page.next_cursor
@@ -127,12 +139,14 @@ class SettledTasks:
         self._follow_app_task(event)
 
     def _follow_app_task(self, event: Event) -> None:
-        for app in {app for alias in orbit_backends() for app in ProjectTasks(alias).apps}:
-            submit = self._submit_or_store if self._has_relay or app.config.outbox else self._client.submit_task
+        project_apps = {app for alias in orbit_backends() for app in ProjectTasks(alias).apps}
+        for app in project_apps:
+            may_use_outbox = self._has_relay or app.config.outbox
+            submit = self._submit_or_store if may_use_outbox else self._client.submit_task
             SettledAppTasks(app).follow(self._client, event, submit)
 
     def _submit_or_store(self, key: str, request: SubmitTask) -> None:
-        """A task for which Orbit has no room waits in the outbox, so that it does not delay later events."""
+        """Submit an App's follower. If Orbit has no room, store it in the outbox, so that it delays no later event."""
         if request.debounce is not None:  # The call that arrives last wins, so none may overtake one in the outbox.
             self._store(key, request)
             return
@@ -159,8 +173,9 @@ class SettledTasks:
                 _enqueue(task, args, kwargs)
 
     def _follower(self, event: Event, settled: Task) -> tuple[OrbitTask, list[Any], dict[str, Any], object] | None:
-        """The `on_settled` task to enqueue for this event, with its arguments and their JSON form."""
-        call, task = read_payload(settled.payload), project_task(settled)
+        """Return the `on_settled` task to enqueue for this event, with its arguments and their JSON form, or None."""
+        call = read_payload(settled.payload)
+        task = project_task(settled)
         on_settled = None if task is None else options_of(task).on_settled
         if on_settled is None or is_too_late(self._client, event, settled) or call is None:
             return None
@@ -177,8 +192,10 @@ class SettledTasks:
         kwargs = follower_kwargs(follower.func, args, kwargs, settled, takes_context=follower.takes_context)
         as_json = payload_of(args, kwargs)
         args, kwargs = types_of(follower).readable_arguments(args, kwargs)
-        key, tags = follower_key(event), inherited(settled.tags)
-        return follower.using(key=key, sensitive=settled.sensitive or None, tags=tags), args, kwargs, as_json
+        task_to_enqueue = follower.using(
+            key=follower_key(event), sensitive=settled.sensitive or None, tags=inherited(settled.tags)
+        )
+        return task_to_enqueue, args, kwargs, as_json
 
 
 def _position_of(destination: str) -> FeedPosition:
@@ -193,7 +210,7 @@ def _position_of(destination: str) -> FeedPosition:
 
 
 def _enqueue(follower: OrbitTask, args: list[Any], kwargs: dict[str, Any]) -> None:
-    """Raise an error only if a retry may fix it."""
+    """Enqueue a follower. Raise an error only if a retry may fix it, and log the others."""
     try:
         with unchecked_arguments():
             follower.enqueue(*args, **kwargs)

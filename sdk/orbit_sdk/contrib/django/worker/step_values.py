@@ -21,6 +21,8 @@ _unreadable: dict[str, compat.TaskResult] = {}  # by id, from backends that keep
 
 
 class DjangoStepValues(StepValues):
+    """Converts a step's return value to the form in which it is recorded, and back."""
+
     def store(self, value: object) -> object:
         return normalized(super().store(self._with_references(value, depth=1)))
 
@@ -28,6 +30,7 @@ class DjangoStepValues(StepValues):
         return self._with_results(super().restore(recorded))
 
     def _with_references(self, value: object, depth: int) -> object:
+        """Return the value with each TaskResult in it replaced by a reference."""
         if isinstance(value, compat.TaskResult):
             if not value.task.get_backend().supports_get_result:
                 _unreadable[value.id] = value
@@ -41,6 +44,7 @@ class DjangoStepValues(StepValues):
         return [self._with_references(item, depth + 1) for item in value]
 
     def _with_results(self, value: Any) -> object:
+        """Return the value with each reference in it replaced by a TaskResult."""
         if type(value) in (list, tuple):
             return type(value)(map(self._with_results, value))
         if not isinstance(value, dict):
@@ -52,7 +56,8 @@ class DjangoStepValues(StepValues):
     def _result(self, reference: Mapping[str, str]) -> compat.TaskResult:
         """Build the result without reading its task, which may have been pruned."""
         path, alias = reference["task"], reference["backend"]
-        if (declared := declared_task(path) or known_task(path)) is None:
+        declared = declared_task(path) or known_task(path)
+        if declared is None:
             problem = f"step {self.step!r} returned a result of the task {path}, which no longer exists"
             raise Fail(STEP_CHANGED, f"{problem}: if you renamed it, add that name to its aliases")
         task = copy_task(declared)

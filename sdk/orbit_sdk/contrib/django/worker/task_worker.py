@@ -33,7 +33,7 @@ _failed_imports: set[str] = set()
 
 
 class ProjectTasks:
-    """The Apps and the tasks of the backend `alias` that the installed apps' `tasks` modules define.
+    """Collects the Apps and the tasks of the backend `alias` that the installed apps' `tasks` modules define.
 
     Raises ConfigError if the backend is not an OrbitBackend.
     """
@@ -43,8 +43,9 @@ class ProjectTasks:
         self.tasks = discover(alias)
         modules = {f"{app.name}.tasks" for app in apps.get_app_configs()}
         modules.update(task.func.__module__ for task in self.tasks.values())
-        defined = [value for name in modules if name in sys.modules for value in vars(sys.modules[name]).values()]
-        self._apps = {id(value): value for value in defined if isinstance(value, App)}
+        loaded_modules = [sys.modules[name] for name in modules if name in sys.modules]
+        module_globals = [value for module in loaded_modules for value in vars(module).values()]
+        self._apps = {id(value): value for value in module_globals if isinstance(value, App)}
         self.libraries = libraries_of(alias) if libraries is None else libraries
         self._options: dict[str, tuple[DjangoTask, TaskOptions]] = {}
 
@@ -57,28 +58,41 @@ class ProjectTasks:
     def queues(self) -> list[str]:
         """The queues of the backend, of its tasks, of the Apps and of other libraries."""
         found = {*self.backend.queues, *(task.queue_name for task in self.tasks.values())}
-        found.update(*(library.queues for library in self.libraries))
-        return sorted(found.union(*(app.queue_names for app in self._apps.values())))
+        for library in self.libraries:
+            found.update(library.queues)
+        for app in self._apps.values():
+            found.update(app.queue_names)
+        return sorted(found)
 
     @property
     def uses_on_settled(self) -> bool:
         return bool(self.names_with_on_settled())
 
     def names_with_on_settled(self) -> set[str]:
-        """The tasks that have `on_settled`, including those that were imported after the start."""
-        known, own = OrbitBackend.known_tasks.copy().items(), self.backend.alias
-        options = [(name, self._options_of(name, task)) for (alias, name), task in known if alias == own]
-        options += [(task.name, task.options) for app in self.apps for task in app.tasks.values()]
-        return {name for name, one in options if one.on_settled is not None}
+        """Return the names of the tasks that have `on_settled`, including those imported after the start."""
+        named_options = self._options_of_known_tasks()
+        named_options += [(task.name, task.options) for app in self.apps for task in app.tasks.values()]
+        return {name for name, options in named_options if options.on_settled is not None}
 
     def names_with_on_failure(self) -> set[str]:
-        """Like `names_with_on_settled`, with the tasks' aliases."""
-        known, own = OrbitBackend.known_tasks.copy().items(), self.backend.alias
-        options = [(name, self._options_of(name, task)) for (alias, name), task in known if alias == own]
-        return {name for path, one in options if one.on_failure is not None for name in (path, *(one.aliases or ()))}
+        """Return the names and aliases of the Django tasks that have `on_failure`, including later imports."""
+        names: set[str] = set()
+        for path, options in self._options_of_known_tasks():
+            if options.on_failure is not None:
+                names.add(path)
+                names.update(options.aliases or ())
+        return names
+
+    def _options_of_known_tasks(self) -> list[tuple[str, TaskOptions]]:
+        """Return the module path and the options of each task of this backend that has been imported so far."""
+        known_tasks = OrbitBackend.known_tasks.copy()  # Another thread may import a task meanwhile.
+        own_alias = self.backend.alias
+        return [
+            (path, self._options_of(path, task)) for (alias, path), task in known_tasks.items() if alias == own_alias
+        ]
 
     def _options_of(self, name: str, task: DjangoTask) -> TaskOptions:
-        """An idle worker asks for those of every task each second."""
+        """Return a task's options from a cache, because an idle worker asks for those of every task each second."""
         if name not in self._options or self._options[name][0] is not task:
             self._options[name] = (task, options_of(task, self.backend))
         return self._options[name][1]
@@ -100,7 +114,7 @@ def discover(alias: str) -> dict[str, DjangoTask]:
     """
     orbit_backend(alias)
     autodiscover_modules("tasks")
-    return {path: task for (known, path), task in OrbitBackend.known_tasks.copy().items() if known == alias}
+    return {path: task for (task_alias, path), task in OrbitBackend.known_tasks.copy().items() if task_alias == alias}
 
 
 def register(handlers: Handlers, alias: str, *, in_worker: bool = False) -> None:
@@ -158,11 +172,13 @@ def outbox_entry(row: rows.Task) -> "OutboxEntry | None":
     from orbit_sdk.contrib.django.outbox import entries  # Its models need the app, which `task_worker()` does not.
 
     entry = entries.find(call.reference)
-    return entry if entry is not None and decode(entry.request)["handler"] == row.handler else None
+    if entry is None or decode(entry.request)["handler"] != row.handler:
+        return None
+    return entry
 
 
 def orbit_backend(alias: str) -> OrbitBackend:
-    """Raises ConfigError if it is another kind of backend."""
+    """Return the backend of an alias in TASKS. Raises ConfigError if it is not an OrbitBackend."""
     backend = task_backends[alias]
     if not isinstance(backend, OrbitBackend):
         raise ConfigError(f"TASKS[{alias!r}] is not an OrbitBackend")

@@ -22,6 +22,7 @@ class UnknownTasks:
     def __init__(self, client: OrbitClient, mail: AdminMail | None = None) -> None:
         self._client = client
         self._mail = mail
+        # Both contain pairs of a task id and its number of attempts.
         self._seen: set[tuple[str, int]] = set()
         self._logged: set[tuple[str, int]] = set()
 
@@ -33,7 +34,8 @@ class UnknownTasks:
         unknown = self._client.list_tasks(states=[TaskState.UNKNOWN], page_size=200)
         current = {(task.task_id, task.attempts): task for task in unknown}
         self._logged.intersection_update(current)
-        resolving = self._resolving() if current.keys() - self._logged else set()
+        unlogged = current.keys() - self._logged
+        resolving = self._resolving() if unlogged else set()
         for attempt, task in current.items():
             if attempt not in self._logged and task.task_id not in resolving:
                 self._logged.add(attempt)
@@ -47,7 +49,7 @@ class UnknownTasks:
         return CHECK_SECONDS
 
     def _resolving(self) -> set[str]:
-        """The ids of the tasks whose outcome Orbit is still finding out."""
+        """Return the ids of the tasks whose outcome Orbit is still finding out. They need no operator yet."""
         try:
             return {task.task_id for task in self._client.list_unknown_tasks(page_size=200) if not task.needs_operator}
         except NotFound:  # An older server resolves no task by itself.

@@ -1,5 +1,9 @@
 """Finds READY tasks whose function or queue the worker did not know at its start, and runs or reports them.
 
+Such a task is *unserved*. The worker *adopts* one that this project has enqueued: it registers the function and
+reconnects to serve the queue. It warns about the others if no worker can run them. Tasks with the same handler, version
+and queue are of one *kind*, and only a few of each kind are examined.
+
 Orbit's list of READY tasks shows them, whoever sent the outbox and however long ago. That list and the project's
 database are read only when such a task exists.
 """
@@ -61,6 +65,8 @@ class _Handler(Model):
 
 @dataclass(frozen=True)
 class _ReadyHandlers(Model):
+    """The handlers of one queue's READY tasks, as `/v1/ready-handlers` lists them."""
+
     queue_id: str
     handlers: tuple[_Handler, ...]
 
@@ -103,6 +109,7 @@ class UnservedTasks:
                     self._worker.announce(queue_id)
 
     def _check_next(self) -> None:
+        """Examine a few tasks of each unserved kind in the next part of the backlog."""
         for summary in self._next_tasks():
             kind = (summary.handler, summary.handler_version, summary.queue_id)
             if not self._is_unserved(*kind):
@@ -114,6 +121,7 @@ class UnservedTasks:
                     self._examine(task_with_payload(self._client, summary.task_id), kind)
 
     def _next_tasks(self) -> list[TaskSummary]:
+        """Return the next READY tasks of the current pass over the backlog, or begin a new pass."""
         backlog, self._backlog = self._backlog, None  # After an error, the next check starts a new pass.
         if backlog is None:
             self._reported.intersection_update(task_id for ids in self._samples.values() for task_id in ids)
@@ -127,6 +135,7 @@ class UnservedTasks:
         return tasks
 
     def _may_find_any(self) -> bool:
+        """Return whether some READY task may be unserved. This is much cheaper than listing the tasks."""
         try:
             return any(self._is_unserved(*kind) for kind in self._ready_kinds())
         except NotFound:  # The server is older than 1.8.0.
@@ -136,16 +145,20 @@ class UnservedTasks:
         found = self._client.call(page("/v1/ready-handlers", _ReadyHandlers, PAGE_SIZE))
         while True:
             for queue in found.items:
-                yield from ((one.handler, one.handler_version, queue.queue_id) for one in queue.handlers)
+                for ready in queue.handlers:
+                    yield ready.handler, ready.handler_version, queue.queue_id
             if found.next_call is None:
                 return
             found = self._client.call(found.next_call)
 
     def _is_unserved(self, name: str, version: str, queue_id: str) -> bool:
+        """Return whether the worker lacks this handler or queue, although it may serve the queue."""
         handler = self._worker.handlers.get(name, version) or built_in_handler(name, version)
-        return (handler is None or queue_id not in self._worker.queue_ids) and self._worker.may_serve(queue_id)
+        is_served = handler is not None and queue_id in self._worker.queue_ids
+        return not is_served and self._worker.may_serve(queue_id)
 
     def _examine(self, row: Task, kind: _Kind) -> None:
+        """Adopt an unserved task if it is the project's own. Otherwise, warn if no worker can run it."""
         library = self._libraries.get(row.handler_version)
         advice = _ADVICE if library is None else library.advice
         if is_payload(row.payload):
@@ -165,15 +178,19 @@ class UnservedTasks:
         except ConfigError as error:
             advice = f"This worker cannot run it: {error}."
         if row.waiting is not None and row.waiting.reason == "NO_COMPATIBLE_WORKER":
-            self._reported.add(row.task_id)
-            if kind not in self._reported_kinds:
-                self._reported_kinds.add(kind)
-                message = "No worker runs %s in queue %s, so task %s stays READY. %s %s"
-                removal = _REMOVAL.format(handler=shlex.quote(row.handler))
-                _log.warning(message, row.handler, self._queue_name(row), row.task_id, advice, removal)
+            self._report(row, kind, advice)
+
+    def _report(self, row: Task, kind: _Kind, advice: str) -> None:
+        """Warn that no worker runs the task, once for each kind."""
+        self._reported.add(row.task_id)
+        if kind not in self._reported_kinds:
+            self._reported_kinds.add(kind)
+            message = "No worker runs %s in queue %s, so task %s stays READY. %s %s"
+            removal = _REMOVAL.format(handler=shlex.quote(row.handler))
+            _log.warning(message, row.handler, self._queue_name(row), row.task_id, advice, removal)
 
     def _is_own_child(self, row: Task) -> bool:
-        """Whether `row` is a Django task of the project whose parent this worker runs. It has no outbox entry."""
+        """Return whether `row` is a project's Django task whose parent this worker runs. It has no outbox entry."""
         if row.parent_task_id is None or not is_payload(row.payload) or loaded_task(row.handler) is None:
             return False
         try:
@@ -203,17 +220,22 @@ class UnservedTasks:
         _log.warning(message, row.handler, queue)
 
     def _is_responsible(self, task: DjangoTask, queue: str) -> bool:
-        """Choose among the aliases that share this Orbit. `using(backend=…)` may have overridden the task's own."""
-        accepting = [
-            alias
-            for alias, backend in orbit_backends().items()
-            if destination_of(alias) == destination_of(self._alias) and (not backend.queues or queue in backend.queues)
-        ]
+        """Return whether this worker's backend should run the task, among the aliases that share this Orbit.
+
+        That is the task's own backend if it accepts the queue, or if no alias does. Otherwise `using(backend=…)` has
+        overridden it, and any alias that accepts the queue may run the task.
+        """
+        accepting = []
+        for alias, backend in orbit_backends().items():
+            shares_orbit = destination_of(alias) == destination_of(self._alias)
+            if shares_orbit and (not backend.queues or queue in backend.queues):
+                accepting.append(alias)
         if task.backend in accepting or not accepting:
             return bool(task.backend == self._alias)
         return self._alias in accepting
 
     def _queue_name(self, row: Task) -> str:
+        """Return the name of the task's queue, from its outbox entry if it has one."""
         entry = outbox_entry(row)
         if entry is not None and entry.task_id == row.task_id:
             return str(decode(entry.request)["queue"])

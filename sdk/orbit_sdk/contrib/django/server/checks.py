@@ -25,6 +25,7 @@ from orbit_sdk.version import VERSION
 
 @register
 def check_nodes(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
+    """Check each backend's NODE, and the server that it would run."""
     first_by_name: dict[str, tuple[str, NodeOptions]] = {}
     for alias, backend in orbit_backends().items():
         place = f"TASKS[{alias!r}]"
@@ -41,18 +42,24 @@ def check_nodes(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
             yield Error(f"{place}: {problem}", id="orbit_sdk.E020")
         if node.has_weak_key and not _is_development():
             yield Warning(f"{place}: {WEAK_KEY}", id="orbit_sdk.W020")
-        if node.is_embedded and not own_url(node):  # A parent that runs the node has already checked the server.
+        if node.is_embedded and not own_url(node):  # A parent that runs the server has already checked it.
             yield from _check_server(place, node)
 
 
 @register(Tags.compatibility, deploy=True)
 def check_server_libraries(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
-    """Only for deployments, because importing the server's libraries would delay every management command."""
+    """Warn if the server cannot start with the libraries that are installed.
+
+    This runs only with `--deploy`, because importing the server's libraries would delay every management command.
+    """
     for alias, backend in orbit_backends().items():
         with suppress(ConfigError):  # `check_nodes` reports these, and a server of another version.
             require_platform()
             node = node_options(backend.options)
-            if node and node.is_embedded and _version_of(node) == VERSION and (problem := library_problem(node)):
+            if node is None or not node.is_embedded or _version_of(node) != VERSION:
+                continue
+            problem = library_problem(node)
+            if problem:
                 message = f"TASKS[{alias!r}]: the server cannot start with the installed libraries. {problem}"
                 yield Warning(message, id="orbit_sdk.W042")
 
@@ -62,12 +69,13 @@ def _version_of(node: NodeOptions) -> str:
 
 
 def _is_development() -> bool:
-    """Django's test runner turns DEBUG off, but not in the settings module."""
+    """Return whether DEBUG is on. Django's test runner turns it off, but not in the settings module."""
     module = sys.modules.get(getattr(settings, "SETTINGS_MODULE", None) or "")
     return bool(settings.DEBUG or getattr(module, "DEBUG", False))
 
 
 def _check_server(place: str, node: NodeOptions) -> Iterator[CheckMessage]:
+    """Check that the server is installed, has the SDK's version and accepts its settings."""
     try:
         require_platform()
         problems = invalid_settings(node)
@@ -75,7 +83,7 @@ def _check_server(place: str, node: NodeOptions) -> Iterator[CheckMessage]:
     except ServerNotInstalled as error:
         yield Warning(f"{place}: {error}", hint="Only `manage.py orbit` needs the server.", id="orbit_sdk.W021")
         return
-    except DatabaseInMemory:  # The project's tests are running, and start no node.
+    except DatabaseInMemory:  # The project's tests are running, and start no server.
         return
     except ConfigError as error:
         yield Error(f"{place}: {error}", id="orbit_sdk.E020")

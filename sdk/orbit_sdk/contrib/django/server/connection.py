@@ -1,4 +1,8 @@
-"""Finds a Django project's Orbit server: in TASKS, in the environment, or a node that the project runs."""
+"""Finds a Django project's Orbit server: in TASKS, in the environment, or one that the project runs.
+
+A project runs a production server if it sets NODE (see `production`). If nothing is configured, it runs a development
+server in its folder `.orbit` (see `development`). `options` is always the OPTIONS of a backend in TASKS.
+"""
 
 import os
 from collections.abc import Mapping
@@ -22,7 +26,7 @@ from orbit_sdk.credentials import FILE_VARIABLE, TOKEN_VARIABLE, URL_VARIABLE, C
 from orbit_sdk.encoding.redaction import Secret
 from orbit_sdk.errors import ConfigError
 
-FOLDER = ".orbit"  # in the project; holds the development node's database, credential and log
+FOLDER = ".orbit"  # in the project; holds the development server's database, credential and log
 SECRET_KEY_FILE = "secret-key"  # noqa: S105 (the name of a file in FOLDER)
 DATABASE_FILE = "orbit.sqlite3"
 
@@ -36,34 +40,38 @@ def development_credentials() -> Path:
 
 
 def shared_outbox_marker() -> Path:
-    """The file that exists once the development server has found that another server uses the outbox."""
+    """Return the file that exists once the development server has found that another server uses the outbox."""
     return development_folder() / "shared-outbox"
 
 
 def uses_development_node(options: Mapping[str, Any]) -> bool:
+    """Return whether the backend's tasks go to the development server."""
     is_default = environment_names_development_node() or (settings.DEBUG and not is_configured({}))
     return is_default and not is_in_options(options)
 
 
 def has_development_entries(options: Mapping[str, Any]) -> bool:
+    """Return whether new entries are marked for the development server, because it shares the outbox (see `guards`)."""
     return settings.DEBUG and uses_development_node(options) and shared_outbox_marker().exists()
 
 
 def is_configured(options: Mapping[str, Any]) -> bool:
-    """Whether the options or the environment configure a server, so that no development node is needed."""
+    """Return whether the options or the environment configure a server, so that no development server is needed."""
     in_environment = any(os.environ.get(name, "").strip() for name in (FILE_VARIABLE, TOKEN_VARIABLE))
     return in_environment or is_in_options(options)
 
 
 def is_in_options(options: Mapping[str, Any]) -> bool:
+    """Return whether the options themselves name a server."""
     is_given = "CLIENT" in options or options.get("NODE") is not None
     return is_given or bool(options.get("URL") or options.get("CREDENTIALS_FILE"))
 
 
 def needs_development_node(options: Mapping[str, Any]) -> bool:
-    """Whether no server is configured, or the environment only names the development node's credentials file.
+    """Return whether `manage.py orbit` must run the development server.
 
-    The worker that `manage.py orbit` starts for that node also gets its URL, so it does not start another.
+    It must if no server is configured, or if the environment only names the development server's credentials file. The
+    worker that the command starts for that server also gets its URL, so it does not start another.
     """
     if not is_configured(options):
         return True
@@ -74,19 +82,19 @@ def needs_development_node(options: Mapping[str, Any]) -> bool:
 
 
 def environment_names_development_node() -> bool:
-    """Whether the variables point to the development node, as they do in a shell that runs the `orbit` command."""
+    """Return whether the environment names the development server, as in a shell that runs the `orbit` command."""
     path = os.environ.get(FILE_VARIABLE, "").strip()
     return bool(path) and Path(path).resolve() == development_credentials().resolve()
 
 
 def is_development_node(credentials: Credentials) -> bool:
-    """Whether a development node wrote these credentials. A project may also keep a file of its own at that path."""
+    """Return whether a development server wrote these credentials. A project may keep its own file at that path."""
     is_at_that_path = credentials.path is not None and credentials.path.resolve() == development_credentials().resolve()
     return is_at_that_path and (development_folder() / SECRET_KEY_FILE).exists()
 
 
 def create_client(options: Mapping[str, Any]) -> OrbitClient:
-    """Create a client, without any query or request. With NODE it finds a node for each request. Raises ConfigError."""
+    """Create a client without any query or request. With NODE, each request finds a server. Raises ConfigError."""
     node = node_options(options)
     if node is None:
         return OrbitClient.from_credentials(find_credentials(options))
@@ -96,16 +104,17 @@ def create_client(options: Mapping[str, Any]) -> OrbitClient:
 
 
 def configured_credentials(node: NodeOptions) -> Credentials:
-    """The credentials with the URL that is known without a query. A node may have taken another port."""
+    """Return the credentials with the URL that is known without a query. The server may have taken another port."""
     return node.credentials(known_url(node) or local_url(node, node.port or DEFAULT_PORT))
 
 
 def find_credentials(options: Mapping[str, Any]) -> Credentials:
-    """Read credentials from OPTIONS, the environment or the development node, in that order. Raises ConfigError.
+    """Read credentials from OPTIONS, the environment or the development server, in that order. Raises ConfigError.
 
-    With NODE, they name one node that is running now, and ConnectionLost is raised if there is none.
+    With NODE, they name one server that is running now, and ConnectionLost is raised if there is none.
     """
-    if node := node_options(options):
+    node = node_options(options)
+    if node is not None:
         return node.credentials(node_urls(node)[0])
     if "CLIENT" in options:
         given: Credentials = options["CLIENT"].credentials
@@ -119,8 +128,8 @@ def find_credentials(options: Mapping[str, Any]) -> Credentials:
     path = development_credentials()
     if settings.DEBUG and path.exists():
         return Credentials.from_file(path)
-    started = f"{advice_to_start()}, or " if settings.DEBUG else ""
+    advice = f"{advice_to_start()}, or " if settings.DEBUG else ""
     raise ConfigError(
-        f"no Orbit server is configured: {started}set NODE, or URL and CREDENTIALS_FILE, in the OPTIONS of TASKS, "
+        f"no Orbit server is configured: {advice}set NODE, or URL and CREDENTIALS_FILE, in the OPTIONS of TASKS, "
         f"or {URL_VARIABLE} and {FILE_VARIABLE} in the environment"
     )

@@ -1,4 +1,9 @@
-"""Keeps a copy of the project's database from sending the original's outbox, or using the original's nodes."""
+"""Keeps a copy of the project's database from sending the original's outbox, or using the original's servers.
+
+The database stores a *fingerprint* of where it has been used (see `orbit_sdk.shared.fingerprints`). A copy, such as a
+staging clone, carries the original's fingerprint, which does not match its own place. It is refused until `manage.py
+orbit_confirm_database` confirms it.
+"""
 
 import hashlib
 import math
@@ -21,15 +26,15 @@ if TYPE_CHECKING:  # Backends are imported before models are.
 
 
 class ProjectGuard:
-    """Checks the database `using`, by default the outbox's."""
+    """Checks whether the database `using`, by default the outbox's, is a copy."""
 
     def __init__(self, using: str | None = None) -> None:
         self._using = using or router.db_for_write(apps.get_model("orbit_outbox", "OutboxEntry"))
-        self._was_marked = False
+        self._was_marked = False  # whether this guard has seen or written a fingerprint
         self._passed_at = -math.inf
 
     def require_original(self) -> None:
-        """Raises ConfigError for a copy. Otherwise it keeps the fingerprint up to date."""
+        """Raise ConfigError for a copy, or else update the fingerprint. It checks at most once in CHECK_SECONDS."""
         now = time.monotonic()
         if now - self._passed_at >= CHECK_SECONDS:
             self._compare()
@@ -40,20 +45,23 @@ class ProjectGuard:
         return row is not None and self._current().is_copy_of(Fingerprint.from_json(row.fingerprint))
 
     def copy_id(self) -> str:
+        """Return the ID with which an operator confirms this copy."""
         return hashlib.sha256(self._current().places[0].encode()).hexdigest()[:32]
 
     def outbox_fingerprint(self) -> str:
-        """What a namespace knows this outbox by. It survives failovers, new keys and recreated tables."""
-        current, row = self._current(), self._rows().first()
+        """Return the JSON by which a namespace knows this outbox. It survives failovers, new keys and new tables."""
+        current = self._current()
+        row = self._rows().first()
         stored = current if row is None else Fingerprint.from_json(row.fingerprint)
         keys = current.keys if current.is_copy_of(stored) else current.added_to(stored).keys
         return replace(current, places=[*current.places, *self._schema_names()], servers=[], keys=keys).to_json()
 
     def objection(self) -> str:
-        """Why no task may run on this database, or an empty string. Changes nothing."""
+        """Return why no task may run on this database, or an empty string. This changes nothing."""
         return self.refusal() if self.is_copy() else ""
 
     def refusal(self) -> str:
+        """Return the message that refuses a copy, and says how to confirm it."""
         refusal = (
             "the project's database is a copy. Check that TASKS does not lead to the original's Orbit. To allow "
             f"sending the copied outbox from here, run `manage.py {self._confirmation()}`"
@@ -65,17 +73,19 @@ class ProjectGuard:
         return f"{refusal}.\nIf you have restored a backup, use `manage.py orbit_recover` before any task runs"
 
     def confirm(self) -> None:
-        """Make a copy an original of its own, without the addresses of the original's nodes."""
+        """Make a copy an original of its own, without the addresses of the original's servers."""
         if self.is_copy():
             with transaction.atomic(using=self._using):
                 apps.get_model("orbit_outbox", "NodeAddress").objects.using(self._using).delete()
                 self._rows().update(fingerprint=self._current().to_json())
 
     def _confirmation(self) -> str:
+        """Return the management command that confirms this copy."""
         database = "" if self._using == "default" else f" --database {self._using}"
         return f"orbit_confirm_database{database} {self.copy_id()}"
 
     def _schema_names(self) -> list[str]:
+        """Return `database.schema` of the fingerprint's table in a list, which is empty except on PostgreSQL."""
         if connections[self._using].vendor != "postgresql":
             return []
         with connections[self._using].cursor() as cursor:
@@ -87,6 +97,7 @@ class ProjectGuard:
             return list(cursor.fetchone())
 
     def _compare(self) -> None:
+        """Compare the stored fingerprint with the current one. Raise ConfigError for a copy, or else update it."""
         row = self._rows().first()
         if row is None:
             self._adopt()
@@ -95,16 +106,19 @@ class ProjectGuard:
         stored, current = Fingerprint.from_json(row.fingerprint), self._current()
         if current.is_copy_of(stored):
             raise ConfigError(self.refusal())
-        if (known := current.added_to(stored)) != stored:
-            self._rows().filter(fingerprint=row.fingerprint).update(fingerprint=known.to_json())
+        updated = current.added_to(stored)
+        if updated != stored:
+            self._rows().filter(fingerprint=row.fingerprint).update(fingerprint=updated.to_json())
 
     def _adopt(self) -> None:
+        """Store the first fingerprint. Raises ConfigError if this guard has seen one that is now gone."""
         if self._was_marked:  # A dump may be loading, and a new row would take the place of its fingerprint.
             raise ConfigError("the project's database was emptied or is being replaced; restart this command")
         self._rows().get_or_create(pk=1, defaults={"fingerprint": self._current().to_json()})
         self._was_marked = True
 
     def _current(self) -> Fingerprint:
+        """Take the fingerprint of the database as it is now."""
         return take_fingerprint(connections[self._using], self._rows().model._meta.db_table, _secret_keys())
 
     def _rows(self) -> "QuerySet[ProjectDatabase]":

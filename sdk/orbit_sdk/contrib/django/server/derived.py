@@ -1,4 +1,8 @@
-"""Derives Orbit's database from the project's, for a NODE without a URL."""
+"""Derives Orbit's database from the project's, for a NODE without a URL.
+
+Orbit's tables then go next to the outbox: into the schema `orbit` on PostgreSQL, and otherwise into a database or file
+whose name ends with `_orbit`. `derived_urls` builds the URL that the server gets.
+"""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -36,9 +40,10 @@ class DerivedDatabase:
 
 
 def derived_database() -> DerivedDatabase:
-    """The place next to the outbox. Makes no query, so the tables may not exist. Raises ConfigError."""
+    """Return where Orbit's tables belong. It makes no query, so they may not exist. Raises ConfigError."""
     alias = router.db_for_write(apps.get_model("orbit_outbox", "OutboxEntry"))
-    vendor, given = connections[alias].vendor, connections[alias].settings_dict
+    vendor = connections[alias].vendor
+    given = connections[alias].settings_dict
     name = str(given["NAME"] or "")
     setting, engine = "ENGINE", given["ENGINE"]
     if engine == "django_tenants.postgresql_backend":  # It leaves connecting to the backend that it wraps.
@@ -79,6 +84,7 @@ def create_derived_database() -> None:
 
 
 def _create(database: DerivedDatabase, account: str) -> None:
+    """Create the MySQL database, or raise a ConfigError with the statements that an administrator must run."""
     statement = f"CREATE DATABASE IF NOT EXISTS {_quoted(database.name)} CHARACTER SET utf8mb4"
     try:
         with connections[database.alias].cursor() as cursor:

@@ -35,7 +35,7 @@ _SESSION_ARGUMENT = re.compile(
 
 @sensitive_variables()
 def derived_url() -> str:
-    """The URL of `derived_database()`. Raises ConfigError."""
+    """Return the URL of `derived_database()`, with the project's login and connection options. Raises ConfigError."""
     database = derived_database()
     if os.environ.get("ORBIT_DATABASE_URL"):
         raise ConfigError(
@@ -46,7 +46,7 @@ def derived_url() -> str:
         return f"sqlite:///{database.name}"
     given = connections[database.alias].settings_dict
     login = {name.lower(): given[name] for name in ("USER", "PASSWORD", "HOST", "PORT") if given[name]}
-    options = {name: one for name, one in given["OPTIONS"].items() if name not in _SESSION_OPTIONS[database.vendor]}
+    options = {name: value for name, value in given["OPTIONS"].items() if name not in _SESSION_OPTIONS[database.vendor]}
     # Django lets OPTIONS override the other keys on MySQL, but not on PostgreSQL.
     if database.vendor == "mysql":
         return Secret(_mysql_url(database, login | options))
@@ -73,11 +73,14 @@ def _mysql_url(database: DerivedDatabase, given: dict[str, object]) -> str:
         host = ""
     if not host and "read_default_file" not in values:
         host = "localhost"
-    address = (f"[{host}]" if ":" in host else host) + (f":{port}" if port else "")
+    address = f"[{host}]" if ":" in host else host
+    if port:
+        address += f":{port}"
     return _url("mysql", address, database.name, values)
 
 
 def _url(scheme: str, address: str, name: str, values: dict[str, str]) -> str:
+    """Build a URL. The user and the password are taken out of `values`, and the rest becomes the query string."""
     user, password = (quote(values.pop(key, ""), safe="") for key in ("user", "password"))
     login = f"{user}:{password}@" if user or password else ""
     query = urlencode(_texts(values), quote_via=quote)
@@ -85,4 +88,5 @@ def _url(scheme: str, address: str, name: str, values: dict[str, str]) -> str:
 
 
 def _texts(values: Mapping[str, object]) -> dict[str, str]:
+    """Return the values as strings, without the empty ones."""
     return {name: str(value) for name, value in values.items() if value not in (None, "")}

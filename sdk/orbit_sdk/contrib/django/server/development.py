@@ -1,4 +1,4 @@
-"""Creates a development node in the project's folder `.orbit`, and runs it while `manage.py orbit` runs.
+"""Creates a development server in the project's folder `.orbit`, and runs it while `manage.py orbit` runs.
 
 Its database is SQLite, or what ORBIT_DATABASE_URL names. Delete the folder to start from scratch.
 """
@@ -54,10 +54,10 @@ SUPPLIED_SERVER = "server"  # a virtual environment in `.orbit` that the user cr
 
 
 class DevelopmentNode:
-    """A node process on a loopback port, with a namespace, a credential and an operator of its own.
+    """A server process on a loopback port, with a namespace, a credential and an operator of its own.
 
-    If another command already runs the project's node, that one is used and `is_shared` is true. `policy` applies only
-    when the namespace is created.
+    If another command already runs the project's server, that one is used and `is_shared` is true. `policy` applies
+    only when the namespace is created.
 
     Use it in a `with`. Raises ConfigError if there is no server to start, or it does not start.
     """
@@ -74,12 +74,14 @@ class DevelopmentNode:
 
     def __enter__(self) -> Self:
         self.folder.mkdir(exist_ok=True)  # The user may have created it, for SUPPLIED_SERVER.
-        if not (gitignore := self.folder / ".gitignore").exists():
+        gitignore = self.folder / ".gitignore"
+        if not gitignore.exists():
             gitignore.write_text("*\n")
         try:
             with (self.folder / "start.lock").open("w") as starting:
-                _lock(starting, wait=True)  # The next process to get the lock finds a ready node, or none.
-                self.is_shared = not _lock(self._stack.enter_context((self.folder / "run.lock").open("w")), wait=False)
+                _lock(starting, wait=True)  # The next process to get the lock finds a ready server, or none.
+                run_lock = self._stack.enter_context((self.folder / "run.lock").open("w"))
+                self.is_shared = not _lock(run_lock, wait=False)  # The command that runs the server holds it.
                 if self.is_shared:
                     self.url = f"http://127.0.0.1:{_last_port()}"
                 else:
@@ -93,10 +95,11 @@ class DevelopmentNode:
         self._stack.close()
 
     def _start(self) -> None:
+        """Start the server, which creates the namespace, the credential and the operator if they are missing."""
         server = self._server()
         self.password = self._secret("password")
         credentials = development_credentials()
-        # The port of the last run if it is free, so that running web processes find the node again.
+        # The port of the last run if it is free, so that running web processes find the server again.
         listener = self._stack.enter_context(listen("127.0.0.1", [_last_port(), 0]))
         address = f"127.0.0.1:{listener.getsockname()[1]}"
         self.url = f"http://{address}"
@@ -118,7 +121,7 @@ class DevelopmentNode:
         _update_credentials(url=self.url)
 
     def server_command(self) -> tuple[list[str], dict[str, str]]:
-        """The program and the environment that run one of the server's commands on this node's database."""
+        """Return the program and the environment that run one of the server's commands on this server's database."""
         if not development_credentials().exists():
             raise ConfigError(f"there is no development server yet; {advice_to_start()} first")
         with self._stack:
@@ -140,10 +143,12 @@ class DevelopmentNode:
 
         It gets a virtual environment of its own, because it may need another version of Django than the project.
         """
-        supplied = (self.folder / SUPPLIED_SERVER / "bin" / PROGRAM, Path(sys.executable).with_name(PROGRAM))
-        installed = next((str(path) for path in supplied if path.exists()), None) or shutil.which(PROGRAM)
-        if installed is not None:
-            return [installed]
+        for supplied in (self.folder / SUPPLIED_SERVER / "bin" / PROGRAM, Path(sys.executable).with_name(PROGRAM)):
+            if supplied.exists():
+                return [str(supplied)]
+        on_path = shutil.which(PROGRAM)
+        if on_path is not None:
+            return [on_path]
         environment = self.folder / f"server-{VERSION}{_server_extra()}"
         program = environment / "bin" / PROGRAM
         try:
@@ -153,15 +158,20 @@ class DevelopmentNode:
                 return [str(program)]
             advice = _how_to_supply_server(self.folder)
             raise ConfigError(f"cannot find Orbit's server: {reason}.\n{advice}") from None
-        if source.checkout is not None and (python := source.checkout / ".venv" / "bin" / "python").exists():
-            return [str(python), str(source.checkout / "manage.py")]
-        stamp, fingerprint = environment / "sdk-fingerprint", sdk_fingerprint()
-        if not (program.exists() and stamp.exists() and stamp.read_text() == fingerprint):
+        if source.checkout is not None:
+            python = source.checkout / ".venv" / "bin" / "python"
+            if python.exists():
+                return [str(python), str(source.checkout / "manage.py")]
+        stamp = environment / "sdk-fingerprint"
+        fingerprint = sdk_fingerprint()
+        is_up_to_date = program.exists() and stamp.exists() and stamp.read_text() == fingerprint
+        if not is_up_to_date:
             self._install(source, environment)
             stamp.write_text(fingerprint)
         return [str(program)]
 
     def _install(self, source: ServerSource, environment: Path) -> None:
+        """Create the virtual environment anew, and install the server in it. Raises ConfigError."""
         origin = source.url or "the package index"
         self._report(f"installing the server from {origin}; this takes a minute or two")
         venv = [sys.executable, "-m", "venv", "--clear", str(environment)]
@@ -173,7 +183,10 @@ class DevelopmentNode:
             raise ConfigError(f"installing Orbit's server from {origin} failed; see {self._log}.\n{advice}")
 
     def _succeeds(self, command: list[str]) -> bool:
-        """Run a command that writes to the log. A signal is deferred until `__exit__` knows the process."""
+        """Run a command that writes to the log, and return whether it succeeded.
+
+        A signal is deferred until `__exit__` knows the process, so that the process is never left running.
+        """
         environ = installer_environment()
         with self._log.open("ab") as log, stop_signals() as signals:
             process = subprocess.Popen(command, env=environ, stdout=log, stderr=log, start_new_session=True)  # noqa: S603
@@ -184,6 +197,7 @@ class DevelopmentNode:
         return process.wait() == 0
 
     def _secret(self, name: str) -> str:
+        """Return the secret in this file of the folder. The first call generates it."""
         path = self.folder / name
         if not path.exists():
             path.touch(mode=0o600)
@@ -203,18 +217,21 @@ def _lock(file: IO[str], *, wait: bool) -> bool:
 
 
 def _last_port() -> int:
-    """The port of the node's last run, or 0 before its first."""
+    """Return the port of the server's last run, or 0 before its first."""
     credentials = development_credentials()
-    return (urlsplit(json.loads(credentials.read_text())["url"]).port or 0) if credentials.exists() else 0
+    if not credentials.exists():
+        return 0
+    url = json.loads(credentials.read_text())["url"]
+    return urlsplit(url).port or 0
 
 
 def list_queues_in_credentials(client: OrbitClient) -> None:
-    """Add the node's queues to its credentials file, so that clients that read the file can refer to them by name."""
+    """Add the server's queues to its credentials file, so that clients that read it can refer to them by name."""
     _update_credentials(queues={queue.name: queue.queue_id for queue in client.list_queues(page_size=200)})
 
 
 def _update_credentials(**members: object) -> None:
-    """Replace the file in one step, because web processes can read it at any time."""
+    """Set members of the credentials file. It is replaced in one step, because web processes read it at any time."""
     path = development_credentials()
     document = {**json.loads(path.read_text()), **members}
     with tempfile.NamedTemporaryFile("w", dir=path.parent, delete=False) as draft:  # Only its owner can read it.
@@ -223,6 +240,7 @@ def _update_credentials(**members: object) -> None:
 
 
 def _how_to_supply_server(folder: Path) -> str:
+    """Return the instructions for installing the server by hand."""
     environment = shlex.quote(str(folder / SUPPLIED_SERVER))
     if is_published():
         advice, package = "Install the server", f"orbit-server{_server_extra()}=={VERSION}"
@@ -241,4 +259,5 @@ def _how_to_supply_server(folder: Path) -> str:
 
 
 def _server_extra() -> str:
+    """Return the package's extra with the driver for ORBIT_DATABASE_URL, such as `[mysql]`, or an empty string."""
     return server_extras(os.environ.get("ORBIT_DATABASE_URL", ""))

@@ -1,4 +1,7 @@
-"""Finds the tasks that a project with NODE has left in its development server."""
+"""Finds the tasks that a project with NODE has left in its development server.
+
+`identity` ignores them when it checks that the production server knows what the outbox has sent.
+"""
 
 import logging
 from contextlib import closing
@@ -13,7 +16,7 @@ _log = logging.getLogger("orbit_sdk.node")
 
 
 def left_in_development() -> set[str]:
-    """The ids of the development server's tasks. Logs a warning if some are unfinished."""
+    """Return the ids of the development server's tasks, and log a warning if some are unfinished."""
     path = development_folder().absolute() / DATABASE_FILE
     if not path.exists():
         return set()
@@ -25,7 +28,8 @@ def left_in_development() -> set[str]:
     except DatabaseError as error:
         _log.warning("the development server's tasks cannot be read from %s: %s", path, error)
         return set()
-    if count := sum(state not in ENDS for state in states.values()):
+    unfinished = sum(state not in ENDS for state in states.values())
+    if unfinished:
         advice = "Enqueue those that you need again, and delete that folder"
-        _log.warning("%s has unfinished tasks (%d), which NODE does not run. %s", path.parent, count, advice)
+        _log.warning("%s has unfinished tasks (%d), which NODE does not run. %s", path.parent, unfinished, advice)
     return set(states)

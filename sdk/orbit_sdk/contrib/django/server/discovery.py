@@ -1,4 +1,7 @@
-"""Lists running nodes in the project's database, and sends a process's requests to one of them.
+"""Lists running servers in the project's database, and sends a process's requests to one of them.
+
+With NODE, each `manage.py orbit` runs a server and keeps its address in the table `NodeAddress` (see `published`).
+Other processes read the table with `node_urls`, and the transports here try those URLs in order.
 
 Times come from the database's clock, so the clocks of the machines need not agree.
 """
@@ -40,53 +43,59 @@ from orbit_sdk.worker.databases.guard import guard_connections, guard_new_connec
 
 TransportT = TypeVar("TransportT")
 _log = logging.getLogger("orbit_sdk.node")
-OWN_NODE_VARIABLE = "_ORBIT_OWN_NODE"  # tells the child processes of `manage.py orbit` which node it runs
+OWN_NODE_VARIABLE = "_ORBIT_OWN_NODE"  # tells the child processes of `manage.py orbit` which server it runs
 HEARTBEAT_SECONDS = 5.0
 EXPIRY = timedelta(seconds=30)
 
 
 def node_urls(node: NodeOptions) -> list[str]:
-    """The URLs to try, in order. Raises ConnectionLost if no node is running that this machine can reach."""
-    if url := known_url(node):
+    """Return the URLs to try, local ones first. Raises ConnectionLost if this machine can reach no running server."""
+    url = known_url(node)
+    if url:
         return [url]
     machine = socket.gethostname()
     listed = _addresses().filter(namespace=node.name, seen_at__gt=Now() - EXPIRY).order_by("-seen_at")
     live = [row for row in listed if not _has_stopped(row)]
-    if live:
-        _require_own(frozenset((row.pk, row.url) for row in live))
+    if not live:
+        raise ConnectionLost(f"no Orbit node is running; {advice_to_start()}")
+    _require_own(frozenset((row.pk, row.url) for row in live))
     local = [row.url for row in live if row.machine == machine]
     remote = [row.url for row in live if row.machine != machine and not is_loopback(_host(row.url))]
-    if live and not local and not remote:
+    if not local and not remote:
         raise ConnectionLost(
             "Orbit's nodes run on other machines and listen only on loopback addresses. "
             'Set NODE["BIND"] to reach them over a private network, or NODE["URL"] to reach them through a proxy'
         )
-    if not live:
-        raise ConnectionLost(f"no Orbit node is running; {advice_to_start()}")
     return list(dict.fromkeys(local + remote))
 
 
 @lru_cache(maxsize=16)
 def _require_own(addresses: frozenset[tuple[int, str]]) -> None:
-    """Raises ConnectionLost if the addresses came with a copy of the database. Known addresses cost no query."""
+    """Raise ConnectionLost if the addresses came with a copy of the project's database.
+
+    `addresses` is only the key of the cache, so that addresses that have passed cost no further query.
+    """
     guard = ProjectGuard()
     if guard.is_copy():
         raise ConnectionLost(guard.refusal())
 
 
 def known_url(node: NodeOptions) -> str:
-    """The URL of this process's own node, or else NODE["URL"]. Empty if the database must be asked."""
+    """Return the URL of this process's own server, or else NODE["URL"]. It is empty if the database must be asked."""
     return own_url(node) or node.url
 
 
 def own_url(node: NodeOptions) -> str:
-    """The URL of the node that this process or its parent runs, or an empty string."""
+    """Return the URL of the server that this process or its parent runs, or an empty string."""
     own_nodes: dict[str, str] = json.loads(os.environ.get(OWN_NODE_VARIABLE, "{}"))
     return own_nodes.get(node.name, "")
 
 
 class _Routes(Generic[TransportT]):
-    """Chooses the node and the token for a request. It tries the next node only if that cannot repeat a change."""
+    """Chooses the server and the token for a request. A *route* is such a pair.
+
+    It does no I/O itself, so blocking and async transports share it.
+    """
 
     def __init__(self, node: NodeOptions, connect: Callable[[Credentials], TransportT]) -> None:
         self._node = node
@@ -97,7 +106,10 @@ class _Routes(Generic[TransportT]):
         self.last_route: Credentials | None = None
 
     def attempts(self, urls: list[str], request: Request) -> Generator[TransportT, Response, Response]:
-        """Yields each transport through which to send the request."""
+        """Yield each transport through which to send the request, and receive its response.
+
+        After a lost connection, the next server is tried only if that cannot repeat a change.
+        """
         for url in urls[:-1]:
             try:
                 return (yield from self._attempts_at(url))
@@ -108,11 +120,11 @@ class _Routes(Generic[TransportT]):
         return (yield from self._attempts_at(urls[-1]))
 
     def _attempts_at(self, url: str) -> Generator[TransportT, Response, Response]:
-        """Try the token of each secret key, because no node may have registered a new key yet."""
+        """Try the token of each secret key, because no server may have registered a new key yet."""
         tokens = self._tokens
         for position, token in enumerate(tokens):
             response = yield self._transport(url, token)
-            # A node answers 429 instead of 401 after repeated failures, so the token that works is tried first.
+            # A server answers 429 instead of 401 after repeated failures, so the token that works is tried first.
             if response.status != 401:
                 self._tokens = tokens[position:] + tokens[:position]
                 self.last_route = self._credentials[url, token]
@@ -128,21 +140,22 @@ class _Routes(Generic[TransportT]):
 
 
 class NodeTransport:
-    """Sends each request to a running node."""
+    """Sends each request to a running server."""
 
     def __init__(self, node: NodeOptions) -> None:
         self._node = node
         self._routes = _Routes(node, HttpTransport)
 
     def send(self, request: Request, *, timeout: float) -> Response:
-        return drive(self._routes.attempts(self.urls(), request), lambda one: one.send(request, timeout=timeout))
+        attempts = self._routes.attempts(self.urls(), request)
+        return drive(attempts, lambda transport: transport.send(request, timeout=timeout))
 
     @property
     def last_route(self) -> Credentials | None:
         return self._routes.last_route
 
     def urls(self) -> list[str]:
-        """The URLs to try for a request, in order. Raises ConnectionLost."""
+        """Return the URLs to try for a request, in order. Raises ConnectionLost."""
         return node_urls(self._node)
 
     def close(self) -> None:
@@ -151,14 +164,16 @@ class NodeTransport:
 
 
 class ProjectNodes:
-    """The nodes, for the project's own clients and workers. Any thread can use it, in or outside a transaction."""
+    """Finds the servers for the project's own clients and workers, in any thread, in or outside a transaction."""
 
     def __init__(self, node: NodeOptions) -> None:
         self._node = node
         self._recent = _RecentUrls(self.urls)
 
     def urls(self) -> list[str]:
-        if url := known_url(self._node):
+        """Return the URLs to try, in order. Raises ConnectionLost."""
+        url = known_url(self._node)
+        if url:
             return [url]
         connection = connections[_addresses().db]
         if connection.connection is not None and getattr(connection, "pool", None):
@@ -173,13 +188,15 @@ class ProjectNodes:
 
 
 def node_finder(options: Mapping[str, Any]) -> Callable[[], list[str]] | None:
-    """The value for `Worker.find_nodes`, given a backend's OPTIONS. None if the node's URL is fixed."""
+    """Return the function for `Worker.find_nodes`, given a backend's OPTIONS, or None if the server's URL is fixed."""
     node = node_options(options)
-    return None if node is None or known_url(node) else partial(_running_nodes, node)
+    if node is None or known_url(node):
+        return None
+    return partial(_running_nodes, node)
 
 
 def following_transport(options: Mapping[str, Any]) -> NodeTransport | None:
-    """The transport for background jobs, given a backend's OPTIONS. None if the node's URL is fixed."""
+    """Return the transport for background jobs, given a backend's OPTIONS, or None if the server's URL is fixed."""
     node = node_options(options)
     if node is None or known_url(node):
         return None
@@ -187,7 +204,7 @@ def following_transport(options: Mapping[str, Any]) -> NodeTransport | None:
 
 
 class _RecentUrls:
-    """Reads the addresses once per heartbeat and after a failure, instead of for each request."""
+    """Caches the servers' URLs. It reads them once per heartbeat and after a failure, instead of for each request."""
 
     def __init__(self, read: Callable[[], list[str]]) -> None:
         self._read = read
@@ -199,7 +216,7 @@ class _RecentUrls:
             try:
                 self._known = self._read()
             except ConnectionLost:
-                if not self._known:  # Otherwise those are tried: a node can outlast an outage of the database.
+                if not self._known:  # Otherwise the old URLs are tried: a server can outlast a database outage.
                     raise
             self._read_at = time.monotonic()
         return self._known
@@ -209,6 +226,8 @@ class _RecentUrls:
 
 
 class _FollowingTransport(NodeTransport):
+    """A NodeTransport with cached URLs. It follows servers that come and go, because a failure expires the cache."""
+
     def __init__(self, node: NodeOptions, recent: _RecentUrls) -> None:
         super().__init__(node)
         self._recent = recent
@@ -225,6 +244,8 @@ class _FollowingTransport(NodeTransport):
 
 
 class _AsyncFollowingTransport:
+    """The async form of `_FollowingTransport`."""
+
     def __init__(self, node: NodeOptions, recent: _RecentUrls) -> None:
         self._routes = _Routes(node, AsyncHttpTransport)
         self._recent = recent
@@ -232,7 +253,8 @@ class _AsyncFollowingTransport:
     async def send(self, request: Request, *, timeout: float) -> Response:  # noqa: ASYNC109 (given to httpx2)
         urls = await asyncio.to_thread(self._recent.get)
         try:
-            return await adrive(self._routes.attempts(urls, request), lambda one: one.send(request, timeout=timeout))
+            attempts = self._routes.attempts(urls, request)
+            return await adrive(attempts, lambda transport: transport.send(request, timeout=timeout))
         except ConnectionLost:
             self._recent.expire()
             raise
@@ -247,7 +269,10 @@ class _AsyncFollowingTransport:
 
 
 def _running_nodes(node: NodeOptions) -> list[str]:
-    """Only for a worker, because it guards all later connections of the process. Raises ConnectionLost."""
+    """Return the URLs of the running servers. Raises ConnectionLost.
+
+    This is only for a worker, because it installs the worker's guard on all later database connections of the process.
+    """
     guard_new_connections(connections)
     return _read_in_thread(node)
 
@@ -266,6 +291,7 @@ def _read_in_thread(node: NodeOptions) -> list[str]:
 
 
 def _read_urls(node: NodeOptions) -> list[str]:
+    """Return `node_urls`, but raise ConnectionLost if the project's database fails."""
     try:
         with own_statements():
             return node_urls(node)
@@ -276,7 +302,7 @@ def _read_urls(node: NodeOptions) -> list[str]:
 
 @own_statements()
 def require_table() -> None:
-    """Raises ConfigError if the table of addresses cannot be read."""
+    """Raise ConfigError if the table of addresses cannot be read."""
     addresses = _addresses()
     try:
         connections[addresses.db].ensure_connection()
@@ -291,7 +317,7 @@ def require_table() -> None:
 
 @contextmanager
 def published(node: NodeOptions, url: str, is_ready: Callable[[], bool]) -> Iterator[None]:
-    """List `url` for the duration of the block, whenever the node is ready."""
+    """Keep `url` in the table of addresses during the block, whenever the server is ready. A thread renews the row."""
     identity = {"namespace": node.name, "machine": socket.gethostname(), "url": url}
     stopping, was_written = threading.Event(), threading.Event()
 
@@ -320,16 +346,21 @@ def published(node: NodeOptions, url: str, is_ready: Callable[[], bool]) -> Iter
 
 
 def _write(identity: dict[str, str], *, is_listed: bool) -> None:
-    own = _addresses().filter(**identity)
+    """Renew or delete this server's row. A database error is only logged.
+
+    Where a heartbeat file can show that the server is alive (see `heartbeat_files`), the row gets a time in the future,
+    so that it is seldom written.
+    """
+    own_row = _addresses().filter(**identity)
     heartbeat_file = _heartbeat_file(**identity)
     try:
         if not is_listed:
-            if own.exists():  # On SQLite, even a DELETE of no rows takes the write lock.
-                own.delete()
+            if own_row.exists():  # On SQLite, even a DELETE of no rows takes the write lock.
+                own_row.delete()
             heartbeat_file.remove()
         elif not heartbeat_file.touch():
             _store(identity, seen_at=Now())
-        elif not own.filter(seen_at__gt=Now() + EXPIRY).exists():
+        elif not own_row.filter(seen_at__gt=Now() + EXPIRY).exists():
             _store(identity, seen_at=Now() + ROW_LIFETIME)
     except DatabaseError as error:
         _log.error("the node's address cannot be written to the project's database: %s", error)
@@ -337,6 +368,7 @@ def _write(identity: dict[str, str], *, is_listed: bool) -> None:
 
 
 def _store(identity: dict[str, str], *, seen_at: Expression) -> None:
+    """Update or insert this server's row. An insert also deletes the expired rows."""
     if not _addresses().filter(**identity).update(seen_at=seen_at):
         _addresses().create(**identity, seen_at=seen_at)
         _addresses().filter(seen_at__lt=Now() - EXPIRY).delete()  # left by instances that were killed
@@ -351,7 +383,10 @@ def _heartbeat_file(namespace: str, machine: str, url: str) -> HeartbeatFile:
 
 
 def _addresses() -> Any:
-    """The table on the primary database, because a replica may lag. Backends are imported before models are."""
+    """Return a query for the table of addresses on the primary database, because a replica may lag.
+
+    The model is looked up here, because backends are imported before models are.
+    """
     model = apps.get_model("orbit_outbox", "NodeAddress")
     return model.objects.using(router.db_for_write(model))
 

@@ -23,30 +23,39 @@ _PIP_VARIABLES = (
 
 
 def inherited_environment() -> dict[str, str]:
-    """This process's environment, without what would mix the project with the server. Any value may be a secret."""
+    """Return this process's environment, without what would mix the project with the server. Values may be secret."""
     environ: dict[str, str] = {
         name: Secret(value) for name, value in os.environ.items() if name not in _PROJECT_VARIABLES
     }
     folders = environ.pop("PYTHONPATH", "").split(os.pathsep)
-    if shared := [folder for folder in folders if folder and not _is_for_project(Path(folder))]:
+    shared = [folder for folder in folders if folder and not _is_for_project(Path(folder))]
+    if shared:
         environ["PYTHONPATH"] = os.pathsep.join(shared)
-    if (environ.get("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL") or environ.get("OTEL_EXPORTER_OTLP_PROTOCOL")) == "grpc":
+    traces_protocol = environ.get("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL") or environ.get("OTEL_EXPORTER_OTLP_PROTOCOL")
+    if traces_protocol == "grpc":
         environ["OTEL_TRACES_EXPORTER"] = "none"  # The server exports over HTTP, which that endpoint does not speak.
     return environ
 
 
 def isolated_environment() -> dict[str, str]:
-    """For a server in a virtual environment of its own, whose packages the project's must not replace."""
+    """Return the environment for a server with its own virtual environment, without the project's import paths."""
     return {name: value for name, value in inherited_environment().items() if name not in _IMPORT_VARIABLES}
 
 
 def installer_environment() -> dict[str, str]:
-    """For creating such an environment. pip would skip any dependency that it finds on PYTHONPATH."""
+    """Return the environment for installing the server, without the project's import paths and pip options.
+
+    pip would skip any dependency that it finds on PYTHONPATH.
+    """
     return {name: value for name, value in isolated_environment().items() if name not in _PIP_VARIABLES}
 
 
 def _is_for_project(folder: Path) -> bool:
-    """Heroku and some launchers add the project's own folder, whose modules could shadow those of the server."""
+    """Return whether a folder on PYTHONPATH must be kept from the server.
+
+    That is an agent's folder, or the project's own, which Heroku and some launchers add. Its modules could shadow those
+    of the server.
+    """
     if any(folder.match(agent) for agent in _AGENT_FOLDERS):
         return True
     is_needed = any(os.path.exists(folder / name) for name in ("orbit_project", "sitecustomize.py"))

@@ -1,4 +1,9 @@
-"""Decides whether a command's worker and relay may use the project's database with the server that they reach."""
+"""Decides whether a command's worker and relay may use the project's database with the server that they reach.
+
+`ProjectGuard` refuses a copy of the database (see `copies`). `DevelopmentGuard` also keeps the development server from
+taking another server's entries, as it would if a developer connected to a shared database. Every other server leaves a
+*mark* in the database: a `NodeDatabase` row or the fingerprint. An outbox with such a mark is *shared*.
+"""
 
 import logging
 
@@ -21,12 +26,16 @@ _log = logging.getLogger("orbit_sdk.node")
 
 
 def guard_for(credentials: Credentials, alias: str | None, using: str | None = None) -> ProjectGuard:
-    """Call this before creating a relay, because it can change the destination of the backend `alias`."""
+    """Return the guard that suits the server of these credentials.
+
+    Call this before creating a relay, because it can change the destination of the backend `alias`.
+    """
     return development_guard(alias, using) if is_development_node(credentials) else ProjectGuard(using)
 
 
 @own_statements()
 def development_guard(alias: str | None, using: str | None = None) -> "DevelopmentGuard":
+    """Return a guard for the development server, after it has chosen which entries that server takes."""
     guard = DevelopmentGuard(using, alias)
     try:
         guard.choose_entries()
@@ -39,13 +48,15 @@ def development_guard(alias: str | None, using: str | None = None) -> "Developme
 
 @own_statements()
 def admit_worker(guard: ProjectGuard) -> None:
-    """Raises ConfigError if the guard objects. A worker can start while the project's database is down."""
+    """Raise ConfigError if the guard objects. A worker can start while the project's database is down."""
     database = connections[router.db_for_write(OutboxEntry)]
     try:
-        is_migrated = _is_migrated(database.alias)
-        if is_migrated and (objection := guard.objection()):
+        if not _is_migrated(database.alias):
+            return
+        objection = guard.objection()
+        if objection:
             raise ConfigError(objection)
-        if is_migrated and ProjectDatabase.objects.using(database.alias).exists():
+        if ProjectDatabase.objects.using(database.alias).exists():
             guard.require_original()  # If a server reads the outbox, no relay keeps the fingerprint up to date.
     except DatabaseError as error:
         _log.warning("cannot check whether the project's database belongs to another environment: %s", error)
@@ -75,12 +86,13 @@ class DevelopmentGuard(ProjectGuard):
             self._destination = destination_of(self._alias)
 
     def notice(self) -> str:
-        """What to tell the developer if the outbox is shared, or an empty string."""
+        """Return what to tell the developer if the outbox is shared, or an empty string."""
         if not self._destination.endswith(DEVELOPMENT):
             return ""
         try:
             pending = OutboxEntry.objects.using(self._using).filter(state=OutboxState.PENDING)
-            count, confirmation = pending.filter(destination=alias_in(self._destination)).count(), self._confirmation()
+            count = pending.filter(destination=alias_in(self._destination)).count()
+            confirmation = self._confirmation()
         except DatabaseError as error:
             return f"the project's outbox cannot be read: {error}"
         finally:
@@ -92,9 +104,11 @@ class DevelopmentGuard(ProjectGuard):
         )
 
     def objection(self) -> str:
+        """Return why the development server may not use this outbox, or an empty string."""
         if self._destination != destination_of(self._alias):
             return "the development server's part of the outbox has changed; restart this command"
-        if not self._is_shared() or (self._destination.endswith(DEVELOPMENT) and not self.is_copy()):
+        has_own_destination = self._destination.endswith(DEVELOPMENT)
+        if not self._is_shared() or (has_own_destination and not self.is_copy()):
             return super().objection()
         if self.is_copy():
             detail = "The project's database is also a copy, so they may repeat the work of the original"
@@ -107,6 +121,7 @@ class DevelopmentGuard(ProjectGuard):
         )
 
     def confirm(self) -> None:
+        """Give the whole outbox to the development server: delete the marks, and merge its entries with the others."""
         with transaction.atomic(using=self._using):
             super().confirm()
             for marks in self._marks():
@@ -120,11 +135,16 @@ class DevelopmentGuard(ProjectGuard):
         return any(marks.exists() for marks in self._marks())
 
     def _compare(self) -> None:
-        if objection := self.objection():
+        """Raise ConfigError if there is an objection. Unlike the base class, this stores no fingerprint."""
+        objection = self.objection()
+        if objection:
             raise ConfigError(objection)
 
     def _marks(self) -> list[QuerySet[Model]]:
-        """Those that the project's other backends, which have outbox entries of their own, do not explain."""
+        """Return queries for the marks that other servers have left.
+
+        Marks do not count if they may come from the project's other backends, which have outbox entries of their own.
+        """
         others = [backend.options for backend in orbit_backends().values() if is_in_options(backend.options)]
         namespaces = [node.name for node in map(node_options, others) if node is not None]
         nodes = NodeDatabase.objects.using(self._using).exclude(namespace__in=namespaces)

@@ -1,6 +1,11 @@
 """Records which Orbit database a project uses, and refuses any other until someone confirms the change.
 
-A second database would fire every schedule again, and would not know the tasks that wait in the first.
+A second database would fire every schedule again, and would not know the tasks that wait in the first. A copy or a
+restored backup of either database can repeat work, so those are refused too.
+
+`production` asks `DatabaseGuard.admit` before each server serves. An *objection* is a reason to refuse that `manage.py
+orbit_confirm_database` overrides. An *obstacle* is a reason that the server itself reports, which no confirmation
+overrides.
 """
 
 import logging
@@ -35,7 +40,7 @@ _ORBIT_COPY = "Orbit's database is a copy, and may repeat the work of the origin
 
 
 class DatabaseGuard:
-    """Checks the database of one command's node. If a node that has served must stop, `stop` is called once."""
+    """Checks the database of one command's server. If a server that has served must stop, `stop` is called once."""
 
     def __init__(self, alias: str, namespace: str, stop: Callable[[], None]) -> None:
         self.refusal = ""  # why `stop` was called
@@ -48,16 +53,19 @@ class DatabaseGuard:
 
     @own_statements()
     def last_sent(self) -> str | None:
-        """The id of a recent task that the project's Orbit database must know, if any. Raises ConfigError."""
+        """Return the id of a recently sent task, if any. Raises ConfigError.
+
+        If Orbit's database does not know that task, it may be a restored backup.
+        """
         entries = OutboxEntry.objects.using(router.db_for_write(OutboxEntry))
         sent = entries.filter(state=OutboxState.SENT, destination=destination_of(self._alias))
         sent = sent.order_by("-next_attempt_at", "-pk")  # An index has this order.
-        elsewhere = left_in_development()
+        development_task_ids = left_in_development()
         try:
             if not _databases().filter(namespace=self._namespace).exists():
                 return None  # The entries went to a server that the project used before.
             recent = set(sent.values_list("task_id", flat=True)[:RECENT_ENTRIES])
-            return max(filter(is_id, recent - elsewhere), default=None)
+            return max(filter(is_id, recent - development_task_ids), default=None)
         except DatabaseError as error:
             raise _not_ready(error) from None
         finally:
@@ -65,7 +73,7 @@ class DatabaseGuard:
 
     @own_statements()
     def outbox(self) -> dict[str, str | bool]:
-        """Describes the project to its node, which refuses a namespace that has another outbox. Raises ConfigError."""
+        """Describe the outbox for the server, which refuses a namespace that has another one. Raises ConfigError."""
         project = ProjectGuard()
         try:
             is_new = project.is_copy() or not _databases().filter(namespace=self._namespace).exists()
@@ -79,20 +87,20 @@ class DatabaseGuard:
     def admit(
         self, database_id: str, is_copy: bool = False, is_restored: bool = False, obstacles: Sequence[str] = ()
     ) -> None:
-        """Raises ConfigError unless a starting node may serve this database. A project adopts its first one.
+        """Raise ConfigError unless a starting server may serve this database. A project adopts its first one.
 
-        `obstacles` are the node's own objections, which no confirmation overrides.
+        The arguments are the server's findings. `is_restored` means that it does not know the task from `last_sent`.
         """
         if database_id == self._admitted_id and not is_copy:
-            if obstacles:  # The worker can use another node meanwhile, so the command keeps running.
+            if obstacles:  # The worker can use another server meanwhile, so the command keeps running.
                 raise ConfigError(self._listed(obstacles))
-            return  # The node was restarted, which must also work while the project's database is down.
+            return  # The server was restarted, which must also work while the project's database is down.
         try:
             refusal = self._record(database_id, is_copy, is_restored, obstacles)
         except DatabaseError as error:
             raise _not_ready(error) from None
         finally:
-            connections.close_all()  # The node's thread would otherwise keep a connection of the project's pool.
+            connections.close_all()  # The server's thread would otherwise keep a connection of the project's pool.
         if not refusal:
             self._admitted_id = database_id
             return
@@ -101,8 +109,12 @@ class DatabaseGuard:
         raise ConfigError(refusal)
 
     def is_current(self) -> bool:
-        """Whether the project still uses the admitted database. It is assumed to while that cannot be read."""
-        if admitted_id := self._admitted_id:
+        """Return whether the project still uses the admitted database, and stop the command if it does not.
+
+        While the project's database cannot be read, the answer stays the same.
+        """
+        admitted_id = self._admitted_id
+        if admitted_id:
             try:
                 successor = _databases().filter(namespace=self._namespace).exclude(database_id=admitted_id).first()
             except DatabaseError as error:
@@ -114,7 +126,10 @@ class DatabaseGuard:
 
     @own_statements()
     def end_confirmation(self) -> None:
-        """Call this when the node is ready, so that the next copy needs its own confirmation. Raises ConfigError."""
+        """Use up a confirmation, so that the next copy needs its own. Raises ConfigError.
+
+        Call this when the server is ready.
+        """
         try:
             _databases().filter(namespace=self._namespace, accepts_copy=True).update(accepts_copy=False)
         except DatabaseError as error:
@@ -123,11 +138,14 @@ class DatabaseGuard:
             release_connections()
 
     def _record(self, database_id: str, is_copy: bool, is_restored: bool, obstacles: Sequence[str]) -> str:
-        """Record the database as adopted or as refused, and return the refusal."""
-        project, rows = ProjectGuard(), _databases().filter(namespace=self._namespace)
+        """Record the database as adopted or as refused. Return the refusal, or an empty string."""
+        project = ProjectGuard()
+        rows = _databases().filter(namespace=self._namespace)
         is_project_copy = project.is_copy()
         # A refused project adopts nothing, unless the confirmation needs the row.
-        if is_copy or is_restored or not (obstacles or is_project_copy):
+        confirmation_needs_row = is_copy or is_restored
+        is_project_refused = bool(obstacles) or is_project_copy
+        if confirmation_needs_row or not is_project_refused:
             _databases().get_or_create(namespace=self._namespace, defaults={"database_id": database_id})
         row = rows.first()
         objections = {_PROJECT_COPY: "send the copied outbox"} if is_project_copy else {}
@@ -146,20 +164,24 @@ class DatabaseGuard:
             f"To {', and '.join(objections.values())}, run `{confirm} {confirmed_id}`",
         ]
         if (is_copy or is_restored) and row is not None and row.database_id == database_id:
-            first = f"`{confirm} {project.copy_id()}` and then " if is_project_copy and not is_copy else ""
-            lines.append(
-                f"If you have restored a backup, run {first}`manage.py orbit_recover{self._backend_option}` instead"
-            )
+            commands = f"`manage.py orbit_recover{self._backend_option}`"
+            if is_project_copy and not is_copy:
+                commands = f"`{confirm} {project.copy_id()}` and then {commands}"
+            lines.append(f"If you have restored a backup, run {commands} instead")
         if obstacles:
             lines.append(f"A confirmation is not enough: {self._listed(obstacles)}")
         return ".\n".join(lines)
 
     def _listed(self, objections: Sequence[str]) -> str:
-        """Adds the backend to the commands that the node suggests, because the node does not know its alias."""
+        """Join the objections into one message.
+
+        It adds `--backend` to the commands that the server suggests, because the server does not know its alias.
+        """
         command = "`manage.py orbit_server"
         return ".\nAlso, ".join(objections).replace(command, command + self._backend_option)
 
     def _refuse(self, refusal: str) -> None:
+        """Stop the command, and keep the first reason."""
         with self._lock:
             if not self.refusal:
                 self.refusal = refusal
@@ -168,7 +190,7 @@ class DatabaseGuard:
 
 
 def _objections(row: NodeDatabase, database_id: str, is_copy: bool, is_restored: bool) -> dict[str, str]:
-    """Each objection to Orbit's database, with what happens if a confirmation overrides it."""
+    """Return each objection to Orbit's database, with what happens if a confirmation overrides it."""
     found = {}
     is_another = row.database_id != database_id
     if is_another:
@@ -199,13 +221,14 @@ def confirm_database(namespace: str | None, database_id: str, project: ProjectGu
 
 
 def _switch(namespace: str | None, database_id: str) -> bool:
+    """Adopt the database if it is the one that was refused last. Return whether the namespace now uses it."""
     rows = _databases().filter(namespace=namespace)
     rows.filter(refused_id=database_id).update(database_id=database_id, refused_id="", accepts_copy=True)
     return rows.filter(database_id=database_id).exists()
 
 
 def _databases() -> QuerySet[NodeDatabase]:
-    """The table on the primary database, because a replica may lag."""
+    """Return a query for the table on the primary database, because a replica may lag."""
     return NodeDatabase.objects.using(router.db_for_write(NodeDatabase))
 
 

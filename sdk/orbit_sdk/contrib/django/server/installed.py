@@ -34,18 +34,18 @@ class ServerNotInstalled(ConfigError):
 
 
 def require_platform() -> None:
-    """Raises ServerNotInstalled."""
+    """Raise ServerNotInstalled on Windows, where the server does not run."""
     if sys.platform == "win32":
         raise ServerNotInstalled("a node does not run on Windows; use WSL 2 or a container")
 
 
 def server_command(node: NodeOptions) -> list[str]:
-    """The program and the first arguments of the server's commands. Raises ServerNotInstalled."""
+    """Return the program and the first arguments of the server's commands. Raises ServerNotInstalled."""
     return [_python(node), *_SERVER]
 
 
 def server_version(python: Path) -> str:
-    """The version of the server in another environment. Raises ServerNotInstalled."""
+    """Return the version of the server in another environment. Raises ServerNotInstalled."""
     command, environ = [str(python), *_SERVER, "--version"], isolated_environment()
     try:
         done = subprocess.run(command, env=environ, input="", capture_output=True, text=True, check=False)  # noqa: S603
@@ -61,7 +61,7 @@ def server_version(python: Path) -> str:
 
 
 def server_environment(node: NodeOptions, port: int) -> dict[str, str]:
-    """The environment for the server's commands. Raises ConfigError."""
+    """Return the environment variables for the server's commands. Raises ConfigError."""
     hosts = [node.host, published_host(node), urlsplit(node.url).hostname]
     own_hosts = [_bracketed(host) for host in hosts if host and host not in _WILDCARD_ADDRESSES]
     return {
@@ -85,7 +85,7 @@ def invalid_settings(node: NodeOptions) -> list[str]:
 
 
 def library_problem(node: NodeOptions) -> str | None:
-    """Why the server would refuse to start with the libraries in its environment. Raises ServerNotInstalled."""
+    """Return why the server would refuse to start with its libraries, or None. Raises ServerNotInstalled."""
     command, environ = [_python(node), *_LIBRARY_CHECK], _python_environment(node)
     done = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)  # noqa: S603
     if done.returncode == 0:
@@ -94,7 +94,7 @@ def library_problem(node: NodeOptions) -> str | None:
 
 
 def predates_heartbeats() -> bool:
-    """Whether the installed server stays silent while it migrates."""
+    """Return whether the installed server is so old that it stays silent while it migrates."""
     try:
         return importlib.metadata.version("orbit-server") == "1.0.0"
     except importlib.metadata.PackageNotFoundError:  # The server comes from the SDK's checkout.
@@ -102,21 +102,28 @@ def predates_heartbeats() -> bool:
 
 
 def local_url(node: NodeOptions, port: int) -> str:
-    """The URL of a node for processes on its own machine."""
+    """Return the URL of a server for processes on its own machine."""
     return http_url(_WILDCARD_ADDRESSES.get(node.host, node.host), port)
 
 
 def published_host(node: NodeOptions) -> str:
-    """The host that other processes connect to. For a node on every interface, it is the machine's own address."""
+    """Return the host that other processes connect to.
+
+    For a server that listens on every interface, it is the machine's own address.
+    """
     if node.host not in _WILDCARD_ADDRESSES:
         return node.host
-    name, family = socket.gethostname(), socket.AF_INET6 if ":" in node.host else socket.AF_INET
+    name = socket.gethostname()
+    family = socket.AF_INET6 if ":" in node.host else socket.AF_INET
     try:
-        found = [ipaddress.ip_address(one[4][0]) for one in socket.getaddrinfo(name, None, family)]
+        found = [ipaddress.ip_address(sockaddr[0]) for *_, sockaddr in socket.getaddrinfo(name, None, family)]
     except (socket.gaierror, UnicodeError):  # A container's name can be too long for DNS.
         return name
     # Debian maps the host name to a loopback address. Other machines may still be able to resolve the name.
-    return next((str(address) for address in found if not address.is_loopback and not address.is_link_local), name)
+    for address in found:
+        if not address.is_loopback and not address.is_link_local:
+            return str(address)
+    return name
 
 
 def http_url(host: str, port: int) -> str:
@@ -128,19 +135,22 @@ def _bracketed(host: str) -> str:
 
 
 def _python(node: NodeOptions) -> str:
+    """Return the Python that runs the server. Raises ServerNotInstalled if NODE["PYTHON"] cannot run it."""
     if node.python is None:
         return sys.executable
     server_version(node.python)
-    # With the directory resolved, a running node keeps its files when `orbit_install` activates others.
+    # With the directory resolved, a running server keeps its files when `orbit_install` activates others.
     return str(node.python.parent.resolve() / node.python.name)
 
 
 def _python_environment(node: NodeOptions) -> dict[str, str]:
-    return isolated_environment() if node.python else inherited_environment() | _import_path()
+    if node.python:
+        return isolated_environment()
+    return inherited_environment() | _import_path()
 
 
 def _import_path() -> dict[str, str]:
-    """The PYTHONPATH that the server needs: none if it is installed, or else the checkout that owns this Python."""
+    """Return the PYTHONPATH that the server needs: none if it is installed, or else the checkout of this Python."""
     if importlib.util.find_spec("orbit_project") is not None:
         return {}
     checkout = Path(sys.prefix).parent

@@ -1,11 +1,11 @@
 """Creates and upgrades the virtual environment of `NODE["PYTHON"]`.
 
 Each installation is a complete environment in a subdirectory, because pip cannot undo a failed upgrade and a running
-node still imports from its files. Replacing one link activates it:
+server still imports from its files. Replacing one link activates it:
 
     bin -> current/bin      likewise the other LINKED_NAMES
     current -> build-2
-    build-1/                the previous one, for nodes that have not been restarted
+    build-1/                the previous one, for servers that have not been restarted
     build-2/
 """
 
@@ -30,7 +30,8 @@ LINKED_NAMES = ("bin", "lib", "lib64", "pyvenv.cfg")
 
 def install_server(python: Path, requirement: str) -> None:
     """Make `python` run the server that `requirement` names, or leave it as it is. Raises ConfigError and OSError."""
-    if objection := objection_to_python(python):
+    objection = objection_to_python(python)
+    if objection:
         raise ConfigError(objection)
     folder = python.parents[1].resolve()
     with _owning(folder):
@@ -47,7 +48,7 @@ def install_server(python: Path, requirement: str) -> None:
 
 
 def objection_to_python(python: Path) -> str:
-    """Why this Python cannot be created, or an empty string. Raises OSError."""
+    """Return why this Python cannot be created, or an empty string. Raises OSError."""
     if python.parent.name != "bin" or python.name not in ("python", "python3"):
         return f'NODE["PYTHON"] must end with /bin/python to be created, but it is {python}'
     folder = python.parents[1].resolve()
@@ -61,7 +62,7 @@ def objection_to_python(python: Path) -> str:
 
 @contextmanager
 def _owning(folder: Path) -> Iterator[None]:
-    """Wait for any other installation in the folder."""
+    """Create the folder and lock it during the block, after waiting for any other installation in it."""
     import fcntl  # Windows lacks it, and imports this module too.
 
     folder.mkdir(parents=True, exist_ok=True)
@@ -72,15 +73,20 @@ def _owning(folder: Path) -> Iterator[None]:
 
 
 def _build(build: Path, requirement: str) -> None:
+    """Create a virtual environment with the server. Raises ConfigError, also if that has another version."""
     python = build / "bin" / "python"
     _run([sys.executable, "-P", "-m", "venv", str(build)], "creating a virtual environment")
     _run([str(python), "-P", "-m", "pip", "install", "--no-input", requirement], "installing the server")
-    if (version := server_version(python)) != VERSION:
+    version = server_version(python)
+    if version != VERSION:
         raise ConfigError(f"the source has version {version} of the server, but the SDK has {VERSION}; nothing changed")
 
 
 def _activate(build: Path, current: Path) -> None:
-    """The links are relative, because some platforms build a project in one directory and run it in another."""
+    """Point the link `current` to the build in one step, and create the missing links that lead through it.
+
+    The links are relative, because some platforms build a project in one directory and run it in another.
+    """
     for name in LINKED_NAMES:
         if (build / name).exists() and not current.with_name(name).is_symlink():
             current.with_name(name).symlink_to(Path(current.name, name))
@@ -90,6 +96,7 @@ def _activate(build: Path, current: Path) -> None:
 
 
 def _run(command: list[str], action: str) -> None:
+    """Run a command. If it fails, raise a ConfigError that names the `action`."""
     with subprocess.Popen(command, env=installer_environment(), start_new_session=True) as process:  # noqa: S603
         try:
             process.wait()

@@ -24,11 +24,12 @@ _PUBLIC_HOST = re.compile(r"([\w-]+\.)+(?!(internal|local|localhost)$)[a-z][\w-]
 
 
 def site_url(options: Mapping[str, Any], alias: str | None = None) -> str:
-    """What precedes `/admin/` in links for the backend with these OPTIONS. Raises ConfigError.
+    """Return what precedes `/admin/` in links for the backend with these OPTIONS. Raises ConfigError.
 
-    It is only a path if the project's host is not known, and empty if there is only the node's own address.
+    It is only a path if the project's host is not known, and empty if there is only the server's own address.
     """
-    if given := given_site_url(options):
+    given = given_site_url(options)
+    if given:
         return given
     node = node_options(options)
     proxied = _proxied_url(node) if node else ""
@@ -40,13 +41,14 @@ def site_url(options: Mapping[str, Any], alias: str | None = None) -> str:
 
 
 def given_site_url(options: Mapping[str, Any]) -> str:
+    """Return ORBIT_SITE_URL from NODE["SETTINGS"] or the environment, without `/admin`. It is empty if not set."""
     node = node_options(options)
     given = (node and node.server_settings.get("ORBIT_SITE_URL")) or os.environ.get("ORBIT_SITE_URL", "")
     return given.rstrip("/").removesuffix("/admin")
 
 
 def advice_for_links(options: Mapping[str, Any], alias: str | None) -> str:
-    """What the project must set so that its operators can follow the links. Empty if nothing is missing."""
+    """Return what the project must set so that its operators can follow the links, or an empty string."""
     site, node = site_url(options, alias), node_options(options)
     if site.startswith("/"):
         place = 'NODE["SETTINGS"]' if node else "the environment"
@@ -65,19 +67,25 @@ def advice_for_links(options: Mapping[str, Any], alias: str | None) -> str:
 
 
 def outbox_url(options: Mapping[str, Any], alias: str | None) -> str:
-    """The list of outbox entries in the project's own admin site. Empty if it has none."""
+    """Return the URL of the list of outbox entries in the project's own admin site, or an empty string."""
     if not getattr(settings, "ROOT_URLCONF", None):
         return ""
     try:
         path = _in_served_language(reverse("admin:orbit_outbox_outboxentry_changelist"))
     except NoReverseMatch:
         return ""
-    site, mounted = site_url(options, alias), _in_served_language(mounted_path(alias) or "").rstrip("/")
-    return (site.removesuffix(mounted) if mounted and site.endswith(mounted) else _project_origin()) + path
+    site = site_url(options, alias)
+    mounted = _in_served_language(mounted_path(alias) or "").rstrip("/")
+    if mounted and site.endswith(mounted):
+        return site.removesuffix(mounted) + path
+    return _project_origin() + path
 
 
 def _project_origin() -> str:
-    """A trusted origin that is not an allowed host comes last, because it may belong to a separate front end."""
+    """Guess the project's public origin from its settings. Return an empty string if they name none.
+
+    A trusted origin that is not an allowed host comes last, because it may belong to a separate front end.
+    """
     if settings.DEBUG:  # The settings may name the hosts of production.
         return _RUNSERVER_ORIGIN
     origins = [
@@ -86,17 +94,26 @@ def _project_origin() -> str:
     ]
     hosts: dict[str, str] = {origin.rstrip("/"): urlsplit(origin).hostname or "" for origin in origins}
     public = [origin for origin, host in hosts.items() if _PUBLIC_HOST.fullmatch(host)]
-    return min(public, key=lambda origin: not validate_host(hosts[origin], settings.ALLOWED_HOSTS), default="")
+    for origin in public:
+        if validate_host(hosts[origin], settings.ALLOWED_HOSTS):
+            return origin
+    return public[0] if public else ""
 
 
 def _proxied_url(node: NodeOptions) -> str:
+    """Return the URL at which a proxy serves the server, or an empty string if none is known."""
+    if node.url:
+        return node.url
     hosts = [host for host in node.allowed_hosts if not host.startswith((".", "*"))]
     is_proxied = hosts and "ORBIT_TRUSTED_PROXIES" in node.server_settings
-    return node.url or (f"https://{hosts[0]}" if is_proxied else "")
+    return f"https://{hosts[0]}" if is_proxied else ""
 
 
 def _in_served_language(path: str) -> str:
-    """Outside a request, `i18n_patterns` gives `/en-us/`, but the project may serve only `/en/`."""
+    """Return the path with a language prefix that the project serves.
+
+    Outside a request, `i18n_patterns` gives `/en-us/`, but the project may serve only `/en/`.
+    """
     root, code = get_script_prefix(), settings.LANGUAGE_CODE
     if path.startswith(f"{root}{code}/"):
         with suppress(LookupError):  # LANGUAGES has no such language, which Django's own check reports.

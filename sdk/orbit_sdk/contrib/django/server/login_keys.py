@@ -17,7 +17,7 @@ from orbit_sdk.shared.logins import KEY, KEY_RULE
 
 
 def login_keys(options: Mapping[str, Any]) -> list[str]:
-    """The keys of the backend with these OPTIONS. Raises ConfigError if it has none."""
+    """Return the keys of the backend with these OPTIONS. Raises ConfigError if it has none."""
     node, keys = node_options(options), configured_keys(options)
     if node is not None:
         keys += node_keys(node)
@@ -32,7 +32,7 @@ def login_keys(options: Mapping[str, Any]) -> list[str]:
 
 
 def configured_keys(options: Mapping[str, Any]) -> list[str]:
-    """LOGIN_KEY, if it is set. Raises ConfigError."""
+    """Return a list with LOGIN_KEY, or an empty one if it is not set. Raises ConfigError."""
     if options.get("LOGIN_KEY") in (None, ""):
         return []
     if not isinstance(options["LOGIN_KEY"], str) or not KEY.fullmatch(options["LOGIN_KEY"].strip()):
@@ -41,11 +41,12 @@ def configured_keys(options: Mapping[str, Any]) -> list[str]:
 
 
 def node_keys(node: NodeOptions) -> list[str]:
+    """Derive a login key from each of NODE's secret keys."""
     return [_derive(key, node.application) for key in node.secret_keys]
 
 
 def development_keys() -> list[str]:
-    """Derived from the node's own secret, because a SECRET_KEY for development is often public."""
+    """Derive a key from the development server's own secret, because a SECRET_KEY for development is often public."""
     return [_derive((development_folder() / SECRET_KEY_FILE).read_bytes(), "")]
 
 

@@ -1,4 +1,4 @@
-"""Defines the tables that record which nodes and databases belong to this deployment of the project."""
+"""Defines the tables that record which servers and databases belong to this deployment of the project."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from django.db import models
 
 
 class NodeAddress(models.Model):
-    """A running node. Its `manage.py orbit` process refreshes the row, and deletes it when it stops."""
+    """A running server. Its `manage.py orbit` process refreshes the row, and deletes it when it stops."""
 
     namespace: models.Field[str, str] = models.CharField(max_length=129, help_text="application/namespace")
     machine: models.Field[str, str] = models.CharField(max_length=255, help_text="the host name")

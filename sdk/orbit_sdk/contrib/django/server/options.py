@@ -1,4 +1,4 @@
-"""Reads and validates `OPTIONS["NODE"]`, and derives the node's secrets from the project's secret key."""
+"""Reads and validates `OPTIONS["NODE"]`, and derives the server's secrets from the project's secret key."""
 
 import hmac
 import ipaddress
@@ -38,7 +38,7 @@ _NAME = re.compile(r"[A-Za-z0-9._-]{1,64}")
 
 @dataclass(frozen=True)
 class NodeOptions:
-    """The values of `OPTIONS["NODE"]`. With `url` but no `database_url`, the nodes run separately."""
+    """The values of `OPTIONS["NODE"]`. With `url` but no `database_url`, the servers run separately."""
 
     database_url: str = field(repr=False)
     host: str
@@ -63,7 +63,7 @@ class NodeOptions:
 
     @property
     def is_embedded(self) -> bool:
-        """Whether `manage.py orbit` runs a node."""
+        """Whether `manage.py orbit` runs a server."""
         return self.is_derived or bool(self.database_url)
 
     @property
@@ -85,11 +85,13 @@ class NodeOptions:
 
     @property
     def is_on_network(self) -> bool:
-        """Whether other machines can reach the node, directly or through a proxy."""
-        return not is_loopback(self.host) or bool(self.url and not is_loopback(urlsplit(self.url).hostname or ""))
+        """Whether other machines can reach the server, directly or through a proxy."""
+        if not is_loopback(self.host):
+            return True
+        return bool(self.url) and not is_loopback(urlsplit(self.url).hostname or "")
 
     def credentials(self, url: str) -> Credentials:
-        # An outbound proxy must not receive the token that is meant for a node's internal address.
+        # An outbound proxy must not receive the token that is meant for a server's internal address.
         return Credentials(url=url, token=self.tokens[0], policy=self.policy, use_proxy=url == self.url)
 
 
@@ -101,10 +103,12 @@ def node_options(options: Mapping[str, Any]) -> NodeOptions | None:
         return None
     if not isinstance(node, Mapping):
         raise ConfigError('NODE must be a dictionary, such as {"DATABASE_URL": "mysql://user:password@host/name"}')
-    if unknown := sorted(map(str, node.keys() - set(KEYS))):
+    unknown = sorted(map(str, node.keys() - set(KEYS)))
+    if unknown:
         raise ConfigError(f"unknown keys in NODE: {', '.join(unknown)}. Valid keys are {', '.join(KEYS)}")
-    if others := [name for name in ("URL", "CREDENTIALS_FILE", "CLIENT") if options.get(name)]:
-        raise ConfigError(f"NODE cannot be combined with {' or '.join(others)} in OPTIONS")
+    conflicting = [name for name in ("URL", "CREDENTIALS_FILE", "CLIENT") if options.get(name)]
+    if conflicting:
+        raise ConfigError(f"NODE cannot be combined with {' or '.join(conflicting)} in OPTIONS")
     # An empty value usually comes from a missing environment variable, which must not select another database.
     deciding_key = next((key for key in ("DATABASE_URL", "URL") if key in node), None)
     if deciding_key and not _text(node, deciding_key):
@@ -112,7 +116,7 @@ def node_options(options: Mapping[str, Any]) -> NodeOptions | None:
             f'NODE["{deciding_key}"] is empty. Give it a URL, or remove it to use the project\'s database'
         )
     host, port = _bind(_text(node, "BIND") or DEFAULT_BIND)
-    read = NodeOptions(
+    parsed = NodeOptions(
         database_url=Secret(_absolute(_text(node, "DATABASE_URL"))),
         host=host,
         port=port,
@@ -125,9 +129,9 @@ def node_options(options: Mapping[str, Any]) -> NodeOptions | None:
         server_settings=_implied_settings(options) | _server_settings(node.get("SETTINGS", {})),
         python=_python(node.get("PYTHON")),
     )
-    if read.has_weak_key and read.is_on_network:
+    if parsed.has_weak_key and parsed.is_on_network:
         raise ConfigError(WEAK_KEY)
-    return read
+    return parsed
 
 
 WEAK_KEY = (
@@ -137,7 +141,7 @@ WEAK_KEY = (
 
 
 def advice_to_start() -> str:
-    """Names the commands that run this project's node, the usual one first. The apps need not be loaded."""
+    """Return the advice that names the commands which run this project's server. The apps need not be loaded."""
     uses_celery = any(app.startswith("orbit_sdk.contrib.celery") for app in settings.INSTALLED_APPS)
     return "start `celery worker` (or `manage.py orbit`)" if uses_celery else "start `manage.py orbit`"
 
@@ -162,6 +166,7 @@ def _is_weak(key: bytes) -> bool:
 
 
 def _secret_keys(own_key: str) -> tuple[bytes, ...]:
+    """Return NODE["SECRET_KEY"] if it is set, or else Django's SECRET_KEY and those fallbacks that are not weak."""
     if own_key:
         return (own_key.encode(),)
     fallbacks = [force_bytes(key) for key in settings.SECRET_KEY_FALLBACKS]
@@ -169,6 +174,7 @@ def _secret_keys(own_key: str) -> tuple[bytes, ...]:
 
 
 def _text(node: Mapping[str, Any], key: str) -> str:
+    """Return a string from NODE without surrounding spaces. It is empty if the key is missing."""
     value = node.get(key)
     if value is not None and (not isinstance(value, str) or "\0" in value):
         raise ConfigError(f'NODE["{key}"] must be a string without NUL characters')
@@ -183,14 +189,17 @@ def _name(node: Mapping[str, Any], key: str, default: str) -> str:
 
 
 def _absolute(database_url: str) -> str:
-    """A relative SQLite path starts at the project's folder, whatever the working directory is."""
+    """Make a relative SQLite path start at the project's folder, whatever the working directory is."""
     scheme, _, path = database_url.partition(":///")
     is_relative_file = scheme.lower() == "sqlite" and path not in ("", ":memory:") and not path.startswith("/")
     return f"sqlite:///{project_folder().absolute()}/{path}" if is_relative_file else database_url
 
 
 def _python(given: object) -> Path | None:
-    """Links are not followed, because the Python of a virtual environment is a link that leads out of it."""
+    """Return NODE["PYTHON"] as an absolute path, or None if it is not set.
+
+    Links are not followed, because the Python of a virtual environment is a link that leads out of it.
+    """
     if given is None:
         return None
     text = os.fspath(given) if isinstance(given, os.PathLike) else given
@@ -200,6 +209,7 @@ def _python(given: object) -> Path | None:
 
 
 def _bind(text: str) -> tuple[str, int]:
+    """Split NODE["BIND"] into a host and a port."""
     match = _BIND.fullmatch(text)
     if match is None or int(match["port"]) > 65_535:
         raise ConfigError(f'NODE["BIND"] must be a host and a port, such as 0.0.0.0:8470, not {text!r}')
@@ -207,6 +217,7 @@ def _bind(text: str) -> tuple[str, int]:
 
 
 def _url(text: str) -> str:
+    """Validate and normalize NODE["URL"], which may be empty."""
     try:
         return Credentials(url=text, token="unused").url if text else ""  # noqa: S106
     except ConfigError:
@@ -228,10 +239,12 @@ def _policy(options: Mapping[str, Any]) -> Policy:
 
 
 def _implied_settings(options: Mapping[str, Any]) -> dict[str, str]:
+    """Return the server's settings that follow from the backend's other OPTIONS."""
     return {"ORBIT_DATABASE_NOTIFY": "0"} if options.get("NOTIFY") is False else {}
 
 
 def _server_settings(given: object) -> dict[str, str]:
+    """Validate NODE["SETTINGS"], and return it as environment variables."""
     if not isinstance(given, Mapping):
         raise ConfigError('NODE["SETTINGS"] must be a dictionary, such as {"ORBIT_RETAIN_TASKS": 7}')
     texts: dict[str, str] = {}

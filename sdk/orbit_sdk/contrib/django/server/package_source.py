@@ -63,7 +63,7 @@ def given_server_source(location: str) -> ServerSource:
 
 
 def server_extras(database: str, *others: str) -> str:
-    """The extras, as pip spells them, with the driver for a database's URL or vendor."""
+    """Return the extras as pip spells them: the driver for a database's URL or vendor, and `others`."""
     driver = _DRIVER_EXTRAS.get(database.strip().lower().partition(":")[0])
     names = sorted({name for name in (driver, *others) if name})
     return f"[{','.join(names)}]" if names else ""
@@ -83,6 +83,7 @@ def _sdk_metadata(name: str) -> str:
 
 
 def _source_for(origin: dict[str, Any]) -> ServerSource:
+    """Return the server's source, given the SDK's `direct_url.json`. Raises NoServerSource."""
     url = _without_credentials(origin["url"])
     subdirectory = origin.get("subdirectory") or ""
     if urlsplit(origin["url"]).query:  # it may be a secret, and without it the URL may name other code
@@ -104,6 +105,7 @@ def _source_for(origin: dict[str, Any]) -> ServerSource:
 
 
 def _at_url(url: str) -> ServerSource:
+    """Return the source for a given URL. Raises NoServerSource if it is invalid or may contain a secret."""
     try:
         parts = urlsplit(url)
     except ValueError:
@@ -116,7 +118,7 @@ def _at_url(url: str) -> ServerSource:
 
 
 def _in_same_tree(url: str, sdk_directory: str) -> ServerSource:
-    """In a repository or an archive of one, the server is in the parent of the SDK's directory."""
+    """Return the source in a repository or an archive of one, where the server is in the parent of the SDK's folder."""
     if not PurePosixPath(sdk_directory).name:
         raise NoServerSource(f"{url} contains only the SDK")
     parent = PurePosixPath(sdk_directory).parent

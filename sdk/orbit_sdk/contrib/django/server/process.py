@@ -3,7 +3,7 @@
 The child's standard input is a socket. It carries the setup to the child and the child's reports back; `orbit_embedded`
 describes the lines. The child stops when that socket is shut down or this process dies.
 
-This process owns the listening socket. The node therefore keeps its port across restarts, no other program can take
+This process owns the listening socket. The server therefore keeps its port across restarts, no other program can take
 the port meanwhile, and requests that arrive during a restart wait for the new child.
 """
 
@@ -29,32 +29,35 @@ from orbit_sdk.worker.stopping.exit_reports import OwnNode, process_exit
 
 _log = logging.getLogger("orbit_sdk.node")
 POLL_SECONDS = 0.2
-READY_POLL_SECONDS = 1.5  # A node that is ready reports more often.
+READY_POLL_SECONDS = 1.5  # A server that is ready reports more often.
 RESTART_SECONDS_MIN = 0.5
 RESTART_SECONDS_MAX = 30.0
-STABLE_SECONDS = 60.0  # A node that has run this long is restarted after the shortest delay.
+STABLE_SECONDS = 60.0  # A server that has run this long is restarted after the shortest delay.
 STOP_SECONDS_MAX = 45.0
-OUTPUT_SECONDS_MAX = 10.0  # for passing on the last lines of a node that has exited
-SILENT_SECONDS_MAX = 15.0  # short enough for workers to renew the default lease with the next node
+OUTPUT_SECONDS_MAX = 10.0  # for passing on the last lines of a server that has exited
+SILENT_SECONDS_MAX = 15.0  # short enough for workers to renew the default lease with the next server
 LOAD_SECONDS_MAX = 300.0  # for importing the server on a slow machine; heartbeats begin before it migrates
 
 
 class NodeDidNotStart(ConfigError):
-    """The node exited or hung before it was ready. Its output gives the reason."""
+    """The server exited or hung before it was ready. Its output gives the reason."""
 
 
 class _NodeHangs(Exception):
-    """The node has stopped reporting."""
+    """The server has stopped reporting."""
 
 
 class NodeProcess:
-    """A supervised node. Entering the `with` block waits until it is ready, and raises NodeDidNotStart.
+    """A supervised server. Entering the `with` block waits until it is ready, and raises NodeDidNotStart.
 
-    `server` is the command that runs the server. The node writes to `log`, by default this process's standard error.
-    Before a node serves, `admit` gets the id of its database, whether that is a copy, whether it has lost a task, and
-    the node's own objections. It runs in another thread, and raises ConfigError to refuse the node.
-    `report` gets the progress of migrations. `on_output` gets each line of standard error, in place of `log`.
-    `on_login_refused` gets the message of a database that keeps refusing a node that has been ready.
+    `server` is the command that runs it, and `setup` is sent to each child as JSON. The child writes to `log`, by
+    default this process's standard error. The callbacks run in other threads:
+
+    - `admit` is called before a child serves, and raises ConfigError to refuse it. It gets the id of the child's
+      database, whether that is a copy, whether it has lost a task, and the child's own objections.
+    - `report` gets the progress of migrations.
+    - `on_login_refused` gets the message of a database that keeps refusing a server that has been ready.
+    - `on_output` gets each line of standard error, in place of `log`.
     """
 
     def __init__(
@@ -73,14 +76,21 @@ class NodeProcess:
         self._command = [*server, "orbit_embedded"]
         self._environ = environ
         self._listener = listener
-        self._setup = {**setup, "listener": listener.fileno(), "parent": os.getpid(), "reports": True, "progress": True}
-        self._setup["obstacles"] = True
+        self._setup = {
+            **setup,
+            "listener": listener.fileno(),
+            "parent": os.getpid(),
+            # These tell the server which kinds of lines this process understands.
+            "reports": True,
+            "progress": True,
+            "obstacles": True,
+        }
         self._admit = admit
         self._report = report
         self._on_login_refused = on_login_refused
         self._log = log
         self._on_output = on_output
-        self._early_output: list[str] = []  # from before the first node was ready
+        self._early_output: list[str] = []  # from before the first server was ready
         self._ready = threading.Event()
         self._stopping = threading.Event()
         self._ready_channel: socket.socket | None = None
@@ -107,16 +117,17 @@ class NodeProcess:
         return self
 
     def __exit__(self, *error: object) -> None:
-        if process_exit.awaits_reports and self.is_ready:  # The node must take them, and is stopped afterwards.
+        if process_exit.awaits_reports and self.is_ready:  # The server is stopped after the worker's last reports.
             return
         self._stopping.set()
         with self._channel_lock:
-            if self._ready_channel is not None:  # The thread may sleep until the node's next report.
+            if self._ready_channel is not None:  # The thread may sleep until the server's next report.
                 _ask_to_stop(self._ready_channel)
         if self._thread.is_alive():
             self._thread.join()
 
     def _supervise(self) -> None:
+        """Run one child after another, with growing delays. If the first never becomes ready, none follows."""
         # Children inherit this thread's mask, which protects them until they have started and ignore the signal.
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
         delay = 0.0
@@ -125,11 +136,14 @@ class NodeProcess:
             self._outcome = self._run_child()
             if self._stopping.is_set() or not self._has_been_ready:
                 return
-            if self._is_login_refused:  # No node will follow, so requests must fail instead of waiting for one.
+            if self._is_login_refused:  # No server will follow, so requests must fail instead of waiting for one.
                 self._listener.close()
                 return
             was_stable = time.monotonic() - started_at >= STABLE_SECONDS
-            delay = RESTART_SECONDS_MIN if was_stable else min(max(2 * delay, RESTART_SECONDS_MIN), RESTART_SECONDS_MAX)
+            if was_stable:
+                delay = RESTART_SECONDS_MIN
+            else:
+                delay = min(max(2 * delay, RESTART_SECONDS_MIN), RESTART_SECONDS_MAX)
             _log.error("the Orbit node %s; restarting it in %g seconds", self._outcome, delay)
 
     def _run_child(self) -> str:
@@ -145,7 +159,7 @@ class NodeProcess:
                         stdout=self._log or subprocess.DEVNULL,
                         stderr=self._log if self._on_output is None else subprocess.PIPE,
                         pass_fds=[self._listener.fileno()],
-                        start_new_session=True,  # Ctrl-C must not stop the node before the worker has drained.
+                        start_new_session=True,  # Ctrl-C must not stop the server before the worker has drained.
                     )
                 reader = threading.Thread(target=self._pass_output, args=(child,), name="orbit-node-log", daemon=True)
                 try:
@@ -161,14 +175,17 @@ class NodeProcess:
             return f"was refused: {error}"
         except OSError as error:
             return f"could not be run ({error})"
-        except Exception as error:  # Without this thread, the command would keep running with no node.
+        except Exception as error:  # Without this thread, the command would keep running with no server.
             _log.exception("supervising the Orbit node failed")
             return f"could not be supervised ({error})"
         if status > 0 and self._early_output and not self._has_been_ready:
             return f"exited with status {status}: " + "\n".join(self._early_output)
-        return f"was killed by signal {-status}" if status < 0 else f"exited with status {status}; see its error above"
+        if status < 0:
+            return f"was killed by signal {-status}"
+        return f"exited with status {status}; see its error above"
 
     def _pass_output(self, child: subprocess.Popen[bytes]) -> None:
+        """Give each line of the child's standard error to `on_output`, until the child closes it."""
         if child.stderr is None or self._on_output is None:
             return
         with child.stderr:
@@ -180,6 +197,7 @@ class NodeProcess:
                     self._on_output(line)
 
     def _watch(self, child: subprocess.Popen[bytes], channel: socket.socket) -> None:
+        """Send the setup to the child, and act on its reports until it exits or must stop."""
         progress = MigrationProgress(self._report)
         obstacles: list[str] = []
         with suppress(ConnectionError):  # The child has exited, and its status is reported.
@@ -193,7 +211,8 @@ class NodeProcess:
                         self._admit(database_id, "copy" in kind, "restored" in kind, obstacles)
                         channel.sendall(b"\n")
                     case ["ready"]:
-                        self._has_been_ready, self._ready_channel = True, channel
+                        self._has_been_ready = True
+                        self._ready_channel = channel
                         process_exit.node = OwnNode(child.pid, channel)
                         channel.settimeout(READY_POLL_SECONDS)
                         self._ready.set()
@@ -202,7 +221,7 @@ class NodeProcess:
                         self._on_login_refused(json.loads(report.partition(" ")[2]))
 
     def _reports(self, child: subprocess.Popen[bytes], channel: socket.socket) -> Iterator[str]:
-        """The child's lines, until it exits or must stop. Kills a child that falls silent, and raises _NodeHangs."""
+        """Yield the child's lines until it exits or must stop. If it falls silent, kill it and raise _NodeHangs."""
         channel.settimeout(POLL_SECONDS)
         unfinished = ""
         seconds_max = math.inf if predates_heartbeats() else LOAD_SECONDS_MAX
@@ -225,6 +244,7 @@ class NodeProcess:
             yield from lines
 
     def _stop(self, child: subprocess.Popen[bytes], channel: socket.socket) -> int:
+        """Ask the child to stop, kill it if that takes too long, and return its exit status."""
         # A child that is still starting may be in a long migration, which it finishes first.
         seconds_max = STOP_SECONDS_MAX if self.is_ready else None
         self._ready.clear()

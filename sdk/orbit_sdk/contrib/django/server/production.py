@@ -1,4 +1,4 @@
-"""Runs the production node that `OPTIONS["NODE"]` describes, while `manage.py orbit` runs."""
+"""Runs the production server that `OPTIONS["NODE"]` describes, while `manage.py orbit` runs."""
 
 import json
 import logging
@@ -33,10 +33,12 @@ def production_node(
     on_failure: Callable[[], None] = lambda: None,
     on_output: Callable[[str], None] | None = None,
 ) -> Iterator[None]:
-    """Run a node for the duration of the block, if the backend's NODE has a database. Raises ConfigError.
+    """Run a server for the duration of the block, if the backend's NODE has a database. Raises ConfigError.
 
-    The node is ready when the block begins. This process and its children then connect to it. If its database
+    The server is ready when the block begins. This process and its children then connect to it. If its database
     keeps refusing its login, another thread calls `on_failure` and stops the program, and the block raises OrbitError.
+
+    Without `starts`, no server is run. `report` receives messages for the operator, and `on_output` the server's log.
     """
     node = node_to_start(alias) if starts else None
     if node is None:
@@ -88,14 +90,19 @@ def production_node(
 
 
 def node_to_start(alias: str) -> NodeOptions | None:
-    """The backend's NODE, if it has a database and no parent of this process runs it. Raises ConfigError."""
+    """Return the backend's NODE if it has a database and no parent of this process runs it. Raises ConfigError."""
     backend = orbit_backends().get(alias)
-    node = None if backend is None else node_options(backend.options)
-    return node if node is not None and node.is_embedded and not discovery.own_url(node) else None
+    if backend is None:
+        return None
+    node = node_options(backend.options)
+    if node is None or not node.is_embedded or discovery.own_url(node):
+        return None
+    return node
 
 
 @contextmanager
 def _as_own_node(node: NodeOptions, url: str) -> Iterator[None]:
+    """Make this process and its children use the server at `url` during the block."""
     os.environ[discovery.OWN_NODE_VARIABLE] = json.dumps({node.name: url})
     try:
         yield
@@ -105,7 +112,7 @@ def _as_own_node(node: NodeOptions, url: str) -> Iterator[None]:
 
 @contextmanager
 def _stopping_without_login(node: NodeOptions, on_failure: Callable[[], None]) -> Iterator[Callable[[str], None]]:
-    """Yield a function that stops the command and makes it fail. A restarted node would get the same password."""
+    """Yield a function that stops the command and makes it fail. A restarted server would get the same password."""
     name = repr(derived_database().alias) if node.is_derived else 'of NODE["DATABASE_URL"]'
     failure = ""
 
@@ -126,7 +133,10 @@ def _stopping_without_login(node: NodeOptions, on_failure: Callable[[], None]) -
 
 @contextmanager
 def _reporting_refusal(guard: DatabaseGuard) -> Iterator[None]:
-    """The guard stops the worker as a deploy does, but the command must then fail with the reason."""
+    """Raise the guard's refusal after the block, if there is one.
+
+    The guard stops the worker as a deploy does, but the command must then fail with the reason.
+    """
     try:
         yield
     finally:

@@ -1,4 +1,4 @@
-"""Tells the user how far a starting node has come with its migrations."""
+"""Tells the user how far a starting server has come with its migrations."""
 
 import time
 from collections.abc import Callable
@@ -15,7 +15,10 @@ class MigrationProgress:
         self._quiet_until = 0.0
 
     def follow(self, line: str) -> None:
-        """Takes each line of the node. Its heartbeats release the report of a migration that takes long."""
+        """Take one line from the server, and report the current migration if that is due.
+
+        Pass heartbeats too: they trigger the report of a long migration that began too soon after the last report.
+        """
         match line.split():
             case ["migrating", number, total, name]:
                 self._unreported = f"migrating Orbit's database: {number} of {total} ({name})"
@@ -24,4 +27,5 @@ class MigrationProgress:
                 self._report(f"migrated Orbit's database: {total} of {total}")
         if self._unreported and time.monotonic() >= self._quiet_until:
             self._report(self._unreported)
-            self._unreported, self._quiet_until = "", time.monotonic() + INTERVAL_SECONDS
+            self._unreported = ""
+            self._quiet_until = time.monotonic() + INTERVAL_SECONDS

@@ -1,4 +1,4 @@
-"""The credentials with which the project's own programs reach its server: `from_env()` and `manage.py orbit_cli`."""
+"""Finds the credentials with which the project's programs reach its server: `from_env()` and `manage.py orbit_cli`."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -14,7 +14,7 @@ from orbit_sdk.credentials import Credentials
 
 
 def main_credentials() -> Credentials | None:
-    """The credentials of the main backend, or None if only the environment can name its server."""
+    """Return the credentials of the main backend, or None if only the environment can name its server."""
     backend = main_backend()
     if backend is None or not (is_in_options(backend.options) or settings.DEBUG):
         return None
@@ -22,7 +22,10 @@ def main_credentials() -> Credentials | None:
 
 
 def project_credentials(options: Mapping[str, Any]) -> Credentials:
-    """It makes no query or request, so it works during an import and in a coroutine. Raises ConfigError."""
+    """Return the credentials of the backend with these OPTIONS. Raises ConfigError.
+
+    It makes no query or request, so it works during an import and in a coroutine.
+    """
     node = node_options(options)
     if node is None:
         return find_credentials(options)

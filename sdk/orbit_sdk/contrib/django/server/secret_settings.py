@@ -20,9 +20,13 @@ def hide_secret_settings() -> None:
     """Hide the secrets in TASKS, and the settings and environment variables that they were taken from."""
     tasks = getattr(settings, "TASKS", None)
     backends = tasks.values() if isinstance(tasks, Mapping) else ()
-    found = [secret for one in backends if isinstance(one, Mapping) for secret in hide_secrets(one.get("OPTIONS"))]
+    found: list[Secret] = []
+    for backend in backends:
+        if isinstance(backend, Mapping):
+            found += hide_secrets(backend.get("OPTIONS"))
     module = sys.modules.get(getattr(settings, "SETTINGS_MODULE", None) or "")
-    for name, value in vars(module).items() if module else ():
+    module_settings = vars(module) if module else {}
+    for name, value in module_settings.items():
         if name.isupper() and _contains(value, found) and getattr(settings, name, None) == value:
             setattr(settings, name, Secret(value))
     variables = [
@@ -32,7 +36,7 @@ def hide_secret_settings() -> None:
     ]
 
     def hide_variables(environ: MutableMapping[str, object] | None = None, **kwargs: object) -> None:
-        """Some WSGI servers, `runserver` among them, copy the process's environment into `request.META`."""
+        """Hide the variables in `request.META`, into which `runserver` and other servers copy the environment."""
         for name in variables:
             if environ is not None and isinstance(environ.get(name), str):
                 environ[name] = Secret(environ[name])
@@ -48,21 +52,25 @@ def hide_secrets(options: object) -> list[Secret]:
     return [secret for name in ("NODE", "URL", "LOGIN_KEY") if name in options for secret in _hide(options, name)]
 
 
-def _hide(holder: MutableMapping[object, object], name: object) -> list[Secret]:
-    value = holder[name]
+def _hide(container: MutableMapping[object, object], name: object) -> list[Secret]:
+    """Replace the secrets in `container[name]`, at any depth, and return them."""
+    value = container[name]
     if isinstance(value, Mapping):
-        members = holder[name] = value if isinstance(value, MutableMapping) else dict(value)
+        members = value if isinstance(value, MutableMapping) else dict(value)
+        container[name] = members
         return [secret for member in list(members) for secret in _hide(members, member)]
     if isinstance(value, str) and _is_secret(str(name), value):
-        secret = holder[name] = Secret(value)
+        secret = container[name] = Secret(value)
         return [secret]
     return []
 
 
 def _is_secret(name: str, value: str) -> bool:
+    """Return whether the value may be a URL with a login, or the name is that of a secret."""
     return "@" in value or (bool(value) and name.endswith(_SECRET_SUFFIXES))
 
 
 def _contains(value: object, secrets: list[Secret]) -> bool:
+    """Return whether the value is a string that contains one of the secrets."""
     # `isinstance` would evaluate a lazy setting.
     return type(value) is str and any(secret in value for secret in secrets)

@@ -143,7 +143,8 @@ class OutboxHandle(TaskHandle[Any]):
         try:
             _, seconds_left = self._wait_until_sent(timeout)
         except ApiError:
-            if newer := outbox.superseded_by(self.reference):
+            newer = outbox.superseded_by(self.reference)
+            if newer:
                 raise SupersededInOutbox(self.reference, newer) from None
             raise
         with outbox.reporting_whole_timeout(timeout):

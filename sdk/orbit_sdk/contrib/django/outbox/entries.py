@@ -174,7 +174,8 @@ def require_same(stored: OutboxEntry, entry: OutboxEntry) -> None:
     """Raise OutboxConflict unless the two entries, which have the same key, have the same destination and content."""
     if alias_in(stored.destination) != alias_in(entry.destination):
         raise OutboxConflict(f"the key {entry.key!r} is already in the outbox for another alias in TASKS")
-    if different := different_members(stored.request, entry.request, stored.destination):
+    different = different_members(stored.request, entry.request, stored.destination)
+    if different:
         raise _conflict(stored, different)
 
 
@@ -191,7 +192,8 @@ def require_same_call(stored: OutboxEntry, forms: Sequence[SubmitTask], definiti
             if not different:
                 return
             differences.append(different)
-    causes = set(min(differences, key=len))
+    fewest = min(differences, key=len)
+    causes = set(fewest)
     is_priority_from_definition = definition is not None and definition.explains(["priority"])
     call_has_other_priority = "priority" in differences[0] and not is_priority_from_definition
     if "payload" in causes and call_has_other_priority:

@@ -1,4 +1,8 @@
-"""The rules that the SDK's relay and a node's relay both follow (docs/internals/decisions/two-relays.md).
+"""The rules that the SDK's relay and a server's relay both follow (docs/internals/decisions/two-relays.md).
+
+A relay reads a project's outbox and sends its entries and commands to Orbit. Each row has a *destination*, which stands
+for the `TASKS` alias that it is meant for, and a relay works on one destination. An entry is PENDING, SENT or REFUSED.
+Canceled and superseded entries are stored as REFUSED, with an error code that says so.
 
 Relays of different releases can work on one outbox at once, so a change here must be safe beside the earlier rules.
 """

@@ -1,4 +1,12 @@
-"""Delivers a round of commands by the rules in `commands`, and sends the cancels among them together.
+"""Delivers a round of outbox commands, and sends the cancels among them in one request. Each relay subclasses it.
+
+`due_commands` chooses the round's pages, and `commands` has the rules for one command. These terms come from there:
+
+- A *group* is the commands of one transaction. A page's *cut group* is the one that continues beyond the page.
+- A *placeholder* is a task that cannot start. It takes the idempotency key of an entry that was canceled unsent.
+
+Orbit cancels in two passes. While a group has more cancels to come, Orbit *defers* those that would let another task
+start, and the relay repeats them at the end of the group (docs/internals/decisions/cancels.md).
 
 A cancel that Orbit leaves out of its answer, for any reason, is then delivered alone, which finds the exact error.
 """
@@ -22,23 +30,29 @@ from .tree_cancels import SCOPES as SCOPES
 from .tree_cancels import is_tree, reason_in
 
 PLACEHOLDERS_MAX = 32  # in one request
-TOO_LATE = "FAILED_PRECONDITION"
+TOO_LATE = "FAILED_PRECONDITION"  # the error code of a cancel that its task's state forbids
 UNFINISHED = "UNFINISHED"  # Orbit's answer for a tree that takes several requests
 IN_PROGRESS = "IN_PROGRESS"  # how a round counts the cancels that are DEFERRED or UNFINISHED
 
 
 class CancelRequest(NamedTuple):
+    """What Orbit is asked to do with one task in a request that cancels several."""
+
     reason: str | None
     scope: str = "TASK"  # one of SCOPES
     defer: bool = False  # Its group has more cancels, so it must not yet end a task that others wait for.
 
 
 class CancelAnswer(NamedTuple):
+    """Orbit's answer to one CancelRequest. If both fields are None, the cancel has been delivered."""
+
     refusal: str | None = None  # why the task's state forbids the cancel
     pending: str | None = None  # DEFERRED or UNFINISHED, if it has to be sent again
 
 
 class _Cancel(NamedTuple):
+    """A stored cancel whose task ID is known, so that it can be sent together with others."""
+
     command: Command
     task_id: str
     due: Due
@@ -50,19 +64,23 @@ class _Plan:
     """How the cancels of one page are delivered."""
 
     cut_group: datetime | None  # the group that has further cancels
-    task_ids: dict[int, str]  # by command
+    task_ids: dict[int, str]  # by command ID
     cancels: list[_Cancel] = field(default_factory=list)  # to send together
-    left: list[str] = field(default_factory=list)  # the references whose commands are then delivered one by one
+    one_by_one: list[str] = field(default_factory=list)  # references whose commands are delivered alone afterwards
 
     def add(self, due: Due, commands: Sequence[Command]) -> None:
         """Add the cancels with which a task's commands begin."""
         leading = list(takewhile(lambda command: command.is_known_cancel, commands))
-        task_id, has_later_signals = self.task_ids[commands[0].id], len(leading) < len(commands)
+        task_id = self.task_ids[commands[0].id]
+        has_later_signals = len(leading) < len(commands)
         self.cancels += [_Cancel(command, task_id, due, has_later_signals) for command in leading]
 
 
 class RoundDelivery(Delivery[TaskT]):
-    """The commands of one database and destination. `connection` returns Django's connection to `database`."""
+    """Delivers the due commands of one database and destination, one round at a time.
+
+    `connection` returns Django's connection to `database`.
+    """
 
     orbit_error: ClassVar[type[Exception]]
     permanent_errors: ClassVar[tuple[type[Exception], ...]]  # A retry would not fix these.
@@ -82,51 +100,49 @@ class RoundDelivery(Delivery[TaskT]):
         return self._outcomes
 
     def _deliver_page(self, page: Page) -> None:
+        """Send a page's cancels together, and then deliver the commands that are left one by one."""
         plan = self._prepare_page(page)
-        requests: dict[datetime | None, list[_Cancel]] = defaultdict(list)
-        # A tree can take many rounds, and must not hold up the second pass of other groups.
-        with_trees = {cancel.due.group for cancel in plan.cancels if is_tree(cancel.command.payload)}
-        for cancel in plan.cancels:
-            requests[cancel.due.group if cancel.due.group in with_trees else None].append(cancel)
-        for cancels in requests.values():
+        for cancels in _split_into_requests(plan.cancels):
             if not self._is_cut_off():
                 self._send_together(cancels, plan)
-        for reference in list(dict.fromkeys(plan.left))[:COMMANDS_PER_ROUND]:
+        references = list(dict.fromkeys(plan.one_by_one))
+        for reference in references[:COMMANDS_PER_ROUND]:
             if not self._is_cut_off():
                 self._try_in_order(self.pending(reference), self._send_alone)
 
     def _prepare_page(self, page: Page) -> _Plan:
-        """Make the requests that must precede the cancels: deliver signals, and find the tasks of unsent entries.
+        """Plan a page's cancels, and make the requests that must precede them.
 
-        It stops when it has made too many, because references can share a unique task and must keep their order.
+        Those requests deliver signals, and find the tasks of unsent entries. At the limit of requests, the rest of the
+        page waits too, because references can share a unique task and must keep their order.
         """
-        commands = self._pending_by_reference([due.reference for due in page.tasks])
-        first_cancels = [own[0] for own in commands.values() if own[0].is_known_cancel]
+        by_reference = self._pending_by_reference([due.reference for due in page.tasks])
+        first_cancels = [commands[0] for commands in by_reference.values() if commands[0].is_known_cancel]
         plan = _Plan(page.cut_group, self._task_ids(first_cancels))
-        requests = 0
+        request_count = 0
         for due in page.tasks:
-            own = commands.get(due.reference, [])
-            if own and own[0].id not in plan.task_ids:
-                if requests == COMMANDS_PER_ROUND or self._is_cut_off():
+            commands = by_reference.get(due.reference, [])
+            if commands and commands[0].id not in plan.task_ids:  # The first is no cancel, or its task is not known.
+                if request_count == COMMANDS_PER_ROUND or self._is_cut_off():
                     plan.cut_group = due.group
                     break
-                requests += 1
-                own = self._try_in_order(own, partial(self._prepare, plan=plan))
-            if own and own[0].id in plan.task_ids:
-                plan.add(due, own)
+                request_count += 1
+                commands = self._try_in_order(commands, partial(self._prepare, plan=plan))
+            if commands and commands[0].id in plan.task_ids:
+                plan.add(due, commands)
         return plan
 
     def _prepare(self, command: Command, plan: _Plan) -> bool:
         """Deliver a signal, or add the task of a cancel to the plan. Return whether the command is done."""
         if not command.is_known_cancel:
             return self._send_alone(command)
-        if plan.left:  # This one would probably fail too.
-            plan.left.append(command.reference)
+        if plan.one_by_one:  # An earlier search for a task has failed, so this one would probably fail too.
+            plan.one_by_one.append(command.reference)
             return False
         try:
             task_id = self._task_id(command)
         except self.orbit_error:  # A full queue has room after the other cancels. A second failure is recorded.
-            plan.left.append(command.reference)
+            plan.one_by_one.append(command.reference)
             return False
         if task_id is None:  # Orbit does not have the task, and will not get it.
             record_delivery(self._database, command.id)
@@ -156,12 +172,12 @@ class RoundDelivery(Delivery[TaskT]):
 
     def _send_together(self, cancels: Sequence[_Cancel], plan: _Plan) -> None:
         """Send the cancels in one request, and record the answers."""
-        answers = self._cancel_together(_requests(cancels, plan.cut_group))
+        answers = self._cancel_together(_requests_by_task(cancels, plan.cut_group))
         delivered, deferred = [], []
         for command, task_id, _, has_later_signals in cancels:
             answer = answers.get(task_id)
             if answer is None:
-                plan.left.append(command.reference)
+                plan.one_by_one.append(command.reference)
             elif answer.pending is not None:
                 self._outcomes[IN_PROGRESS] += 1
                 if answer.pending == DEFERRED:
@@ -172,14 +188,18 @@ class RoundDelivery(Delivery[TaskT]):
                 else:
                     self._refuse(command, TOO_LATE, answer.refusal)
                 if has_later_signals:
-                    plan.left.append(command.reference)
+                    plan.one_by_one.append(command.reference)
         if delivered:
             self._outcomes["SENT"] += statements.delete(self._connection(), delivered, COMMAND_TABLE)
         if deferred and plan.cut_group is not None:
-            table = statements.by_index(self._connection(), "PRIMARY", COMMAND_TABLE)
-            update = f"UPDATE {table} SET error_code = %s, next_attempt_at = %s"
-            due_at = plan.cut_group + END_OF_GROUP
-            self._database.execute(f"{update} WHERE id IN ({statements.id_list(deferred)})", DEFERRED, due_at)
+            self._move_to_end_of_group(deferred, plan.cut_group)
+
+    def _move_to_end_of_group(self, command_ids: Sequence[int], group: datetime) -> None:
+        """Make deferred cancels due just after the other commands of their group."""
+        table = statements.by_index(self._connection(), "PRIMARY", COMMAND_TABLE)
+        update = f"UPDATE {table} SET error_code = %s, next_attempt_at = %s"
+        due_at = group + END_OF_GROUP
+        self._database.execute(f"{update} WHERE id IN ({statements.id_list(command_ids)})", DEFERRED, due_at)
 
     def _refuse(self, command: Command, code: str, message: str) -> None:
         self._log_refusal(command, code, message)
@@ -187,30 +207,45 @@ class RoundDelivery(Delivery[TaskT]):
         self._outcomes["REFUSED"] += 1
 
     def _pending_by_reference(self, references: Sequence[str]) -> dict[str, list[Command]]:
+        """Read the pending commands of these tasks. Each task's list has the oldest first."""
         if not references:
             return {}
         # With the state as a condition, stale statistics would make this read every pending command.
-        columns, listed = ", ".join(Command._fields), ", ".join(["%s"] * len(references))
+        columns = ", ".join(Command._fields)
+        listed = ", ".join(["%s"] * len(references))
         is_pending = "state = 'PENDING' AND destination = %s"
         statement = f"SELECT {is_pending}, {columns} FROM {COMMAND_TABLE} WHERE reference IN ({listed})"
         rows = self._database.execute(statement, self._destination, *references)
+        pending = [Command._make(values) for is_wanted, *values in rows if is_wanted]
         commands = defaultdict(list)
-        for command in sorted(Command._make(row[1:]) for row in rows if row[0]):
+        for command in sorted(pending):
             commands[command.reference].append(command)
         return commands
 
     def _task_ids(self, cancels: Sequence[Command]) -> dict[int, str]:
-        """Return the IDs of the cancels' tasks or placeholders, by command, as far as one request finds them."""
+        """Return the task ID for each cancel, by command ID, as far as it can be found without a request for each.
+
+        A cancel without an entry uses its reference. For unsent entries, placeholders are submitted if there are
+        several.
+        """
         entry_ids = sorted({command.entry_id for command in cancels if command.entry_id})
         rows = self._entries(f"task_id, {IS_CANCELING}", entry_ids) if entry_ids else []
         unsent = [entry_id for entry_id, _, is_canceling in rows if is_canceling]
         sent_as = {entry_id: task_id for entry_id, task_id, _ in rows}
         if len(unsent) > 1:
             sent_as |= self._take_keys(unsent)
-        found = {command.id: sent_as.get(command.entry_id or 0, command.reference) for command in cancels}
-        return {command_id: task_id for command_id, task_id in found.items() if task_id}
+        task_ids = {}
+        for command in cancels:
+            task_id = sent_as.get(command.entry_id or 0, command.reference)
+            if task_id:  # It is empty for an entry that is still unsent.
+                task_ids[command.id] = task_id
+        return task_ids
 
     def _take_keys(self, entry_ids: Sequence[int]) -> dict[int, str]:
+        """Submit placeholders for canceled, unsent entries, and mark those that Orbit accepts as sent.
+
+        Return the placeholders' task IDs by entry ID.
+        """
         taken: dict[int, str] = {}
         for start in range(0, len(entry_ids), PLACEHOLDERS_MAX):
             rows = self._entries(f"{ENTRY_TABLE}.key, request", entry_ids[start : start + PLACEHOLDERS_MAX])
@@ -224,16 +259,17 @@ class RoundDelivery(Delivery[TaskT]):
         return taken
 
     def _entries(self, columns: str, ids: Sequence[int]) -> list[Any]:
+        """Read `id` and the given columns of these entries."""
         table = statements.by_index(self._connection(), "PRIMARY")
         return self._database.execute(f"SELECT id, {columns} FROM {table} WHERE id IN ({statements.id_list(ids)})")
 
     @abstractmethod
     def _submit_placeholders(self, requests: Mapping[str, str]) -> dict[str, str]:
-        """Take the original requests by key. Return the task IDs of the accepted placeholders, also by key."""
+        """Submit a placeholder for each request, given by idempotency key. Return the accepted ones' IDs by key."""
 
     @abstractmethod
     def _cancel_together(self, requests: Mapping[str, CancelRequest]) -> dict[str, CancelAnswer]:
-        """Take the requests by task ID. Return an answer for each task that Orbit handled."""
+        """Send the requests, given by task ID, in one call. Return an answer for each task that Orbit handled."""
 
     @abstractmethod
     def _log_refusal(self, command: Command, code: str, message: str) -> None: ...
@@ -247,14 +283,29 @@ class RoundDelivery(Delivery[TaskT]):
         return False
 
 
-def _requests(cancels: Sequence[_Cancel], cut_group: datetime | None) -> dict[str, CancelRequest]:
+def _split_into_requests(cancels: Sequence[_Cancel]) -> list[list[_Cancel]]:
+    """Return the cancels of each request. Groups share one request, except that each group with a tree has its own.
+
+    A tree can take many rounds, and must not delay the second pass of other groups.
+    """
+    groups_with_trees = {cancel.due.group for cancel in cancels if is_tree(cancel.command.payload)}
+    requests: dict[datetime | None, list[_Cancel]] = defaultdict(list)
+    for cancel in cancels:
+        own_group = cancel.due.group if cancel.due.group in groups_with_trees else None
+        requests[own_group].append(cancel)
+    return list(requests.values())
+
+
+def _requests_by_task(cancels: Sequence[_Cancel], cut_group: datetime | None) -> dict[str, CancelRequest]:
     """Return one request for each task. It has the first cancel's reason, and the widest scope."""
     requests: dict[str, CancelRequest] = {}
     for command, task_id, due, _ in cancels:
         reason = reason_in(command.payload) if is_tree(command.payload) else json.loads(command.payload)
-        scope, defer = _scope_of(command.payload), due.group == cut_group and not due.is_deferred
-        first = requests.setdefault(task_id, CancelRequest(reason, scope, defer))
-        requests[task_id] = first._replace(scope=max(first.scope, scope, key=SCOPES.index))
+        scope = _scope_of(command.payload)
+        is_first_pass = due.group == cut_group and not due.is_deferred
+        first = requests.setdefault(task_id, CancelRequest(reason, scope, defer=is_first_pass))
+        widest_scope = max(first.scope, scope, key=SCOPES.index)
+        requests[task_id] = first._replace(scope=widest_scope)
     return requests
 
 

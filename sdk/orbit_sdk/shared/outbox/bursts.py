@@ -1,13 +1,15 @@
-"""Decides which debounced entries the relay sends, so that the newest entry of each burst wins.
+"""Decides which debounced entries a relay sends, so that the newest entry of each debounce group wins.
+
+The outbox's column `burst` identifies an entry's debounce group, and the names in this module follow the column.
 
 Orbit keeps the task that it accepted last, so an older entry must never be accepted after a newer one. A relay marks an
-entry as *tried* (`attempts` > 0) before it sends it. Then, in each burst:
+entry as *tried* (`attempts` > 0) before it sends it. Then, in each group:
 
 - No relay can be sending an untried entry, so a newer entry supersedes it in the outbox.
 - A tried entry may be in the request of a stalled relay. Newer entries wait until Orbit has its idempotency key, after
   which a late request replaces nothing.
 - An untried entry that is older than a sent one was committed late. It is superseded if that task has not started, and
-  otherwise begins a new burst, because the task could not see what the late transaction wrote.
+  otherwise begins a new group, because the task could not see what the late transaction wrote.
 """
 
 import enum
@@ -17,9 +19,9 @@ from typing import Generic, NamedTuple
 from .key_rotation import BEFORE_ALL_KEYS
 from .table import BurstEntry, EntryT, Table, Timestamp
 
-HOLD_SECONDS = 1.0
-BURST_ENTRIES = 500  # the most entries of one burst that are superseded at a time
-LATE_WAIT_MS = 10_000
+HOLD_SECONDS = 1.0  # for how long a relay postpones an entry that has to wait for something else
+BURST_ENTRIES = 500  # the most entries of one group that are superseded at a time
+LATE_WAIT_MS = 10_000  # see `remaining_wait_ms`
 
 
 class NewerTask(enum.Enum):
@@ -32,16 +34,17 @@ class NewerTask(enum.Enum):
 
 
 class Choice(NamedTuple, Generic[EntryT]):
-    """The entries to send now, and the bursts in which a newer entry waits for one of them."""
+    """The entries to send now, and the debounce groups in which a newer entry waits for one of them."""
 
     entries: list[EntryT]
     waiting: list[str]
 
 
 class Bursts(Generic[EntryT]):
-    """The debounced entries of one database and destination.
+    """Applies these rules to the debounced entries of one database and destination.
 
-    `read_task` takes the IDs of a late entry and the newer task.
+    `read_task` asks Orbit about a newer task. It takes the ID of the entry that was committed late, and that of the
+    task.
     """
 
     def __init__(self, table: Table[EntryT], read_task: Callable[[int, str], NewerTask]) -> None:
@@ -49,70 +52,81 @@ class Bursts(Generic[EntryT]):
         self._read_task = read_task
 
     def choose(self, batch: Sequence[EntryT]) -> Choice[EntryT]:
-        """Replace the entries of each burst in the batch with the one that is next, if any."""
+        """Replace the entries of each debounce group in the batch with the one that is next, if any."""
         next_entries = []
         waiting = []
         for burst in dict.fromkeys(entry.burst for entry in batch if entry.burst is not None):
-            entries = self._collapse(burst)
+            entries = self._supersede_older(burst)
             tried, untried = _pending(entries, tried=True), _pending(entries, tried=False)
             if tried:
                 next_entries.append(tried[0])
                 if len(tried) + len(untried) > 1:
                     waiting.append(burst)
-            elif (newest := self._newest(entries)) is not None:
+            elif (newest := self._sendable_entry(entries)) is not None:
                 next_entries.append(newest)
-        marked = self._mark(next_entries)
-        chosen = (entry if entry.burst is None else marked.pop(entry.burst, None) for entry in batch)
-        return Choice([entry for entry in chosen if entry is not None], waiting)
+
+        next_by_group = self._mark_as_tried(next_entries)
+        chosen = []
+        for entry in batch:
+            if entry.burst is None:
+                chosen.append(entry)
+            elif entry.burst in next_by_group:  # It takes the position of the group's first entry in the batch.
+                chosen.append(next_by_group.pop(entry.burst))
+        return Choice(chosen, waiting)
 
     def followers(self, choice: Choice[EntryT]) -> list[EntryT]:
-        """After a choice was sent, the entries that waited for it. They are held while a tried entry is pending."""
+        """Return the entries that waited for a choice, after it was sent.
+
+        If a group's tried entry is still pending, its newer entries are postponed until that one's next attempt.
+        """
         next_entries = []
         for burst in choice.waiting:
-            entries = self._collapse(burst)
+            entries = self._supersede_older(burst)
             tried, untried = _pending(entries, tried=True), _pending(entries, tried=False)
             if tried:
-                self._hold(untried, until=tried[0].next_attempt_at)
-            elif (newest := self._newest(entries)) is not None:
+                self._postpone(untried, until=tried[0].next_attempt_at)
+            elif (newest := self._sendable_entry(entries)) is not None:
                 next_entries.append(newest)
-        return list(self._mark(next_entries).values())
+        return list(self._mark_as_tried(next_entries).values())
 
-    def _collapse(self, burst: str) -> list[BurstEntry]:
-        """Supersede the older untried entries, and return what then decides the burst's next step."""
+    def _supersede_older(self, burst: str) -> list[BurstEntry]:
+        """Supersede all untried entries of a group but the newest, and return the entries that decide its next step."""
         entries = self._table.burst_entries(burst, BURST_ENTRIES)
         untried = _pending(entries, tried=False)
         if len(untried) <= 1:
             return entries
         self._supersede(untried[:-1], by=untried[-1])
         current = self._table.burst_entries(burst, BURST_ENTRIES)  # Another relay may have tried one of them first.
-        if len(untried) + len(_pending(entries, tried=True)) == BURST_ENTRIES:
+        reached_read_limit = len(untried) + len(_pending(entries, tried=True)) == BURST_ENTRIES
+        if reached_read_limit:
             return current
         # Entries that arrived meanwhile are left for the next batch, or a steady stream would never be sent.
         arrived = {entry.id for entry in _pending(current, tried=False) if entry.id > untried[-1].id}
         return [entry for entry in current if entry.id not in arrived]
 
-    def _newest(self, entries: Sequence[BurstEntry]) -> BurstEntry | None:
-        """The only pending entry of a burst, if it can be sent now."""
+    def _sendable_entry(self, entries: Sequence[BurstEntry]) -> BurstEntry | None:
+        """Return a group's only untried entry, if it can be sent now. Otherwise it may be postponed or superseded."""
         untried = _pending(entries, tried=False)
         if len(untried) != 1:
             return None
         if any(entry.state == "REFUSED" for entry in entries):  # A cancel has yet to take its entry's key.
-            self._hold(untried, until=self._soon())
+            self._postpone(untried, until=self._soon())
             return None
         sent = next((entry for entry in entries if entry.state == "SENT"), None)
         if sent is None or sent.id < untried[0].id:
             return untried[0]
+        # A newer entry was sent first, so this one was committed late.
         newer_task = self._read_task(untried[0].id, sent.task_id)
         if newer_task is NewerTask.MAY_HAVE_STARTED:
             return untried[0]
         if newer_task is NewerTask.NOT_STARTED:
             self._supersede(untried, by=sent)
         elif newer_task is NewerTask.UNREADABLE:
-            self._hold(untried, until=self._soon())
+            self._postpone(untried, until=self._soon())
         return None
 
-    def _mark(self, entries: Sequence[BurstEntry]) -> dict[str | None, EntryT]:
-        """Mark the entries as tried, and return those that are still pending, by burst."""
+    def _mark_as_tried(self, entries: Sequence[BurstEntry]) -> dict[str | None, EntryT]:
+        """Mark the entries as tried, and return those that are still pending, by debounce group."""
         self._table.update_untried({entry.id: {"attempts": 1} for entry in entries})
         # The mark stands for the attempt that follows, so a failure of that attempt must not count twice.
         attempts = {entry.id: entry.attempts for entry in entries}
@@ -123,7 +137,7 @@ class Bursts(Generic[EntryT]):
         changes: dict[str, object] = {**superseded_columns(by.key_digest), "updated_at": self._table.timestamp()}
         self._table.update_untried({entry.id: changes for entry in entries})
 
-    def _hold(self, entries: Sequence[BurstEntry], *, until: Timestamp) -> None:
+    def _postpone(self, entries: Sequence[BurstEntry], *, until: Timestamp) -> None:
         self._table.update_untried({entry.id: {"next_attempt_at": until} for entry in entries})
 
     def _soon(self) -> Timestamp:
@@ -131,7 +145,7 @@ class Bursts(Generic[EntryT]):
 
 
 def remaining_wait_ms(wait_ms: int, *, outbox_ms: int, expires_in_ms: int | None) -> int:
-    """How much of its wait a debounced call has left after `outbox_ms` in an outbox.
+    """Return how much of its wait a debounced call has left after `outbox_ms` in an outbox.
 
     A late call still waits briefly, though not until it expires: a relay may have sent it just ahead of a newer one.
     """
@@ -142,13 +156,13 @@ def remaining_wait_ms(wait_ms: int, *, outbox_ms: int, expires_in_ms: int | None
 
 
 def superseded_columns(successor_digest: str) -> dict[str, str | int | None]:
-    """The values that mark an unsent entry as replaced by the entry with this key digest."""
+    """Return the values that mark an unsent entry as replaced by the entry with this key digest."""
     return {
         "state": "REFUSED",
         "error_code": "CANCELED",
         "error_message": "A newer call of the debounced task replaced this one before it left the outbox.",
         "superseded_by": successor_digest[:32],
-        "burst": None,  # Later reads of the burst need not scan it.
+        "burst": None,  # Later reads of the group need not scan it.
         "fairness_hash": BEFORE_ALL_KEYS,  # Searches among refused entries can skip this range of its index.
     }
 

@@ -1,7 +1,7 @@
 """Keeps unique and debounced calls behind the cancels that were requested before them.
 
-Otherwise such a call would join the task that is about to be canceled, or continue its burst. The outbox has no column
-for the unique key, so a call waits for the cancels of all unique and debounced tasks in its queue.
+Otherwise such a call would join the task that is about to be canceled, or continue its debounce group. The outbox has
+no column for the unique key, so a call waits for the cancels of all unique and debounced tasks in its queue.
 """
 
 from collections.abc import Sequence
@@ -18,8 +18,8 @@ _UNIQUE = '"unique_key"'  # A payload can contain this too, which only makes a c
 class CancelWaits(Generic[EntryT]):
     """The entries of a relay's batches that wait for cancels.
 
-    Such an entry stays due for one round, in which the cancels are usually delivered. After that it is held for a
-    moment, so that it does not fill the batches while a large cancel is in progress.
+    Such an entry stays due for one round, in which the cancels are usually delivered. After that it is postponed
+    for a moment, so that it does not fill the batches while a large cancel is in progress.
     """
 
     def __init__(self, table: Table[EntryT]) -> None:
@@ -28,10 +28,11 @@ class CancelWaits(Generic[EntryT]):
         self._waited: set[int] = set()  # in the previous batch
 
     def begin_batch(self) -> None:
+        """Start a new batch, and remember which entries waited in the previous one."""
         self._waited, self._waiting = self._waiting, set()
 
     def must_hold(self, entry_id: int) -> bool:
-        """Note that an entry waits for a due cancel, and return whether it did so in the previous batch too."""
+        """Note that an entry waits for a due cancel. Return whether to postpone it: it waited in the last batch too."""
         self._waiting.add(entry_id)
         return entry_id in self._waited
 
@@ -40,17 +41,20 @@ class CancelWaits(Generic[EntryT]):
 
         The cancels are read after the batch, so that they include those that were committed together with an entry.
         """
-        keyed = [entry.id for entry in batch if entry.burst is not None or _UNIQUE in entry.request]
-        waiting = dict(self._table.behind_cancels(keyed)) if keyed else {}
-        held = [entry_id for entry_id, is_postponed in waiting.items() if is_postponed or self.must_hold(entry_id)]
-        if held:
+        unique_or_debounced = [entry.id for entry in batch if entry.burst is not None or _UNIQUE in entry.request]
+        waiting = dict(self._table.behind_cancels(unique_or_debounced)) if unique_or_debounced else {}
+        to_postpone = []
+        for entry_id, cancel_is_postponed in waiting.items():
+            if cancel_is_postponed or self.must_hold(entry_id):
+                to_postpone.append(entry_id)
+        if to_postpone:
             later = self._table.timestamp(seconds=HOLD_SECONDS)
-            self._table.update_pending({entry_id: {"next_attempt_at": later} for entry_id in held})
+            self._table.update_pending({entry_id: {"next_attempt_at": later} for entry_id in to_postpone})
         return [entry for entry in batch if entry.id not in waiting]
 
 
 def behind_cancels_statement(entries_by_id: str, ids: Sequence[int]) -> str:
-    """The query of `Table.behind_cancels`. Its parameters are the current time and the destination.
+    """Return the query of `Table.behind_cancels`. Its parameters are the current time and the destination.
 
     `entries_by_id` is the table with a hint for its primary key. An unknown queue matches every queue.
     """

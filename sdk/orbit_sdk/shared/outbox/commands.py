@@ -20,6 +20,7 @@ from .tree_cancels import unknown_part
 
 COMMANDS_PER_ROUND = 32  # that are delivered one by one
 CANCELS_MAX = 200  # that are delivered together
+# The condition for an entry that was canceled unsent, and whose key no placeholder has taken yet.
 IS_CANCELING = "state = 'REFUSED' AND error_code = 'CANCELING'"
 _PENDING = "reference = %s AND state = 'PENDING' AND destination = %s"
 
@@ -27,6 +28,8 @@ TaskT = TypeVar("TaskT")
 
 
 class Command(NamedTuple):
+    """A row of the command table: a cancel or a signal for the task with this `reference`."""
+
     id: int
     reference: str
     entry_id: int | None
@@ -48,9 +51,13 @@ class Command(NamedTuple):
 
 
 class Delivery(ABC, Generic[TaskT]):
-    """The commands of one database and destination. A subclass supplies the calls to Orbit and their errors."""
+    """Delivers single commands of one database and destination.
 
-    key_conflict: ClassVar[type[Exception]]
+    Each relay's subclass supplies the calls to Orbit and the classes of their errors. `TaskT` is what its cancel
+    returns.
+    """
+
+    key_conflict: ClassVar[type[Exception]]  # Another request has used the idempotency key.
     unacceptable: ClassVar[tuple[type[Exception], ...]]  # The key is free, and Orbit would refuse the original too.
     permission_denied: ClassVar[Any]  # an exception class whose instances have a `message`
 
@@ -59,6 +66,7 @@ class Delivery(ABC, Generic[TaskT]):
         self._destination = destination
 
     def pending(self, reference: str) -> list[Command]:
+        """Read a task's pending commands, oldest first."""
         statement = f"SELECT {', '.join(Command._fields)} FROM {COMMAND_TABLE} WHERE {_PENDING} ORDER BY id"
         return [Command._make(row) for row in self._database.execute(statement, reference, self._destination)]
 
@@ -66,7 +74,8 @@ class Delivery(ABC, Generic[TaskT]):
         """Deliver one command and delete it. For a cancel, return what `_cancel` does. Raises Orbit's errors."""
         if command.unknown_part is not None:
             raise self._unknown_field(command.unknown_part)
-        task_id, task = self._task_id(command), None
+        task_id = self._task_id(command)
+        task = None
         if command.action == "SIGNAL":
             if task_id is None:
                 raise self._not_found("the task was canceled before it reached Orbit")
@@ -88,7 +97,10 @@ class Delivery(ABC, Generic[TaskT]):
         with_storable_text(self._database.execute, f"UPDATE {COMMAND_TABLE} SET {later} WHERE {_PENDING}", *values)
 
     def _task_id(self, command: Command) -> str | None:
-        """Orbit's ID of the command's task, or None if the task was canceled and Orbit does not have it."""
+        """Return Orbit's ID of the command's task, or None if the task was canceled and Orbit does not have it.
+
+        If the task's entry was canceled unsent, this submits the placeholder and records the outcome in the entry.
+        """
         # MySQL reserves the word `key`, except in a qualified name.
         entry = f"SELECT e.key, request, task_id, error_code, error_message FROM {ENTRY_TABLE} e WHERE id = %s"
         rows = self._database.execute(entry, command.entry_id) if command.entry_id else []
@@ -111,7 +123,7 @@ class Delivery(ABC, Generic[TaskT]):
         return task_id
 
     def _take_key(self, key: str, request: str) -> str | None:
-        """The ID of the task that holds the key from now on, or None if Orbit cannot accept the entry."""
+        """Submit a placeholder. Return the ID of the task that now has the key, or None if Orbit cannot accept one."""
         try:
             return self._submit_placeholder(key, request)
         except self.key_conflict:
@@ -122,6 +134,7 @@ class Delivery(ABC, Generic[TaskT]):
             return None
 
     def _end_canceling(self, command: Command, **changes: str) -> None:
+        """Apply the changes to the command's entry, if it is still being canceled."""
         columns = ", ".join(f"{column} = %s" for column in (*changes, "updated_at"))
         values = (*changes.values(), self._database.timestamp(), command.entry_id)
         statement = f"UPDATE {ENTRY_TABLE} SET {columns} WHERE id = %s AND {IS_CANCELING}"
@@ -132,7 +145,7 @@ class Delivery(ABC, Generic[TaskT]):
 
     @abstractmethod
     def _holder(self, key: str, request: str) -> str | None:
-        """The task that holds the key, unless it is another call. The key is taken, so nothing is created."""
+        """Return the ID of the task that has the key, or None if that is a different call. This creates no task."""
 
     @abstractmethod
     def _find_task(self, reference: str) -> str: ...
@@ -158,15 +171,18 @@ class Delivery(ABC, Generic[TaskT]):
 
 
 def record_delivery(database: Database, command_id: int) -> None:
+    """Delete a command that has been delivered."""
     database.execute(f"DELETE FROM {COMMAND_TABLE} WHERE id = %s", command_id)
 
 
 def record_refusal(database: Database, command_id: int, code: str, message: str) -> None:
+    """Mark a command as refused for good. Its `next_attempt_at` then records when that happened."""
     refused = "state = 'REFUSED', error_code = %s, error_message = %s, next_attempt_at = %s"
     values = (code, message, database.timestamp(), command_id)
     with_storable_text(database.execute, f"UPDATE {COMMAND_TABLE} SET {refused} WHERE id = %s", *values)
 
 
 def prune_refused(database: Database, destination: str, before: Timestamp) -> None:
+    """Delete the commands that were refused before a moment."""
     expired = "state = 'REFUSED' AND destination = %s AND next_attempt_at < %s"
     database.execute(f"DELETE FROM {COMMAND_TABLE} WHERE {expired}", destination, before)

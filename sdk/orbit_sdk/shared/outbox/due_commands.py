@@ -35,6 +35,8 @@ class Due(NamedTuple):
 
 
 class Page(NamedTuple):
+    """The tasks of up to CANCELS_MAX due commands, in the order in which those became due."""
+
     tasks: list[Due]
     cut_group: datetime | None  # the group that may have more commands than are on the page
 
@@ -46,14 +48,16 @@ def due_pages(database: Database, connection: Any, destination: str) -> list[Pag
     first = later = read(after=None)
     while later.cut_group is not None:
         later = read(after=later.cut_group)
-        if later.cut_group is None or later.tasks[0].group != later.cut_group:
+        is_filled_by_one_group = later.cut_group is not None and later.tasks[0].group == later.cut_group
+        if not is_filled_by_one_group:
             return [later, first]
     return [first]
 
 
 def _page(database: Database, table: str, destination: str, *, after: datetime | None) -> Page:
     """Read the first due commands of the groups that follow `after`."""
-    source, values = f"FROM {table} WHERE {IS_DUE}", [destination, database.timestamp()]
+    source = f"FROM {table} WHERE {IS_DUE}"
+    values = [destination, database.timestamp()]
     if after is not None:
         source += " AND next_attempt_at > %s"
         values.append(after + END_OF_GROUP)
@@ -65,4 +69,5 @@ def _page(database: Database, table: str, destination: str, *, after: datetime |
         is_deferred = error_code == DEFERRED
         group = due_at - END_OF_GROUP if is_deferred else due_at
         tasks.setdefault(reference, Due(reference, group, is_deferred))
-    return Page(list(tasks.values()), group if len(rows) == CANCELS_MAX else None)
+    is_full = len(rows) == CANCELS_MAX
+    return Page(list(tasks.values()), cut_group=group if is_full else None)

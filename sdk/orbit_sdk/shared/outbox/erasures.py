@@ -1,7 +1,7 @@
 """Erases the arguments of a sensitive task from its outbox entry, once the task has ended.
 
-Until then, `orbit_recover` may need them. Each such entry has a row in the table of commands, whose state DEFERRED
-hides it from the relays of earlier releases. A relay checks it at growing intervals.
+Until then, `orbit_recover` may need them. Each such entry has an *erasure*: a row in the table of commands, whose state
+DEFERRED hides it from the relays of earlier releases. A relay checks it at growing intervals.
 """
 
 import hashlib
@@ -41,12 +41,13 @@ def erase_due(database: Database, destination: str, has_ended: Callable[[str], b
     due = f"SELECT {', '.join(_Erasure._fields)} {DUE_ERASURES} ORDER BY next_attempt_at LIMIT {ERASURES_PER_ROUND}"
     rows = database.execute(due, destination, database.timestamp())
     for erasure in map(_Erasure._make, rows):
-        if erasure.action != ACTION:  # See `schedules`.
+        if erasure.action != ACTION:  # The stored changes of schedules have the same state.
             continue
         if _erase_entry(database, erasure.entry_id, has_ended):
             database.execute(f"DELETE FROM {_COMMANDS} WHERE id = %s", erasure.id)
         else:
-            later = database.timestamp(seconds=seconds_to_next_check(erasure.next_attempt_at - erasure.created_at))
+            waited = erasure.next_attempt_at - erasure.created_at
+            later = database.timestamp(seconds=seconds_to_next_check(waited))
             database.execute(f"UPDATE {_COMMANDS} SET next_attempt_at = %s WHERE id = %s", later, erasure.id)
     return len(rows) == ERASURES_PER_ROUND
 
@@ -60,10 +61,14 @@ def erase_ended(database: Database, destination: str, has_ended: Callable[[str],
 
 
 def _erase_entry(database: Database, entry_id: int, has_ended: Callable[[str], bool]) -> bool:
-    """Return False if the entry needs its arguments. Only a sent or canceled entry can never be sent again."""
+    """Erase the entry's arguments, or return False if they may still be needed.
+
+    They are not needed once its task has ended, or if it was canceled unsent. Any other entry may be sent again.
+    """
     entries = database.execute(f"SELECT request, task_id, error_code FROM {_ENTRIES} WHERE id = %s", entry_id)
     for request, task_id, error_code in entries:
-        if not (has_ended(task_id) if task_id else error_code == "CANCELED"):
+        can_erase = has_ended(task_id) if task_id else error_code == "CANCELED"
+        if not can_erase:
             return False
         database.execute(f"UPDATE {_ENTRIES} SET request = %s WHERE id = %s", erased(request), entry_id)
     return True
@@ -74,7 +79,7 @@ def is_sensitive(request: str) -> bool:
 
 
 def erased(request: str) -> str:
-    """A sensitive request with a digest in place of its payload. Any other request is returned as it is.
+    """Return a sensitive request with a digest in place of its payload. Any other request is returned as it is.
 
     The digest must never change, because a repeated idempotency key is compared with it.
     """
@@ -86,7 +91,11 @@ def erased(request: str) -> str:
 
 
 def _sensitive_members(request: str) -> dict[str, Any] | None:
-    """Objects are sorted by name, and numbers are bytes, so that they count as written."""
+    """Parse a request, or return None if it is not sensitive.
+
+    So that equal payloads get equal digests, objects are sorted by name, and numbers are kept as the bytes that were
+    written.
+    """
     if '"sensitive"' not in request:
         return None
     try:

@@ -23,7 +23,7 @@ def write_export(file: TextIO, entries: Iterable[ExportedEntry]) -> None:
 
 
 def read_export(file: TextIO) -> Iterator[ExportedEntry]:
-    """Raises ValueError, at the latest after the last entry."""
+    """Yield the entries. An invalid or incomplete file raises ValueError, at the latest after the last entry."""
     if file.readline() != _FIRST_LINE:
         raise ValueError("the file was not written by `manage.py orbit_recover --export`")
     for number, line in enumerate(file, start=2):

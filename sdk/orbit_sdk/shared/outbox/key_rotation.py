@@ -20,7 +20,7 @@ QUEUE_BITS, KEY_BITS = 24, 36
 FIRST_WITH_QUEUE = 1 << 62  # above every hash of a key alone
 BEFORE_ALL_KEYS = -1
 
-Queue = range  # its hashes
+Queue = range  # A queue is represented by the range of the fairness hashes that its entries can have.
 
 
 class KeyRotation(Generic[EntryT]):
@@ -28,73 +28,91 @@ class KeyRotation(Generic[EntryT]):
 
     def __init__(self, table: Table[EntryT]) -> None:
         self._table = table
-        self._after_queue = BEFORE_ALL_KEYS
-        self._after_key: dict[Queue, int] = {}
-        self._turns: dict[Queue, dict[int, list[int]]] = {}  # the due entries of the last batch's keys, in order
+        self._after_queue = BEFORE_ALL_KEYS  # the hash after which the search for the next queue begins
+        self._after_key: dict[Queue, int] = {}  # likewise for each queue's next key
+        self._last_due: dict[Queue, dict[int, list[int]]] = {}  # the last batch's due entry IDs, by queue and key
 
     def share(self, batch: Sequence[EntryT]) -> list[EntryT]:
-        """Return a batch of the same size in which the next keys' entries alternate with the first ones of `batch`."""
-        places = (len(batch) + 1) // 2
+        """Return a batch of the same size in which the next keys' entries alternate with the first ones of `batch`.
+
+        It is smaller if one of the added entries is no longer pending.
+        """
+        places = (len(batch) + 1) // 2  # The rotation fills half of the batch.
         queues = self._next_queues(min(QUEUES, places))
-        self._turns = {
-            queue: self._next_keys(queue, places // len(queues), max(QUEUE_PAGES_MIN, PAGES // len(queues)))
-            for queue in queues
-        }
-        by_queue = [_alternating(*due_by_key.values()) for due_by_key in self._turns.values()]
-        in_turn = _alternating(*by_queue)[:places]
+        due_by_queue = {}
+        for queue in queues:
+            pages = max(QUEUE_PAGES_MIN, PAGES // len(queues))
+            due_by_queue[queue] = self._next_keys(queue, places // len(queues), pages)
+        self._last_due = due_by_queue
+
+        ids_of_each_queue = [_alternating(*due_by_key.values()) for due_by_key in due_by_queue.values()]
+        rotation_ids = _alternating(*ids_of_each_queue)[:places]
         entries = {entry.id: entry for entry in batch}
-        chosen = _alternating(in_turn, list(entries))[: len(batch)]
+        chosen = _alternating(rotation_ids, list(entries))[: len(batch)]
+
         unread = [entry_id for entry_id in chosen if entry_id not in entries]
         entries |= {entry.id: entry for entry in self._table.still_pending(unread)}
         return [entries[entry_id] for entry_id in chosen if entry_id in entries]
 
     def put_back(self, entry_ids: Collection[int]) -> None:
-        """Keep the turns of the queues and keys whose entries did not fit into the request or transaction."""
-        for queue, due_by_key in reversed(self._turns.items()):
-            if missed := [key for key, ids in due_by_key.items() if ids[0] in entry_ids]:
-                self._after_key[queue] = missed[0] - 1
-                if len(missed) == len(due_by_key):
-                    self._after_queue = queue.start - 1
-        self._turns = {}
+        """Move the position back to the queues and keys whose first entries are among `entry_ids`.
+
+        A relay calls this for the entries that did not fit into its request or transaction, so that those keys do not
+        lose their turn.
+        """
+        for queue, due_by_key in reversed(self._last_due.items()):  # The earliest queue sets the position last.
+            missed_keys = [key for key, ids in due_by_key.items() if ids[0] in entry_ids]
+            if not missed_keys:
+                continue
+            self._after_key[queue] = missed_keys[0] - 1
+            if len(missed_keys) == len(due_by_key):
+                self._after_queue = queue.start - 1
+        self._last_due = {}
 
     def _next_queues(self, limit: int) -> list[Queue]:
         """Advance past up to `limit` queues that have pending entries. After the last queue, begin again."""
         queues: list[Queue] = []
         while len(queues) < limit:
-            if page := self._table.pending_by_key(self._after_queue, 1):
+            page = self._table.pending_by_key(self._after_queue, 1)
+            if page:
                 ((_, key, _),) = page
                 queues.append(_queue_of(key))
                 self._after_queue = queues[-1].stop - 1
                 continue
-            is_empty, self._after_queue = self._after_queue == BEFORE_ALL_KEYS, BEFORE_ALL_KEYS
-            if queues or is_empty:
+            nothing_is_pending = self._after_queue == BEFORE_ALL_KEYS
+            self._after_queue = BEFORE_ALL_KEYS
+            if queues or nothing_is_pending:
                 break
         return queues
 
     def _next_keys(self, queue: Queue, limit: int, pages: int) -> dict[int, list[int]]:
-        """Advance past up to `limit` keys that have due entries, and return the IDs of their oldest ones."""
+        """Advance past up to `limit` keys that have due entries, and return the IDs of their oldest ones, by key."""
         due_by_key: dict[int, list[int]] = {}
         for _ in range(pages):
             page = self._table.pending_by_key(self._after_key.get(queue, queue.start - 1), PAGE_ENTRIES)
-            own = [(entry_id, key, is_due) for entry_id, key, is_due in page if key in queue]
-            for entry_id, key, is_due in own:
+            in_queue = [(entry_id, key, is_due) for entry_id, key, is_due in page if key in queue]
+            for entry_id, key, is_due in in_queue:
                 if key not in due_by_key and len(due_by_key) == limit:
                     return due_by_key
                 if is_due:
                     due_by_key.setdefault(key, []).append(entry_id)
                 self._after_key[queue] = key
-            if len(own) < PAGE_ENTRIES:
+            if len(in_queue) < PAGE_ENTRIES:  # The queue has no more keys, so its next turn begins at the first one.
                 self._after_key.pop(queue, None)
                 break
         return due_by_key
 
 
 def counts_from_acceptance(fairness_hash: int) -> bool:
-    """Whether a release before 1.6 wrote the entry. Those hashed no queue, and began periods at acceptance."""
+    """Return whether an entry's delay and deadline count from its acceptance, instead of from the call.
+
+    That is so for the entries of releases before 1.6, which are recognized by a hash that includes no queue.
+    """
     return fairness_hash < FIRST_WITH_QUEUE
 
 
 def _queue_of(fairness_hash: int) -> Queue:
+    """Return the range of hashes that belong to the same queue as this one."""
     if fairness_hash < FIRST_WITH_QUEUE:
         return range(FIRST_WITH_QUEUE)
     queue_hash = fairness_hash >> KEY_BITS
@@ -102,5 +120,5 @@ def _queue_of(fairness_hash: int) -> Queue:
 
 
 def _alternating(*id_lists: Sequence[int]) -> list[int]:
-    """The first ID of each list, then the second of each, and so on, without repetitions."""
+    """Return the first ID of each list, then the second of each, and so on, without repetitions."""
     return [entry_id for entry_id in dict.fromkeys(chain(*zip_longest(*id_lists))) if entry_id is not None]

@@ -25,10 +25,10 @@ class SentEntry(NamedTuple):
 
 
 class Release(NamedTuple):
-    """Orbit's period for succeeded tasks, if they have their own, and the keys whose entries can be deleted."""
+    """Orbit's answer to a relay that wants to delete entries."""
 
-    days: int | None
-    keys: Sequence[str]
+    days: int | None  # for how long Orbit keeps succeeded tasks, if they have a period of their own
+    keys: Sequence[str]  # the idempotency keys whose entries can be deleted
 
 
 class SentEntries(Protocol):
@@ -41,7 +41,11 @@ class SentEntries(Protocol):
 
 
 class Pruner:
-    """`expire` deletes a batch of all that is older than an age, and returns whether there may be more."""
+    """Deletes old sent entries in batches.
+
+    `release` asks Orbit which of some idempotency keys it no longer needs. `expire` deletes a batch of all entries that
+    are older than an age, and returns whether there may be more.
+    """
 
     def __init__(
         self, table: SentEntries, release: Callable[[Sequence[str]], Release], expire: Callable[[timedelta], bool]
@@ -49,14 +53,14 @@ class Pruner:
         self._table = table
         self._release = release
         self._expire = expire
-        self._after: SentEntry | None = None
+        self._after: SentEntry | None = None  # the last entry that Orbit was asked about
         self._revisit_at = 0.0
 
     def step(self) -> bool:
         """Delete one batch, and return whether there may be more."""
         if not self._table.sent(SHORTEST_PERIOD, None, 1):
             return False
-        days = self._release([]).days
+        days = self._release([]).days  # Without keys, this only asks for the period.
         if days is None:
             return self._expire(KEPT)
         period = timedelta(days=days)
@@ -64,19 +68,22 @@ class Pruner:
         return self._delete_released(period + LAG) or self._expire(max(KEPT, period + timedelta(days=1)))
 
     def _delete_released(self, age: timedelta) -> bool:
+        """Delete those of the next entries older than `age` that Orbit releases. Return whether more may follow."""
         if time.monotonic() >= self._revisit_at:
-            self._after, self._revisit_at = None, time.monotonic() + REVISIT_SECONDS
+            self._after = None
+            self._revisit_at = time.monotonic() + REVISIT_SECONDS
         entries = self._table.sent(age, self._after, KEYS_MAX)
         if not entries:
             return False
-        if released := set(self._release([entry.key for entry in entries]).keys):
+        released = set(self._release([entry.key for entry in entries]).keys)
+        if released:
             self._table.delete([entry.id for entry in entries if entry.key in released])
         self._after = entries[-1]
         return len(entries) == KEYS_MAX
 
 
 def sent_query(before: Timestamp, after: SentEntry | None, limit: int) -> tuple[str, list[object]]:
-    """The end of a WHERE clause that reads sent entries in the order of `orbit_outbox_due`, and its parameters."""
+    """Return the end of a WHERE clause for sent entries in the order of `orbit_outbox_due`, and its parameters."""
     # An old entry that has only just been sent may still be in another relay's request, which needs the key.
     condition = "state = 'SENT' AND next_attempt_at < %s AND updated_at < %s"
     values: list[object] = [before, before]

@@ -1,6 +1,7 @@
 """Keeps the stored changes of each schedule in order, for any number of relays.
 
-They share the state of erasures, so the same poll finds them, and the relays of earlier releases ignore them.
+A change is a row in the table of commands. It has the same state as the rows of `erasures`, so the same poll finds it,
+and the relays of earlier releases ignore it.
 
 A late copy of a change would undo the next one. So a relay claims a change before sending it, and the next one waits
 until it is delivered or refused. A failed attempt keeps its claim, because its request may still arrive.
@@ -23,7 +24,10 @@ _MEMBERS = {"latest", "deleted", "times", "request"}  # of a payload
 
 
 class Change(NamedTuple):
-    """The command's payload has the fields after `name`. Without a `request`, the change only deletes plans."""
+    """A stored change of the schedule `name`. Without a `request`, it only deletes plans.
+
+    The fields after `name` come from the command's payload.
+    """
 
     id: int
     name: str
@@ -42,21 +46,22 @@ def claim_due(database: Database, destination: str) -> Iterator[Change]:
         waiting = f"CASE WHEN state = '{STATE}' AND destination = %s AND id < %s THEN 1 ELSE 0 END = 1"
         earlier = f"SELECT 1 FROM {COMMAND_TABLE} WHERE reference = %s AND {waiting} LIMIT 1"
         if database.execute(earlier, reference, destination, change_id):
-            _hold(database, change_id, WAIT_SECONDS, claim="")
+            _postpone(database, change_id, WAIT_SECONDS, claim="")
             continue
-        claim = secrets.token_hex(16)
-        _hold(database, change_id, CLAIM_SECONDS, claim=claim)
+        claim = secrets.token_hex(16)  # Reading it back shows whether this relay's update has won.
+        _postpone(database, change_id, CLAIM_SECONDS, claim=claim)
         claimed = f"SELECT name, payload FROM {COMMAND_TABLE} WHERE id = %s AND error_code = %s"
         for name, payload in database.execute(claimed, change_id, claim):
             members = json.loads(payload)
-            if unknown := members.keys() - _MEMBERS:
+            unknown = members.keys() - _MEMBERS
+            if unknown:
                 _log.warning("The schedule %s waits for a newer relay: %s is not a known field", name, min(unknown))
                 continue
             yield Change(change_id, name, members["deleted"], members["times"], members["request"])
 
 
-def _hold(database: Database, change_id: int, seconds: float, *, claim: str) -> None:
-    """Does nothing if another relay was faster."""
+def _postpone(database: Database, change_id: int, seconds: float, *, claim: str) -> None:
+    """Postpone a due change, and store `claim` as its error code. Does nothing if another relay was faster."""
     is_due = f"CASE WHEN state = '{STATE}' AND next_attempt_at <= %s THEN 1 ELSE 0 END = 1"
     statement = f"UPDATE {COMMAND_TABLE} SET next_attempt_at = %s, error_code = %s WHERE id = %s AND {is_due}"
     database.execute(statement, database.timestamp(seconds=seconds), claim, change_id, database.timestamp())

@@ -2,7 +2,10 @@
 
 A request always begins with a sequence's oldest pending entry, and leaves none out. Orbit accepts its items in order,
 and none after one that it refuses for now. Requests can therefore be repeated, overlap or arrive late, and relays need
-no lock. A row of `PLACE_TABLE` lists each entry under its sequence until it is sent.
+no lock.
+
+A *place* is a row of `PLACE_TABLE`, which lists an entry under its sequence until it is sent. It has the ID of the
+entry, and a *digest* that identifies the sequence.
 """
 
 from collections import Counter, defaultdict
@@ -21,22 +24,30 @@ _INDEX = "orbit_outbox_by_sequence"
 
 
 class _Place(NamedTuple):
+    """The state of an unsent entry of a sequence."""
+
     id: int
     state: str
     queue_hash: int
     next_attempt_at: Timestamp
     is_due: bool
-    awaits_callback: bool  # An atomic task holds it until the turn of its `on_commit` callback.
+    awaits_callback: bool  # An atomic task delays it until the turn of its `on_commit` callback.
     is_cancel_due: bool | None  # None unless it is being canceled
     awaits_upgrade: bool  # An older relay has refused it.
 
     @property
     def is_occupied(self) -> bool:
-        """Until a cancel has taken the entry's key, a request in flight can still bring the entry to Orbit."""
+        """Whether the entry can still reach Orbit, so that later ones must wait for it.
+
+        Until a cancel has taken the entry's key, a request in flight can still bring a canceled entry to Orbit.
+        """
         return self.state == "PENDING" or self.is_cancel_due is not None
 
     def can_go_with(self, first: "_Place") -> bool:
-        """Queues are not mixed: Orbit refuses an item of a deleted queue for good, but relays send it again."""
+        """Return whether the entry can be sent in one request with the first entry of its sequence.
+
+        Queues are not mixed: Orbit refuses an item of a deleted queue for good, but relays send it again.
+        """
         return self.state == "PENDING" and self.is_due and self.queue_hash == first.queue_hash
 
 
@@ -48,57 +59,76 @@ class Sequences(Generic[EntryT]):
         self._connection = connection
         self._cancel_waits = CancelWaits(table)
         self._digests: dict[int, str] = {}  # by entry ID
-        self._stopped_at: dict[str, int] = {}  # by digest
+        self._stopped_at: dict[str, int] = {}  # the ID of the first entry that stays pending, by digest
 
     def choose(self, batch: Sequence[EntryT]) -> list[EntryT]:
         """Replace each sequence's entries with its oldest ones, and leave out all entries that wait for cancels."""
-        self._digests, self._stopped_at = self._digests_of(batch), {}
+        self._digests = self._digests_of(batch)
+        self._stopped_at = {}
         self._cancel_waits.begin_batch()
         if not self._digests:
             return self._cancel_waits.sendable(batch)
+
         ids = list(self._in_order(batch))
         entries = {entry.id: entry for entry in batch}
-        entries |= {entry.id: entry for entry in self._table.still_pending([one for one in ids if one not in entries])}
-        sendable = self._cancel_waits.sendable([entries[one] for one in ids if one in entries])
+        unread = [entry_id for entry_id in ids if entry_id not in entries]
+        entries |= {entry.id: entry for entry in self._table.still_pending(unread)}
+        sendable = self._cancel_waits.sendable([entries[entry_id] for entry_id in ids if entry_id in entries])
         for entry_id in set(ids) - {entry.id for entry in sendable}:
             self.stop_at(entry_id)
         return [entry for entry in sendable if not self.must_wait(entry.id)]
 
     def stop_at(self, entry_id: int) -> None:
-        """Note that an entry of the batch stays pending."""
-        if (digest := self._digests.get(entry_id)) is not None:
+        """Note that an entry of the batch stays pending, so that the later ones of its sequence must wait."""
+        digest = self._digests.get(entry_id)
+        if digest is not None:
             self._stopped_at[digest] = min(entry_id, self._stopped_at.get(digest, entry_id))
 
     def must_wait(self, entry_id: int) -> bool:
         """Whether an earlier entry of its sequence stays pending. It is then not sent, and gets no backoff."""
-        return entry_id > self._stopped_at.get(self._digests.get(entry_id, ""), entry_id)
+        digest = self._digests.get(entry_id, "")
+        return digest in self._stopped_at and entry_id > self._stopped_at[digest]
 
     def remove_sent(self, changes: Mapping[int, Changes]) -> None:
         """Delete the places of sent entries. A refused one keeps its row, so that it can be resent in order."""
-        self._remove([one for one, change in changes.items() if one in self._digests and change.get("state") == "SENT"])
+        sent = [entry_id for entry_id, change in changes.items() if change.get("state") == "SENT"]
+        self._remove([entry_id for entry_id in sent if entry_id in self._digests])
 
     def _digests_of(self, batch: Sequence[EntryT]) -> dict[int, str]:
-        """An entry without a place has been sent by another relay, so sending it again changes nothing."""
+        """Return the digest of each entry's sequence, by entry ID, for the entries that have a place.
+
+        An entry that has lost its place has been sent by another relay, so sending it again changes nothing.
+        """
         ids = [entry.id for entry in batch if sequence_key_in(entry.request) is not None]
-        return dict(self._rows(f"SELECT id, digest FROM {PLACE_TABLE} WHERE id IN ({id_list(ids)})")) if ids else {}
+        if not ids:
+            return {}
+        return dict(self._rows(f"SELECT id, digest FROM {PLACE_TABLE} WHERE id IN ({id_list(ids)})"))
 
     def _in_order(self, batch: Sequence[EntryT]) -> Iterator[int]:
-        """Yield the IDs to send. The entries of sequences that cannot go on are held, so that they fill no batch."""
+        """Yield the IDs to send. Each entry of a sequence gives its position in the batch to the sequence's next one.
+
+        The entries of sequences that cannot go on are postponed, so that they fill no batch.
+        """
         oldest = self._oldest(Counter(self._digests.values()))
-        runs = {digest: _first_run(places) for digest, places in oldest.items()}
-        holds: dict[int, Changes] = {}
+        sendable = {digest: _sendable_together(places) for digest, places in oldest.items()}
+        postponed: dict[int, Changes] = {}
         for entry in batch:
-            if (digest := self._digests.get(entry.id)) is None:
+            digest = self._digests.get(entry.id)
+            if digest is None:
                 yield entry.id
-            elif (place := next(runs[digest], None)) is not None:
+                continue
+            place = next(sendable[digest], None)
+            if place is not None:
                 self._digests[place.id] = digest
                 yield place.id
-            elif oldest[digest] and (until := self._blocked_until(entry.id, oldest[digest][0])) is not None:
-                holds[entry.id] = {"next_attempt_at": until}
-        self._table.update_pending(holds)
+            elif oldest[digest]:
+                until = self._blocked_until(entry.id, first=oldest[digest][0])
+                if until is not None:
+                    postponed[entry.id] = {"next_attempt_at": until}
+        self._table.update_pending(postponed)
 
     def _blocked_until(self, entry_id: int, first: _Place) -> Timestamp:
-        """When to look at an entry again, or None if the first entry of its sequence is about to leave the outbox."""
+        """Return when to look at an entry again, or None if the first one of its sequence is about to leave."""
         if first.state == "PENDING" and first.is_due:
             return None
         if first.is_cancel_due and not self._cancel_waits.must_hold(entry_id):
@@ -112,10 +142,11 @@ class Sequences(Generic[EntryT]):
         found: dict[str, list[_Place]] = {}
         limits = counts
         while limits:
-            listed = self._list(limits)
-            places = self._read([entry_id for ids in listed.values() for entry_id in ids])
+            listed = self._first_ids(limits)
+            places = self._read_unsent([entry_id for ids in listed.values() for entry_id in ids])
             for digest in limits:
-                found[digest] = [places[one] for one in listed[digest] if one in places and places[one].is_occupied]
+                unsent = [places[entry_id] for entry_id in listed[digest] if entry_id in places]
+                found[digest] = [place for place in unsent if place.is_occupied]
             # A longer read begins at the start again, because a transaction may have committed lower IDs meanwhile.
             limits = {
                 digest: limit * 4
@@ -124,7 +155,8 @@ class Sequences(Generic[EntryT]):
             }
         return found
 
-    def _list(self, limits: Mapping[str, int]) -> defaultdict[str, list[int]]:
+    def _first_ids(self, limits: Mapping[str, int]) -> defaultdict[str, list[int]]:
+        """Read the IDs of each sequence's first places. `limits` says how many, and both are by digest."""
         source = f"SELECT id, digest FROM {by_index(self._connection(), _INDEX, PLACE_TABLE)} WHERE digest = %s"
         statement = " UNION ALL ".join(
             f"SELECT * FROM ({source} ORDER BY id LIMIT {limit:d}) part{number}"
@@ -135,7 +167,7 @@ class Sequences(Generic[EntryT]):
             listed[digest].append(entry_id)
         return listed
 
-    def _read(self, ids: Sequence[int]) -> dict[int, _Place]:
+    def _read_unsent(self, ids: Sequence[int]) -> dict[int, _Place]:
         """Read the unsent entries among these, and delete the others' places. Reopen what an old relay refused."""
         if not ids:
             return {}
@@ -151,12 +183,14 @@ class Sequences(Generic[EntryT]):
         places = map(_Place._make, self._rows(statement, [self._table.timestamp()] * 3))
         unsent = {place.id: place for place in places if place.state != "SENT"}
         self._remove([entry_id for entry_id in ids if entry_id not in unsent])
-        if refused := [place.id for place in unsent.values() if place.awaits_upgrade]:
+        refused = [place.id for place in unsent.values() if place.awaits_upgrade]
+        if refused:
             reopen_entries(self._connection(), refused)
             unsent |= {entry_id: unsent[entry_id]._replace(state="PENDING") for entry_id in refused}
         return unsent
 
     def _remove(self, ids: Sequence[int]) -> None:
+        """Delete the places of these entries."""
         if ids:
             delete(self._connection(), ids, PLACE_TABLE)
 
@@ -172,5 +206,6 @@ def sequence_key_in(request: str) -> str | None:
     return key if isinstance(key, str) else None
 
 
-def _first_run(places: Sequence[_Place]) -> Iterator[_Place]:
+def _sendable_together(places: Sequence[_Place]) -> Iterator[_Place]:
+    """Yield the first places of a sequence, as far as they can be sent in one request."""
     return takewhile(lambda place: place.can_go_with(places[0]), places)

@@ -9,7 +9,7 @@ from .characters import with_storable_text
 from .table import COMMAND_TABLE, ENTRY_TABLE, PLACE_TABLE, TAG_TABLE, BurstEntry
 
 BURST_INDEX = "orbit_outbox_burst"  # the last thing that migration 0006 creates
-# An entry stays CANCELING if its cancel is refused, and must then not hold up its burst.
+# An entry stays CANCELING if its cancel is refused, and must then not delay its debounce group.
 _IS_BEING_CANCELED = (
     "error_code = 'CANCELING' AND EXISTS"
     f" (SELECT 1 FROM {COMMAND_TABLE} c WHERE c.state = 'PENDING' AND c.entry_id = {ENTRY_TABLE}.id)"
@@ -37,6 +37,7 @@ def update_where(database: Any, changes: Mapping[int, Changes], guard: str) -> N
         updated += _update(database, changes, guard)
     if updated == len(changes) or len(changes) == 1:
         return
+    # Some entries were locked, or do not meet the condition. Wait for each locked one alone.
     with database.cursor() as cursor:
         cursor.execute(f"SELECT id, {guard} FROM {by_index(database, 'PRIMARY')} WHERE id IN ({id_list(changes)})")
         states = cursor.fetchall()
@@ -71,12 +72,13 @@ def delete_tags_and_places(database: Any, entry_ids: Iterable[int]) -> None:
             indexed = [entry_id for entry_id, request in cursor.fetchall() if member_of(request, member)]
             if indexed and table in database.introspection.table_names(cursor):
                 cursor.execute(f"SELECT id FROM {table} WHERE {column} IN ({id_list(indexed)})")
-                if ids := [row_id for (row_id,) in cursor.fetchall()]:
+                ids = [row_id for (row_id,) in cursor.fetchall()]
+                if ids:
                     delete(database, ids, table)
 
 
 def member_of(request: str, name: str) -> object:
-    """Return a member of an entry's request, or None. A payload can contain the same name."""
+    """Return a top-level member of an entry's request, or None. A payload can contain the same name."""
     if f'"{name}"' not in request:
         return None
     try:
@@ -87,7 +89,7 @@ def member_of(request: str, name: str) -> object:
 
 
 def burst_entries(database: Any, destination: str, burst: str, limit: int) -> list[BurstEntry]:
-    """See `Table.burst_entries`."""
+    """Read the entries that decide a debounce group's next step, as `Table.burst_entries` describes."""
     source = f"SELECT {', '.join(BurstEntry._fields)} FROM {by_index(database, BURST_INDEX)}"
     parts = {
         "pending": f"{_in_state(database, 'PENDING')} ORDER BY id LIMIT {limit:d}",
@@ -104,7 +106,10 @@ def burst_entries(database: Any, destination: str, burst: str, limit: int) -> li
 
 
 def _in_state(database: Any, state: str) -> str:
-    """A test of the state. If PostgreSQL expected no such entries, it would read them all to find a few."""
+    """Return a test of the state that hides its value from PostgreSQL's planner.
+
+    If PostgreSQL expected no such entries, it would read them all to find a few.
+    """
     return f"state = (SELECT '{state}')" if database.vendor == "postgresql" else f"state = '{state}'"
 
 
@@ -133,6 +138,7 @@ def _update_without_message(database: Any, changes: Mapping[int, Changes], guard
 
 
 def _update(database: Any, changes: Mapping[int, Changes], guard: str) -> int:
+    """Apply the changes to the entries that meet `guard`, and return how many. Of several, skip the locked ones."""
     assignments, values = _assignments(changes)
     # With the index on `state`, MySQL would also wait for entries that the project has not committed yet.
     table = by_index(database, "PRIMARY")
@@ -156,7 +162,7 @@ def _count_changed(database: Any, statement: str, *values: Any) -> int:
 
 
 def _assignments(changes: Mapping[int, Changes]) -> tuple[str, list[Any]]:
-    """The SET clause and its parameters. A column whose value differs between the entries gets a CASE."""
+    """Return the SET clause and its parameters. A column whose value differs between the entries gets a CASE."""
     clauses: list[str] = []
     parameters: list[Any] = []
     for column in dict.fromkeys(column for change in changes.values() for column in change):

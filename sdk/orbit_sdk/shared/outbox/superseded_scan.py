@@ -1,4 +1,8 @@
-"""Limits the search for expired superseded entries. In the index, they lie among refused ones, which stay."""
+"""Finds the superseded entries that a relay can delete: old debounced calls that newer ones replaced.
+
+In the index, they lie among refused entries, which stay. The search remembers its position, so that it does not read
+those every time.
+"""
 
 import time
 from collections.abc import Callable
@@ -9,7 +13,10 @@ from .table import Timestamp
 
 
 class SupersededScan:
-    """Starts where the last search without a result ended, and at the beginning twice a day."""
+    """A search that starts where the last one without a result ended, and at the beginning twice a day.
+
+    `execute` runs a query with its parameters, and `adapt` converts a datetime for the database driver.
+    """
 
     def __init__(self, execute: Callable[..., list[tuple[int]]], adapt: Callable[[datetime], Timestamp]) -> None:
         self._execute = execute
@@ -18,9 +25,10 @@ class SupersededScan:
         self._revisit_at = 0.0
 
     def expired(self, table: str, destination: str, before: datetime, limit: int) -> list[int]:
-        """The IDs of the oldest entries that were superseded before a moment."""
+        """Return the IDs of the oldest entries that were superseded before a moment."""
         if time.monotonic() >= self._revisit_at:
-            self._start, self._revisit_at = None, time.monotonic() + REVISIT_SECONDS
+            self._start = None
+            self._revisit_at = time.monotonic() + REVISIT_SECONDS
         # `next_attempt_at` is never later than `updated_at`, and it is in the index.
         condition = "destination = %s AND next_attempt_at < %s AND updated_at < %s"
         values: list[object] = [destination, self._adapt(before), self._adapt(before)]

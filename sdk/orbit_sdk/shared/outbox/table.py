@@ -31,6 +31,8 @@ EntryT = TypeVar("EntryT", bound=Entry)
 
 
 class BurstEntry(NamedTuple):
+    """The columns of a debounced entry that `bursts` needs. The column `burst` identifies its debounce group."""
+
     id: int
     state: str
     attempts: int
@@ -43,7 +45,7 @@ class Table(Protocol[EntryT]):
     """The entries of one database and destination."""
 
     def still_pending(self, ids: Sequence[int]) -> list[EntryT]:
-        """Those of the entries that are pending."""
+        """Read those of the entries that are pending."""
 
     def pending_by_key(self, after: int, limit: int) -> list[tuple[int, int, bool]]:
         """The ID and the fairness hash of the pending entries whose hash follows `after`, and whether each is due.
@@ -52,9 +54,10 @@ class Table(Protocol[EntryT]):
         """
 
     def burst_entries(self, burst: str, limit: int) -> list[BurstEntry]:
-        """A burst's oldest pending entries, its newest sent one, and a tried one that is being canceled, by ID.
+        """Read a debounce group's oldest pending entries, its newest sent one, and one that is being canceled.
 
-        One statement must read them, so that an entry that changes its state meanwhile is not missed.
+        The last counts only if it has attempts. The result is sorted by ID. One statement must read them all, so that
+        an entry that changes its state meanwhile is not missed.
         """
 
     def behind_cancels(self, ids: Sequence[int]) -> list[tuple[int, bool]]:

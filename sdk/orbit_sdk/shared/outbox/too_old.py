@@ -32,6 +32,7 @@ ROWS_MAX = 500  # of one update
 
 
 def _refused_with(*refusals: tuple[str, str]) -> str:
+    """Return an SQL condition for the rows that were refused with one of these codes and messages."""
     tests = " OR ".join(f"(error_code = '{code}' AND error_message LIKE '%%{text}%%')" for code, text in refusals)
     return f"(state = 'REFUSED' AND ({tests}))"
 
@@ -48,23 +49,27 @@ def is_too_old(code: str, message: str, refusals: Sequence[tuple[str, str]] = (U
 
 
 def explanation(message: str) -> str:
+    """Return the error message to store while an entry or command waits for an upgrade."""
     return f"waiting for a newer relay or server: {message}"
 
 
 def record_outcomes(database: Any, changes: Mapping[int, Changes]) -> None:
-    """Like `update_pending`, but it also replaces a refusal that an older relay has stored meanwhile."""
+    """Apply the changes to pending entries, and to those that an older relay has refused meanwhile."""
     with_states = {entry_id: {"state": "PENDING", **change} for entry_id, change in changes.items()}
     update_where(database, with_states, f"(state = 'PENDING' OR {ENTRY_AWAITS_UPGRADE})")
 
 
 def reopen_entries(database: Any, ids: Sequence[int]) -> None:
-    """Make the entries pending again. They count as untried, so that none replaces a newer call of its burst."""
+    """Make the entries pending again. They count as untried, so that none replaces a newer debounced call."""
     reopened = {"state": "PENDING", "attempts": 0, "error_code": CODE}
     update_where(database, dict.fromkeys(ids, reopened), ENTRY_AWAITS_UPGRADE)
 
 
 class Reopener:
-    """Searches for what older relays have refused. `connection` returns Django's connection to the outbox."""
+    """Finds the entries and commands that older relays have refused as too new, and makes them pending again.
+
+    `connection` returns Django's connection to the outbox.
+    """
 
     def __init__(self, connection: Callable[[], Any], destination: str) -> None:
         self._connection = connection
@@ -87,7 +92,7 @@ class Reopener:
         self._due_at = time.monotonic() + seconds
 
     def reopen(self) -> None:
-        """Make those entries and commands pending again."""
+        """Search now, make what is found pending again, and schedule the next search."""
         started_at = time.monotonic()
         entry_ids, command_ids = map(self._find, self._searches())
         self.pause(time.monotonic() - started_at)

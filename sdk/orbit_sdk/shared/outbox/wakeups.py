@@ -22,7 +22,7 @@ _DEFAULT_PORTS = ("3306", "5432")
 
 
 def wake_relay(address: bytes) -> None:
-    """Never waits or raises."""
+    """Send a wake-up to the socket at `address`. This never waits or raises."""
     # An error means that no relay listens here, or that it has unread wake-ups. Either way, a poll finds the entry.
     with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
         sender.setblocking(False)  # With only MSG_DONTWAIT, Python would retry until `socket.getdefaulttimeout()`.
@@ -30,7 +30,7 @@ def wake_relay(address: bytes) -> None:
 
 
 def socket_address(*, engine: str, name: str, host: str, port: str, destination: str) -> bytes:
-    """The socket's name for a database and destination. The usual ways to name a local server give the same result."""
+    """Return the socket's name for a database and destination. The usual names of a local server give one result."""
     if "sqlite" in engine:
         name = os.path.normpath(name)
     if host in _LOCAL_HOSTS or host.startswith("/"):
@@ -85,7 +85,7 @@ class Listener:
 
 
 def _bind(address: bytes) -> socket.socket | None:
-    """Return None if another relay has the name, or if the system lacks or forbids such sockets."""
+    """Return a socket with this name, or None if the name is taken or the system does not allow such sockets."""
     if not IS_SUPPORTED:
         return None
     bound = None

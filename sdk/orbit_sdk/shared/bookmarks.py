@@ -29,7 +29,7 @@ _HORIZON: Final = """
 
 @dataclass(slots=True)
 class _Bookmark(Generic[Place]):
-    find: Callable[[Place | None], Place]
+    find: Callable[[Place | None], Place]  # reads the current place, given the previous one
     place: Place | None = None
     used_at: float = 0.0
 
@@ -45,7 +45,7 @@ class Bookmarks:
         self._check_at = 0.0
 
     def place(self, name: Hashable, find: Callable[[Place | None], Place]) -> Place | None:
-        """Where a read of the range `name` may start, or None if it must start at the beginning. Sends no statement.
+        """Return where a read of the range `name` may start, or None for the beginning. Sends no statement.
 
         Each `refresh` calls `find` with the previous place, which also reveals the rows that were committed below it.
         """
@@ -70,8 +70,10 @@ class Bookmarks:
             raise
 
     def check_snapshots(self) -> None:
+        """Update `has_old_snapshot`. A snapshot is old if it has outlasted several checks and many transactions."""
         self._check_at = time.monotonic() + CHECK_SECONDS
         ((next_id, age),) = self._query(_HORIZON)
         self._next_ids.append(next_id)
-        has_lasted = len(self._next_ids) > _CHECKS_UNTIL_OLD and next_id - age <= self._next_ids[0]
+        oldest_needed_id = next_id - age
+        has_lasted = len(self._next_ids) > _CHECKS_UNTIL_OLD and oldest_needed_id <= self._next_ids[0]
         self.has_old_snapshot = has_lasted and age >= _TRANSACTIONS_MIN

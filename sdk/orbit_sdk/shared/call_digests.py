@@ -24,25 +24,33 @@ def is_call(payload_members: Collection[str]) -> bool:
 
 
 def call_digest(submission: Mapping[str, object], payload: Mapping[str, str]) -> str:
-    """`submission` has its defaults filled in, and `payload` has the canonical text of each member."""
+    """Return the digest of a call and its options.
+
+    `submission` has its defaults filled in, and `payload` has the canonical text of each member.
+    """
     call = [submission.get(name) for name in _CALL] + [payload.get(name) for name in ("args", "kwargs", "typed")]
     options = {name: submission.get(name) for name in OPTIONS}
     options["priority"] = payload.get("priority", options["priority"])  # One Django priority can have several levels.
-    if is_derived(options["unique_key"]):
+    if is_derived(options["unique_key"]):  # Releases can derive different keys from the same arguments.
         options["unique_key"] = True
     # The last hash is optional. It covers both options of a sequence, because it fills the digest's column.
-    if (sequence_key := options.pop("sequence_key")) is not None:
+    sequence_key = options.pop("sequence_key")
+    if sequence_key is not None:
         options["sequence_key"] = [sequence_key, submission.get("sequence_on_failure") == "continue"]
     return _hash(call, _CALL_DIGITS) + "".join(_hash(value, _OPTION_DIGITS) for value in options.values())
 
 
 def different_options(first: str | None, second: str | None) -> list[str] | None:
-    """None unless both digests are of the same call."""
+    """Return the names of the options in which two digests differ, or None unless both are of the same call."""
     if first is None or second is None or first[:_CALL_DIGITS] != second[:_CALL_DIGITS]:
         return None
-    starts = (_CALL_DIGITS + index * _OPTION_DIGITS for index in range(len(OPTIONS)))
-    parts = [slice(start, start + _OPTION_DIGITS) for start in starts]
-    return [name for name, part in zip(OPTIONS, parts, strict=True) if first[part] != second[part]]
+    different = []
+    for index, name in enumerate(OPTIONS):
+        start = _CALL_DIGITS + index * _OPTION_DIGITS
+        end = start + _OPTION_DIGITS
+        if first[start:end] != second[start:end]:
+            different.append(name)
+    return different
 
 
 def _hash(value: object, digits: int) -> str:

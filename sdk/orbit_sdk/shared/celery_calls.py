@@ -1,6 +1,8 @@
-"""What people may see of a Celery task's payload. A caller hides arguments with `argsrepr` and `kwargsrepr`.
+"""Decides what people may see of a Celery task's payload.
 
-`contrib/celery/messages.py` has the payload's shapes. An encoded body is never decoded, because it may be a pickle.
+A Celery caller hides arguments by giving its own descriptions of them, `argsrepr` and `kwargsrepr`. Orbit then shows
+only those. `contrib/celery/messages.py` has the payload's shapes. An encoded body is never decoded, because it may be a
+pickle.
 """
 
 import json
@@ -15,6 +17,8 @@ MESSAGE_MARK, SHOWN_MARK = '"celery":{"reference":"', '"hidden":false,"headers":
 
 
 class CeleryCall(NamedTuple):
+    """What a Celery task's payload says about the call."""
+
     id: str
     argsrepr: str
     kwargsrepr: str
@@ -23,7 +27,7 @@ class CeleryCall(NamedTuple):
 
 
 def celery_call(payload: str) -> CeleryCall | None:
-    """None unless the text is the whole payload of a Celery task."""
+    """Parse the payload of a Celery task. Return None for any other text, including a truncated payload."""
     if '"celery"' not in payload:
         return None
     try:
@@ -31,12 +35,13 @@ def celery_call(payload: str) -> CeleryCall | None:
     except ValueError:
         return None
     match document:
-        case {"celery": {"reference": str(), "headers": dict(headers)} as own}:
-            is_hidden = own["hidden"] if "hidden" in own else _may_hide(document, headers)
+        case {"celery": {"reference": str(), "headers": dict(headers)} as envelope}:
+            is_hidden = envelope["hidden"] if "hidden" in envelope else _may_hide(document, headers)
         case {"celery": {"reference": str(), "id": _} as headers}:
             is_hidden = False
         case _:
             return None
+    # Celery's own description of a signature argument would reveal what that signature hides.
     reprs = {} if has_hiding_signature([document.get("args"), document.get("kwargs")]) else headers
     argsrepr, kwargsrepr = str(reprs.get("argsrepr", "…")), str(reprs.get("kwargsrepr", ""))
     return CeleryCall(str(headers.get("id", "")), argsrepr, kwargsrepr, bool(is_hidden), "args" in document)
@@ -48,7 +53,7 @@ def hides_arguments(payload: str) -> bool:
 
 
 def shown_payload(payload: str) -> str:
-    """The payload, or only the caller's description of it."""
+    """Return the payload, or only the caller's descriptions if it has hidden arguments."""
     call = celery_call(payload)
     if call is None or not call.is_hidden:
         return payload
@@ -56,7 +61,10 @@ def shown_payload(payload: str) -> str:
 
 
 def _may_hide(document: dict[str, Any], headers: dict[str, Any]) -> bool:
-    """Release 1.6.0 did not record who wrote the descriptions, so they must contain every key and value."""
+    """Guess whether a payload of release 1.6.0, which has no `hidden` flag, has hidden arguments.
+
+    It counts as open only if its descriptions contain every key and value of the arguments.
+    """
     if "args" not in document or has_hiding_signature(document):
         return True
     described = " ".join(str(headers.get(name)) for name in REPRS).replace("\\'", "'")
@@ -65,18 +73,19 @@ def _may_hide(document: dict[str, Any], headers: dict[str, Any]) -> bool:
 
 
 def has_hiding_signature(value: object) -> bool:
-    return any(one["options"].get(name) is not None for one in signatures_in(value) for name in REPRS)
+    """Return whether the value contains a Celery signature that hides its own arguments."""
+    return any(signature["options"].get(name) is not None for signature in signatures_in(value) for name in REPRS)
 
 
 def signatures_in(value: object) -> Iterator[dict[str, Any]]:
-    """The calls that a message carries for later: its chain, chord and callbacks, or signatures as arguments."""
+    """Yield the calls that a message carries for later: its chain, chord and callbacks, or signatures as arguments."""
     for part in parts_of(value):
         if isinstance(part, dict) and isinstance(part.get("task"), str) and isinstance(part.get("options"), dict):
             yield part
 
 
 def parts_of(value: object) -> Iterator[object]:
-    """The value with all the keys and items in it. A value that is sent as a pickle can contain itself."""
+    """Yield the value and all the keys and items in it. A value that is sent as a pickle can contain itself."""
     pending, seen = [value], set()
     while pending:
         part = pending.pop()
@@ -84,5 +93,8 @@ def parts_of(value: object) -> Iterator[object]:
             if id(part) in seen:
                 continue
             seen.add(id(part))
-            pending += [*dict.keys(part), *dict.values(part)] if isinstance(part, dict) else iter(part)
+            if isinstance(part, dict):
+                pending += [*dict.keys(part), *dict.values(part)]
+            else:
+                pending += iter(part)
         yield part

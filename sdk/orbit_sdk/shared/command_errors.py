@@ -15,7 +15,7 @@ def database_errors_in_one_line(command_error: type[Exception], *failures: type[
     except failures as error:
         notes = getattr(error, "__notes__", ())
         raise command_error("\n".join([f"the database cannot be used: {_one_line(error)}", *notes])) from error
-    except command_error as error:
+    except command_error as error:  # Its message may quote a database error.
         cause = error.__context__
         while cause is not None and not isinstance(cause, failures):
             cause = cause.__context__
@@ -25,5 +25,5 @@ def database_errors_in_one_line(command_error: type[Exception], *failures: type[
 
 
 def _one_line(error: BaseException) -> str:
-    """PostgreSQL's drivers put each hint, and each address that they tried, on a line of its own."""
+    """Return the error's text in one line. PostgreSQL's drivers start a line for each hint and each address tried."""
     return " ".join(str(error).split())

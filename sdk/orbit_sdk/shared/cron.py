@@ -77,7 +77,7 @@ def zone_names() -> list[str]:
 @cache
 def _zone_names() -> dict[str, str]:
     """The names of the time zones, by their lower-case spelling."""
-    # These two entries depend on the machine, and all nodes must compute the same fire times.
+    # These two entries depend on the machine, and all servers must compute the same fire times.
     return {name.lower(): name for name in available_timezones() - {"localtime", "Factory"}}
 
 

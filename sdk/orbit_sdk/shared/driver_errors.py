@@ -7,14 +7,17 @@ REFUSED_LOGIN_SECONDS_MAX = 10.0  # A service then exits, so that it is restarte
 
 
 def code_of(error: BaseException) -> int | str | None:
-    """The SQLSTATE on PostgreSQL, the error's number on MariaDB and MySQL, and its name on SQLite."""
+    """Return the SQLSTATE on PostgreSQL, the error's number on MariaDB and MySQL, and its name on SQLite."""
     code: int | str | None = getattr(error, "sqlite_errorname", None)
     if hasattr(error, "diag"):
         code = error.diag.sqlstate
     elif error.args and isinstance(error.args[0], int):
         code = error.args[0]
-    return code_of(error.__cause__) if code is None and error.__cause__ is not None else code
+    if code is None and error.__cause__ is not None:
+        return code_of(error.__cause__)
+    return code
 
 
 def refuses_login(error: BaseException) -> bool:
+    """Return whether the database has refused the user or the password."""
     return code_of(error) in _LOGIN_REFUSED_CODES or any(text in str(error) for text in _LOGIN_REFUSED_TEXTS)

@@ -1,6 +1,9 @@
 """Tells a copy of a database from the original, by a fingerprint that is stored in it and so is copied with it.
 
-A failover changes the server, and a key rotation changes the key. Only both at once, or another place, mean a copy.
+A fingerprint records the database's *place* (identifiers that all its replicas share), its database *server*, and
+digests of the secret *keys* of the program that uses it. A failover changes the server, and a key rotation changes the
+key. Only both at once, or another place or PostgreSQL cluster, mean a copy.
+
 The SDK applies this to the project's database and the server to Orbit's, so it needs nothing but a Django connection.
 """
 
@@ -15,7 +18,7 @@ from typing import Protocol, Self
 CHECK_SECONDS = 1.0  # for how long a running process relies on a comparison
 HISTORY_MAX = 256  # of servers and of keys; a process adds its own again if they were forgotten
 OUTBOX_VARIABLE = "_ORBIT_PROJECT_OUTBOX"  # gives `orbit_recover` the fingerprint of the project that runs it
-_LOADED = " loaded "
+_LOADED = " loaded "  # separates a MySQL server from the time at which its table was created
 
 
 class Cursor(Protocol):
@@ -33,7 +36,7 @@ class Connection(Protocol):
 
 @dataclass(frozen=True)
 class Fingerprint:
-    """Each list holds alternatives: one common member is a match."""
+    """What identifies a database. Each list has alternatives: two lists match if they have one member in common."""
 
     places: list[str]  # what every replica has in common
     servers: list[str]
@@ -49,34 +52,48 @@ class Fingerprint:
         return json.dumps(asdict(self), sort_keys=True)
 
     def is_copy_of(self, stored: Self) -> bool:
-        return (
-            set(self.places).isdisjoint(stored.places)
-            or any(stored.clusters.get(version, cluster) != cluster for version, cluster in self.clusters.items())
-            or (not self._is_on_server_of(stored) and set(self.keys).isdisjoint(stored.keys))
-        )
+        """Return whether this database is a copy of the one whose fingerprint is stored in it."""
+        if set(self.places).isdisjoint(stored.places):
+            return True
+        for version, cluster in self.clusters.items():
+            if stored.clusters.get(version, cluster) != cluster:
+                return True
+        return not self._is_on_server_of(stored) and set(self.keys).isdisjoint(stored.keys)
 
     def _is_on_server_of(self, stored: Self) -> bool:
-        """Release 1.5.0 stores a MySQL server without the time at which the table was loaded."""
+        """Return whether the stored fingerprint lists this server.
+
+        Release 1.5.0 stores a MySQL server without the time at which the table was loaded, so that is then ignored.
+        """
+        servers = self.servers
         has_times = any(_LOADED in server for server in stored.servers)
-        return any((server if has_times else server.partition(_LOADED)[0]) in stored.servers for server in self.servers)
+        if not has_times:
+            servers = [server.partition(_LOADED)[0] for server in servers]
+        return any(server in stored.servers for server in servers)
 
     def added_to(self, stored: Self) -> Self:
-        """What to store, so that a failover today and a key rotation next month do not add up to a copy."""
+        """Return the stored fingerprint with this one's server, keys and clusters added.
+
+        Storing it keeps a failover today and a key rotation next month from adding up to a copy.
+        """
         servers, keys = _appended(stored.servers, self.servers), _appended(stored.keys, self.keys)
         known = replace(stored, servers=servers, keys=keys, clusters=stored.clusters | self.clusters)
-        # Containers can mount one file at different paths, and must not keep overwriting each other's.
+        # Containers can mount one file at different paths, and must not keep overwriting each other's places.
         return stored if known == stored else replace(known, places=self.places)
 
 
 def take_fingerprint(connection: Connection, table: str, secret_keys: Iterable[bytes]) -> Fingerprint:
-    """The fingerprint of the database as this process finds it. `table` is the one that stores it."""
+    """Return the fingerprint of the database as this process finds it. `table` is the one that stores it."""
     read = {"postgresql": _postgresql, "mysql": _mysql, "sqlite": _sqlite}.get(connection.vendor, _from_settings)
     digests = [hmac.new(key, b"orbit database fingerprint", "sha256").hexdigest()[:32] for key in secret_keys]
     return replace(read(connection, table), keys=digests)
 
 
 def _postgresql(connection: Connection, table: str) -> Fingerprint:
-    """Standbys and pg_upgrade keep a table's object id. Loading a dump assigns another, even in the same database."""
+    """Read a PostgreSQL fingerprint, in which the place is the table's object ID.
+
+    Standbys and pg_upgrade keep that ID. Loading a dump assigns another, even in the same database.
+    """
     database_id, name, table_id, started_at, version, may_read_cluster, branch, instance = _row(
         connection,
         "SELECT oid, datname, %s::regclass::oid, extract(epoch FROM pg_postmaster_start_time()),"
@@ -96,7 +113,10 @@ def _postgresql(connection: Connection, table: str) -> Fingerprint:
 
 
 def _mysql(connection: Connection, table: str) -> Fingerprint:
-    """Containers can have the same host name in each environment, but a clone's table was created later."""
+    """Read a MariaDB or MySQL fingerprint, in which the server includes the time of the table's creation.
+
+    Containers can have the same host name in each environment, but a clone's table was created later.
+    """
     name, *server, created_at = _row(
         connection,
         "SELECT DATABASE(), @@hostname, @@port, @@server_id, (SELECT UNIX_TIMESTAMP(create_time)"
@@ -107,6 +127,7 @@ def _mysql(connection: Connection, table: str) -> Fingerprint:
 
 
 def _sqlite(connection: Connection, table: str) -> Fingerprint:
+    """Read an SQLite fingerprint: the file's path and inode."""
     (name,) = _row(connection, "SELECT file FROM pragma_database_list WHERE name = 'main'")
     path = Path(str(name))  # The name is empty for a database in memory.
     file = f"inode {path.stat().st_ino}" if path.is_file() else "no file"
@@ -114,10 +135,12 @@ def _sqlite(connection: Connection, table: str) -> Fingerprint:
 
 
 def _from_settings(connection: Connection, table: str) -> Fingerprint:
+    """Build a fingerprint for any other database from the connection's settings."""
     return Fingerprint([str(connection.settings_dict["NAME"])], [_address(connection)])
 
 
 def _address(connection: Connection) -> str:
+    """Return the host, port and service in the connection's settings."""
     given, options = connection.settings_dict, connection.settings_dict["OPTIONS"]
     assert isinstance(options, Mapping)
     return " ".join(str(given.get(name.upper()) or options.get(name, "")) for name in ("host", "port", "service"))
@@ -130,4 +153,5 @@ def _row(connection: Connection, sql: str, *params: str) -> Sequence[object]:
 
 
 def _appended(known: list[str], found: list[str]) -> list[str]:
+    """Return both lists without repetitions, limited to the last HISTORY_MAX members."""
     return list(dict.fromkeys([*known, *found]))[-HISTORY_MAX:]

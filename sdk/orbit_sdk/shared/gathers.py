@@ -1,7 +1,10 @@
-"""The idempotency keys of a gather's children, and the records of a gather that has not submitted all of them.
+"""Builds the idempotency keys of a gather's children, and the records of a gather that has not submitted all of them.
+
+A gather (`ctx.gather`) is a step that submits many child tasks and waits for them. A *part* is a step record that lists
+some of those children, by their position in the gather.
 
 A worker submits children first and records them afterwards. If the task ends in between, only their keys show which
-gather they belong to. A replay has keys of its own, so Orbit gives it those children as a recorded *part*.
+gather they belong to. A replay has keys of its own, so Orbit gives it those children as a part.
 """
 
 import re
@@ -16,19 +19,22 @@ from typing import Any, Self
 def unrecorded_parts(
     parent_id: str, children: Mapping[str, str], steps: Collection[str], result_of: Callable[[str], Any]
 ) -> dict[str, dict[str, Any]]:
-    """The records, by name, of the gathered children that none of the parent's `steps` lists.
+    """Return new parts, by step name, for the gathered children that none of the parent's `steps` lists.
 
-    `children` has task ids by idempotency key. Keys that are not those of this parent's gathers are ignored.
+    `children` has task IDs by idempotency key. Keys that are not those of this parent's gathers are ignored.
+    `result_of` returns the stored result of a step.
     """
     pattern = re.compile(key_prefix(parent_id) + r"(?P<gather>[0-9a-f]{16}):(?P<position>\d+)")
-    complete = {_digest(name) for name in steps}
+    complete = {_digest(name) for name in steps}  # A gather whose own step is recorded needs no part.
     submitted: dict[str, dict[int, str]] = defaultdict(dict)
     for key, task_id in children.items():
-        if (match := pattern.fullmatch(key)) and match["gather"] not in complete:
+        match = pattern.fullmatch(key)
+        if match and match["gather"] not in complete:
             submitted[match["gather"]][int(match["position"])] = task_id
 
     parts = {}
     for gather, task_ids in sorted(submitted.items()):
+        # Leave out what the recorded parts list. The loop ends with the first name that is free.
         number = 1
         while (name := _part_name(gather, number)) in steps:
             for position in _positions_in(result_of(name), task_ids):
@@ -40,7 +46,7 @@ def unrecorded_parts(
 
 
 def _positions_in(part: object, task_ids: Mapping[int, str]) -> list[int]:
-    """The positions of those tasks that a stored part lists. A worker may have stored any value under its name."""
+    """Return the positions of the tasks that a stored part lists. A worker may have stored any value under its name."""
     ids = part.get("ids") if isinstance(part, dict) else None
     is_packed = isinstance(ids, str) and len(ids) % 4 == 0 and re.fullmatch(r"[A-Za-z0-9+/]+={0,2}", ids)
     listed = set(unpacked(str(ids))) if is_packed else set()
@@ -48,14 +54,17 @@ def _positions_in(part: object, task_ids: Mapping[int, str]) -> list[int]:
 
 
 def key_prefix(parent_id: str) -> str:
+    """Return the beginning of the idempotency keys of a task's children."""
     return f"child:{parent_id}:"
 
 
 def gather_key(parent_id: str, gather: str, position: int) -> str:
+    """Return the idempotency key of one child of the gather whose step has the name `gather`."""
     return f"{key_prefix(parent_id)}{_digest(gather)}:{position}"
 
 
 def part_name(gather: str, number: int) -> str:
+    """Return the step name under which a gather's part is recorded. Numbers begin at 1."""
     return _part_name(_digest(gather), number)
 
 
@@ -86,7 +95,7 @@ class GatherPart:
 
 
 def packed(task_ids: Sequence[str]) -> str:
-    """Ids as base64, so that ten thousand fit into the step results of a task."""
+    """Encode task IDs as base64, so that ten thousand fit into the step results of a task."""
     return b64encode(bytes.fromhex("".join(task_ids))).decode("ascii")
 
 
@@ -96,7 +105,7 @@ def unpacked(text: str) -> list[str]:
 
 
 def _ranges(positions: Iterable[int]) -> list[list[int]]:
-    """Consecutive positions as `[start, stop]`."""
+    """Compress ascending positions: each run of consecutive ones becomes `[start, stop]`."""
     ranges: list[list[int]] = []
     for position in positions:
         if ranges and ranges[-1][1] == position:

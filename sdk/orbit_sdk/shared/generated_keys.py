@@ -1,6 +1,8 @@
-"""The idempotency keys of calls that name none. Their form tells the server that no caller will repeat them.
+"""Generates and recognizes the idempotency keys of calls that name none.
 
-Only a relay can, as long as the key's outbox entry is pending, so those keys have a form of their own.
+The form of such a key tells the server that no caller will repeat it. A *direct* key belongs to a call that was sent
+straight to Orbit. A relay can repeat a key as long as its outbox entry is pending, so *outbox* keys have a form of
+their own.
 """
 
 import re
@@ -17,12 +19,13 @@ def new_direct_key() -> str:
 
 
 def new_outbox_key(label: str = "") -> str:
-    """A search for the keys that start with `label` finds the task, if a key can hold that text."""
+    """Return a new outbox key. If a key can contain `label`, it begins with it, so a search by prefix finds it."""
     prefix = f"{label}:" if re.fullmatch(_LABEL, label) else ""
     return prefix + _OUTBOX + secrets.token_urlsafe(16)
 
 
 def label_of(key: str) -> str | None:
+    """Return the label with which an outbox key begins, if it has one."""
     found = re.fullmatch(f"({_LABEL}):{_OUTBOX}{_RANDOM}", key)
     return found[1] if found else None
 

@@ -1,7 +1,7 @@
 """Signs and verifies the assertion with which a Django project vouches for its user in one request to the admin site.
 
 An assertion is `CLAIMS.SIGNATURE[.SIGNATURE…]`: JSON in base64, and its HMAC-SHA256 under each of the project's keys.
-One known key is enough, so the project and the nodes can change keys at different times.
+One known key is enough, so the project and the servers can change keys at different times.
 """
 
 import base64
@@ -17,7 +17,7 @@ from typing import Final
 from urllib.parse import unquote_to_bytes
 
 HEADER: Final = "Orbit-Login"
-RESULT_HEADER: Final = "Orbit-Login-Result"  # ACCEPTED or a Refusal; a node that predates assertions omits it
+RESULT_HEADER: Final = "Orbit-Login-Result"  # ACCEPTED or a Refusal; a server that predates assertions omits it
 ACCEPTED: Final = "accepted"
 VALID_SECONDS: Final = 60  # before and after the time of signing, because clocks differ
 KEY: Final = re.compile(r"[^\x00-\x20,\x7f-\U0010ffff]{32,512}")
@@ -28,7 +28,7 @@ _PREFIX: Final = re.compile(r"(/[^/\\]+)*")
 
 
 class Role(StrEnum):
-    """The values are the names of the server's groups."""
+    """What a user may do in the admin site. The values are the names of the server's groups."""
 
     VIEWER = "viewer"
     OPERATOR = "operator"
@@ -36,8 +36,10 @@ class Role(StrEnum):
 
 
 class Refusal(StrEnum):
+    """Why a server does not accept an assertion."""
+
     MALFORMED = "malformed"
-    UNTRUSTED = "untrusted"  # The node has none of the keys.
+    UNTRUSTED = "untrusted"  # The server has none of the keys.
     EXPIRED = "expired"
     MISMATCH = "mismatch"  # It was signed for another request.
     NO_APPLICATION = "no_application"  # The key's application does not exist.
@@ -63,7 +65,7 @@ class Login:
 
 @dataclass(frozen=True)
 class Request:
-    """A request as the node receives it. `path` is percent-decoded and has no prefix."""
+    """A request as the server receives it. `path` is percent-decoded and has no prefix."""
 
     method: str
     path: str
@@ -100,11 +102,13 @@ def _signature(key: str, encoded: str) -> str:
 
 
 def _read(encoded: str, request: Request) -> Login:
+    """Decode claims whose signature is valid, and check their form, age and request. Raises LoginRefused."""
     try:
         claims = json.loads(base64.urlsafe_b64decode(encoded))
         login = Login(claims["user_id"], claims["user_name"], Role(claims["role"]), claims["prefix"], claims["origin"])
         login = replace(login, time_zone=claims.get("time_zone", login.time_zone))
-        age, digest = time.time() - int(claims["signed_at"]), claims["request"]
+        age = time.time() - int(claims["signed_at"])
+        digest = claims["request"]
     except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
         raise LoginRefused(Refusal.MALFORMED) from None
     is_text = all(isinstance(value, str) for value in vars(login).values())

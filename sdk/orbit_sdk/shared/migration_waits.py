@@ -1,4 +1,7 @@
-"""Says what a schema change is waiting for, and paces its retries."""
+"""Tells the person who runs a migration what it is waiting for, and paces its retries.
+
+The server's `migrate` command and the migrations of the project's outbox both use it.
+"""
 
 import re
 import threading
@@ -16,7 +19,7 @@ _SCHEMA_CHANGE = re.compile(r"(ALTER|COMMENT|CREATE|DROP)\s")
 
 # Behind a pooler, the process of the migration is unknown, so it is recognized by the kind of lock that it wants.
 # The text of the other query is left out, because it can contain the project's data.
-_POSTGRESQL = """
+_POSTGRESQL_BLOCKERS = """
     SELECT DISTINCT other.pid, other.usename, other.application_name, date_trunc('second', other.xact_start)::text,
         CASE WHEN other.pid IN (SELECT pid FROM pg_stat_progress_vacuum) THEN wanted.relation::regclass::text END
     FROM pg_locks wanted
@@ -28,9 +31,10 @@ _POSTGRESQL = """
 
 
 class WaitReporter:
-    """A Django execute wrapper for schema changes. On MariaDB and MySQL, it also keeps their lock waits short.
+    """A Django execute wrapper that reports what blocks a schema change.
 
-    PostgreSQL shows a blocker only during the wait, so a thread watches. For the others, `pause` reports it.
+    PostgreSQL shows a blocker only during the wait, so a thread watches. On MariaDB and MySQL, the wrapper keeps lock
+    waits short, and `pause` reports the blocker after a failure.
     """
 
     def __init__(self, report: Callable[[str], object]) -> None:
@@ -65,6 +69,7 @@ class WaitReporter:
             self._unchanged_table = None
 
     def _run_watched(self, connection: Any, run: Callable[[], Any]) -> Any:
+        """Runs a statement while another thread reports its blockers."""
         ended = threading.Event()
         watcher = threading.Thread(target=self._watch, args=(connection, ended), name="orbit-migration", daemon=True)
         watcher.start()
@@ -75,14 +80,15 @@ class WaitReporter:
             watcher.join(POLL_SECONDS)  # In a full pool, it may be waiting for the migration's own connection.
 
     def _watch(self, connection: Any, ended: threading.Event) -> None:
+        """Reports PostgreSQL's blockers, through a connection of its own, until `ended` is set."""
         if ended.wait(POLL_SECONDS):
             return
         try:
             with closing(connection.copy()) as observer, observer.cursor() as cursor:
                 while not ended.is_set():
-                    cursor.execute(_POSTGRESQL)
+                    cursor.execute(_POSTGRESQL_BLOCKERS)
                     for row in cursor.fetchall():
-                        self.say(f"Orbit's migration is waiting for {_blocker(*row)}")
+                        self.say(f"Orbit's migration is waiting for {_describe_blocker(*row)}")
                     ended.wait(POLL_SECONDS)
         except Exception as error:  # The migration does not depend on this, and Django's errors cannot be imported.
             self.say(f"Orbit's migration is still running, and cannot check whether it is blocked: {error}")
@@ -94,7 +100,9 @@ class WaitReporter:
             self._report(line)
 
 
-def _blocker(pid: int, user: str | None, application: str | None, started_at: str | None, vacuumed: str | None) -> str:
+def _describe_blocker(
+    pid: int, user: str | None, application: str | None, started_at: str | None, vacuumed: str | None
+) -> str:
     facts = {"user": user, "application": application, "open since": started_at}
     known = "".join(f", {name} {value}" for name, value in facts.items() if value)
     work = f"the VACUUM of {vacuumed} in" if vacuumed else "the transaction of"

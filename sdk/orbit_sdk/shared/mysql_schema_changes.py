@@ -64,12 +64,12 @@ def change_table(cursor: Any, statement: str, execute: Callable[[], Any]) -> Any
 
 
 def describe_blockers(connection: Any, table: str, *, open_seconds: int) -> str:
-    """Describes what may hold the table. By default, the servers show open transactions but not their tables."""
+    """Describes what may lock the table. By default, the database shows open transactions but not their tables."""
     cause = f"a transaction that has used the table {table}"
     try:
         with connection.cursor() as cursor:
             cursor.execute(_OPEN_TRANSACTIONS, [open_seconds])
-            transactions = [_transaction(*row) for row in cursor.fetchall()]
+            transactions = [_describe_transaction(*row) for row in cursor.fetchall()]
     except Exception as error:  # Django's errors cannot be imported.
         if error.args[:1] != (_MISSING_PRIVILEGE,):
             raise
@@ -79,7 +79,7 @@ def describe_blockers(connection: Any, table: str, *, open_seconds: int) -> str:
     return f"{cause}. These are open: {'; '.join(transactions)}"
 
 
-def _transaction(thread_id: int, user: str, host: str, database: str | None, started_at: object) -> str:
+def _describe_transaction(thread_id: int, user: str, host: str, database: str | None, started_at: object) -> str:
     facts = {"user": user, "host": host, "database": database, "open since": started_at}
     return f"connection {thread_id}" + "".join(f", {name} {value}" for name, value in facts.items() if value)
 

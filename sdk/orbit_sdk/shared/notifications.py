@@ -9,8 +9,8 @@ import time
 from collections import deque
 from typing import Any
 
-LONE_SECONDS = 0.015  # the sender's silence after a notification
-STREAM_SECONDS = 0.2  # likewise, while its commits follow each other more closely than that
+LONE_SECONDS = 0.015  # for how long a sender stays silent after a notification
+STREAM_SECONDS = 0.2  # the same, while its commits are less than LONE_SECONDS apart
 PAYLOADS_MAX = 1024  # Of more unread notifications, the newest are kept.
 _IDLE = 0  # libpq's status outside a transaction
 # PostgreSQL keeps notifications until every listener has taken them, so it must drop one that has stopped reading.
@@ -25,7 +25,10 @@ def is_idle(session: Any) -> bool:
 
 
 def notify(session: Any, channel: str, payload: str = "") -> None:
-    """The session must be idle: in a transaction that writes, NOTIFY makes commits wait for each other's flush."""
+    """Send a notification.
+
+    The session must be idle: in a transaction that writes, NOTIFY makes commits wait for each other's flush.
+    """
     with session.cursor() as cursor:
         cursor.execute(_NOTIFY, (channel, payload))
 
@@ -73,7 +76,7 @@ class Subscription:
         return payloads
 
     def append(self, notification: Any) -> None:
-        """The driver calls this."""
+        """Store a notification. psycopg 3 calls this as a handler, and psycopg 2 as a method of `notifies`."""
         self._add(notification.payload)
 
     def _add(self, payload: str) -> None:
@@ -82,9 +85,10 @@ class Subscription:
 
 
 class Throttle:
-    """Bounds a sender's rate without a timer: the receiver polls during each silence, and once after it.
+    """Limits how often a process notifies: after each notification, it stays silent for a moment.
 
-    It has no lock, which a fork could inherit. A race between threads costs one more notification.
+    This needs no timer, because the receiver polls during each silence, and once after it. There is no lock either,
+    which a fork could inherit. A race between threads costs one more notification.
     """
 
     def __init__(self) -> None:
@@ -101,4 +105,5 @@ class Throttle:
         return seconds
 
     def pause(self, seconds: float) -> None:
+        """Skip all notifications for this long."""
         self._silent_until = time.monotonic() + seconds

@@ -18,7 +18,7 @@ class Connection(Protocol):
 
 
 class OnlineIndexes:
-    """The indexes of one table."""
+    """Creates, replaces and drops the indexes of one table."""
 
     def __init__(self, connection: Connection, table: str) -> None:
         self._connection = connection
@@ -29,9 +29,10 @@ class OnlineIndexes:
             table,
         )
         self._is_small = size <= SMALL_TABLE_BYTES
-        self._index = "INDEX CONCURRENTLY" if size and not connection.in_atomic_block else "INDEX"
+        self._index_keyword = "INDEX CONCURRENTLY" if size and not connection.in_atomic_block else "INDEX"
 
     def replace(self, name: str, definition: str) -> None:
+        """Give an index a new definition: build a second one, drop the old one, and take over its name."""
         self.create(f"{name}_new", definition)
         self.drop(name)
         self._execute(f"ALTER INDEX {self._schema}.{name}_new RENAME TO {name}")  # This blocks no query.
@@ -41,22 +42,24 @@ class OnlineIndexes:
         if self._is_usable(name):
             return
         self.drop(name)  # An interrupted build leaves an invalid index.
-        create, target = "CREATE UNIQUE" if unique else "CREATE", f"{name} ON {self._schema}.{self._table} {definition}"
-        # A concurrent build waits for every older snapshot in the database. A concurrent drop does not.
+        create = "CREATE UNIQUE" if unique else "CREATE"
+        target = f"{name} ON {self._schema}.{self._table} {definition}"
+        # For a small table, try a plain build first, because a concurrent one waits for every older snapshot in the
+        # database. A concurrent drop does not.
         if self._is_small and not self._connection.in_atomic_block:
             self._execute_unless_locked(f"{create} INDEX {target}")
         if not self._is_usable(name):
-            self._execute(f"{create} {self._index} {target}")
+            self._execute(f"{create} {self._index_keyword} {target}")
 
     def drop(self, name: str) -> None:
-        self._execute(f"DROP {self._index} IF EXISTS {self._schema}.{name}")
+        self._execute(f"DROP {self._index_keyword} IF EXISTS {self._schema}.{name}")
 
     def _is_usable(self, name: str) -> bool:
         query = "SELECT 1 FROM pg_index WHERE indexrelid = to_regclass(%s) AND indisvalid"
         return bool(self._rows(query, f"{self._schema}.{name}"))
 
     def _execute_unless_locked(self, statement: str) -> None:
-        """Writes queue behind the request for the table's lock, so it soon gives way."""
+        """Run the statement, or do nothing if it does not get its lock soon. Writes wait behind the request for it."""
         self._execute(
             f"DO $$ BEGIN SET LOCAL lock_timeout = {LOCK_TIMEOUT_MS}; {statement};"
             " EXCEPTION WHEN lock_not_available OR deadlock_detected THEN NULL; END $$"

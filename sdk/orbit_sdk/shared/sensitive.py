@@ -8,5 +8,8 @@ ERASED_MESSAGE = "the message was erased, because the task is sensitive"
 
 
 def seconds_to_next_check(waited: timedelta) -> float:
-    """The pauses double, so a short task is erased soon and a long wait costs few checks."""
+    """Return the pause before checking again whether a payload can be erased. It equals the time waited so far.
+
+    The pauses therefore double, so a short task is erased soon and a long wait costs few checks.
+    """
     return min(max(waited.total_seconds(), CHECK_SECONDS_MIN), CHECK_SECONDS_MAX)

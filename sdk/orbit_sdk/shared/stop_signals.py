@@ -131,11 +131,13 @@ class _DeferredHandler:
 
 
 def _pass_on(number: int, handler: _Handler) -> None:
+    """Install `handler`, and raise the signal again for it."""
     signal.signal(number, handler)
     signal.raise_signal(number)
 
 
 def _restore(number: int, handler: _Handler, duplicates_until: float) -> None:
+    """Put back a previous handler. While duplicates can still arrive, a _DeferredHandler stands in front of it."""
     current = signal.getsignal(number)
     if isinstance(current, _DeferredHandler):  # An inner block received the request.
         duplicates_until = max(duplicates_until, current.until)
@@ -144,7 +146,10 @@ def _restore(number: int, handler: _Handler, duplicates_until: float) -> None:
 
 
 def _wake_on_signals(loop: asyncio.AbstractEventLoop) -> None:
-    """Handlers run in the main thread, which would sleep through a signal that another thread receives."""
+    """Make every signal wake the loop.
+
+    Handlers run in the main thread, which would sleep through a signal that another thread receives.
+    """
     reader, writer = socket.socketpair()
     for end in (reader, writer):
         end.setblocking(False)
@@ -156,7 +161,10 @@ def _wake_on_signals(loop: asyncio.AbstractEventLoop) -> None:
 
 @atexit.register
 def _ignore_duplicates_at_exit() -> None:
-    """Python removes its handlers before it unloads modules. A duplicate would then replace the exit status."""
+    """Ignore the stop signals during the exit, if a duplicate can still arrive.
+
+    Python removes its handlers before it unloads modules. A duplicate would then replace the exit status.
+    """
     for number in STOP_SIGNALS:
         match signal.getsignal(number):
             case _DeferredHandler(until=until) | _Requests(duplicates=DuplicateFilter(until=until)):

@@ -1,25 +1,27 @@
 """Builds the queries of `orbit_task_tag`, for the server and for a project that reads Orbit's tables.
 
-A search is a union of seeks. Each reads one range of an index in the order of task IDs, and stops after a page.
-See docs/internals/decisions/tags.md.
+The table has a row for each tag of each task, with copies of the task's final state and handler. In the SQL here, `g`
+is such a row and `t` is its task. A search is a union of seeks. Each reads one range of an index in the order of task
+IDs, and stops after a page. See docs/internals/decisions/tags.md.
 """
 
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-Query = tuple[str, Sequence[Any]]
+Query = tuple[str, Sequence[Any]]  # SQL, or a part of it, and its parameters
 Select = Callable[[str, Sequence[Any]], Iterable[Iterable[Any]]]
 
-# The defaults of the two columns. A server before 1.10.0 never changes them, so such a row may match any search.
+# The defaults of the columns `final_state` and `handler_ref`. A server before 1.10.0 never changes them, so such a row
+# may match any search.
 NOT_ENDED = ""
 UNKNOWN_HANDLER = 0
 FINAL_STATES = ("SUCCEEDED", "FAILED", "CANCELED", "EXPIRED")
 UNFINISHED_STATES = ("SCHEDULED", "READY", "RESERVED", "RUNNING", "UNKNOWN")
 
 HANDLERS_MAX = 50  # Each handler takes up to five seeks, and SQLite allows 500 in a union.
-FEW_TAGGED_MAX = 200
-FEW_IN_STATE_MAX = 5000
+FEW_TAGGED_MAX = 200  # With no more unfinished tasks than this, a tag's own rows are cheap to read.
+FEW_IN_STATE_MAX = 5000  # the most tasks that are listed by their state instead
 
 # On PostgreSQL, each index has a condition that holds for every row. A query must imply it to use the index.
 CONDITIONS = {
@@ -51,10 +53,12 @@ class TagIndex:
     def seeks(self, wanted: Wanted) -> list[Query]:
         """Return the FROM and WHERE clauses of rows `g` that include every match. The caller must test their tasks."""
         final_states = [state for state in FINAL_STATES if not wanted.states or state in wanted.states]
-        task_ids = None if final_states else self._few_in_unfinished_states(wanted)
+        task_ids = None
+        if not final_states:
+            task_ids = self._few_in_unfinished_states(wanted)
         if task_ids is None:
             return [seek for state in (NOT_ENDED, *final_states) for seek in self._in_final_state(wanted, state)]
-        listed = f"g.task_id IN ({_marks(task_ids)})" if task_ids else "1 = 0"
+        listed = f"g.task_id IN ({_placeholders(task_ids)})" if task_ids else "1 = 0"
         return [(f"{self._table('orbit_task_tag', 'PRIMARY')} g.tag = %s AND {listed}", [wanted.tag, *task_ids])]
 
     def whole_tag(self, wanted: Wanted) -> Query:
@@ -68,6 +72,7 @@ class TagIndex:
         return f"(SELECT CASE WHEN {sql} THEN 1 END FROM {task}) IS NOT NULL", values
 
     def _in_final_state(self, wanted: Wanted, state: str) -> list[Query]:
+        """Return the seeks of the tag's rows with this `final_state`: one for each wanted handler, or one for all."""
         in_state = f" AND g.final_state = '{state}'"
         if not 0 < len(wanted.handler_refs) <= HANDLERS_MAX:
             return [self._seek(wanted, "tag_by_state", in_state)]
@@ -81,17 +86,19 @@ class TagIndex:
         """
         states = ", ".join(f"'{state}'" for state in UNFINISHED_STATES if state in wanted.states)
         unfinished, values = ids_query(self._in_final_state(wanted, NOT_ENDED), [], "ASC", 1, offset=FEW_TAGGED_MAX)
-        if not self._column(unfinished, values):
+        has_many_unfinished = bool(self._column(unfinished, values))
+        if not has_many_unfinished:
             return None
         namespace, values = wanted.namespace
         queues = f"SELECT queue_id FROM {self.table_prefix}orbit_queue WHERE namespace_id = {namespace}"
         queue_ids = self._column(queues, values)
-        tasks = f"{self._table('orbit_task', 'task_to_claim')} g.queue_id IN ({_marks(queue_ids)})"
+        tasks = f"{self._table('orbit_task', 'task_to_claim')} g.queue_id IN ({_placeholders(queue_ids)})"
         sql = f"SELECT g.task_id FROM {tasks} AND g.state IN ({states}) LIMIT {FEW_IN_STATE_MAX + 1}"
         task_ids = self._column(sql, queue_ids)
         return task_ids if len(task_ids) <= FEW_IN_STATE_MAX else None
 
     def _seek(self, wanted: Wanted, index: str, more: str = "") -> Query:
+        """Return the FROM and WHERE clauses that read the tag's rows through `index`. `more` adds conditions."""
         namespace, values = wanted.namespace
         rows = self._table("orbit_task_tag", index)
         return f"{rows} g.namespace_id = {namespace} AND g.tag = %s{more}", [*values, wanted.tag]
@@ -106,6 +113,7 @@ class TagIndex:
         return f"{table} WHERE"
 
     def _column(self, sql: str, values: Sequence[Any]) -> list[str]:
+        """Run a query that selects one column, and return its values."""
         return [value for (value,) in self.select(sql, values)]
 
 
@@ -114,13 +122,19 @@ def ids_query(
 ) -> Query:
     """Return a query for the task IDs of the rows `g` that meet the conditions. `direction` is ASC or DESC."""
     where = "".join(f" AND {sql}" for sql, _ in conditions)
-    common = [value for _, values in conditions for value in values]
-    first = "" if limit is None else f" ORDER BY g.task_id {direction} LIMIT {offset + limit:d}"
-    parts = [f"SELECT task_id FROM (SELECT g.task_id FROM {seek}{where}{first}) part" for seek, _ in seeks]
-    page = "" if limit is None else f" LIMIT {limit:d} OFFSET {offset:d}"
-    sql = f"{' UNION ALL '.join(parts)} ORDER BY task_id {direction}{page}"
-    return sql, [value for _, values in seeks for value in (*values, *common)]
+    condition_values = [value for _, values in conditions for value in values]
+    seek_limit = page = ""
+    if limit is not None:
+        seek_limit = f" ORDER BY g.task_id {direction} LIMIT {offset + limit:d}"
+        page = f" LIMIT {limit:d} OFFSET {offset:d}"
+
+    parts = []
+    parameters = []
+    for seek, seek_values in seeks:
+        parts.append(f"SELECT task_id FROM (SELECT g.task_id FROM {seek}{where}{seek_limit}) part")
+        parameters += [*seek_values, *condition_values]
+    return f"{' UNION ALL '.join(parts)} ORDER BY task_id {direction}{page}", parameters
 
 
-def _marks(values: Collection[object]) -> str:
+def _placeholders(values: Collection[object]) -> str:
     return ", ".join(["%s"] * len(values))

@@ -1,7 +1,7 @@
 """Ends the wait for a database that has gone silent, which the drivers would continue forever.
 
-A thread shuts down the socket of an overdue request, and the driver then reports a lost connection. The request is
-never canceled: a COMMIT that is waiting for a standby would succeed without it.
+A thread *cuts* an overdue request: it shuts down the socket, and the driver then reports a lost connection. The request
+is never canceled: a COMMIT that is waiting for a standby would succeed without it.
 """
 
 import os
@@ -41,6 +41,7 @@ class Watchdog:
         self._is_running = False
 
     def watch(self, request: Request) -> None:
+        """Watch a request until `forget`. One without a time limit can be watched only on Linux."""
         if request.descriptor is None or (request.seconds_max is None and sys.platform != "linux"):
             return
         request.due_at = time.monotonic() + (request.seconds_max or self._seconds)
@@ -59,16 +60,20 @@ class Watchdog:
         while True:
             time.sleep(pause)
             with self._lock:
-                now, requests = time.monotonic(), self._requests.copy()
-                due = [one for one in requests if one.due_at <= now and not one.was_cut]
-                pause = min([self._seconds, *(one.due_at - now for one in requests if one.due_at > now)])
+                now = time.monotonic()
+                requests = self._requests.copy()
+                due = [request for request in requests if request.due_at <= now and not request.was_cut]
+                waits = [request.due_at - now for request in requests if request.due_at > now]
+                pause = min([self._seconds, *waits])
                 for request in due:
                     _cut_if_silent(request)
-            if self._report is not None and (count := sum(request.was_cut for request in due)):
-                self._report(count)
+            cut_count = sum(request.was_cut for request in due)
+            if cut_count and self._report is not None:
+                self._report(cut_count)
 
 
 def _cut_if_silent(request: Request) -> None:
+    """Cut a due request if it has a time limit, or if the database's machine has stopped acknowledging packets."""
     descriptor = request.descriptor() if callable(request.descriptor) else request.descriptor
     if descriptor is None or descriptor < 0:
         return
@@ -79,7 +84,10 @@ def _cut_if_silent(request: Request) -> None:
 
 
 def _retransmissions(sock: socket.socket) -> int:
-    """TCP_USER_TIMEOUT is no substitute: it also cuts a COPY whose server stops reading while it waits for a lock."""
+    """Return how often TCP has resent data that is still unacknowledged, or 0 where that is not known.
+
+    TCP_USER_TIMEOUT is no substitute: it also cuts a COPY whose server stops reading while it waits for a lock.
+    """
     if sys.platform != "linux" or sock.family == socket.AF_UNIX:
         return 0
     return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 8)[2]  # tcpi_retransmits
@@ -87,7 +95,7 @@ def _retransmissions(sock: socket.socket) -> int:
 
 @contextmanager
 def borrowed_socket(descriptor: int) -> Iterator[socket.socket]:
-    """The driver's own socket and not a duplicate, because the process may have no descriptor left."""
+    """Yield the driver's own socket, and leave it open. A duplicate would need a descriptor, and none may be left."""
     # Without SOCK_NONBLOCK, a default timeout of the program would make the driver's socket non-blocking.
     sock = socket.socket(type=socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0), fileno=descriptor)
     try:

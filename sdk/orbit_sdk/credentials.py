@@ -32,7 +32,10 @@ _find_in_project: FindCredentials | None = None
 
 
 def register_project(find: FindCredentials | None) -> FindCredentials | None:
-    """Called by the Django app, so that this module does not import it. Returns the function that `find` replaces."""
+    """Set the function that finds a Django project's own credentials, and return the previous one.
+
+    The Django app calls this, so that this module does not import the app.
+    """
     global _find_in_project
     previous, _find_in_project = _find_in_project, find
     return previous
@@ -83,7 +86,7 @@ def _checked_url(text: str) -> str:
         raise ConfigError(f"the URL must begin with http:// or https://, not {text!r}")
     url = f"{scheme.lower()}://{rest}".rstrip("/")
     if not url.isprintable():
-        character = next(one for one in url if not one.isprintable())
+        character = next(character for character in url if not character.isprintable())
         raise ConfigError(f"the URL contains the unprintable character {character!r}")
     if "?" in url or "#" in url:
         raise ConfigError("the URL must not contain ? or #")
@@ -199,7 +202,8 @@ class Credentials:
             raise ConfigError(f"the credentials file {place} cannot be read: {error.strerror}") from None
         except (InvalidJson, TypeMismatch) as error:
             raise ConfigError(f"the credentials file {place}: {str(error).removeprefix('.')}") from None
-        if not (address := _trimmed(url) or file.url):
+        address = _trimmed(url) or file.url
+        if not address:
             raise ConfigError(f"set {URL_VARIABLE}: the credentials file {place} contains no url")
         return cls(**{**vars(file), "token": Secret(file.token), "url": address, "path": place})
 
@@ -248,7 +252,7 @@ class Credentials:
         )
 
     def _has_other_namespace_than(self, other: Self) -> bool:
-        """A file that was written by hand may lack `namespace_id`. Then the queue ids are compared."""
+        """Compare the namespaces, or the queue ids if one of the files was written by hand and lacks `namespace_id`."""
         if self.namespace_id and other.namespace_id:
             return self.namespace_id != other.namespace_id
         return any(self.queues.get(name, queue_id) != queue_id for name, queue_id in other.queues.items())

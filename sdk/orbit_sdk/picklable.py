@@ -7,7 +7,10 @@ from typing import Any
 
 
 class PicklableException(BaseException):
-    """By default, unpickling calls the class with `args`. That fails if the constructor builds the message itself."""
+    """An exception that is unpickled without a call of its constructor.
+
+    By default, unpickling calls the class with `args`. That fails if the constructor builds the message itself.
+    """
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _without_init, (type(self), self.args), vars(self)

@@ -44,6 +44,7 @@ _STAND_INS: dict[str, dict[str, object]] = {
 
 
 def _add_stand_ins() -> None:
+    """Give the modules and classes that the old process has loaded the names that they lack."""
     for place, stand_ins in _STAND_INS.items():
         module_name, _, class_name = place.partition(":")
         module = sys.modules.get(f"orbit_sdk.{module_name}")

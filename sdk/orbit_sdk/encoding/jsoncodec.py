@@ -44,6 +44,8 @@ class JsonSyntaxError(InvalidJson):
 
 
 class Numbers(enum.Enum):
+    """How `decode` reads numbers. The module's docstring describes the three ways."""
+
     EXACT = "exact"
     DECIMAL = "decimal"
     LITERAL = "literal"
@@ -126,21 +128,26 @@ def _decimal_number(text: str) -> Decimal | Literal:
 
 
 def _exact_number(text: str) -> float | Decimal | Literal:
+    """Read a non-integer number as a float, unless that changes it or it is marked as a Decimal."""
     number = float(text)
     if repr(number) == text:
         return number
     exact = _decimal_number(text)
-    if isinstance(exact, Literal) or _DECIMAL_MARK.search(text) or math.isinf(number) or Decimal(repr(number)) != exact:
+    if isinstance(exact, Literal) or _DECIMAL_MARK.search(text):
         return exact
-    return number
+    float_is_exact = not math.isinf(number) and Decimal(repr(number)) == exact
+    return number if float_is_exact else exact
 
 
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Build a dict, and refuse a key that appears twice."""
     result = dict(pairs)
     if len(result) != len(pairs):
         seen: set[str] = set()
-        twice = next(key for key, _ in pairs if key in seen or seen.add(key))  # type: ignore[func-returns-value]
-        raise InvalidJson(f"has the key {twice!r} twice in one object")
+        for key, _ in pairs:
+            if key in seen:
+                raise InvalidJson(f"has the key {key!r} twice in one object")
+            seen.add(key)
     return result
 
 

@@ -51,6 +51,7 @@ def checked_integer(value: object, what: str, lowest: int, highest: int) -> int:
 
 
 def checked_duration(shortest: timedelta, longest: timedelta, value: object, name: str) -> timedelta:
+    """Return `value`, a timedelta or a number of seconds, as a timedelta. Raises ConfigError if it is out of range."""
     seconds = math.nan  # outside every range
     if isinstance(value, timedelta):
         seconds = value.total_seconds()
@@ -66,6 +67,7 @@ def checked_duration(shortest: timedelta, longest: timedelta, value: object, nam
 
 
 def string_or_function(check: Callable[[Any, str], str], value: Any, name: str) -> Any:
+    """Validate an option that is either a string, which `check` validates, or a function that computes one."""
     if inspect.iscoroutinefunction(value):
         raise ConfigError(f"{name} cannot be an async function")
     return value if callable(value) else check(value, name)

@@ -12,39 +12,47 @@ _DURATION = re.compile(r"(-?)P(?=.)(?:(\d+)D)?(?:T(?:(\d+)H)?(?:(\d+)M)?(?:(\d+(
 
 
 def text_form(value: object) -> str:
-    """Times and durations are written as in ISO 8601."""
+    """Return the text that stands for a value in JSON. Times and durations are written as in ISO 8601."""
     if isinstance(value, timedelta):
         return _duration_text(value)
     return value.isoformat() if isinstance(value, date | time) else str(value)
 
 
 def printed_forms(text: str) -> Iterator[str]:
-    """The ways in which a program may print the value that `text` stands for."""
+    """Yield the other ways in which a program may print the UUID, time or duration that `text` stands for.
+
+    The worker masks these too when it hides a sensitive argument.
+    """
     for parse in PARSERS.values():
         with suppress(ValueError, ArithmeticError):  # It stands for no value of this type.
             value = parse(text)
             if text_form(value) == text and not isinstance(value, Decimal):
-                yield from [value.hex] if isinstance(value, UUID) else [str(value), repr(value)]
+                forms = [value.hex] if isinstance(value, UUID) else [str(value), repr(value)]
+                yield from forms
 
 
 def _duration_text(duration: timedelta) -> str:
+    """Write a duration as in ISO 8601, such as `P1DT2H0.5S`. Units whose count is zero are left out."""
     length = abs(duration)
     seconds = f"{length.seconds % 60}.{length.microseconds:06}".rstrip("0").rstrip(".")
     counts = {"H": str(length.seconds // 3600), "M": str(length.seconds // 60 % 60), "S": seconds}
     clock = "".join(count + unit for unit, count in counts.items() if count != "0")
-    parts = (f"{length.days}D" if length.days else "") + (f"T{clock}" if clock else "")
-    return f"{'-' if duration.days < 0 else ''}P{parts or 'T0S'}"
+    days_part = f"{length.days}D" if length.days else ""
+    time_part = f"T{clock}" if clock else ""
+    sign = "-" if duration.days < 0 else ""
+    return f"{sign}P{days_part + time_part or 'T0S'}"
 
 
-def _duration(text: str) -> timedelta:
-    if (match := _DURATION.fullmatch(text)) is None:
+def _parse_duration(text: str) -> timedelta:
+    match = _DURATION.fullmatch(text)
+    if match is None:
         raise ValueError("not an ISO 8601 duration")
     days, hours, minutes, seconds = (float(count or 0) for count in match.groups()[1:])
     length = timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds)
     return -length if match[1] else length
 
 
-def _datetime(text: str) -> datetime:
+def _parse_datetime(text: str) -> datetime:
     if ":" not in text:  # Python would read a date as midnight, even for `datetime | date`.
         raise ValueError("the time of day is missing")
     return datetime.fromisoformat(text)
@@ -53,10 +61,10 @@ def _datetime(text: str) -> datetime:
 # A datetime is also a date, so it comes first.
 PARSERS: Mapping[type, Callable[[str], Any]] = {
     UUID: UUID,
-    datetime: _datetime,
+    datetime: _parse_datetime,
     date: date.fromisoformat,
     time: time.fromisoformat,
-    timedelta: _duration,
+    timedelta: _parse_duration,
     Decimal: Decimal,
 }
 TEXT_TYPES = tuple(PARSERS)

@@ -26,7 +26,7 @@ def trace_headers(of_items: Sequence[str | None]) -> dict[str, str]:
     headers = {}
     if current := current_traceparent():
         headers["traceparent"] = current
-    valid = [one if one and _TRACEPARENT.fullmatch(one) else "" for one in of_items]
+    valid = [context if context and _TRACEPARENT.fullmatch(context) else "" for context in of_items]
     if any(valid):
         headers["Orbit-Item-Traceparents"] = ",".join(valid)
     return headers

@@ -4,6 +4,9 @@ It supports dataclasses, TypedDicts, and their member types (`str int float bool
 datetime`, enums of strings, `list`, `tuple`, `dict`, unions, other dataclasses and TypedDicts); pydantic models where
 pydantic is installed. Nothing is converted but JSON arrays to tuples, objects to dataclasses, strings to times and
 enums, and numbers to the annotated `float` or `Decimal`.
+
+A *reader* is a function that takes a decoded value and returns it converted, or raises TypeMismatch. `reader_of` builds
+one for an annotation, from the functions below. A *place* is a value's path in messages, such as `data.tags[0]`.
 """
 
 from __future__ import annotations
@@ -84,8 +87,8 @@ def reader_of(annotation: Any) -> Reader:
             with _BUILDING:
                 return _OBJECTS.get(annotation) or _object(annotation)
     if origin is Annotated:
-        own = next((one.reader for one in arguments[1:] if isinstance(one, ReadBy)), None)
-        return own or reader_of(arguments[0])
+        custom_reader = next((extra.reader for extra in arguments[1:] if isinstance(extra, ReadBy)), None)
+        return custom_reader or reader_of(arguments[0])
     if origin in (typing.Required, typing.NotRequired):
         return reader_of(arguments[0])
     if origin is typing.Literal:
@@ -93,12 +96,18 @@ def reader_of(annotation: Any) -> Reader:
     if origin is list:
         return partial(_elements, repeat(reader_of(arguments[0])))
     if origin is tuple:
-        return partial(_tuple, [reader_of(one) for one in arguments if one is not Ellipsis], ... in arguments)
+        item_readers = [reader_of(argument) for argument in arguments if argument is not Ellipsis]
+        any_length = ... in arguments
+        return partial(_tuple, item_readers, any_length)
     if origin in (dict, Mapping):
-        item = reader_of(arguments[1])
-        return _members if item is _unchanged else lambda value: _values(_members(value), lambda name: item)
+        item_reader = reader_of(arguments[1])
+        if item_reader is _unchanged:
+            return _members
+        return partial(_mapping, item_reader)
     if origin in (typing.Union, UnionType):
-        return partial(_union, [reader_of(one) for one in arguments if one is not NoneType], NoneType in arguments)
+        options = [reader_of(argument) for argument in arguments if argument is not NoneType]
+        nullable = NoneType in arguments
+        return partial(_union, options, nullable)
     raise ConfigError(f"a payload cannot be checked against {annotation!r}")
 
 
@@ -113,6 +122,7 @@ def _unchanged(value: Any) -> Any:
 
 
 def _instance(kind: Any, description: str, value: Any) -> Any:
+    """Return `value` if it is an instance of `kind`. A boolean does not count as a number."""
     if not isinstance(value, kind) or (isinstance(value, bool) and kind is not bool):
         raise TypeMismatch(f"must be {description}")
     return value
@@ -179,6 +189,7 @@ def _literal(choices: tuple[Any, ...], value: Any) -> Any:
 
 
 def _elements(readers: Iterable[Reader], value: Any) -> list[Any]:
+    """Read an array, each element with the next of `readers`."""
     elements = _array(value)
     found: list[Any] = []
     try:
@@ -195,17 +206,23 @@ def _tuple(readers: list[Reader], any_length: bool, value: Any) -> tuple[Any, ..
     return tuple(_elements(cycle(readers), value))
 
 
+def _mapping(item_reader: Reader, value: Any) -> dict[str, Any]:
+    return _values(_members(value), lambda name: item_reader)
+
+
 def _values(members: Mapping[str, Any], reader_for: Callable[[str], Reader]) -> dict[str, Any]:
+    """Read an object's members, each with the reader that `reader_for` returns for its name."""
     found, name = {}, ""
     try:
-        for name, one in members.items():
-            found[name] = reader_for(name)(one)
+        for name, member in members.items():
+            found[name] = reader_for(name)(member)
     except TypeMismatch as error:
         raise error.within(f".{name}") from None
     return found
 
 
 def _union(options: list[Reader], nullable: bool, value: Any) -> Any:
+    """Read the value with the first option that accepts it."""
     if value is None and nullable:
         return None
     if len(options) == 1:
@@ -219,14 +236,14 @@ def _union(options: list[Reader], nullable: bool, value: Any) -> Any:
     raise TypeMismatch("; or ".join(reasons))
 
 
-_OBJECTS: dict[Any, Reader] = {}
+_OBJECTS: dict[Any, Reader] = {}  # the readers of dataclasses and TypedDicts, by class
 _BUILDING = threading.RLock()  # keeps other threads from using a partly built reader
 if hasattr(os, "register_at_fork"):  # a child could never acquire a lock that another thread held during the fork
     os.register_at_fork(before=_BUILDING.acquire, after_in_parent=_BUILDING.release, after_in_child=_BUILDING.release)
 
 
 def _object(annotation: Any) -> Reader:
-    """The reader of a dataclass or a TypedDict, which may contain itself."""
+    """Build and register the reader of a dataclass or a TypedDict, which may contain itself."""
     readers: dict[str, Reader] = {}
     required: set[str] = set()
     make = dict if typing.is_typeddict(annotation) else annotation
@@ -238,8 +255,11 @@ def _object(annotation: Any) -> Reader:
         if not required <= members.keys():
             raise TypeMismatch("is missing", f".{min(required - members.keys())}")
         if is_model:
+            # Unknown members are ignored, and null stands for an optional member's default.
             members = {
-                name: one for name, one in members.items() if name in readers and (one is not None or name in required)
+                name: member
+                for name, member in members.items()
+                if name in readers and (member is not None or name in required)
             }
         elif not members.keys() <= readers.keys():
             raise TypeMismatch("is not a known field", f".{min(members.keys() - readers.keys())}")
@@ -249,7 +269,7 @@ def _object(annotation: Any) -> Reader:
         except (TypeError, ValueError) as error:  # its own __post_init__ refuses it
             raise TypeMismatch(f"is invalid: {error}") from error
 
-    _OBJECTS[annotation] = read
+    _OBJECTS[annotation] = read  # Register it first, so that a member of the same type finds it.
     try:
         hints, needed = _members_of(annotation)
         required |= needed
@@ -261,7 +281,7 @@ def _object(annotation: Any) -> Reader:
 
 
 def _members_of(annotation: Any) -> tuple[dict[str, Any], set[str]]:
-    """The types of the members, and which of them have no default."""
+    """Return the types of a class's members, and the names of those that are required."""
     try:
         hints = typing.get_type_hints(annotation, include_extras=True)
     except NameError as error:

@@ -1,7 +1,8 @@
 """Records which arguments and results were converted to JSON, because only those may be converted back.
 
 An annotation alone cannot decide it: a string that was passed for a `UUID` must arrive as a string. A payload lists
-the positions and names of its converted arguments in `typed`. A value that travels alone is wrapped in an object.
+the positions and names of its converted arguments in `typed`. A value that travels alone is *wrapped*: it becomes
+`{"$orbit.typed": value}`.
 """
 
 from collections.abc import Mapping, Sequence
@@ -12,36 +13,39 @@ Arguments = tuple[list[Any], dict[str, Any]]
 
 
 def wrapped(value: object) -> dict[str, object]:
+    """Mark a JSON value as the converted form of another type."""
     return {_MARK: value}
 
 
 def is_wrapped(value: object) -> bool:
-    """Also true for a list with a wrapped item, such as the results of a group."""
+    """Return whether the value is wrapped, or is a list with a wrapped item, such as the results of a group."""
     if isinstance(value, list):
         return any(map(is_wrapped, value))
     return isinstance(value, dict) and len(value) == 1 and _MARK in value
 
 
 def unwrapped(value: Any) -> Any:
+    """Remove the marks of a wrapped value or a list's wrapped items. Any other value is returned as it is."""
     if not is_wrapped(value):
         return value
     return [unwrapped(item) for item in value] if isinstance(value, list) else unwrapped(value[_MARK])
 
 
 def payload_of(args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-    """The payload for arguments of which some may be wrapped. It has `typed` only if one is."""
+    """Build the payload of a call. Wrapped arguments are unwrapped and listed in `typed`, which is otherwise absent."""
     payload: dict[str, Any] = {"args": list(args), "kwargs": dict(kwargs)}
     # The names are sorted, because their order must not make a repeated call differ.
     for member, places in (("args", range(len(args))), ("kwargs", sorted(kwargs, key=str))):
         for place in places:
-            if isinstance(value := payload[member][place], dict) and is_wrapped(value):
+            value = payload[member][place]
+            if isinstance(value, dict) and is_wrapped(value):
                 payload[member][place] = unwrapped(value)
                 payload.setdefault("typed", []).append(place)
     return payload
 
 
 def wrapped_arguments(args: Sequence[Any], kwargs: Mapping[str, Any], typed: Sequence[object]) -> Arguments:
-    """The reverse of `payload_of`."""
+    """Wrap the arguments that `typed` lists again. This is the reverse of `payload_of`."""
     return (
         [wrapped(value) if position in typed else value for position, value in enumerate(args)],
         {name: wrapped(value) if name in typed else value for name, value in kwargs.items()},

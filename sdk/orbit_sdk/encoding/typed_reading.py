@@ -1,6 +1,7 @@
-"""Builds a task's argument or result from its JSON form and its annotation.
+"""Builds a task's argument or result from its JSON form and its annotation. This is the reverse of `typed_writing`.
 
-`typed_json` checks the JSON types. Its rules for the others are those of Orbit's API, which has only times in UTC.
+Plain JSON types are checked by `typed_json`. All others are handled here, because that module follows the rules of
+Orbit's API, which has only times in UTC. `place` is always the value's path, for error messages.
 """
 
 import dataclasses
@@ -20,7 +21,7 @@ from orbit_sdk.encoding.text_forms import PARSERS, TEXT_TYPES, text_form
 from orbit_sdk.encoding.typed_json import TypeMismatch, read
 from orbit_sdk.encoding.values import resolved
 
-# Linters move these imports under TYPE_CHECKING.
+# Annotations can use these names even if their module lacks them, because linters move the imports under TYPE_CHECKING.
 STANDARD_NAMES: Mapping[str, object] = {
     "uuid": uuid,
     "decimal": decimal,
@@ -31,7 +32,10 @@ _JSON_TYPES = (str, int, float, bool, NoneType)
 
 
 def from_json(value: Any, annotation: Any, place: str) -> Any:
-    """Raises TypeMismatch. Under an annotation that names no supported type, the value stays JSON."""
+    """Convert a JSON value to the annotated type. Raises TypeMismatch.
+
+    Under an annotation that names no supported type, the value stays JSON.
+    """
     annotation = _without_aliases(annotation)
     kind: Any = typing.get_origin(annotation) or annotation
     arguments = typing.get_args(annotation)
@@ -40,7 +44,7 @@ def from_json(value: Any, annotation: Any, place: str) -> Any:
     if kind in (typing.Union, UnionType):
         return _union(value, arguments, place)
     if kind is typing.Literal:
-        members = (one for one in arguments if isinstance(one, Enum) and one.value == value)
+        members = (choice for choice in arguments if isinstance(choice, Enum) and choice.value == value)
         return read(annotation, next(members, value), place)
     if kind in _JSON_TYPES:
         return read(kind, value, place)
@@ -48,6 +52,7 @@ def from_json(value: Any, annotation: Any, place: str) -> Any:
 
 
 def _without_aliases(annotation: Any) -> Any:
+    """Return the type behind `type` aliases, NewType, Annotated and Final."""
     try:
         meant = getattr(annotation, "__value__", getattr(annotation, "__supertype__", annotation))
     except NameError:  # The alias names what is imported for type checkers only.
@@ -58,30 +63,34 @@ def _without_aliases(annotation: Any) -> Any:
 
 
 def _instance(value: Any, kind: Any, arguments: Sequence[Any], place: str) -> Any:
+    """Convert a value to the class `kind`, whose type arguments are `arguments`."""
     if issubclass(kind, (Enum, *TEXT_TYPES)):
         return _scalar(value, kind, place)
     if dataclasses.is_dataclass(kind) or typing.is_typeddict(kind):
         return _object(read(dict, value, place), kind, place)
     if kind in (dict, abc.Mapping, abc.MutableMapping):
-        keys, items = arguments if len(arguments) == 2 else (Any, Any)
+        key_type, item_type = arguments if len(arguments) == 2 else (Any, Any)
         members = read(dict, value, place).items()
-        return {_key(key, keys, place): from_json(item, items, f"{place}.{key}") for key, item in members}
+        return {_key(key, key_type, place): from_json(item, item_type, f"{place}.{key}") for key, item in members}
     if issubclass(kind, tuple) or kind in (list, abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable):
-        return _sequence(value if isinstance(value, tuple) else read(list, value, place), kind, arguments, place)
+        items = value if isinstance(value, tuple) else read(list, value, place)
+        return _sequence(items, kind, arguments, place)
     return value
 
 
 def _scalar(value: Any, kind: Any, place: str) -> Any:
+    """Convert a value to an enum member, a UUID, a time, a duration or a Decimal."""
     try:
         if issubclass(kind, Enum):
-            return _member(value, kind)
+            return _enum_member(value, kind)
         parse = next(parse for base, parse in PARSERS.items() if issubclass(kind, base))
         return parse(str(value))
     except (ValueError, TypeError, ArithmeticError):
         raise TypeMismatch(f"is not a valid {kind.__name__}", place) from None
 
 
-def _member(value: Any, kind: type[Enum]) -> Enum:
+def _enum_member(value: Any, kind: type[Enum]) -> Enum:
+    """Return the enum member whose value has this JSON form."""
     for member in kind:
         if isinstance(member.value, TEXT_TYPES) and text_form(member.value) == value:
             return member
@@ -89,6 +98,7 @@ def _member(value: Any, kind: type[Enum]) -> Enum:
 
 
 def _key(key: str, annotation: Any, place: str) -> Any:
+    """Convert a dictionary's key. JSON keys are strings, so one that does not fit is also tried as an integer."""
     try:
         return from_json(key, annotation, place)
     except TypeMismatch:
@@ -98,7 +108,10 @@ def _key(key: str, annotation: Any, place: str) -> Any:
 
 
 def _union(value: Any, options: Sequence[Any], place: str) -> Any:
-    """An option that converts the value wins, unless the value is a number that another option takes as it is."""
+    """Convert a value to one of a union's options.
+
+    An option that changes the value wins, unless the value is a number that another option takes as it is.
+    """
     if type(value) in (int, float, bool) and type(value) in options:
         return value
     fitting, reasons = [], []
@@ -109,14 +122,16 @@ def _union(value: Any, options: Sequence[Any], place: str) -> Any:
             reasons.append(str(error))
     if not fitting:
         raise TypeMismatch("; or ".join(reasons))
-    return next((one for one in fitting if one != value), fitting[0])
+    converted = (candidate for candidate in fitting if candidate != value)
+    return next(converted, fitting[0])
 
 
 def _sequence(items: Sequence[Any], kind: Any, arguments: Sequence[Any], place: str) -> Any:
+    """Convert the items, and return them as the list, tuple or named tuple that `kind` asks for."""
     is_tuple, is_named = issubclass(kind, tuple), hasattr(kind, "_fields")
     if is_named:
         arguments = [_member_types(kind).get(name, Any) for name in kind._fields]
-    elif not is_tuple or not arguments or ... in arguments:
+    elif not is_tuple or not arguments or ... in arguments:  # It has any length, and one type for all items.
         arguments = [arguments[0] if arguments else Any] * len(items)
     if len(arguments) != len(items):
         raise TypeMismatch(f"must have {len(arguments)} elements", place)
@@ -127,6 +142,7 @@ def _sequence(items: Sequence[Any], kind: Any, arguments: Sequence[Any], place: 
 
 
 def _object(members: Mapping[str, Any], kind: Any, place: str) -> Any:
+    """Build a dataclass or a TypedDict from a JSON object."""
     types = _member_types(kind)
     given = {name: from_json(item, types.get(name, Any), f"{place}.{name}") for name, item in members.items()}
     try:
@@ -137,10 +153,13 @@ def _object(members: Mapping[str, Any], kind: Any, place: str) -> Any:
 
 @lru_cache(1024)
 def _member_types(kind: Any) -> dict[str, Any]:
-    """Each is resolved alone, so that a name which only type checkers know affects no other member."""
+    """Return the annotations of a class and its bases, by member name.
+
+    Each is resolved alone, so that a name which only type checkers know affects no other member.
+    """
     types = {}
     for base in reversed(kind.__mro__):
-        nested = {name: one for name, one in vars(base).items() if isinstance(one, type)}
+        nested = {name: attribute for name, attribute in vars(base).items() if isinstance(attribute, type)}
         names = {**STANDARD_NAMES, **getattr(inspect.getmodule(base), "__dict__", {}), base.__name__: base, **nested}
         types.update({name: resolved(written, names) for name, written in class_annotations(base).items()})
     return types

@@ -1,4 +1,8 @@
-"""Converts UUIDs, times, Decimals, enums and dataclasses to JSON, and checks that an annotation brings them back."""
+"""Converts UUIDs, times, Decimals, enums and dataclasses to JSON, and checks that an annotation brings them back.
+
+It is used for the arguments and results of tasks and steps. A converted value is *wrapped* in a mark (`typed_marks`),
+so that the receiver knows to convert it back (`typed_reading`). `place` is always the value's path, for error messages.
+"""
 
 import dataclasses
 import sys
@@ -16,40 +20,53 @@ from orbit_sdk.encoding.typed_reading import from_json
 from orbit_sdk.errors import InvalidRequest
 
 _SCALARS = frozenset({str, int, float, bool, NoneType})
+_Declared = tuple[str, Any]  # how a parameter or field is declared, such as `name:` or `->`, and its value
 
 
 def stored(value: Any, place: str, *, decimals_are_json: bool = True) -> Any:
-    """`value` itself if it needs no conversion. Otherwise JSON, wrapped unless only lazy translations were converted.
+    """Return the form in which `value` is sent: the value itself, or wrapped JSON if it needs conversion.
 
-    Raises InvalidRequest. A value of an unsupported type is left for the JSON encoder to refuse.
+    Lazy translations become strings, and need no wrapping. With `decimals_are_json`, a Decimal alone causes no
+    conversion. Raises InvalidRequest. A value of an unsupported type is left for the JSON encoder to refuse.
     """
     if type(value) in _SCALARS:
         return value
     others = list(_other_than_json(value))
-    if any(_is_convertible(one) and not (decimals_are_json and isinstance(one, Decimal)) for one in others):
+    if any(_needs_mark(part, decimals_are_json) for part in others):
         try:
             return wrapped(decode(encode_text(_converted(value, place, is_typed=True))))
         except InvalidJson as error:
             raise InvalidRequest(place, str(error)) from None
-    if any(_is_lazy(one) or _is_model(one) for one in others):
+    if any(_is_lazy(part) or _is_model(part) for part in others):  # The conversion refuses a model, with advice.
         return _converted(value, place, is_typed=False)
     return value
 
 
 def require_round_trip(value: Any, form: Any, annotation: Any, place: str, declaration: str) -> None:
-    """Raise InvalidRequest unless `annotation` turns `form` into `value`. `declaration` is `name:` or `->`."""
+    """Raise InvalidRequest unless `annotation` turns `form`, the result of `stored`, back into `value`.
+
+    `declaration` is the text before the annotation in the error's advice: `name:` or `->`.
+    """
+    changed: _Declared | None
+    detail = ""
     try:
-        lost, detail = _difference(value, from_json(unwrapped(form), annotation, place), (declaration, value)), ""
+        arrived = from_json(unwrapped(form), annotation, place)
+        changed = _difference(value, arrived, (declaration, value))
     except TypeMismatch as error:
-        lost, detail = (declaration, value), f" ({error})"
-    if lost is not None:
-        wanted = _annotation_for(lost[1])
-        advice = f"Annotate it as `{lost[0]} {wanted}`, and import the type outside `if TYPE_CHECKING`"
-        raise InvalidRequest(place, f"a value of type {wanted} would not come back unchanged{detail}. {advice}")
+        changed = (declaration, value)
+        detail = f" ({error})"
+    if changed is None:
+        return
+    changed_declaration, changed_value = changed
+    wanted = _annotation_for(changed_value)
+    advice = f"Annotate it as `{changed_declaration} {wanted}`, and import the type outside `if TYPE_CHECKING`"
+    raise InvalidRequest(place, f"a value of type {wanted} would not come back unchanged{detail}. {advice}")
 
 
 def _other_than_json(value: object) -> Iterator[object]:
-    stack, seen = [value], dict[int, object]()
+    """Yield the objects within `value` that are not strings, bytes, numbers, None, lists, tuples or mappings."""
+    stack = [value]
+    seen: dict[int, object] = {}  # It keeps the objects alive, so that no other one gets the same ID.
     while stack:
         item = stack.pop()
         if type(item) in _SCALARS or isinstance(item, str | bytes | int | float) or id(item) in seen:
@@ -63,9 +80,14 @@ def _other_than_json(value: object) -> Iterator[object]:
             yield item
 
 
-def _is_convertible(value: object) -> bool:
-    """Django stores any sequence as a list, even one that is a dataclass."""
-    return isinstance(value, (Enum, *TEXT_TYPES)) or (_is_dataclass(value) and not isinstance(value, Sequence))
+def _needs_mark(value: object, decimals_are_json: bool) -> bool:
+    """Return whether an object has to be converted, and converted back by its receiver."""
+    if decimals_are_json and isinstance(value, Decimal):
+        return False
+    if isinstance(value, (Enum, *TEXT_TYPES)):
+        return True
+    # Django stores any sequence as a list, even one that is a dataclass.
+    return _is_dataclass(value) and not isinstance(value, Sequence)
 
 
 def _is_dataclass(value: object) -> bool:
@@ -73,6 +95,7 @@ def _is_dataclass(value: object) -> bool:
 
 
 def _is_lazy(value: object) -> bool:
+    """Return whether the value is one of Django's lazy translations. This does not import Django."""
     return isinstance(value, getattr(sys.modules.get("django.utils.functional"), "Promise", ()))
 
 
@@ -81,6 +104,12 @@ def _is_model(value: object) -> bool:
 
 
 def _converted(root: Any, place: str, *, is_typed: bool) -> Any:
+    """Return a copy of `root` in which enums are their values, and lazy translations are strings.
+
+    With `is_typed`, also turn the TEXT_TYPES into text, dataclasses into dicts, and integer keys into strings. Raises
+    InvalidRequest for a model instance, a compound key, or too many levels.
+    """
+
     def convert(value: Any, level: int) -> Any:
         if level > DEPTH_MAX:
             raise InvalidRequest(place, f"has more than {DEPTH_MAX} levels")
@@ -94,10 +123,10 @@ def _converted(root: Any, place: str, *, is_typed: bool) -> Any:
         if is_typed and _is_dataclass(value):
             value = {field.name: getattr(value, field.name) for field in dataclasses.fields(value) if field.init}
         if isinstance(value, Mapping):
-            return {name(convert(key, level + 1)): convert(item, level + 1) for key, item in value.items()}
+            return {as_key(convert(key, level + 1)): convert(item, level + 1) for key, item in value.items()}
         return [convert(item, level + 1) for item in value] if isinstance(value, list | tuple) else value
 
-    def name(key: object) -> object:
+    def as_key(key: object) -> object:
         if isinstance(key, list | dict):
             raise InvalidRequest(place, "a tuple or a dataclass cannot be the key of a dictionary")
         return str(key) if is_typed and type(key) is int else key
@@ -105,14 +134,16 @@ def _converted(root: Any, place: str, *, is_typed: bool) -> Any:
     return convert(root, 1)
 
 
-def _difference(sent: Any, arrived: Any, owner: tuple[str, Any]) -> tuple[str, Any] | None:
-    """The declaration and the value of the innermost parameter or field that has changed, if any."""
+def _difference(sent: Any, arrived: Any, owner: _Declared) -> _Declared | None:
+    """Return the innermost parameter or field whose value did not arrive as it was sent, or None.
+
+    `owner` is the parameter or field that contains `sent`.
+    """
     if _is_dataclass(sent):
         if type(arrived) is not type(sent):
             return owner
-        values = {
-            one.name: getattr(sent, one.name, None) for one in dataclasses.fields(sent) if one.init or one.compare
-        }
+        names = [field.name for field in dataclasses.fields(sent) if field.init or field.compare]
+        values = {name: getattr(sent, name, None) for name in names}
         found = (
             _difference(value, getattr(arrived, name, None), (f"{type(sent).__name__}.{name}:", value))
             for name, value in values.items()
@@ -120,15 +151,18 @@ def _difference(sent: Any, arrived: Any, owner: tuple[str, Any]) -> tuple[str, A
     elif isinstance(sent, Mapping) and isinstance(arrived, Mapping):
         return _difference(list(sent.items()), list(arrived.items()), owner)
     elif isinstance(sent, list | tuple) and isinstance(arrived, list | tuple) and len(sent) == len(arrived):
-        found = (_difference(one, other, owner) for one, other in zip(sent, arrived, strict=True))
+        found = (_difference(before, after, owner) for before, after in zip(sent, arrived, strict=True))
     elif isinstance(sent, TEXT_TYPES):  # `==` is false across time zones in the hour that a clock change repeats.
-        return None if isinstance(arrived, TEXT_TYPES) and text_form(sent) == text_form(arrived) else owner
+        is_same = isinstance(arrived, TEXT_TYPES) and text_form(sent) == text_form(arrived)
+        return None if is_same else owner
     else:
         return None if sent == arrived else owner
     return next(filter(None, found), None)
 
 
 def _annotation_for(value: object) -> str:
+    """Return an annotation that describes the value, to suggest in an error message."""
+
     def union(items: Any) -> str:
         return " | ".join(dict.fromkeys(map(_annotation_for, items))) or "Any"
 

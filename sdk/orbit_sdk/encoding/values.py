@@ -27,6 +27,7 @@ def unmarked(value: Any) -> Any:
 
 
 def _with_decimals(value: Any, kind: type[Decimal], levels_left: int, parents: tuple[int, ...] = ()) -> Any:
+    """Return a copy of `value` in which each Decimal is a `kind`. `parents` has the IDs of the enclosing containers."""
     if isinstance(value, Decimal):
         return kind(value)
     # The encoder refuses values that are circular or too deep.
@@ -49,6 +50,7 @@ def annotations_of(function: Callable[..., Any], fallback_names: Mapping[str, ob
 
 
 def resolved(annotation: Any, namespace: dict[str, Any]) -> Any:
+    """Evaluate the strings in an annotation, with the names in `namespace`. Return `Any` on failure."""
     holder = type("Holder", (), {"__annotations__": {"value": annotation}})
     try:
         return typing.get_type_hints(holder, globalns=namespace)["value"]
@@ -83,7 +85,10 @@ def restored(value: Any, annotation: Any) -> Any:
 
 
 def _restored_union(value: Any, options: Sequence[Any]) -> Any:
-    """An option that takes the value as it is wins: `list | tuple` does not say which of them was sent."""
+    """Restore a value under a union, with the first option that changes it.
+
+    An option that has the value's own type wins, because `list | tuple` does not say which of them was sent.
+    """
     options = [option for option in options if option is not NoneType]
     for option in options:
         if (typing.get_origin(option) or option) is type(value):
@@ -93,6 +98,7 @@ def _restored_union(value: Any, options: Sequence[Any]) -> Any:
 
 
 def _restored_tuple(items: list[Any], kind: Any, arguments: Sequence[Any]) -> Any:
+    """Restore a tuple or a named tuple. If the number of items does not fit the annotation, they are not converted."""
     if hasattr(kind, "_fields"):
         if len(items) != len(kind._fields):
             return items

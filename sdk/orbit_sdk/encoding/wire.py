@@ -1,7 +1,8 @@
 """Builds requests and reads responses for both clients, without I/O.
 
 A `Call` is one request together with the function that verifies its response. A client only moves bytes: it sends
-`call.request` and passes the response to `call.read`.
+`call.request` and passes the response to `call.read`. An *envelope* is the JSON object of every API response, with a
+`request_id` and either `data` or `error`.
 """
 
 import math
@@ -92,7 +93,8 @@ class Call(Generic[T]):
 
     def read(self, response: Response, numbers: Numbers) -> T:
         """The value of a verified success. Raises ApiError (Orbit refused) or UnverifiableResponse."""
-        request, answer = self.request, _parse_envelope(response, numbers)
+        request = self.request
+        answer = _parse_envelope(response, numbers)
         try:
             if answer.status not in self.statuses:
                 raise UnverifiableResponse(f"unexpected status for {request.method} {request.path}")

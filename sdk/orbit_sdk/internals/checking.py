@@ -18,19 +18,22 @@ ADVICE = "Upgrade orbit-sdk, or go back to a version that it supports."
 
 
 class Names(NamedTuple):
+    """The attributes that the SDK needs of one module, class or object of a library."""
+
     owner: str  # "module" or "module:name"
     attributes: tuple[str, ...]
-    instance: Callable[[Any], object] | None = None  # gets the owner, if only its instances have the attributes
+    instance: Callable[[Any], object] | None = None  # builds an instance, if only instances have the attributes
 
 
 def require(table: Iterable[Names]) -> None:
-    """For names without which this process cannot work. Raises ConfigError."""
-    if problems := "; ".join(problems_in(table)):
+    """Raise ConfigError if a name is missing. Use it for names without which this process cannot work."""
+    problems = "; ".join(problems_in(table))
+    if problems:
         raise ConfigError(f"orbit-sdk {VERSION} cannot start: {problems}. {ADVICE}")
 
 
 def expect(table: Iterable[Names]) -> None:
-    """For names that this process may never use. Logs a warning."""
+    """Log a warning if a name is missing. Use it for names that this process may never use."""
     warn("; ".join(problems_in(table)))
 
 
@@ -40,11 +43,17 @@ def warn(problems: str | None) -> None:
 
 
 def problems_in(table: Iterable[Names]) -> list[str]:
-    """Each names a library, its version and what it lacks."""
-    return [f"{_library_of(names.owner)} lacks {lack}" for names in table if (lack := _missing(names))]
+    """Return a text for each row with missing names. It gives the library, its version and what it lacks."""
+    problems = []
+    for names in table:
+        missing = _missing(names)
+        if missing:
+            problems.append(f"{_library_of(names.owner)} lacks {missing}")
+    return problems
 
 
 def _missing(names: Names) -> str:
+    """Describe what the owner lacks, or return an empty string."""
     path = names.owner.replace(":", ".")
     try:
         owner = pkgutil.resolve_name(names.owner)
@@ -56,6 +65,7 @@ def _missing(names: Names) -> str:
 
 
 def _library_of(owner: str) -> str:
+    """Return the name and version of the library that contains `owner`."""
     package = owner.replace(":", ".").partition(".")[0]
     if package in sys.stdlib_module_names:
         return f"Python {sys.version.split()[0]}"

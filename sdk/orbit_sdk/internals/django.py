@@ -33,10 +33,12 @@ NAMES = (
 
 @cache
 def check_django() -> None:
+    """Warn, once for each process, if Django lacks one of the NAMES."""
     expect(NAMES)
 
 
 def task_names(package: str) -> tuple[Names, ...]:
+    """Return the private names that the SDK uses of `package`, which is Django's tasks package or its backport."""
     return (
         Names(f"{package}.backends.immediate:ImmediateBackend", ("_execute_task",)),
         Names(f"{package}.base:TaskResult", ("_return_value",)),
@@ -60,7 +62,10 @@ def is_in_durable_block(connection: Any) -> bool:
 
 
 def runs_commit_hooks(connection: Any) -> bool:
-    """False under manual transaction management, and in a `TestCase`, which never commits and may count the hooks."""
+    """Return whether an `on_commit` callback that is registered now would be run.
+
+    It would not under manual transaction management, or in a `TestCase`, which never commits and may count the hooks.
+    """
     if not connection.in_atomic_block:
         return bool(connection.get_autocommit())
     if not connection.commit_on_exit:  # The outermost block was entered with autocommit off.
@@ -92,7 +97,10 @@ def replace_savepoints(connection: Any, names: list[str | None]) -> None:
 
 
 def add_execute_wrapper(connection: Any, wrapper: Callable[..., object]) -> None:
-    """Unlike `execute_wrapper()`, this needs no block. Such a block removes the last wrapper, so this one is first."""
+    """Install an execute wrapper that, unlike one of `execute_wrapper()`, outlasts any `with` block.
+
+    Such a block removes the last wrapper when it ends, so this one goes first.
+    """
     if wrapper not in connection.execute_wrappers:
         connection.execute_wrappers.insert(0, wrapper)
 
@@ -122,7 +130,7 @@ def can_delete_in_sql(rows: Any, using: str) -> bool:
 
 
 def is_from_command_line(command: Any) -> bool:
-    """False after `call_command()`."""
+    """Return whether the command was started from a shell, and not by `call_command()`."""
     return bool(command._called_from_command_line)
 
 
@@ -152,6 +160,9 @@ def run_immediately(backend: Any, result: object) -> None:
 
 
 def convert_return_values(immediate: ModuleType, convert: Callable[..., object]) -> None:
-    """In the module of ImmediateBackend, pass Django's own conversion and each return value to `convert`."""
+    """Replace the conversion of return values in `immediate`, the module of ImmediateBackend.
+
+    `convert` is called with Django's own conversion function and the value.
+    """
     if hasattr(immediate, "normalize_json"):
         vars(immediate).update(normalize_json=partial(convert, immediate.normalize_json))

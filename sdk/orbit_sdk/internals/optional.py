@@ -8,6 +8,7 @@ from orbit_sdk.internals.checking import Names
 
 
 def names_in_use() -> Iterator[Names]:
+    """Yield the private names that the SDK needs of the optional libraries that this process uses."""
     if sys.modules.get("sentry_sdk"):
         yield from sentry.NAMES
     settings = getattr(sys.modules.get("django.conf"), "settings", None)
@@ -16,6 +17,6 @@ def names_in_use() -> Iterator[Names]:
     if sys.modules.get("pymysql"):
         yield from pymysql.NAMES
     # Django imports the pool only for its first connection. Other backends have an option of the same name.
-    has_pool = any((one.get("OPTIONS") or {}).get("pool") for one in settings.DATABASES.values())
+    has_pool = any((database.get("OPTIONS") or {}).get("pool") for database in settings.DATABASES.values())
     if has_pool and sys.modules.get("psycopg"):
         yield from psycopg_pool.NAMES

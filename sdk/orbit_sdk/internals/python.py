@@ -33,7 +33,7 @@ WORKER_NAMES = (
 
 
 def untested_version() -> str | None:
-    """A warning for a Python whose bytecode and frames may differ in ways that no missing name reveals."""
+    """Return a warning if this Python is untested: its bytecode and frames may differ, though no name is missing."""
     if sys.implementation.name == "cpython" and sys.version_info[:2] <= NEWEST_TESTED:
         return None
     running, newest = (".".join(map(str, version)) for version in (sys.version_info[:2], NEWEST_TESTED))
@@ -66,12 +66,12 @@ def reopen_log_file(handler: logging.FileHandler) -> None:
 
 
 def run_fork_handlers() -> None:
-    """Libraries such as kombu register these with `multiprocessing`, to drop their inherited connections."""
+    """Run the after-fork handlers of `multiprocessing`, with which libraries like kombu drop inherited connections."""
     util._run_after_forkers()  # type: ignore[attr-defined]
 
 
 def child_handle_class() -> type:
-    """Its instances have the `pid` and the `returncode` of a child of `multiprocessing`."""
+    """Return the class whose instances have the `pid` and the `returncode` of a child of `multiprocessing`."""
     from multiprocessing import popen_fork  # Windows cannot import it.
 
     return popen_fork.Popen
@@ -82,7 +82,7 @@ def start_resource_tracker() -> None:
 
 
 def is_importing_main_module() -> bool:
-    """A spawned child has the attribute only while it imports its parent's program."""
+    """Return whether this is a spawned child that is still importing its parent's program."""
     return bool(getattr(process.current_process(), "_inheriting", False))
 
 
@@ -90,12 +90,12 @@ def is_importing_main_module() -> bool:
 
 
 def add_finalizer(function: Callable[[], object]) -> None:
-    """Unlike an `atexit` handler, it runs in every kind of child."""
+    """Call `function` when the process exits. Unlike an `atexit` handler, it runs in every kind of child."""
     util.Finalize(None, function, exitpriority=0)
 
 
 def run_finalizers() -> None:
-    """Run those of `multiprocessing`, and end or wait for its children."""
+    """Run the finalizers of `multiprocessing`, and end or wait for its children."""
     util._exit_function()  # type: ignore[attr-defined]
 
 
@@ -121,7 +121,7 @@ def members_of(members: weakref.WeakSet[T]) -> list[T]:
 
 
 def all_log_handlers() -> list[logging.Handler]:
-    """It includes those that belong to no logger, such as the target of a `MemoryHandler`."""
+    """Return every log handler, including those of no logger, such as the target of a `MemoryHandler`."""
     references = logging._handlerList.copy()  # type: ignore[attr-defined]
     return [handler for reference in references if (handler := reference()) is not None]
 

@@ -15,5 +15,5 @@ NAMES = (
 
 
 def configured_hook(options: Mapping[str, Any], name: str) -> Any:
-    """In version 2, some hooks began as experiments."""
+    """Return the project's own hook with this name, if any. In version 2, some are options of `_experiments`."""
     return options.get(name) or (options.get("_experiments") or {}).get(name)

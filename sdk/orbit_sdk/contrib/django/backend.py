@@ -21,12 +21,15 @@ OPTIONS has `CLIENT` (the OrbitClient to use) or `SUBMIT_SECONDS` (how long to r
 Orbit's states become READY (SCHEDULED, READY, RESERVED), RUNNING (RUNNING, and UNKNOWN, which is not final),
 SUCCESSFUL or FAILED (FAILED, CANCELED, EXPIRED, and a refused outbox entry). `result.metadata["orbit_state"]` has
 Orbit's own state.
+
+The class is an entry point. `enqueueing.py` and `bulk.py` enqueue calls, `results/by_id.py` and `results/finding.py`
+read results, and `backend_checks.py` checks the settings.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 from asgiref.sync import sync_to_async
 from django.apps import apps
@@ -37,14 +40,12 @@ from django.utils import timezone
 from orbit_sdk import stand_ins  # noqa: F401 (for a process of 1.8.0)
 from orbit_sdk.client import in_memory
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.client.queue_names import look_up_queue
-from orbit_sdk.contrib.django import bulk, compat, signals
+from orbit_sdk.contrib.django import backend_checks, bulk, compat, enqueueing
 from orbit_sdk.contrib.django.compat import DjangoTask
 from orbit_sdk.contrib.django.defining import submissions
-from orbit_sdk.contrib.django.defining.options import InvalidSetting, checked_options_of, options_of, setting_errors
+from orbit_sdk.contrib.django.defining.options import InvalidSetting, checked_options_of, options_of
 from orbit_sdk.contrib.django.defining.payloads import DECLARED_TASKS, VERSION, Call, is_payload, known_task
 from orbit_sdk.contrib.django.defining.priorities import orbit_priority
-from orbit_sdk.contrib.django.defining.queue_limits import declared_limits
 from orbit_sdk.contrib.django.defining.task import (
     OrbitTask,
     OrbitTaskCanceled,
@@ -53,31 +54,22 @@ from orbit_sdk.contrib.django.defining.task import (
     as_invalid_task,
     copy_task,
 )
-from orbit_sdk.contrib.django.destinations import MAIN, alias_in, destination_of
-from orbit_sdk.contrib.django.results import building, finding
+from orbit_sdk.contrib.django.destinations import destination_of
+from orbit_sdk.contrib.django.results import building, by_id, finding
 from orbit_sdk.contrib.django.results.building import class_path, worker_ids
-from orbit_sdk.contrib.django.results.result import OrbitTaskResult, ResultBackend, update_result
+from orbit_sdk.contrib.django.results.result import OrbitTaskResult, ResultBackend
 from orbit_sdk.contrib.django.server.connection import create_client, has_development_entries, is_configured
-from orbit_sdk.contrib.django.server.login_keys import configured_keys
 from orbit_sdk.contrib.django.server.options import node_options
-from orbit_sdk.encoding.names import checked_name, is_id
-from orbit_sdk.errors import ApiError, ConfigError, IdempotencyConflict, InvalidArgument
-from orbit_sdk.models.tasks import SubmitTask
-from orbit_sdk.shared.generated_keys import new_direct_key
-from orbit_sdk.shared.messages import NO_SUCH_TASK
+from orbit_sdk.encoding.names import checked_name
+from orbit_sdk.errors import ConfigError, InvalidArgument
 from orbit_sdk.states import Policy
 from orbit_sdk.tasks.batches import Calls
 from orbit_sdk.tasks.controls import check_reason
 from orbit_sdk.tasks.named_schedules import named_plan, schedule_change
-from orbit_sdk.tasks.options import HORIZON, TaskOptions
+from orbit_sdk.tasks.options import HORIZON
 from orbit_sdk.tasks.reading import TaskReader
 from orbit_sdk.tasks.schedule_option import Schedule
 from orbit_sdk.tasks.schedules import TaskPlan
-from orbit_sdk.tasks.submission_rules import check_submission
-from orbit_sdk.worker.reporting.masking.scopes import masking
-
-if TYPE_CHECKING:
-    from orbit_sdk.contrib.django.models import OutboxEntry
 
 __all__ = [
     "VERSION",
@@ -95,23 +87,6 @@ __all__ = [
 ]
 
 SUBMIT_SECONDS = 30.0
-_OPTIONS = (
-    "URL",
-    "CREDENTIALS_FILE",
-    "POLICY",
-    "CLIENT",
-    "SUBMIT_SECONDS",
-    "DEFAULTS",
-    "TASK_OPTIONS",
-    "MIDDLEWARE",
-    "LATE_RESULTS",
-    "NODE",
-    "NOTIFY",
-    "LOGIN_KEY",
-    "SCHEDULE_SOURCE",
-    "CELERY_APP",
-    "QUEUE_LIMITS",
-)
 
 
 class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
@@ -130,7 +105,8 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
     @property
     def uses_outbox(self) -> bool:
         """Whether `enqueue` writes to the outbox. Otherwise it submits the task to Orbit at once."""
-        return apps.is_installed(building.APP) and not self.options.keys() & {"CLIENT", "SUBMIT_SECONDS"}
+        asks_for_direct_submission = "CLIENT" in self.options or "SUBMIT_SECONDS" in self.options
+        return apps.is_installed(building.APP) and not asks_for_direct_submission
 
     @property
     def client(self) -> OrbitClient:
@@ -146,8 +122,12 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
 
     @property
     def reader(self) -> TaskReader:
-        """Reads tasks from a derived database, or else through the client. Raises ConfigError."""
-        node = None if in_memory.orbit or "CLIENT" in self.options else node_options(self.options)
+        """The reader of tasks. It queries Orbit's tables if they are beside the project's, and otherwise the API.
+
+        Raises ConfigError.
+        """
+        has_given_client = in_memory.orbit or "CLIENT" in self.options
+        node = None if has_given_client else node_options(self.options)
         if node is None or not node.is_derived:
             return TaskReader(self.client)
         from orbit_sdk.contrib.django.results.database_reader import DatabaseReader  # needs the app registry
@@ -166,61 +146,21 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
     def known_policy(self) -> Policy | None:
         """The namespace's policy, if this process knows it. Makes no request, because `enqueue` needs it."""
         if self.options.get("POLICY"):
-            return Policy(self._policy_name())
+            return Policy(backend_checks.policy_name(self.options))
         try:
             return self.client.credentials.policy
         except ConfigError:
             return None  # A web process does not need credentials.
 
-    def _policy_name(self) -> str:
-        return str(self.options.get("POLICY") or Policy.AGED).strip().upper()
-
     def check(self, **kwargs: Any) -> Iterable[checks.CheckMessage]:  # type: ignore[override]  # Django iterates.
-        unknown = sorted(self.options.keys() - set(_OPTIONS))
-        if unknown:
-            yield self._error(f"unknown OPTIONS: {', '.join(unknown)}. Valid options are {', '.join(_OPTIONS)}")
-        for name in sorted(getattr(settings, "TASKS", {}).get(self.alias, {}).keys() & set(_OPTIONS)):
-            yield checks.Warning(f"TASKS[{self.alias!r}]: {name} has no effect outside OPTIONS.", id="orbit_sdk.W019")
-        if self._policy_name() not in list(Policy):
-            yield self._error(f"POLICY must be AGED or STRICT, not {self.options['POLICY']!r}")
-        for name in ("LATE_RESULTS", "NOTIFY"):
-            if type(self.options.get(name, True)) is not bool:
-                yield self._error(f"{name} must be True or False, not {self.options[name]!r}")
-        try:
-            self.submit_seconds()
-        except ConfigError as error:
-            yield self._error(str(error))
-        for read in (configured_keys, declared_limits):
-            try:
-                read(self.options)
-            except ConfigError as error:
-                yield self._error(str(error))
-        for problem in setting_errors(self.options):
-            yield self._error(str(problem))
-        if not apps.is_installed(building.APP):
-            yield checks.Warning(
-                f"TASKS[{self.alias!r}]: {building.APP!r} is not in INSTALLED_APPS, so enqueue() submits each task at "
-                "once, even if the transaction rolls back, and `manage.py orbit` is not available.",
-                hint=f"Add {building.APP!r} to INSTALLED_APPS and run `manage.py migrate`.",
-                id="orbit_sdk.W002",
-            )
+        """Run the system checks of this backend's settings."""
+        yield from backend_checks.check_settings(self)
         if is_configured(self.options):
             yield from self.check_connection()
 
     def check_connection(self) -> Iterable[checks.CheckMessage]:
-        """Missing credentials are only a warning: a web process that just enqueues needs none."""
-        try:
-            node_options(self.options)
-        except ConfigError:
-            if apps.is_installed(building.APP):  # Its check reports this as E020.
-                return
-        try:
-            self.client  # noqa: B018 (created on first use)
-        except ConfigError as error:
-            yield checks.Warning(f"TASKS[{self.alias!r}]: {error}", id="orbit_sdk.W001")
-
-    def _error(self, message: str) -> checks.CheckMessage:
-        return checks.Error(f"TASKS[{self.alias!r}]: {message}", id="orbit_sdk.E001")
+        """Warn about missing credentials. They are no error, because a web process that only enqueues needs none."""
+        yield from backend_checks.check_client(self)
 
     def submit_seconds(self) -> float:
         """How long to retry a direct submission. Raises ConfigError."""
@@ -235,6 +175,7 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
         return seconds
 
     def validate_task(self, task: DjangoTask) -> None:
+        """Raise InvalidTaskError if the task's options are invalid, and otherwise add it to `known_tasks`."""
         super().validate_task(task)
         run_after = submissions.aware_run_after(task)
         if run_after and run_after - timezone.now().astimezone() > HORIZON:
@@ -256,18 +197,7 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
         content. Without the outbox (see `uses_outbox`), it calls `submit_task_until_known` and raises its errors.
         """
         self.validate_task(task)
-        options = options_of(task, self)
-        with masking([args, kwargs], when=bool(options.sensitive)):
-            result = self._result(task, "", args=args, kwargs=kwargs)
-            submissions.check_arguments(task, self, result.args, result.kwargs)
-            with as_invalid_task(task):
-                key = options.key_for(result.args, result.kwargs, submissions.task_parameters(task))
-            if self.uses_outbox:
-                self._write_to_outbox(result, key, options)
-            else:
-                self._submit(result, key, options)
-            signals.send("task_enqueued", type(self), result)
-        return result
+        return enqueueing.enqueue(self, task, args, kwargs)
 
     def enqueue_many(self, task: DjangoTask, calls: Calls) -> list[OrbitTaskResult]:
         """Enqueue the task once for each `(args, kwargs)` in `calls`, and return the results in the same order.
@@ -279,58 +209,6 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
 
     async def aenqueue_many(self, task: DjangoTask, calls: Calls) -> list[OrbitTaskResult]:
         return await sync_to_async(self.enqueue_many)(task, calls)
-
-    def _write_to_outbox(self, result: OrbitTaskResult, given_key: str | None, options: TaskOptions) -> None:
-        from orbit_sdk.contrib.django.outbox import batches, entries, tags
-
-        key = given_key or entries.new_key()
-        reference = entries.reference_of(key)
-        call = Call(result.args, result.kwargs, result.task.priority, reference)
-        request = self._submission(result.task, call, options)
-        with as_invalid_task(result.task):
-            check_submission(request)
-        if given_key is None:
-            enqueued_at = batches.add_new(key, request, backend=self.alias)
-            update_result(result, id=reference, enqueued_at=enqueued_at, metadata={"orbit_state": "PENDING"})
-            building.set_tags(result, request.tags)
-            return
-        try:
-            entry = entries.add(key, request, backend=self.alias)
-        except entries.OutboxConflict as conflict:
-            if conflict.entry is None:
-                raise
-            entry, forms = conflict.entry, [request, *submissions.other_forms(key, request)]
-            entries.require_same_call(entry, forms, submissions.definition_of(result.task, options))
-        update_result(result, id=reference, enqueued_at=entry.created_at, metadata={"orbit_state": str(entry.state)})
-        building.set_tags(result, tags.tags_in(entry.request))
-        building.read_refusal(result, entry)
-
-    def _submit(self, result: OrbitTaskResult, given_key: str | None, options: TaskOptions) -> None:
-        key = given_key or new_direct_key()
-        call = Call(result.args, result.kwargs, result.task.priority)
-        request = self._submission(result.task, call, options)
-        client, deadline = self.client, self.submit_seconds()
-        look_up_queue(client, request.queue, seconds=deadline)
-        try:
-            accepted = client.submit_task_until_known(key, request, deadline=deadline)
-        except IdempotencyConflict:
-            definition = submissions.definition_of(result.task, options)
-            holder = submissions.find_same_call(client, key, request, definition, deadline=deadline)
-            if holder is None:
-                raise
-            accepted = holder
-        update_result(result, id=accepted.task_id, enqueued_at=building.project_time(accepted.receipt.created_at))
-        if accepted.task is not None:
-            building.read_state(result, accepted.task)
-
-    def _submission(self, task: DjangoTask, call: Call, options: TaskOptions) -> SubmitTask:
-        with as_invalid_task(task):
-            return submissions.submission_of(task, call, self.known_policy(), options)
-
-    def _result(
-        self, task: DjangoTask, result_id: str, *, args: Sequence[Any], kwargs: Mapping[str, Any]
-    ) -> OrbitTaskResult:
-        return building.new_result(task, result_id, args=args, kwargs=kwargs, alias=self.alias)
 
     # -- Schedules
 
@@ -351,9 +229,12 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
             change.send(self.client)
 
     def plan_of(self, task: DjangoTask, schedule: Schedule, policy: Policy | None) -> TaskPlan:
-        """The plan whose runs equal an `enqueue` with the schedule's arguments. Raises TypeError or ValueError."""
+        """Return the schedule as a plan for Orbit. Each run equals an `enqueue` with the schedule's arguments.
+
+        Raises TypeError or ValueError.
+        """
         options = options_of(task, self)
-        result = self._result(task, "", args=schedule.args, kwargs=schedule.kwargs or {})
+        result = building.new_result(task, "", args=schedule.args, kwargs=schedule.kwargs or {}, alias=self.alias)
         submissions.check_arguments(task, self, result.args, result.kwargs)
         submission = submissions.submission_of(task, Call(result.args, result.kwargs, task.priority), policy, options)
         names = [task.module_path, *(options.aliases or ())]
@@ -414,49 +295,23 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
     # -- Results
 
     def get_result(self, result_id: str) -> OrbitTaskResult:
-        """Raises TaskResultDoesNotExist for a malformed id, or one that the outbox or Orbit no longer keeps."""
-        entry = self._entry(result_id)
-        if entry is not None:
-            return building.result_of_entry(self, result_id, entry)
-        try:
-            return building.result_of_task(self, result_id)
-        except ConfigError as error:
-            if not self.uses_outbox:
-                raise
-            # A web process without credentials knows only the results in the outbox.
-            raise compat.TaskResultDoesNotExist(f"{result_id}: {NO_SUCH_TASK}") from error
+        """Return the result with this id.
+
+        Raises TaskResultDoesNotExist for a malformed id, or one that the outbox or Orbit no longer keeps.
+        """
+        return by_id.read_result(self, result_id)
 
     def get_unrefreshed_result(self, result_id: str) -> OrbitTaskResult:
         """Like `get_result`, but without a request to Orbit if the outbox has the task."""
-        entry = self._entry(result_id)
+        entry = by_id.outbox_entry(self, result_id)
         if entry is None:
             return self.get_result(result_id)
         return building.result_of_entry(self, result_id, entry, refresh=False)
 
     def wait_for(self, result_id: str, timeout: float | None) -> None:
         """Block until the task has ended or its outcome is unknown; see `OrbitTaskResult.wait`."""
-        if self._entry(result_id) is None:
+        if by_id.outbox_entry(self, result_id) is None:
             self.get_result(result_id)  # raises TaskResultDoesNotExist
             self.reader.wait(result_id, timeout)
-            return
-        from orbit_sdk.contrib.django.outbox import entries
-
-        try:
-            task_id, left = entries.wait_until_sent(result_id, timeout=timeout)
-        except ApiError:
-            if entries.superseded_by(result_id):  # It has ended, like a task that was superseded in Orbit.
-                return
-            raise
-        with entries.reporting_whole_timeout(timeout):
-            self.reader.wait(task_id, left)
-
-    def _entry(self, result_id: object) -> "OutboxEntry | None":
-        """The outbox entry of a result, or None if the id can only be that of a task that was submitted directly."""
-        if not isinstance(result_id, str) or not is_id(result_id):
-            raise compat.TaskResultDoesNotExist(result_id)
-        # Tests that pass a client may forbid database queries.
-        entry = None if "CLIENT" in self.options else building.find_entry(result_id)
-        # Entries from before the column existed have the main destination, whichever alias wrote them.
-        if entry is not None and alias_in(entry.destination) not in (MAIN, alias_in(destination_of(self.alias))):
-            raise compat.TaskResultDoesNotExist(f"{result_id} belongs to TASKS[{entry.destination!r}]")
-        return entry
+        else:
+            by_id.wait_through_outbox(self, result_id, timeout)

@@ -1,0 +1,102 @@
+"""Enqueues one call of a Django task, for `OrbitBackend.enqueue`. `bulk.py` does the same for many calls.
+
+The call is written to the outbox or, if the backend does not use the outbox, submitted to Orbit at once. Either way it
+has an idempotency key: the one from the task's `key` option, or a generated one.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from orbit_sdk.client.queue_names import look_up_queue
+from orbit_sdk.contrib.django import signals
+from orbit_sdk.contrib.django.compat import DjangoTask
+from orbit_sdk.contrib.django.defining import submissions
+from orbit_sdk.contrib.django.defining.options import options_of
+from orbit_sdk.contrib.django.defining.payloads import Call
+from orbit_sdk.contrib.django.defining.task import as_invalid_task
+from orbit_sdk.contrib.django.destinations import SendsToOrbit
+from orbit_sdk.contrib.django.results import building
+from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_result
+from orbit_sdk.errors import IdempotencyConflict
+from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.shared.generated_keys import new_direct_key
+from orbit_sdk.tasks.options import TaskOptions
+from orbit_sdk.tasks.submission_rules import check_submission
+from orbit_sdk.worker.reporting.masking.scopes import masking
+
+
+def enqueue(backend: SendsToOrbit, task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> OrbitTaskResult:
+    """Enqueue a call of a validated task, send `task_enqueued`, and return the result."""
+    options = options_of(task, backend)
+    with masking([args, kwargs], when=bool(options.sensitive)):
+        result = building.new_result(task, "", args=args, kwargs=kwargs, alias=backend.alias)
+        submissions.check_arguments(task, backend, result.args, result.kwargs)
+        with as_invalid_task(task):
+            given_key = options.key_for(result.args, result.kwargs, submissions.task_parameters(task))
+        if backend.uses_outbox:
+            _write_to_outbox(backend, result, given_key, options)
+        else:
+            _submit_directly(backend, result, given_key, options)
+        signals.send("task_enqueued", type(backend), result)
+    return result
+
+
+def _write_to_outbox(
+    backend: SendsToOrbit, result: OrbitTaskResult, given_key: str | None, options: TaskOptions
+) -> None:
+    """Write the call's outbox entry, and fill in `result`. A repeated call gets the earlier call's entry."""
+    from orbit_sdk.contrib.django.outbox import batches, entries, tags  # Their models need the app registry.
+
+    key = given_key or entries.new_key()
+    reference = entries.reference_of(key)
+    call = Call(result.args, result.kwargs, result.task.priority, reference)
+    submission = _submission(backend, result.task, call, options)
+    with as_invalid_task(result.task):
+        check_submission(submission)
+
+    if given_key is None:  # A generated key cannot be in use, so a plain insert is enough.
+        enqueued_at = batches.add_new(key, submission, backend=backend.alias)
+        update_result(result, id=reference, enqueued_at=enqueued_at, metadata={"orbit_state": "PENDING"})
+        building.set_tags(result, submission.tags)
+        return
+
+    try:
+        entry = entries.add(key, submission, backend=backend.alias)
+    except entries.OutboxConflict as conflict:
+        if conflict.entry is None:
+            raise
+        # The earlier entry has other content, but it may be the same call in another form.
+        entry = conflict.entry
+        forms = [submission, *submissions.other_forms(key, submission)]
+        entries.require_same_call(entry, forms, submissions.definition_of(result.task, options))
+    update_result(result, id=reference, enqueued_at=entry.created_at, metadata={"orbit_state": str(entry.state)})
+    building.set_tags(result, tags.tags_in(entry.request))
+    building.read_refusal(result, entry)
+
+
+def _submit_directly(
+    backend: SendsToOrbit, result: OrbitTaskResult, given_key: str | None, options: TaskOptions
+) -> None:
+    """Submit the call to Orbit, and fill in `result`. A repeated call gets the earlier call's task."""
+    key = given_key or new_direct_key()
+    call = Call(result.args, result.kwargs, result.task.priority)
+    submission = _submission(backend, result.task, call, options)
+    client = backend.client
+    seconds = backend.submit_seconds()
+    look_up_queue(client, submission.queue, seconds=seconds)
+    try:
+        accepted = client.submit_task_until_known(key, submission, deadline=seconds)
+    except IdempotencyConflict:
+        definition = submissions.definition_of(result.task, options)
+        earlier = submissions.find_same_call(client, key, submission, definition, deadline=seconds)
+        if earlier is None:
+            raise
+        accepted = earlier
+    update_result(result, id=accepted.task_id, enqueued_at=building.project_time(accepted.receipt.created_at))
+    if accepted.task is not None:
+        building.read_state(result, accepted.task)
+
+
+def _submission(backend: SendsToOrbit, task: DjangoTask, call: Call, options: TaskOptions) -> SubmitTask:
+    with as_invalid_task(task):
+        return submissions.submission_of(task, call, backend.known_policy(), options)

@@ -1,0 +1,65 @@
+"""Looks up a result by its id, and waits for it, for the methods of `OrbitBackend`.
+
+The id is the reference of an outbox entry, or Orbit's task id if the task was submitted directly. Both have the same
+form, so the outbox is searched first.
+"""
+
+from typing import TYPE_CHECKING
+
+from orbit_sdk.contrib.django.compat import TaskResultDoesNotExist
+from orbit_sdk.contrib.django.destinations import MAIN, SendsToOrbit, alias_in, destination_of
+from orbit_sdk.contrib.django.results import building
+from orbit_sdk.contrib.django.results.result import OrbitTaskResult
+from orbit_sdk.encoding.names import is_id
+from orbit_sdk.errors import ApiError, ConfigError
+from orbit_sdk.shared.messages import NO_SUCH_TASK
+
+if TYPE_CHECKING:
+    from orbit_sdk.contrib.django.models import OutboxEntry
+
+
+def read_result(backend: SendsToOrbit, result_id: str) -> OrbitTaskResult:
+    """Return the result with its current state. Raises TaskResultDoesNotExist."""
+    entry = outbox_entry(backend, result_id)
+    if entry is not None:
+        return building.result_of_entry(backend, result_id, entry)
+    try:
+        return building.result_of_task(backend, result_id)
+    except ConfigError as error:
+        if not backend.uses_outbox:
+            raise
+        # A web process without credentials knows only the results in the outbox.
+        raise TaskResultDoesNotExist(f"{result_id}: {NO_SUCH_TASK}") from error
+
+
+def outbox_entry(backend: SendsToOrbit, result_id: object) -> "OutboxEntry | None":
+    """Return the result's outbox entry, or None if only Orbit can know the id.
+
+    Raises TaskResultDoesNotExist if the id is malformed, or if the entry belongs to another backend.
+    """
+    if not isinstance(result_id, str) or not is_id(result_id):
+        raise TaskResultDoesNotExist(result_id)
+    if "CLIENT" in backend.options:  # Tests that pass a client may forbid database queries.
+        return None
+    entry = building.find_entry(result_id)
+    if entry is None:
+        return None
+    # Entries from before the column existed have the main destination, whichever alias wrote them.
+    own_aliases = (MAIN, alias_in(destination_of(backend.alias)))
+    if alias_in(entry.destination) not in own_aliases:
+        raise TaskResultDoesNotExist(f"{result_id} belongs to TASKS[{entry.destination!r}]")
+    return entry
+
+
+def wait_through_outbox(backend: SendsToOrbit, result_id: str, timeout: float | None) -> None:
+    """Wait until a relay has sent the result's entry, and then for its task. `timeout` covers both waits."""
+    from orbit_sdk.contrib.django.outbox import entries  # Its models need the app registry.
+
+    try:
+        task_id, seconds_left = entries.wait_until_sent(result_id, timeout=timeout)
+    except ApiError:
+        if entries.superseded_by(result_id):  # It has ended, like a task that was superseded in Orbit.
+            return
+        raise
+    with entries.reporting_whole_timeout(timeout):
+        backend.reader.wait(task_id, seconds_left)

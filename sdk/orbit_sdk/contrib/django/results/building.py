@@ -2,7 +2,7 @@
 
 import logging
 from collections.abc import Collection, Mapping, Sequence
-from datetime import datetime, timedelta
+from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
@@ -22,18 +22,19 @@ from orbit_sdk.contrib.django.defining.payloads import VERSION, Call, known_task
 from orbit_sdk.contrib.django.defining.task import (
     OrbitTask,
     OrbitTaskCanceled,
-    OrbitTaskExpired,
     OrbitTaskFailed,
     copy_task,
 )
 from orbit_sdk.contrib.django.destinations import SendsToOrbit
 from orbit_sdk.contrib.django.results.result import OrbitTaskResult, update_result
+from orbit_sdk.contrib.django.results.task_errors import class_path as class_path
+from orbit_sdk.contrib.django.results.task_errors import ended_the_task, error_of_class, errors_of, final_error
 from orbit_sdk.encoding.instants import parse_instant
 from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.errors import NotFound, OrbitError
 from orbit_sdk.internals.django import set_return_value
-from orbit_sdk.models.tasks import Attempt, RetryPolicy, Task, TaskError
+from orbit_sdk.models.tasks import Attempt, RetryPolicy, Task
 from orbit_sdk.shared.messages import NO_SUCH_TASK
 from orbit_sdk.states import EventType, RetryMode, TaskState
 from orbit_sdk.tasks.reading import TaskReader
@@ -167,7 +168,7 @@ def _read_earlier_attempts(result: OrbitTaskResult, alias: str, offered: "Offere
         return
     if earlier:
         update_result(result, started_at=project_time(earlier[0].started_at))
-        update_result(result, errors=_errors_of(earlier, offered.attempt_timeout_ms))
+        update_result(result, errors=errors_of(earlier, offered.attempt_timeout_ms))
 
 
 # -- Stored results
@@ -254,7 +255,7 @@ def read_refusal(result: OrbitTaskResult, entry: "OutboxEntry") -> None:
         result.metadata.update(orbit_state="PENDING", cancel_requested=True)
         return
     if entry.error_code == CANCELED:
-        error = _error(OrbitTaskCanceled, entry.error_message)
+        error = error_of_class(OrbitTaskCanceled, entry.error_message)
         result.metadata.update(orbit_state=str(TaskState.CANCELED))
         if entry.superseded_by:
             result.metadata.update(superseded_by=entry.superseded_by)
@@ -266,7 +267,7 @@ def read_refusal(result: OrbitTaskResult, entry: "OutboxEntry") -> None:
         text = f"Orbit refused the task: {reason}"
         if entry.error_code == "IDEMPOTENCY_CONFLICT":  # The ID is derived from the key, so both calls have it.
             text += f"\nThis does not affect the earlier task with that key. To see it: orbit task show {result.id}"
-        error = _error(OrbitTaskFailed, text)
+        error = error_of_class(OrbitTaskFailed, text)
         update_result(result, status=TaskResultStatus.FAILED, finished_at=entry.updated_at, errors=[error])
     elif entry.state == OutboxState.REFUSED:  # A newer relay will send it.
         result.metadata.update(orbit_state="PENDING")
@@ -291,7 +292,7 @@ def read_state(result: OrbitTaskResult, row: Task) -> None:
     if row.state is TaskState.SUCCEEDED:
         set_return_value(result, row.result)
     elif STATUS[row.state] is TaskResultStatus.FAILED:
-        update_result(result, errors=[_final_error(row)])
+        update_result(result, errors=[final_error(row)])
 
 
 def get_task(reader: TaskReader, task_id: str, result_id: str) -> Task:
@@ -375,9 +376,9 @@ def _read_outcome(result: OrbitTaskResult, reader: TaskReader, row: Task, known:
         update_result(result, started_at=project_time(min(starts)), last_attempted_at=project_time(max(starts)))
     if row.state is TaskState.RUNNING:
         attempts = attempts[:-1]
-    elif result.status == TaskResultStatus.FAILED and attempts and _ended_the_task(attempts[-1], row):
+    elif result.status == TaskResultStatus.FAILED and attempts and ended_the_task(attempts[-1], row):
         attempts = attempts[:-1]  # its error is the task's own, which the result has already
-    update_result(result, errors=[*_errors_of(attempts, row.attempt_timeout_ms), *result.errors])
+    update_result(result, errors=[*errors_of(attempts, row.attempt_timeout_ms), *result.errors])
 
 
 def _attempts(reader: TaskReader, task_id: str) -> list[Attempt] | None:
@@ -415,68 +416,3 @@ def project_time(moment: datetime) -> datetime:
 def worker_ids(attempts: int) -> list[str]:
     """Django derives a result's number of attempts from its worker ids."""
     return [f"attempt-{number}" for number in range(1, attempts + 1)]
-
-
-# -- Errors
-
-
-def class_path(kind: type[BaseException]) -> str:
-    return f"{kind.__module__}.{kind.__qualname__}"
-
-
-def _errors_of(attempts: Sequence[Attempt], timeout_ms: int | None) -> list[compat.TaskError]:
-    """One error for each attempt that failed, timed out or lost its worker."""
-    errors = []
-    for attempt in attempts:
-        if attempt.error is not None and attempt.state != "LOST":
-            errors.append(_reported_error(attempt.error))
-        elif (text := _unreported_failure(attempt, timeout_ms)) is not None:
-            errors.append(_error(OrbitTaskFailed, text))
-    return errors
-
-
-def _unreported_failure(attempt: Attempt, timeout_ms: int | None) -> str | None:
-    """Why an attempt that raised no error failed, or None if it did not."""
-    is_lost = attempt.state == "LOST"
-    no_report = f"the worker {attempt.worker_name} did not report an outcome"
-    if attempt.error is not None:
-        no_report += f", because {attempt.error.message}"
-    duration = (attempt.finished_at or attempt.started_at) - attempt.started_at
-    if timeout_ms is not None and duration >= timedelta(milliseconds=timeout_ms):
-        exceeded = f"Attempt {attempt.attempt} exceeded its timeout of {timeout_ms / 1000:g} s"
-        if is_lost:
-            return f"{exceeded}, and {no_report}."
-        if attempt.state == "CANCELED":
-            return f"{exceeded} and was stopped."
-    return f"Attempt {attempt.attempt} was lost: {no_report}." if is_lost else None
-
-
-def _ended_the_task(last: Attempt, row: Task) -> bool:
-    """Whether the task ended with its last attempt, and not later, for example by a cancel before a retry."""
-    return row.state is TaskState.FAILED or last.state == "CANCELED" or last.finished_at == row.finished_at
-
-
-def _final_error(row: Task) -> compat.TaskError:
-    if row.superseded_by:
-        return _error(OrbitTaskCanceled, "A newer call of the debounced task replaced this one.")
-    if row.state is TaskState.FAILED and row.error is not None:
-        return _reported_error(row.error)
-    kinds = {TaskState.CANCELED: OrbitTaskCanceled, TaskState.EXPIRED: OrbitTaskExpired}
-    text = str(row.state) if row.error is None else f"{row.error.code}: {row.error.message}"
-    return _error(kinds.get(row.state, OrbitTaskFailed), text)
-
-
-def _reported_error(error: TaskError) -> compat.TaskError:
-    """The project's exception if the worker named one, else OrbitTaskFailed with Orbit's code and message."""
-    details = error.details if isinstance(error.details, dict) else {}
-    path, summary = details.get("exception_class"), f"{error.code}: {error.message}"
-    traceback = str(details.get("traceback", summary))
-    if isinstance(path, str):
-        return compat.TaskError(exception_class_path=path, traceback=traceback)
-    if error.message not in traceback:  # After `raise Unknown(…) from error`, the traceback is that of the cause.
-        traceback = f"{traceback.rstrip()}\n\n{summary}"
-    return _error(OrbitTaskFailed, traceback)
-
-
-def _error(kind: type[Exception], text: str) -> compat.TaskError:
-    return compat.TaskError(exception_class_path=class_path(kind), traceback=text)

@@ -54,7 +54,7 @@ def _write_to_outbox(
     with as_invalid_task(result.task):
         check_submission(submission)
 
-    if given_key is None:  # A generated key cannot be in use, so a plain insert is enough.
+    if given_key is None:  # A generated key cannot be in use, which allows a faster insert.
         enqueued_at = batches.add_new(key, submission, backend=backend.alias)
         update_result(result, id=reference, enqueued_at=enqueued_at, metadata={"orbit_state": "PENDING"})
         building.set_tags(result, submission.tags)

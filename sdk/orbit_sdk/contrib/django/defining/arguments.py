@@ -1,4 +1,8 @@
-"""Converts the arguments of a Django task to JSON and back."""
+"""Converts the arguments of a Django task to JSON and back.
+
+An argument that is not JSON, such as a date, is converted according to the function's annotations. `Call.typed` lists
+these arguments, so that they can be restored.
+"""
 
 from dataclasses import replace
 from functools import lru_cache
@@ -17,11 +21,12 @@ _cached_types = lru_cache(HELLO_HANDLERS_MAX)(CallTypes)
 
 
 def types_of(task: "DjangoTask") -> CallTypes:
+    """Return the converter for the task's arguments and return value."""
     return _cached_types(task.func, takes_context=task.takes_context, decimals_are_json=False)
 
 
 def encoded(task: "DjangoTask", call: Call) -> Call:
-    """The call as it is stored. Raises TypeError, as Django does for an argument that is not JSON."""
+    """Return the call as it is stored. Raises TypeError, as Django does for an argument that is not JSON."""
     try:
         return replace(call, **types_of(task).payload(call.args, call.kwargs))
     except InvalidRequest as error:
@@ -29,7 +34,10 @@ def encoded(task: "DjangoTask", call: Call) -> Call:
 
 
 def restore_arguments(result: "TaskResult", call: Call, *, must_fit: bool = False) -> None:
-    """Restore the arguments of a result that was built from the stored `call`. With `must_fit`, raises Fail."""
+    """Give the result's arguments their annotated types again, in place. The result was built from `call`.
+
+    An argument that does not fit its annotation stays JSON. With `must_fit`, it raises Fail instead.
+    """
     if call.typed:
         types = types_of(result.task)
         restore = types.arguments if must_fit else types.readable_arguments

@@ -1,4 +1,8 @@
-"""Defines the context that a Django task receives with `takes_context=True`."""
+"""Defines the context that a Django task receives with `takes_context=True`.
+
+It forwards to the worker's `Context`, and adds two things for Django: a warning about steps and waits inside
+`transaction.atomic()`, and a thread for the blocking steps of an async task.
+"""
 
 import inspect
 from collections.abc import Callable
@@ -42,13 +46,14 @@ class OrbitTaskContext(TaskContext):  # type: ignore[misc]  # The stubs omit tha
 
     def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """See `Context.step`. In an async task, a plain function runs outside the event loop, so it can use the ORM."""
-        return self._step_through(self._context.step, name, function, *args, **kwargs)
+        return self._run_step(self._context.step, name, function, *args, **kwargs)
 
     def using(self, **options: Any) -> StepRunner:
         """See `Context.using`."""
-        return StepRunner(partial(self._step_through, self._context.using(**options).step))
+        return StepRunner(partial(self._run_step, self._context.using(**options).step))
 
-    def _step_through(self, step: Callable[..., Any], name: str, /, *args: Any, **kwargs: Any) -> Any:
+    def _run_step(self, step: Callable[..., Any], name: str, /, *args: Any, **kwargs: Any) -> Any:
+        """Call `step`, a method of the worker's context, with the additions for Django."""
         self._warn_if_in_transaction(f"The step {name!r}")
         if AttemptState(self._context).steps.in_coroutine:
             AttemptState(self._context).adapt_steps(_outside_event_loop)
@@ -60,10 +65,12 @@ class OrbitTaskContext(TaskContext):  # type: ignore[misc]  # The stubs omit tha
 
 
 def open_atomic_blocks() -> int:
+    """Count this thread's open `transaction.atomic()` blocks, in all databases."""
     return sum(len(open_blocks(connection)) for connection in connections.all(initialized_only=True))
 
 
 def _outside_event_loop(function: Callable[..., object]) -> Callable[..., object]:
+    """Wrap a blocking function so that it runs in a thread. An async function stays as it is."""
     return function if iscoroutinefunction(function) else partial(_call_in_thread, function)
 
 

@@ -1,5 +1,10 @@
-"""Finds the `on_failure` task of a Django task, and the details of a failure that it takes."""
+"""Finds the `on_failure` task of a Django task, and checks its parameters.
 
+That task is the *follower*. It receives the failed task's arguments, and those *details* of the failure (`state`,
+`error` and `result_id`) for which it has parameters.
+"""
+
+from inspect import Parameter, Signature
 from typing import TYPE_CHECKING
 
 from orbit_sdk.contrib.django.defining.options import HasOptions, options_of
@@ -15,8 +20,9 @@ _DETAILS = ("state", "error", "result_id")
 
 
 def follower_of(task: "DjangoTask", backend: HasOptions) -> OrbitTask | None:
-    """The task's `on_failure` task, if it has one. Raises ConfigError."""
-    if (wanted := options_of(task, backend).on_failure) is None:
+    """Return the task's `on_failure` task, if it has one. Raises ConfigError."""
+    wanted = options_of(task, backend).on_failure
+    if wanted is None:
         return None
     follower = known_task(wanted) if isinstance(wanted, str) else wanted
     if not isinstance(follower, OrbitTask):
@@ -26,18 +32,30 @@ def follower_of(task: "DjangoTask", backend: HasOptions) -> OrbitTask | None:
 
 
 def details_for(task: "DjangoTask", follower: OrbitTask) -> list[str]:
-    """The names of the details that `follower` takes. A parameter that `task` has too keeps the task's argument."""
-    passes, takes = (signature_of(one.func, takes_context=one.takes_context) for one in (task, follower))
-    return [name for name in _DETAILS if name in takes.parameters and name not in passes.parameters]
+    """Return the names of the details that `follower` takes. A parameter that `task` has too keeps its argument."""
+    task_parameters = _signature(task).parameters
+    follower_parameters = _signature(follower).parameters
+    return [name for name in _DETAILS if name in follower_parameters and name not in task_parameters]
 
 
 def signature_warning(task: "DjangoTask", follower: OrbitTask) -> str | None:
     """Describe the mismatch if `follower` cannot take the task's arguments."""
-    passes, takes = (signature_of(one.func, takes_context=one.takes_context) for one in (task, follower))
+    passes = _signature(task)
+    takes = _signature(follower)
     details = details_for(task, follower)
-    others = [one for one in takes.parameters.values() if one.name not in details]
-    positional = sum(one.kind <= one.POSITIONAL_OR_KEYWORD for one in passes.parameters.values())
-    by_position = [one.name for one in takes.parameters.values() if one.kind <= one.POSITIONAL_OR_KEYWORD][:positional]
-    if can_take_calls(passes, takes.replace(parameters=others)) and set(details).isdisjoint(by_position):
+    other_parameters = [parameter for parameter in takes.parameters.values() if parameter.name not in details]
+    takes_arguments = can_take_calls(passes, takes.replace(parameters=other_parameters))
+    # Details are passed by keyword, so the task's positional arguments must not fill their parameters.
+    filled_by_position = _positional_names(takes)[: len(_positional_names(passes))]
+    if takes_arguments and set(details).isdisjoint(filled_by_position):
         return None
     return f"The on_failure task {follower.module_path}{takes} cannot take the arguments of {task.module_path}{passes}."
+
+
+def _signature(task: "DjangoTask") -> Signature:
+    return signature_of(task.func, takes_context=task.takes_context)
+
+
+def _positional_names(signature: Signature) -> list[str]:
+    parameters = signature.parameters.values()
+    return [parameter.name for parameter in parameters if parameter.kind <= Parameter.POSITIONAL_OR_KEYWORD]

@@ -1,4 +1,8 @@
-"""Merges the options of a Django task with those in the settings `DEFAULTS` and `TASK_OPTIONS`."""
+"""Merges the options of a Django task with those in the settings `DEFAULTS` and `TASK_OPTIONS`.
+
+`DEFAULTS` applies to all tasks. `TASK_OPTIONS` maps task names and patterns to options. In this file, `settings` is the
+`OPTIONS` dictionary of a backend, which contains both.
+"""
 
 from collections import ChainMap
 from collections.abc import Iterable, Iterator, Mapping
@@ -30,15 +34,18 @@ class InvalidSetting(ConfigError):
 
 
 def options_of(task: "DjangoTask", backend: HasOptions | None = None) -> TaskOptions:
-    """The options in effect: those of the decorator or `.using()`, over `TASK_OPTIONS`, over `DEFAULTS`.
+    """Return the options in effect: those of the decorator or `.using()`, then `TASK_OPTIONS`, then `DEFAULTS`.
 
     The settings are those of `backend`, by default the task's own. Raises ConfigError.
     """
     settings = (backend or task.get_backend()).options
     options = _before_defaults(task, settings)
-    options = _with_defaults(options, _defaults(settings), task).without(getattr(task, "_cleared", ()))
+    options = _with_defaults(options, _defaults(settings), task)
+    options = options.without(getattr(task, "_cleared", ()))
     added_tags = getattr(task, "_added_tags", ())
-    return replace(options, tags=(*(options.tags or ()), *added_tags)) if added_tags else options
+    if not added_tags:
+        return options
+    return replace(options, tags=(*(options.tags or ()), *added_tags))
 
 
 def retry_on_applies_on_request(task: "DjangoTask", backend: HasOptions) -> bool:
@@ -48,6 +55,7 @@ def retry_on_applies_on_request(task: "DjangoTask", backend: HasOptions) -> bool
 
 
 def _before_defaults(task: "DjangoTask", settings: Mapping[str, Any]) -> TaskOptions:
+    """Return the task's own options, completed by the matching entries of `TASK_OPTIONS`."""
     options = own_options(task)
     for pattern in _matching_patterns(settings, task.module_path):
         options = options.over(_options_for_pattern(settings, pattern))
@@ -55,7 +63,7 @@ def _before_defaults(task: "DjangoTask", settings: Mapping[str, Any]) -> TaskOpt
 
 
 def own_options(task: "DjangoTask") -> TaskOptions:
-    """The options of the decorator and `.using()`. A task that was defined for another backend has none."""
+    """Return the options of the decorator and `.using()`. A task that was defined for another backend has none."""
     return TaskOptions(**{name: getattr(task, name, None) for name in NAMES})
 
 
@@ -67,30 +75,37 @@ def checked_options_of(task: "DjangoTask", backend: HasOptions | None = None) ->
 
 
 def setting_errors(settings: Mapping[str, Any]) -> Iterator[InvalidSetting]:
-    """Every error in the `DEFAULTS` and `TASK_OPTIONS` of a backend's OPTIONS."""
+    """Yield every error in the `DEFAULTS` and `TASK_OPTIONS` of a backend's OPTIONS."""
     patterns: list[str] = []
     try:
         patterns = _patterns(settings)
     except InvalidSetting as error:
         yield error
-    for pattern in (None, *patterns):
+    try:
+        _defaults(settings)
+    except InvalidSetting as error:
+        yield error
+    for pattern in patterns:
         try:
-            _defaults(settings) if pattern is None else _options_for_pattern(settings, pattern)
+            _options_for_pattern(settings, pattern)
         except InvalidSetting as error:
             yield error
 
 
 def unused_patterns(settings: Mapping[str, Any], paths: Iterable[str]) -> list[str]:
-    """The patterns in `TASK_OPTIONS` that match none of these task names. Raises InvalidSetting."""
+    """Return the patterns in `TASK_OPTIONS` that match none of these task names. Raises InvalidSetting."""
     used = {pattern for path in paths for pattern in _matching_patterns(settings, path)}
     return [pattern for pattern in _patterns(settings) if pattern not in used]
 
 
 def _with_defaults(options: TaskOptions, defaults: TaskOptions, task: "DjangoTask") -> TaskOptions:
-    """A default is left out for a task that cannot use it, so that it is not an error for that task."""
-    if not (usable := defaults.given()):
+    """Complete the options with the defaults. A default that the task cannot use is left out, and is no error."""
+    usable = defaults.given()
+    if not usable:
         return options
-    merged, is_async = ChainMap(options.given(), usable), iscoroutinefunction(task.func)
+    # `merged` is a live view. A default that is removed from `usable` no longer counts for the rules after it.
+    merged = ChainMap(options.given(), usable)
+    is_async = iscoroutinefunction(task.func)
     if options.process or options.atomic or options.reconcile is not None:
         usable.pop("steps", None)
     has_steps = merged.get("steps")
@@ -123,7 +138,7 @@ def _retries_on_request(options: TaskOptions) -> bool:
 
 
 def _matching_patterns(settings: Mapping[str, Any], path: str) -> list[str]:
-    """The patterns that match, by precedence: the exact name, then the longest. Of equal ones, the first wins."""
+    """Return the matching patterns by precedence: the exact name, then the longest. Of equal ones, the first wins."""
     matching = [pattern for pattern in _patterns(settings) if fnmatchcase(path, pattern)]
     return sorted(matching, key=lambda pattern: (pattern != path, -len(pattern)))
 
@@ -142,11 +157,13 @@ def _defaults(settings: Mapping[str, Any]) -> TaskOptions:
 
 
 def _options_for_pattern(settings: Mapping[str, Any], pattern: str) -> TaskOptions:
-    refused = _ONLY_FOR_ONE_TASK if set(pattern) & set("*?[") else ()
+    has_wildcard = not set(pattern).isdisjoint("*?[")
+    refused = _ONLY_FOR_ONE_TASK if has_wildcard else ()
     return _read(settings["TASK_OPTIONS"][pattern], f"TASK_OPTIONS[{pattern!r}]", refused=refused)
 
 
 def _read(given: object, place: str, *, refused: tuple[str, ...]) -> TaskOptions:
+    """Validate the options that the setting `place` gives, and reject those in `refused`. Raises InvalidSetting."""
     if not isinstance(given, Mapping):
         raise InvalidSetting(f"{place} must be a dict of task options, not {given!r}")
     for name in refused:

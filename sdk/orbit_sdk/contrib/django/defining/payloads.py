@@ -1,4 +1,4 @@
-"""Writes and reads the payload that carries the call of a Django task.
+"""Writes and reads the payload that carries the call of a Django task, and finds the task that a name refers to.
 
 There are two shapes, and tasks of both may be queued at any time:
 
@@ -6,9 +6,9 @@ There are two shapes, and tasks of both may be queued at any time:
     {"args": […], "kwargs": {…}, "priority": …}             submitted directly; the result has Orbit's task id
 
 A call with arguments that had to be converted to JSON also has `typed`; see `encoding.typed_marks`.
-No other can gain a member. Deployed workers refuse members that they do not know, and a repeated key is the same task
-only while its payload is equal. A worker reads any other data from the outbox entry or from Orbit.
-A payload that an operator has typed may omit `priority`.
+Do not add members to the payloads of other calls. Deployed workers refuse members that they do not know, and a repeated
+key is the same task only while its payload is equal. A worker reads any other data from the outbox entry or from Orbit.
+A payload that an operator has written by hand may omit `priority`.
 """
 
 from collections.abc import Sequence
@@ -34,7 +34,10 @@ DECLARED_TASKS: dict[tuple[str, str], "DjangoTask"] = {}
 
 @dataclass(frozen=True)
 class Call:
-    """The arguments and Django's priority of one enqueued task. `reference` is None if it bypassed the outbox."""
+    """The arguments and Django's priority of one enqueued task.
+
+    `reference` is the id of the result, or None if the call bypassed the outbox.
+    """
 
     args: list[Any]
     kwargs: dict[str, Any]
@@ -50,7 +53,7 @@ class Call:
 
 
 def read_payload(payload: Any) -> Call | None:
-    """The call that a payload of either shape describes, or None if it is not the payload of a Django task."""
+    """Return the call that a payload of either shape describes, or None if it is not the payload of a Django task."""
     if not isinstance(payload, dict) or payload.keys() - {"id", "priority", "typed"} != _REQUIRED:
         return None
     args, kwargs, priority = payload["args"], payload["kwargs"], payload.get("priority", 0)
@@ -66,7 +69,7 @@ def is_payload(payload: Any) -> bool:
 
 
 def known_task(path: str) -> "DjangoTask | None":
-    """The task of this project that has this module path, or None."""
+    """Return the project's task with this module path or alias, or None. Imports its module if necessary."""
     from orbit_sdk.contrib.django import compat  # not at the top: the relay reads payloads without a tasks library
 
     try:
@@ -81,12 +84,17 @@ def known_task(path: str) -> "DjangoTask | None":
 
 
 def declared_task(path: str) -> "DjangoTask | None":
-    """The task with this module path or alias among those that are imported already, or None."""
-    task = next((task for (_alias, known), task in DECLARED_TASKS.copy().items() if known == path), None)
-    return task or _renamed_task(path)
+    """Return the task with this module path or alias among those that are imported already, or None."""
+    for (_backend_alias, module_path), task in DECLARED_TASKS.copy().items():
+        if module_path == path:
+            return task
+    return _renamed_task(path)
 
 
 def _renamed_task(path: str) -> "DjangoTask | None":
-    configured = getattr(settings, "TASKS", {})
-    tasks = [task for task in DECLARED_TASKS.copy().values() if task.backend in configured]
-    return next((task for task in tasks if path in (options_of(task).aliases or ())), None)
+    """Return the imported task that has `path` among its `aliases`, or None."""
+    configured_backends = getattr(settings, "TASKS", {})
+    for task in DECLARED_TASKS.copy().values():
+        if task.backend in configured_backends and path in (options_of(task).aliases or ()):
+            return task
+    return None

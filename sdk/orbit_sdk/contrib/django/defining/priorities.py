@@ -15,7 +15,7 @@ _AGED_DEFAULT = 1
 
 
 def orbit_priority(priority: int, policy: Policy | None) -> int:
-    """The level for a Django priority. With `policy` None, a level that both kinds of namespace accept."""
+    """Return the level for a Django priority. With `policy` None, it is one that both kinds of namespace accept."""
     level = bisect_right(_LEVEL_STARTS, abs(priority))
     if policy is Policy.STRICT:
         return level if priority >= 0 else -level
@@ -25,7 +25,7 @@ def orbit_priority(priority: int, policy: Policy | None) -> int:
 
 
 def possible_levels(priority: int) -> list[int]:
-    """Every level that a stored task with this Django priority can have, whichever process or release enqueued it."""
+    """Return every level that a stored task with this priority can have, whichever process or release enqueued it."""
     linear = round(priority * AGED_PRIORITY_MAX / 100)  # the mapping of earlier releases
     current = [orbit_priority(priority, policy) for policy in (*Policy, None)]
     return list(dict.fromkeys([max(0, linear), linear, *current]))

@@ -1,4 +1,7 @@
-"""Reads and validates `OPTIONS["QUEUE_LIMITS"]`."""
+"""Reads and validates `OPTIONS["QUEUE_LIMITS"]`, which `manage.py orbit` applies to the project's queues.
+
+In this file, `place` is the name of a value for error messages, such as `QUEUE_LIMITS['mail']`.
+"""
 
 from collections.abc import Mapping
 from typing import Any
@@ -13,7 +16,7 @@ Limits = dict[str, Any]  # keyword arguments of `create_queue` and `update_queue
 
 
 def declared_limits(options: Mapping[str, Any]) -> dict[str, Limits]:
-    """All limits of each listed queue, with None for those that it omits. Raises ConfigError."""
+    """Return all limits of each listed queue, with None for those that it omits. Raises ConfigError."""
     given = options.get("QUEUE_LIMITS", {})
     if not isinstance(given, Mapping):
         raise ConfigError('QUEUE_LIMITS must be a dictionary, such as {"mail": {"max_running": 10}}')
@@ -26,12 +29,14 @@ def declared_limits(options: Mapping[str, Any]) -> dict[str, Limits]:
 def _limits(given: object, place: str) -> Limits:
     if not isinstance(given, Mapping):
         raise ConfigError(f'{place} must be a dictionary of that queue\'s limits, such as {{"max_running": 10}}')
-    if unknown := sorted(map(str, given.keys() - _READERS.keys())):
+    unknown = sorted(map(str, given.keys() - _READERS.keys()))
+    if unknown:
         raise ConfigError(f"unknown keys in {place}: {', '.join(unknown)}. Valid keys are {', '.join(_READERS)}")
-    return {
-        name: None if given.get(name) is None else read(given[name], f"{place}[{name!r}]")
-        for name, read in _READERS.items()
-    }
+    limits: Limits = {}
+    for name, read in _READERS.items():
+        value = given.get(name)
+        limits[name] = None if value is None else read(value, f"{place}[{name!r}]")
+    return limits
 
 
 def _count(given: object, place: str) -> int:

@@ -1,8 +1,9 @@
 """Turns the call of a Django task into a submission, and recognizes the same call under a repeated key.
 
-Orbit and the outbox refuse a repeated key unless the content is equal. But one call has several forms: its payload has
-an `id` only if it went through the outbox, and its level depends on the release and on whether the process knew the
-namespace's policy. A deploy can also change the task's name and options.
+A *submission* is the request that creates a task in Orbit. Orbit and the outbox refuse a repeated idempotency key
+unless the submissions are equal. But one call has several *forms*: its payload has an `id` only if it went through the
+outbox, and its priority level depends on the release and on whether the process knew the namespace's policy. A deploy
+can also change the task's name and options.
 """
 
 import hashlib
@@ -39,7 +40,7 @@ _checks_arguments = ContextVar("orbit_checks_arguments", default=True)
 def submission_of(
     task: "DjangoTask", call: Call, policy: Policy | None, options: TaskOptions | None = None
 ) -> SubmitTask:
-    """The submission for one call. `options` defaults to `options_of(task)`. Raises ConfigError or TypeError."""
+    """Return the submission for one call. `options` defaults to `options_of(task)`. Raises ConfigError or TypeError."""
     submission = SubmitTask(
         queue=task.queue_name,
         handler=task.module_path,
@@ -76,7 +77,10 @@ def check_arguments(
 
 @contextmanager
 def unchecked_arguments() -> Iterator[None]:
-    """For a call that Orbit makes itself. Nobody would see a TypeError, but a failed task can be replayed."""
+    """Turn off `check_arguments` during the block, for a call that Orbit makes itself.
+
+    Nobody would see the TypeError of such a call, whereas a task that fails can be replayed.
+    """
     token = _checks_arguments.set(False)
     try:
         yield
@@ -85,29 +89,41 @@ def unchecked_arguments() -> Iterator[None]:
 
 
 def aware_run_after(task: "DjangoTask") -> datetime | None:
-    """`task.run_after` as an aware datetime, or None. Without USE_TZ, a naive one is in the project's time zone."""
+    """Return `task.run_after` as an aware datetime, or None. A naive one is in the project's time zone."""
     if task.run_after is None or timezone.is_aware(task.run_after):
         return task.run_after
     return timezone.make_aware(task.run_after, timezone.get_default_timezone())
 
 
 def other_forms(key: str, task: SubmitTask) -> list[SubmitTask]:
-    """The other submissions that mean the same call under `key`. Empty if `task` is not a Django task."""
+    """Return the other submissions that mean the same call under `key`. There are none unless it is a Django task."""
     call = read_payload(decode(encode_text(task.payload)))  # the relay has the payload's numbers as text
     if call is None or "priority" not in task.payload:  # An App task has none.
         return []
     direct = {name: value for name, value in task.payload.items() if name != "id"}
     through_outbox = {"id": hashlib.sha256(key.encode()).hexdigest()[:32], **direct}
     levels = possible_levels(call.priority)
-    forms = [replace(task, payload=payload, priority=level) for payload in (direct, through_outbox) for level in levels]
-    return [form for form in forms if form != task]
+    forms = []
+    for payload in (direct, through_outbox):
+        for level in levels:
+            form = replace(task, payload=payload, priority=level)
+            if form != task:
+                forms.append(form)
+    return forms
 
 
 def definition_of(task: "DjangoTask", options: TaskOptions) -> Definition:
-    """`options` are those in effect for `task`, which may be a copy from `using()`."""
+    """Return the task's former names, and the options that this call has set with `using()`.
+
+    Under a repeated key, a deploy can explain a difference in any other option. `options` are those in effect for
+    `task`.
+    """
     declared = declared_task(task.module_path) or task
-    own = options_of(declared, task.get_backend())
-    overridden = [name for name in (*CALL_NAMES, *SEQUENCE_NAMES) if getattr(options, name) != getattr(own, name)]
+    declared_options = options_of(declared, task.get_backend())
+    overridden = []
+    for name in (*CALL_NAMES, *SEQUENCE_NAMES):
+        if getattr(options, name) != getattr(declared_options, name):
+            overridden.append(name)
     if task.queue_name != declared.queue_name:
         overridden.append("queue")
     if task.priority != declared.priority:
@@ -116,7 +132,7 @@ def definition_of(task: "DjangoTask", options: TaskOptions) -> Definition:
 
 
 def _definition_of_entry(task: SubmitTask) -> Definition:
-    """An outbox entry does not say which options its call has set."""
+    """Return only the task's former names, because an outbox entry does not say which options its call has set."""
     declared = declared_task(task.handler)
     if declared is None or declared.backend not in getattr(settings, "TASKS", {}):
         return Definition()
@@ -126,7 +142,7 @@ def _definition_of_entry(task: SubmitTask) -> Definition:
 def find_same_call(
     client: OrbitClient, key: str, task: SubmitTask, definition: Definition | None = None, *, deadline: float = 0.0
 ) -> Accepted | None:
-    """After an IDEMPOTENCY_CONFLICT, the task that holds `key` if it is the same call in another form, else None.
+    """After an IDEMPOTENCY_CONFLICT, return the task that has `key` if it is the same call in another form, else None.
 
     The key is taken, so none of these requests creates a task. Raises OrbitError if Orbit gives no certain answer
     within `deadline` seconds.

@@ -1,4 +1,8 @@
-"""Extends `django.tasks` tasks with Orbit's options."""
+"""Defines `OrbitTask`, the class of a Django task on Orbit, and the exceptions that its results can name.
+
+It adds Orbit's options to Django's frozen dataclass. The `@task` decorator creates the instances, and `using()` makes
+copies with the options of one call. `options.py` merges these options with the settings.
+"""
 
 import sys
 from collections.abc import Callable, Iterator
@@ -45,7 +49,7 @@ _DJANGO_CALL_NAMES = ("priority", "queue_name", "run_after", "backend")
 TEST_BACKEND_MODULES = frozenset(
     f"{package}.backends.{module}" for package in ("django.tasks", BACKPORT) for module in ("immediate", "dummy")
 )
-_SET_BY_DECORATOR = ("func", "run_after", "_cleared", "_added_tags")
+_NOT_OPTIONS = ("func", "run_after", "_cleared", "_added_tags")  # fields that a user does not pass to the decorator
 
 
 class UsingOptions(CallOptions, SequenceOptions, total=False):
@@ -71,6 +75,8 @@ class OrbitTaskExpired(Exception):
 
 
 class _DeferrableTask(DeferredFields, Subscriptable, DjangoTask):
+    """Provides the slot that `DeferredFields` needs, which must not be a field of the dataclass."""
+
     __slots__ = ("_load_deferred",)
 
 
@@ -111,8 +117,9 @@ class OrbitTask(_DeferrableTask, Schedulable):
 
     def __new__(cls, *args: Any, **given: Any) -> Self:
         # Django's own decorator passes its keywords on, and Python's error would not list the valid ones.
-        names = [member.name for member in fields(cls) if member.name not in _SET_BY_DECORATOR]
-        refuse_unknown([name for name in given if name not in _SET_BY_DECORATOR], names)
+        valid_names = [member.name for member in fields(cls) if member.name not in _NOT_OPTIONS]
+        given_names = [name for name in given if name not in _NOT_OPTIONS]
+        refuse_unknown(given_names, valid_names)
         return object.__new__(cls)
 
     def __post_init__(self) -> None:
@@ -120,7 +127,7 @@ class OrbitTask(_DeferrableTask, Schedulable):
             options = own_options(self)
             if not isinstance(self.priority, Number):  # Django's own check would fail with a TypeError.
                 raise ConfigError(f"priority must be a whole number from -100 to 100, not {self.priority!r}")
-        # Tuples keep the task hashable.
+        # Validation has turned these lists into tuples, which keep the task hashable.
         object.__setattr__(self, "retry_on", options.retry_on)
         object.__setattr__(self, "aliases", options.aliases)
         object.__setattr__(self, "schedule", options.schedule)
@@ -149,14 +156,21 @@ class OrbitTask(_DeferrableTask, Schedulable):
         for_django = {name: changes.pop(name) for name in _DJANGO_CALL_NAMES if name in changes}
         with as_invalid_task(self):
             tags = changes.pop("tags", None)
-            added_tags = self._added_tags + (() if tags is None else checked_sources(tags, "tags"))
-            TaskOptions.of_call(changes, other_names=(*_DJANGO_CALL_NAMES, *SEQUENCE_NAMES, "tags"))
-            if not isinstance(run_after := for_django.get("run_after"), datetime | None):
+            added_tags = self._added_tags
+            if tags is not None:
+                added_tags += checked_sources(tags, "tags")
+            TaskOptions.of_call(changes, other_names=(*_DJANGO_CALL_NAMES, *SEQUENCE_NAMES, "tags"))  # only validates
+            run_after = for_django.get("run_after")
+            if not isinstance(run_after, datetime | None):
                 raise ConfigError(f"run_after must be a datetime, such as timezone.now() + delay, not {run_after!r}")
-        own = {name: changes[name] for name in (*CALL_NAMES, *SEQUENCE_NAMES) if changes.get(name) is not None}
+
+        for_orbit = {name: changes[name] for name in (*CALL_NAMES, *SEQUENCE_NAMES) if changes.get(name) is not None}
+        # What an earlier `using()` turned off stays off, unless this call sets it.
         cleared = cleared_by(dict.fromkeys(self._cleared) | changes)
-        own |= {**dict.fromkeys(cleared), "_cleared": cleared, "_added_tags": added_tags}
-        return cast(Self, replace(Task.using(self, **for_django), **own))
+        for name in cleared:
+            for_orbit[name] = None
+        for_orbit.update(_cleared=cleared, _added_tags=added_tags)
+        return cast(Self, replace(Task.using(self, **for_django), **for_orbit))
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
         """Pickle the task's path and what `using()` changed, because its function and lambdas cannot be pickled."""
@@ -181,7 +195,7 @@ class OrbitTask(_DeferrableTask, Schedulable):
         return await sync_to_async(self.enqueue_many)(calls)
 
     def _change_schedule(self, name: str, schedule: Schedule | None) -> None:
-        """Django's backends for tests ignore this, as they ignore a declared schedule."""
+        """Set or delete a schedule. Django's backends for tests ignore this, as they ignore a declared schedule."""
         backend = self.get_backend()
         if hasattr(backend, "change_schedule"):
             backend.change_schedule(self, name, schedule)
@@ -211,6 +225,7 @@ class OrbitTask(_DeferrableTask, Schedulable):
         return self._own_result(await self.get_backend().aget_result(result_id))
 
     def _own_result(self, result: TaskResult) -> TaskResult:
+        """Return the result, or raise TaskResultMismatch if it belongs to another task."""
         # Django makes the same check, but packages that import the backport cannot catch its exception.
         if result.task.func != self.func:
             raise TaskResultMismatch(f"The result belongs to {result.task.module_path}, not to {self.module_path}.")
@@ -224,7 +239,10 @@ def _declared_task(task: OrbitTask) -> OrbitTask | None:
 
 
 def _unpickle_task(path: str, changes: dict[str, Any]) -> DjangoTask:
-    """Stored pickles refer to this function by its name. It does not validate, as the settings may have changed."""
+    """Import the task at `path`, and return a copy with the pickled changes.
+
+    Stored pickles refer to this function by its name. It does not validate, because the settings may have changed.
+    """
     task: DjangoTask = copy_task(import_string(path))
     for name, value in changes.items():
         object.__setattr__(task, name, value)

@@ -1,4 +1,9 @@
-"""Builds the results of `django.tasks` from outbox entries, from Orbit's tasks and from running attempts."""
+"""Builds the results of `django.tasks` from outbox entries, from Orbit's tasks and from running attempts.
+
+In this file, `task` is a Django task, and `row` is Orbit's record of one call, as the API returns it. An entry's
+*reference* is the id that `enqueue()` returned for it. The *enqueue values* are the time of the call and the options
+that it had. A result shows them as `enqueued_at`, and as the fields of its own copy of the task.
+"""
 
 import logging
 from collections.abc import Collection, Mapping, Sequence
@@ -60,8 +65,8 @@ STATUS = {
     TaskState.EXPIRED: TaskResultStatus.FAILED,
 }
 _PAGE_SIZE = 200
-_HIDDEN: dict[str, Any] = {"args": [], "kwargs": {}}  # stands for the payload of a sensitive task
-# The options that an offer does not have.
+_HIDDEN_PAYLOAD: dict[str, Any] = {"args": [], "kwargs": {}}  # stands for the payload of a sensitive task
+# The options of a call that the server does not send to the worker with the task.
 _ENQUEUE_OPTIONS = ("queue_name", "run_after", "retry", "key", "fairness_key", "sequence_on_failure")
 _INCOMPLETE = "The result of task %s is incomplete, because reading it failed: %s"
 
@@ -69,13 +74,15 @@ _INCOMPLETE = "The result of task %s is incomplete, because reading it failed: %
 def new_result(
     task: DjangoTask, result_id: str, *, args: Sequence[Any], kwargs: Mapping[str, Any], alias: str
 ) -> OrbitTaskResult:
-    """A READY result, with the arguments as they will arrive. Raises TypeError or ValueError."""
-    return _result_of_call(task, result_id, encoded(task, Call(list(args), dict(kwargs), task.priority)), alias)
+    """Return a READY result, with the arguments as the task will receive them. Raises TypeError or ValueError."""
+    call = encoded(task, Call(list(args), dict(kwargs), task.priority))
+    return _result_of_call(task, result_id, call, alias)
 
 
 def _result_of_call(
     task: DjangoTask, result_id: str, call: Call, alias: str, *, must_fit: bool = False
 ) -> OrbitTaskResult:
+    """Return a READY result for a call in its stored form. See `restore_arguments` for `must_fit`."""
     result = OrbitTaskResult(
         task=task,
         id=result_id,
@@ -98,19 +105,23 @@ def _result_of_call(
 
 
 def running_result(alias: str, task: DjangoTask, ctx: "Context", call: Call) -> OrbitTaskResult:
-    """The RUNNING result of the attempt `ctx`, with the errors of earlier attempts.
+    """Return the RUNNING result of the attempt `ctx`, with the errors of earlier attempts.
 
     The time and the options of the enqueue are not in the offer. They are read from the project's database or from
     Orbit on first access. If a read fails, the task still runs: the failure is logged, and the result has what the
     offer and the task's definition say.
     """
     offered = ctx.task
-    known = {"priority": call.priority, "backend": alias, "resource_key": offered.resource_key}
-    known["sequence_key"] = offered.sequence_key
+    offered_options: dict[str, Any] = {
+        "priority": call.priority,
+        "backend": alias,
+        "resource_key": offered.resource_key,
+        "sequence_key": offered.sequence_key,
+    }
     if offered.sensitive:
-        known["sensitive"] = True
+        offered_options["sensitive"] = True
     result_id = call.reference or offered.task_id
-    result = _result_of_call(_with_options(task, **known), result_id, call, alias, must_fit=True)
+    result = _result_of_call(_with_options(task, **offered_options), result_id, call, alias, must_fit=True)
     now = timezone.now()
     result.metadata.update(orbit_state=str(TaskState.RUNNING), priority=ctx.priority, task_id=offered.task_id)
     set_tags(result, offered.tags)
@@ -121,35 +132,38 @@ def running_result(alias: str, task: DjangoTask, ctx: "Context", call: Call) -> 
         last_attempted_at=now,
         worker_ids=worker_ids(ctx.attempt),
     )
+
     defaults = {name: getattr(task, name, None) for name in _ENQUEUE_OPTIONS}
     defaults["enqueued_at"] = min(project_time(offered.available_at), now)
-    read = partial(_read_enqueue, alias, task, offered, call.reference, defaults)
+    read = partial(_read_enqueue_values, alias, task, offered, call.reference, defaults)
     # A test may inspect the result when its in-memory Orbit, its transaction and its settings are gone.
     if isinstance(result.task, OrbitTask) and in_memory.orbit is None:
         load = DeferredRead(read, defaults)
         defer_fields(result, ["enqueued_at"], load)
-        defer_fields(result.task, [name for name in _ENQUEUE_OPTIONS if not callable(getattr(task, name))], load)
+        # A key function stays, as in `_with_options`.
+        plain_options = [name for name in _ENQUEUE_OPTIONS if not callable(getattr(task, name))]
+        defer_fields(result.task, plain_options, load)
     else:
-        _apply_enqueue(result, read())
+        _apply_enqueue_values(result, read())
     if ctx.attempt > 1:
         _read_earlier_attempts(result, alias, offered)
     return result
 
 
 @own_statements()
-def _read_enqueue(
+def _read_enqueue_values(
     alias: str, task: DjangoTask, offered: "OfferedTask", reference: str | None, defaults: dict[str, Any]
 ) -> dict[str, Any]:
-    """`enqueued_at` and the options of the enqueue, for an attempt of `task`."""
+    """Read the enqueue values of a running task from its outbox entry, or else from Orbit, or else use `defaults`."""
     try:
         entry = None if reference is None else find_entry(reference)
         if entry is not None:
-            return defaults | _enqueue_of_entry(entry)
+            return defaults | _enqueue_values_of_entry(entry)
     except DatabaseError as error:  # The task may have broken its connection. Orbit has everything but the key.
         _log.warning(_INCOMPLETE, reference, error)
     try:
         client = _client_of(alias)
-        return defaults | _enqueue_of_submission(task, client, client.get_task(offered.task_id))
+        return defaults | _enqueue_values_of_row(task, client, client.get_task(offered.task_id))
     except OrbitError as error:
         _log.warning(_INCOMPLETE, reference or offered.task_id, error)
         return defaults
@@ -160,9 +174,10 @@ def _client_of(alias: str) -> OrbitClient:
 
 
 def _read_earlier_attempts(result: OrbitTaskResult, alias: str, offered: "OfferedTask") -> None:
+    """Copy the first start and the errors of earlier attempts into the result. A failed read is only logged."""
     try:
         attempts = _attempts(TaskReader(_client_of(alias)), offered.task_id) or []
-        earlier = [item for item in attempts if item.attempt < offered.attempt]
+        earlier = [attempt for attempt in attempts if attempt.attempt < offered.attempt]
     except OrbitError as error:
         _log.warning(_INCOMPLETE, result.id, error)
         return
@@ -177,14 +192,14 @@ def _read_earlier_attempts(result: OrbitTaskResult, alias: str, offered: "Offere
 def result_of_entry(
     backend: SendsToOrbit, result_id: str, entry: "OutboxEntry", *, refresh: bool = True
 ) -> OrbitTaskResult:
-    """The result of a task that went through the outbox. Raises TaskResultDoesNotExist.
+    """Return the result of a task that went through the outbox. Raises TaskResultDoesNotExist.
 
     Without `refresh`, it has only what the entry says.
     """
     request = decode(entry.request)
-    payload = _HIDDEN if request.get("sensitive") else request["payload"]
+    payload = _HIDDEN_PAYLOAD if request.get("sensitive") else request["payload"]
     result = _stored_result(backend.alias, result_id, request["handler"], request["handler_version"], payload)
-    _apply_enqueue(result, _enqueue_of_entry(entry))
+    _apply_enqueue_values(result, _enqueue_values_of_entry(entry))
     result.metadata.update(orbit_state=str(entry.state))
     set_tags(result, request.get("tags"))
     if not entry.task_id:
@@ -195,18 +210,18 @@ def result_of_entry(
 
 
 def result_of_task(backend: SendsToOrbit, result_id: str) -> OrbitTaskResult:
-    """The result of a task that has no outbox entry, or none any more. Raises TaskResultDoesNotExist."""
+    """Return the result of a task that has no outbox entry, or none any more. Raises TaskResultDoesNotExist."""
     row = get_task(backend.reader, result_id, result_id)
-    result = _result_of_submission(backend, result_id, row)
+    result = _result_of_row(backend, result_id, row)
     _read_outcome(result, backend.reader, row)
     return result
 
 
 def result_of_found(backend: SendsToOrbit, found: FoundTask, entry: "OutboxEntry | None") -> OrbitTaskResult:
-    """The result of a task that a search has read, with its progress. Raises TaskResultDoesNotExist."""
+    """Return the result of a task that a search by tag found, with its progress. Raises TaskResultDoesNotExist."""
     row = found.task
     if entry is None:
-        result = _result_of_submission(backend, reference_in(row) or row.task_id, row)
+        result = _result_of_row(backend, reference_in(row) or row.task_id, row)
     else:
         result = result_of_entry(backend, reference_of(entry.key), entry, refresh=False)
     _read_outcome(result, backend.reader, row, found.attempts)
@@ -215,16 +230,17 @@ def result_of_found(backend: SendsToOrbit, found: FoundTask, entry: "OutboxEntry
 
 
 def reference_in(row: Task) -> str | None:
-    """The id that `enqueue()` returned for the task, if its payload shows it. A replay has its original's payload."""
-    call = None if row.replayed_from else read_payload(row.payload)
+    """Return the id that `enqueue()` gave the task, if its payload shows it."""
+    if row.replayed_from:  # A replay has its original's payload, and so that task's reference.
+        return None
+    call = read_payload(row.payload)
     return None if call is None else call.reference
 
 
-def _result_of_submission(backend: SendsToOrbit, result_id: str, row: Task) -> OrbitTaskResult:
-    result = _stored_result(
-        backend.alias, result_id, row.handler, row.handler_version, _HIDDEN if row.sensitive else row.payload
-    )
-    _apply_enqueue(result, _enqueue_of_submission(result.task, backend.client, row))
+def _result_of_row(backend: SendsToOrbit, result_id: str, row: Task) -> OrbitTaskResult:
+    payload = _HIDDEN_PAYLOAD if row.sensitive else row.payload
+    result = _stored_result(backend.alias, result_id, row.handler, row.handler_version, payload)
+    _apply_enqueue_values(result, _enqueue_values_of_row(result.task, backend.client, row))
     return result
 
 
@@ -236,7 +252,7 @@ def set_tags(result: OrbitTaskResult, tags: Collection[str] | None) -> None:
 
 
 def find_entry(reference: str) -> "OutboxEntry | None":
-    """The outbox entry with this reference. A project without the app has none."""
+    """Return the outbox entry with this reference, if there is one. A project without the app has none."""
     if not apps.is_installed(APP):
         return None
     from orbit_sdk.contrib.django.outbox import entries  # its models need the app registry
@@ -245,7 +261,10 @@ def find_entry(reference: str) -> "OutboxEntry | None":
 
 
 def read_refusal(result: OrbitTaskResult, entry: "OutboxEntry") -> None:
-    """Make the result FAILED if Orbit refused its entry. An entry that is only delayed stays READY."""
+    """Make the result FAILED if its entry was refused by Orbit, or canceled before it was sent.
+
+    An entry that a relay will try again stays READY.
+    """
     if not entry.error_code:
         return
     from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxState  # needs the app registry
@@ -304,17 +323,18 @@ def get_task(reader: TaskReader, task_id: str, result_id: str) -> Task:
 
 
 def _stored_result(alias: str, result_id: str, handler: str, version: str, payload: Any) -> OrbitTaskResult:
+    """Return a READY result for a stored payload. Raises TaskResultDoesNotExist unless it is a task of this project."""
     call = read_payload(payload) if version == VERSION else None
     task = None if call is None else known_task(handler)
     if call is None or task is None:
         raise TaskResultDoesNotExist(f"{result_id} is not a task of this project: {handler}")
-    options = {"sensitive": True} if payload is _HIDDEN else {"priority": call.priority}
+    options = {"sensitive": True} if payload is _HIDDEN_PAYLOAD else {"priority": call.priority}
     task = _with_options(task, backend=alias, **options)
     return _result_of_call(task, result_id, call, alias)
 
 
-def _enqueue_of_entry(entry: "OutboxEntry") -> dict[str, Any]:
-    """The time and the options of the enqueue, from the outbox entry."""
+def _enqueue_values_of_entry(entry: "OutboxEntry") -> dict[str, Any]:
+    """Return the time and the options of the enqueue, from the outbox entry."""
     request = decode(entry.request)
     run_after = request.get("available_at")
     return {
@@ -330,13 +350,14 @@ def _enqueue_of_entry(entry: "OutboxEntry") -> dict[str, Any]:
     }
 
 
-def _enqueue_of_submission(task: DjangoTask, client: OrbitClient, row: Task) -> dict[str, Any]:
-    """The time and the options of the enqueue, from Orbit's task, which does not have the key."""
+def _enqueue_values_of_row(task: DjangoTask, client: OrbitClient, row: Task) -> dict[str, Any]:
+    """Return the time and the options of the enqueue, from Orbit's task, which does not have the key."""
     # A retry moves `available_at`, so it is the requested time only until the first attempt has failed.
     was_rescheduled = row.attempts > 1 or (row.attempts == 1 and STATUS[row.state] is TaskResultStatus.READY)
     is_debounced = getattr(task, "debounce", None) is not None
-    has_own_time = not was_rescheduled and not is_debounced and row.sequence_key is None  # Its turn moves it too.
-    is_deferred = row.available_at > row.created_at and has_own_time
+    # Debouncing moves it too, and so does reaching the head of a sequence.
+    shows_requested_time = not was_rescheduled and not is_debounced and row.sequence_key is None
+    is_deferred = row.available_at > row.created_at and shows_requested_time
     queue_name = client.credentials.queue_name(row.queue_id)
     return {
         "enqueued_at": project_time(row.created_at),
@@ -351,38 +372,50 @@ def _enqueue_of_submission(task: DjangoTask, client: OrbitClient, row: Task) -> 
 
 
 def _retry_option(retry: dict[str, Any]) -> RetryPolicy | int | None:
-    """A result's task can be enqueued again, and a number would declare it safe to repeat."""
+    """Convert a stored retry policy to a value for the `retry` option.
+
+    Only a task that is safe to repeat gets a number. A result's task can be enqueued again, and a number declares it
+    safe.
+    """
     if retry.get("mode") == RetryMode.ON_REQUEST:
         backoff = {name: retry.get(name) for name in ("initial_backoff_ms", "max_backoff_ms", "multiplier")}
         return RetryPolicy.on_request(retry.get("max_attempts"), **backoff)
     return retry.get("max_attempts") if retry.get("mode") == RetryMode.SAFE else None
 
 
-def _apply_enqueue(result: OrbitTaskResult, values: dict[str, Any]) -> None:
+def _apply_enqueue_values(result: OrbitTaskResult, values: dict[str, Any]) -> None:
     options = {name: value for name, value in values.items() if name != "enqueued_at"}
     update_result(result, task=_with_options(result.task, **options), enqueued_at=values["enqueued_at"])
 
 
-def _read_outcome(result: OrbitTaskResult, reader: TaskReader, row: Task, known: list[Attempt] | None = None) -> None:
-    """Copy the state of Orbit's task and the history of its attempts, which are read unless they are `known`."""
+def _read_outcome(
+    result: OrbitTaskResult, reader: TaskReader, row: Task, known_attempts: list[Attempt] | None = None
+) -> None:
+    """Copy the state of Orbit's task and the history of its attempts, which are read unless they are given."""
     read_state(result, row)
     if not row.attempts:
         return
-    # An attempt may have started or ended since `row` was read. The result describes the moment of `row`.
-    listed = _attempts(reader, row.task_id) if known is None else known
-    attempts = [item for item in listed or [] if item.attempt <= row.attempts]
-    starts = _starts_in_events(reader.client, row.task_id) if listed is None else [item.started_at for item in attempts]
+
+    all_attempts = _attempts(reader, row.task_id) if known_attempts is None else known_attempts
+    if all_attempts is None:  # The server is too old to list them.
+        attempts = []
+        starts = _starts_in_events(reader.client, row.task_id)
+    else:
+        # An attempt may have started or ended since `row` was read. The result describes the moment of `row`.
+        attempts = [attempt for attempt in all_attempts if attempt.attempt <= row.attempts]
+        starts = [attempt.started_at for attempt in attempts]
     if starts:
         update_result(result, started_at=project_time(min(starts)), last_attempted_at=project_time(max(starts)))
+
     if row.state is TaskState.RUNNING:
-        attempts = attempts[:-1]
+        attempts = attempts[:-1]  # The last one was still running.
     elif result.status == TaskResultStatus.FAILED and attempts and ended_the_task(attempts[-1], row):
-        attempts = attempts[:-1]  # its error is the task's own, which the result has already
+        attempts = attempts[:-1]  # Its error is the task's own, which the result has already.
     update_result(result, errors=[*errors_of(attempts, row.attempt_timeout_ms), *result.errors])
 
 
 def _attempts(reader: TaskReader, task_id: str) -> list[Attempt] | None:
-    """The attempts of a task, oldest first. None if the node is too old to list them."""
+    """Return the attempts of a task, oldest first, or None if the server is too old to list them."""
     try:
         return reader.attempts(task_id)
     except NotFound:
@@ -395,7 +428,7 @@ def _starts_in_events(client: OrbitClient, task_id: str) -> list[datetime]:
 
 
 def _with_options(task: DjangoTask, **options: Any) -> DjangoTask:
-    """A copy of the task with the options that it was enqueued with.
+    """Return a copy of the task with the options that it was enqueued with.
 
     Not `using()`, which validates them again: a result must stay readable after its queue has left the settings.
     """
@@ -409,10 +442,10 @@ def _with_options(task: DjangoTask, **options: Any) -> DjangoTask:
 
 
 def project_time(moment: datetime) -> datetime:
-    """An aware datetime in the form of `timezone.now()`: without USE_TZ, naive and in the project's time zone."""
+    """Convert an aware datetime to the form of `timezone.now()`: without USE_TZ, naive and in the project's zone."""
     return moment if settings.USE_TZ else timezone.make_naive(moment, timezone.get_default_timezone())
 
 
 def worker_ids(attempts: int) -> list[str]:
-    """Django derives a result's number of attempts from its worker ids."""
+    """Return a made-up worker id for each attempt, because Django counts a result's attempts by these ids."""
     return [f"attempt-{number}" for number in range(1, attempts + 1)]

@@ -1,7 +1,11 @@
-"""Puts a page of results in the order of their calls, and finds where the next page begins.
+"""Sorts a page of `find_results` by the time of the calls, and finds where the next page begins.
 
-Orbit lists tasks in the order in which it accepted them, and a call can overtake another in the outbox. A page is a
-part of Orbit's list, sorted afterwards. Its last result may therefore not be the one after which that list continues.
+Two orders matter. *Orbit's order* is that in which it accepted the tasks, and pages are cut from it. *Call order* is
+that of the `enqueue()` calls, and the user sees each page in it. They differ if one call overtakes another in the
+outbox. Both put the newest first.
+
+The user asks for the next page with the id of the last result shown. After sorting, that may not be the page's last
+result in Orbit's order. The first pages are then read again, to find where that page really ended.
 """
 
 from collections.abc import Callable, Sequence
@@ -14,25 +18,27 @@ from orbit_sdk.contrib.django.results.result import OrbitTaskResult
 if TYPE_CHECKING:
     from orbit_sdk.contrib.django.models import OutboxEntry
 
-REREAD_RESULTS_MAX = 400
-CallKey = tuple[datetime, datetime, int]
+REREAD_RESULTS_MAX = 400  # The search for a page's end stops after about this many results.
+CallKey = tuple[datetime, datetime, int]  # sorts calls by time; see `call_key`
 
 
 class Listed(NamedTuple):
+    """A result, with the values by which it is sorted."""
+
     created_at: datetime  # of the task, or of the entry if there is none
     result: OrbitTaskResult
-    call: CallKey | None
+    call: CallKey | None  # None for a task without an outbox entry
 
 
-# Returns up to a number of results in Orbit's order, after the one with the given id.
+# `read(result_id, limit)` returns the results that follow that one in Orbit's order. None starts at the newest.
 Read = Callable[[str | None, int], list[Listed]]
 
 
 def call_key(entry: "OutboxEntry | None") -> CallKey | None:
-    """Return the entry's position among the calls.
+    """Return the entry's sort key in call order.
 
-    The entries of one `enqueue_many()` share their time. With chosen keys, their due times have the order of the calls,
-    and their IDs do not.
+    The entries of one `enqueue_many()` share their time. If the project chose their idempotency keys, their due times
+    have the order of the calls, and their IDs do not.
     """
     if entry is None:
         return None
@@ -41,28 +47,37 @@ def call_key(entry: "OutboxEntry | None") -> CallKey | None:
 
 
 def page_after(read: Read, before: str | None, before_call: CallKey | None, limit: int) -> list[OrbitTaskResult]:
-    """Return the page that follows the result `before`. Pages of the same length list each result once."""
+    """Return the page that follows the result `before`, whose sort key is `before_call`.
+
+    If all pages have the same `limit`, they list each result once.
+    """
     page = read(before, limit)
-    # The previous page may have had a later call that Orbit accepted earlier.
-    if before is not None and _has_later_call(page[: limit - 1], before_call):
-        end = _end_of_page(read, before, limit)
-        if end != before:
-            page = read(end, limit)
-    ordered = _by_call(page)
-    if before is not None and page and ordered[-1] is not page[-1]:
-        last = page[-1]
-        if _end_of_page(read, ordered[-1].result.id, limit) != last.result.id:  # The next page would repeat results.
-            ordered = [*_by_call(page[:-1]), last]
+    if before is None:
+        return [listed.result for listed in _in_call_order(page)]
+
+    # A later call that follows `before` in Orbit's order may have been on the previous page already.
+    if _has_later_call(page[: limit - 1], before_call):
+        previous_end = _end_of_page(read, before, limit)
+        if previous_end != before:
+            page = read(previous_end, limit)
+
+    ordered = _in_call_order(page)
+    if page and ordered[-1] is not page[-1]:
+        real_end = page[-1]
+        next_starts_after = _end_of_page(read, ordered[-1].result.id, limit)
+        if next_starts_after != real_end.result.id:  # The next page would repeat results, so the real end stays last.
+            ordered = [*_in_call_order(page[:-1]), real_end]
     return [listed.result for listed in ordered]
 
 
-def _by_call(page: Sequence[Listed]) -> list[Listed]:
+def _in_call_order(page: Sequence[Listed]) -> list[Listed]:
     """Sort newest first. A task without an entry, such as a child, stays above the calls accepted before it."""
+    # Each key is wrapped in a tuple, so that the empty tuple can stand for "before every call".
     keys: list[tuple[CallKey, ...]] = []
-    latest: tuple[CallKey, ...] = ()
+    latest_key: tuple[CallKey, ...] = ()
     for listed in reversed(page):
-        key = latest if listed.call is None else (listed.call,)
-        latest = max(latest, key)
+        key = latest_key if listed.call is None else (listed.call,)
+        latest_key = max(latest_key, key)
         keys.append(key)
     pairs = sorted(zip(reversed(keys), page, strict=True), key=lambda pair: pair[0], reverse=True)
     return [listed for _, listed in pairs]
@@ -72,15 +87,21 @@ def _has_later_call(page: Sequence[Listed], call: CallKey | None) -> bool:
     return call is not None and any(listed.call is not None and listed.call > call for listed in page)
 
 
-def _end_of_page(read: Read, last_id: str, limit: int) -> str:
-    """Return the id after which Orbit's list continues, if one of the first pages shows this result last."""
-    listed = read(None, limit)
-    count = limit
-    while len(listed) == count and last_id not in (each.result.id for each in listed) and count < REREAD_RESULTS_MAX:
-        listed += read(listed[-1].result.id, count)
-        count *= 2
-    for first in range(0, len(listed), limit):
-        page = listed[first : first + limit]
-        if _by_call(page)[-1].result.id == last_id:
+def _end_of_page(read: Read, last_shown_id: str, limit: int) -> str:
+    """Find the page that shows `last_shown_id` last, and return the id of its last result in Orbit's order.
+
+    Only the first pages are searched. If none of them fits, it returns `last_shown_id`.
+    """
+    results = read(None, limit)
+    requested = limit
+    while len(results) == requested and requested < REREAD_RESULTS_MAX:
+        if any(listed.result.id == last_shown_id for listed in results):
+            break
+        results += read(results[-1].result.id, requested)
+        requested *= 2
+
+    for start in range(0, len(results), limit):
+        page = results[start : start + limit]
+        if _in_call_order(page)[-1].result.id == last_shown_id:
             return page[-1].result.id
-    return last_id
+    return last_shown_id

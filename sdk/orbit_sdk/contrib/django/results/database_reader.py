@@ -1,7 +1,8 @@
-"""Reads tasks from a derived database, so that a web process needs no node.
+"""Reads tasks straight from Orbit's tables, so that a web process needs no running server.
 
-If the tables cannot be read, a node answers instead. The process may have a database user without access to them, or
-an SDK that is newer than the schema.
+The backend uses this reader if Orbit's database is *derived*: kept beside the project's own, and reached with the same
+settings (see `server/derived.py`). If the tables cannot be read, the server's API answers instead. The process may have
+a database user without access to them, or an SDK that is newer than the schema.
 """
 
 import logging
@@ -36,7 +37,7 @@ T = TypeVar("T")
 Q = TypeVar("Q")
 _log = logging.getLogger("orbit_sdk.tasks")
 POLL_SECONDS_MAX = 0.25
-WAIT_REASON_SECONDS = 1.0  # how long a node may take to say why a task is waiting
+WAIT_REASON_SECONDS = 1.0  # how long the server may take to say why a task is waiting
 
 
 class DatabaseReader(TaskReader):
@@ -66,12 +67,13 @@ class DatabaseReader(TaskReader):
         return self._look_up(tag, StoredTasks.cancelable_with_tag, self._api.cancelable_with_tag) or {}
 
     def wait(self, task_id: str, timeout: float | None) -> Task:
+        """Poll until the task has ended or is UNKNOWN, and return it. Raises WaitTimeout."""
         deadline = math.inf if timeout is None else time.monotonic() + timeout
 
         def seconds_left() -> float:
             return max(0.0, deadline - time.monotonic())
 
-        def wait_at_node(task_id: str) -> Task:
+        def wait_through_api(task_id: str) -> Task:
             try:
                 return self._api.wait(task_id, None if timeout is None else seconds_left())
             except WaitTimeout as error:
@@ -79,52 +81,60 @@ class DatabaseReader(TaskReader):
 
         polls = count(1)
         while True:
-            task = self._read(task_id, StoredTasks.task, wait_at_node)
-            is_last = not seconds_left()
-            if is_last:
+            task = self._read(task_id, StoredTasks.task, wait_through_api)
+            has_timed_out = not seconds_left()
+            if has_timed_out:
                 task = self._with_wait_reason(task)
             if task.ended or task.state is TaskState.UNKNOWN:
                 return task
-            if is_last:
+            if has_timed_out:
                 raise wait_timeout(task_id, task, timeout or 0.0)
             time.sleep(min(seconds_left(), jittered(next(polls), first=0.02, longest=POLL_SECONDS_MAX)))
 
     def _read(
-        self, task_id: str, from_tables: Callable[[StoredTasks, str], T | None], from_node: Callable[[str], T]
+        self, task_id: str, from_tables: Callable[[StoredTasks, str], T | None], from_api: Callable[[str], T]
     ) -> T:
+        """Like `_look_up`, for something that belongs to one task. Raises NotFound."""
         check_id(task_id, place="task_id")
-        if (found := self._look_up(task_id, from_tables, from_node)) is None:
+        found = self._look_up(task_id, from_tables, from_api)
+        if found is None:
             raise NotFound(code="NOT_FOUND", status=404, message=NO_SUCH_TASK)
         return found
 
     def _look_up(
-        self, wanted: Q, from_tables: Callable[[StoredTasks, Q], T | None], from_node: Callable[[Q], T]
+        self, wanted: Q, from_tables: Callable[[StoredTasks, Q], T | None], from_api: Callable[[Q], T]
     ) -> T | None:
+        """Read `wanted` from the tables, and return None if Orbit does not have it.
+
+        It asks the API if the tables cannot be read, or if they are not those that the project has on record.
+        """
         try:
             with own_statements(), orbit_tables() as tables:
                 stored = StoredTasks(tables, self._node.application, self._node.namespace)
-                if (found := from_tables(stored, wanted)) is not None:
+                found = from_tables(stored, wanted)
+                if found is not None:
                     return found
                 database_id = stored.database_id()
             problem = "they are not those of the database that has the project's tasks"
         except (DatabaseError, ConfigError) as error:
             database_id, problem = None, str(error)
-        # Until its first node has created the tables, a project has no database on record, and no task in Orbit.
+        # Until its first server has created the tables, a project has no database on record, and no task in Orbit.
         if self._recorded_database_id() in (None, database_id):
             return None
         _log.info("Asking a node, because Orbit's tables cannot be read: %s", problem)
         try:
-            return from_node(wanted)
+            return from_api(wanted)
         except ConnectionLost as error:
             raise ConnectionLost(f"Orbit's tables cannot be read ({problem}), and {error}") from error
 
     @own_statements()
     def _recorded_database_id(self) -> str | None:
+        """Return the id of the Orbit database that the project has used so far, if any."""
         databases = NodeDatabase.objects.using(router.db_for_write(NodeDatabase))
         return databases.filter(namespace=self._node.name).values_list("database_id", flat=True).first()
 
     def _with_wait_reason(self, task: Task) -> Task:
-        """Ask a node about a waiting task, because the reason is computed and not stored."""
+        """Ask the server about a waiting task, because the reason is computed and not stored."""
         if task.state not in (TaskState.SCHEDULED, TaskState.READY) or task.waiting is not None:
             return task
         call = get(f"/v1/tasks/{task.task_id}", one(Task, "task", task_id=task.task_id))

@@ -1,4 +1,4 @@
-"""Finds the results that have a tag, in the outbox and in Orbit.
+"""Finds the results that have a tag, in the outbox and in Orbit, for `OrbitBackend.find_results`.
 
 Calls that wait in the outbox come first, because Orbit will accept them after all the tasks that it has.
 `call_order` then sorts each page.
@@ -33,30 +33,43 @@ if TYPE_CHECKING:
 def find_results(
     backend: SendsToOrbit, tag: str, task: object, status: object, before: str | None, limit: int
 ) -> list[OrbitTaskResult]:
-    """See `OrbitBackend.find_results`."""
+    """Validate the arguments, and return one page of results. `OrbitBackend.find_results` describes them."""
     checked_integer(limit, "limit", 1, PAGE_LIMIT_MAX)
     search = TagSearch(checked_name(tag, "tag"), limit, _handlers(task), _states(status))
     if before is not None and not is_id(before):
         raise TaskResultDoesNotExist(f"before must be the id of a result, not {before!r}")
-    entry_of = cache(building.find_entry) if backend.uses_outbox else lambda result_id: None
+    uses_outbox = backend.uses_outbox
+
+    @cache
+    def entry_of(result_id: str | None) -> "OutboxEntry | None":
+        if result_id is None or not uses_outbox:
+            return None
+        return building.find_entry(result_id)
 
     def read(after: str | None, count: int) -> list[Listed]:
-        return _read(backend, search._replace(limit=count), after, None if after is None else entry_of(after))
+        return _read(backend, search._replace(limit=count), after, entry_of(after))
 
-    return page_after(read, before, None if before is None else call_key(entry_of(before)), limit)
+    return page_after(read, before, call_key(entry_of(before)), limit)
 
 
 def _read(backend: SendsToOrbit, search: TagSearch, before: str | None, entry: "OutboxEntry | None") -> list[Listed]:
-    """Return the results that follow `before` in Orbit's order. `entry` is that of `before`."""
-    unsent = entry if entry is not None and not entry.task_id else None
-    if before is not None and unsent is None:
+    """Return the results that follow the result `before` in Orbit's order. `entry` is that result's outbox entry."""
+    unsent_entry = None
+    if entry is not None and not entry.task_id:
+        unsent_entry = entry
+    elif before is not None:
         task_id = before if entry is None else entry.task_id
         search = search._replace(before=building.get_task(backend.reader, task_id, before))
-    found = _with_outbox(backend, search, unsent) if backend.uses_outbox else _in_orbit(backend, search, None)
+
+    found = _with_outbox(backend, search, unsent_entry) if backend.uses_outbox else _in_orbit(backend, search, None)
     return list(islice(found, search.limit))
 
 
 def _with_outbox(backend: SendsToOrbit, search: TagSearch, before: "OutboxEntry | None") -> Iterable[Listed]:
+    """List the waiting entries, followed by Orbit's tasks and the failed entries, which are merged by time.
+
+    `before` is the entry of the last result seen, if that has no task in Orbit.
+    """
     from orbit_sdk.contrib.django.results.tagged_entries import TaggedEntries, is_waiting  # needs the app registry
 
     if before is not None and not is_waiting(before):
@@ -66,8 +79,9 @@ def _with_outbox(backend: SendsToOrbit, search: TagSearch, before: "OutboxEntry 
     waiting = list(islice(_of_entries(backend, outbox.waiting()), search.limit))
     failed = list(islice(_of_entries(backend, outbox.failed()), search.limit))
     accepted = islice(_in_orbit(backend, search, outbox), search.limit)
-    others = heapq.merge(accepted, failed, key=lambda one: one.created_at, reverse=True)
-    return {one.result.id: one for one in (*waiting, *others)}.values()
+    others = heapq.merge(accepted, failed, key=lambda listed: listed.created_at, reverse=True)
+    without_duplicates = {listed.result.id: listed for listed in (*waiting, *others)}
+    return without_duplicates.values()
 
 
 def _of_entries(backend: SendsToOrbit, entries: Iterable["OutboxEntry"]) -> Iterator[Listed]:
@@ -79,6 +93,7 @@ def _of_entries(backend: SendsToOrbit, entries: Iterable["OutboxEntry"]) -> Iter
 
 
 def _in_orbit(backend: SendsToOrbit, search: TagSearch, outbox: "TaggedEntries | None") -> Iterator[Listed]:
+    """Yield the results of Orbit's matching tasks, and read further pages as they are needed."""
     while True:
         page = backend.reader.with_tag(search)
         entries = {} if outbox is None else outbox.of_tasks(page)
@@ -93,13 +108,19 @@ def _in_orbit(backend: SendsToOrbit, search: TagSearch, outbox: "TaggedEntries |
 
 
 def _handlers(given: object) -> list[str]:
+    """Return the handler names, including aliases, for the `task` argument. Raises ConfigError."""
     tasks = _one_or_several(given, "task")
     if not all(isinstance(task, compat.Task) for task in tasks):
         raise ConfigError(f"task must be a Django task or a list of them, not {given!r}")
-    return sorted({name for task in tasks for name in (task.module_path, *(options_of(task).aliases or ()))})
+    names = set()
+    for task in tasks:
+        names.add(task.module_path)
+        names.update(options_of(task).aliases or ())
+    return sorted(names)
 
 
 def _states(given: object) -> list[TaskState]:
+    """Return Orbit's states for the `status` argument. Raises ConfigError."""
     statuses = _one_or_several(given, "status")
     if not all(status in building.STATUS.values() for status in statuses):
         raise ConfigError(f"status must be READY, RUNNING, SUCCESSFUL, FAILED or a list of these, not {given!r}")

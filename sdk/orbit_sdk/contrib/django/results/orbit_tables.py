@@ -1,7 +1,8 @@
-"""Opens the tables of a derived database for reading, on the project's own connection if that is safe.
+"""Opens Orbit's tables for reading, on the project's own connection if that is safe.
 
-Whatever transaction the project has open, a read must see exactly what is committed, must leave no lock that would
-block a migration of Orbit, and must not break that transaction if it fails.
+This is for a *derived* database, which lies beside the project's: a schema on PostgreSQL, another database on MySQL, or
+another file on SQLite. Whatever transaction the project has open, a read must see exactly what is committed, must leave
+no lock that would block a migration of Orbit, and must not break that transaction if it fails.
 """
 
 from collections.abc import Iterator
@@ -21,6 +22,8 @@ _MYSQL_OPTIONS = {"isolation_level": "read committed", "charset": "utf8mb4"}  # 
 
 @dataclass(frozen=True)
 class OrbitTables:
+    """A connection, and the prefix that qualifies the names of Orbit's tables on it."""
+
     connection: BaseDatabaseWrapper
     prefix: str
 
@@ -32,14 +35,14 @@ class OrbitTables:
             return [dict(zip(names, row, strict=True)) for row in cursor.fetchall()]
 
     def columns(self, table: str) -> list[str]:
-        """Unlike `information_schema`, this fails if the table is missing or may not be read."""
+        """Return the table's column names. Unlike `information_schema`, this fails for a missing or forbidden table."""
         with self.connection.cursor() as cursor:
             cursor.execute(f"SELECT * FROM {self.prefix}{table} LIMIT 0")
             return [column[0] for column in cursor.description]
 
 
 def orbit_tables() -> AbstractContextManager[OrbitTables]:
-    """Raises ConfigError and Django's database errors."""
+    """Open the tables for the duration of a `with` block. Raises ConfigError and Django's database errors."""
     derived = derived_database()
     open_tables = {"postgresql": _postgresql, "mysql": _mysql, "sqlite": _sqlite}[derived.vendor]
     return open_tables(connections[derived.alias], derived.name)
@@ -47,6 +50,7 @@ def orbit_tables() -> AbstractContextManager[OrbitTables]:
 
 @contextmanager
 def _postgresql(project: BaseDatabaseWrapper, schema: str) -> Iterator[OrbitTables]:
+    """Use the project's connection, unless its transaction reads from a snapshot, which may be out of date."""
     tables = OrbitTables(project, f"{schema}.")
     if project.get_autocommit():
         yield tables
@@ -62,10 +66,12 @@ def _postgresql(project: BaseDatabaseWrapper, schema: str) -> Iterator[OrbitTabl
 
 @contextmanager
 def _mysql(project: BaseDatabaseWrapper, database: str) -> Iterator[OrbitTables]:
+    """Use the project's connection if it is outside a transaction, and has the options that the read needs."""
     given = project.settings_dict["OPTIONS"]
     options = given | _MYSQL_OPTIONS
+    has_needed_options = all(given.get(name, value) == value for name, value in _MYSQL_OPTIONS.items())
     # A transaction would keep its metadata locks until it ends.
-    can_share = project.get_autocommit() and options == _MYSQL_OPTIONS | given
+    can_share = project.get_autocommit() and has_needed_options
     with nullcontext(project) if can_share else _second_connection(project, OPTIONS=options) as connection:
         yield OrbitTables(connection, f"{project.ops.quote_name(database)}.")
 
@@ -78,4 +84,5 @@ def _sqlite(project: BaseDatabaseWrapper, path: str) -> Iterator[OrbitTables]:
 
 
 def _second_connection(project: BaseDatabaseWrapper, **changes: object) -> closing[BaseDatabaseWrapper]:
+    """Return a new connection in autocommit mode, with the project's settings and these changes."""
     return closing(type(project)({**project.settings_dict, "AUTOCOMMIT": True, **changes}, project.alias))

@@ -1,4 +1,7 @@
-"""Extends the result of a `django.tasks` task with its state in Orbit."""
+"""Defines `OrbitTaskResult`, which extends Django's result with the task's state in Orbit, waiting and canceling.
+
+`building.py` creates the instances. `Controls`, which App tasks share, provides `signal` and the basic `cancel`.
+"""
 
 from abc import abstractmethod
 from collections.abc import Callable
@@ -35,6 +38,8 @@ class ResultBackend(SendsToOrbit):
 
 
 class _DeferrableResult(DeferredFields, Subscriptable, TaskResult):
+    """Provides the slot that `DeferredFields` needs, which must not be a field of the dataclass."""
+
     __slots__ = ("_load_deferred",)
 
 
@@ -57,7 +62,8 @@ class OrbitTaskResult(Controls, _DeferrableResult):  # type: ignore[misc]  # The
     @property
     def return_value(self) -> Any:
         """The task's return value. Raises ValueError unless the task succeeded."""
-        if newer := self.metadata.get("superseded_by"):
+        newer = self.metadata.get("superseded_by")
+        if newer:
             raise ValueError(f"Task did not run: a newer call of the debounced task replaced it. Its ID is {newer}")
         if self.metadata.get("orbit_state") == "CANCELED":
             raise ValueError("Task failed: it was canceled")
@@ -101,8 +107,10 @@ class OrbitTaskResult(Controls, _DeferrableResult):  # type: ignore[misc]  # The
         try:
             backend.wait_for(self.id, timeout)
         except ApiError:
-            if backend.uses_outbox and (stored := backend.get_unrefreshed_result(self.id)).is_finished:
-                self._update_from(stored)  # Orbit refused the task, so the result is FAILED.
+            if backend.uses_outbox:
+                stored = backend.get_unrefreshed_result(self.id)
+                if stored.is_finished:  # Orbit refused the task, so the result is FAILED.
+                    self._update_from(stored)
             raise
         self.refresh()
         return self
@@ -140,6 +148,7 @@ class OrbitTaskResult(Controls, _DeferrableResult):  # type: ignore[misc]  # The
         return await self._in_thread(self.child_counts)
 
     def _control(self) -> Control:
+        """Return the object that delivers cancels and signals: through the outbox, or directly to Orbit."""
         backend = self._backend()
         if not backend.uses_outbox:
             return DirectControl(backend.client, self.metadata.get("task_id") or self.id)

@@ -14,6 +14,7 @@ from orbit_sdk.worker.outcomes import Fail, report_of_result
 def storable(types: CallTypes, value: Any) -> Any:
     """Return a copy of `value` as it is stored. Raises Fail, not retryable, if Orbit cannot store it."""
     converted = normalized(types.stored_result(value))
+    # Decimals are valid JSON numbers. If the annotation names them, a mark makes them arrive as Decimals again.
     if not is_wrapped(converted) and types.declares_decimals_of(value):
         converted = marked(converted)
     report = report_of_result(converted)
@@ -49,6 +50,7 @@ def _convert(value: Any, depth: int) -> Any:
 
 
 def _key(key: Any) -> Any:
+    """Convert a mapping's key as `json.dumps` would. Bytes become text, and other types stay as they are."""
     if isinstance(key, bytes):
         return _text(key)
     return json.dumps(key) if key is None or isinstance(key, int | float) else key

@@ -1,6 +1,8 @@
-"""Builds the tasks and attempts of the HTTP API from the rows of Orbit's tables.
+"""Builds the tasks and attempts of the HTTP API from the rows of Orbit's tables, mainly for `DatabaseReader`.
 
-The documents must equal those of the server's `api/documents.py`. The schema may be that of an earlier release.
+A row first becomes a *document*, the JSON object that the API would return, which is then parsed like a response. The
+documents must equal those of the server's `api/documents.py`. The schema may be that of an earlier release. In SQL,
+`{orbit}` stands for the prefix of Orbit's tables, and `t` is the task.
 """
 
 from collections import defaultdict
@@ -69,7 +71,11 @@ _PARENT_ID = "(SELECT t.parent_task_id FROM {orbit}orbit_task t WHERE t.task_id 
 
 
 class StoredTasks:
-    """The tasks of one namespace. A method returns None if it has no task with that ID or reference."""
+    """Reads the tasks of one namespace. A method returns None if it finds no task.
+
+    In place of a task's ID, `task`, `attempts` and `child_counts` also accept its *reference*: the id that `enqueue()`
+    returned for a call that went through the outbox.
+    """
 
     def __init__(self, tables: OrbitTables, application: str, namespace: str) -> None:
         self._tables = tables
@@ -80,8 +86,10 @@ class StoredTasks:
         if row is None:
             return None
         document = _task_document(row)
-        if row["attempts"] and (progress := self._tables.rows(_PROGRESS, row["task_id"])):
-            document["progress"] = without_none(progress[0])
+        if row["attempts"]:
+            progress = self._tables.rows(_PROGRESS, row["task_id"])
+            if progress:
+                document["progress"] = without_none(progress[0])
         task: Task = read(Task, document, "task")
         return task
 
@@ -92,11 +100,14 @@ class StoredTasks:
         return _attempts(self._tables.rows(f"{_ATTEMPTS} WHERE task_id = %s ORDER BY number", task["task_id"]))
 
     def with_tag(self, search: TagSearch) -> list[FoundTask] | None:
+        """Return one page of the matching tasks, newest first, with their attempts."""
         query = self._matching_ids(search, "DESC", search.limit)
-        task_ids = [] if query is None else [task_id for (task_id,) in self._select(*query)]
+        if query is None:
+            return None
+        task_ids = [task_id for (task_id,) in self._select(*query)]
         if not task_ids:
             return None
-        listed = f"task_id IN ({_marks(task_ids)})"
+        listed = f"task_id IN ({_placeholders(task_ids)})"
         rows = self._tables.rows(f"{_TASK} WHERE t.{listed} ORDER BY t.task_id DESC", *task_ids)
         attempts = defaultdict(list)
         for attempt in self._tables.rows(f"{_ATTEMPTS} WHERE {listed} ORDER BY number", *task_ids):
@@ -104,6 +115,7 @@ class StoredTasks:
         return [_found_task(row, attempts[row["task_id"]], row["reference"]) for row in rows]
 
     def cancelable_with_tag(self, tag: str) -> dict[str, str | None] | None:
+        """Map the ID of each cancelable task with the tag to its parent's ID."""
         query = self._matching_ids(TagSearch(tag, limit=0, states=CANCELABLE), "ASC", None)
         if query is None:
             return None
@@ -126,7 +138,7 @@ class StoredTasks:
         return ids_query(seeks, _conditions(index, wanted, search.before), direction, limit)
 
     def _has_tag_indexes(self) -> bool:
-        """Whether the seeks can run. MariaDB refuses the hint for an index that a migration is still building."""
+        """Whether the indexes for `TagIndex.seeks` exist. MariaDB refuses the hint while a migration builds one."""
         hint = " FORCE INDEX (tag_by_handler)" if self._tables.connection.vendor == "mysql" else ""
         try:
             return "final_state" in self._tables.columns(f"orbit_task_tag{hint}")
@@ -136,9 +148,10 @@ class StoredTasks:
             return False
 
     def _handler_refs(self, handlers: Sequence[str]) -> list[int]:
+        """Return the numbers by which tasks refer to the handlers with these names."""
         if not handlers:
             return []
-        rows = self._select(f"{_HANDLER_REFS} AND handler IN ({_marks(handlers)})", [*self._names, *handlers])
+        rows = self._select(f"{_HANDLER_REFS} AND handler IN ({_placeholders(handlers)})", [*self._names, *handlers])
         return [handler_ref for (handler_ref,) in rows]
 
     def _select(self, sql: str, values: Sequence[Any]) -> list[Iterable[Any]]:
@@ -152,16 +165,18 @@ class StoredTasks:
         return ChildCounts(**counts)
 
     def states(self, task_ids: list[str]) -> list[Row]:
-        """The ID, state, number of attempts, replay and origin of those tasks that exist."""
-        marks = ", ".join(["%s"] * len(task_ids))
-        return self._tables.rows(f"{_STATE} WHERE t.task_id IN ({marks}) AND {_IN_NAMESPACE}", *task_ids, *self._names)
+        """Return the ID, state, number of attempts, replay and origin of those tasks that exist."""
+        sql = f"{_STATE} WHERE t.task_id IN ({_placeholders(task_ids)}) AND {_IN_NAMESPACE}"
+        return self._tables.rows(sql, *task_ids, *self._names)
 
     def database_id(self) -> str | None:
         rows = self._tables.rows("SELECT database_id FROM {orbit}orbit_database_identity")
         return rows[0]["database_id"] if rows else None
 
     def _find(self, select: str, task_id: str) -> Row | None:
-        if rows := self._rows_with(select, "task_id", task_id):
+        """Run `select` for the task with this ID, or else with this reference."""
+        rows = self._rows_with(select, "task_id", task_id)
+        if rows:
             return rows[0]
         rows = self._rows_with(select, "reference", task_id)
         for call in self._tables.rows(_JOINED, task_id):  # The call may have joined a unique task.
@@ -174,31 +189,32 @@ class StoredTasks:
 
 
 def _conditions(index: TagIndex, wanted: Wanted, before: Task | datetime | None) -> list[Query]:
-    """Return the conditions of a search on the tag's rows `g`."""
+    """Return a search's conditions on handler, state and position. In them, `g` is the row in the table of tags."""
     conditions: list[Query] = []
     of_task = ["1 = 1"]
     for column, values in (("t.handler_ref", wanted.handler_refs), ("t.state", wanted.states)):
         if values:
-            of_task.append(f"{column} IN ({_marks(values)})")
+            of_task.append(f"{column} IN ({_placeholders(values)})")
     if isinstance(before, Task):
         conditions.append(("g.task_id < %s", [before.task_id]))
     elif before is not None:
         before_us = (before - _EPOCH) // timedelta(microseconds=1)
-        conditions.append(
-            ("g.task_id < %s", [f"{before_us // 1000 + _ID_LEAD_MS:012x}"])
-        )  # An ID begins with its time.
+        id_bound = f"{before_us // 1000 + _ID_LEAD_MS:012x}"  # An ID begins with its time in milliseconds.
+        conditions.append(("g.task_id < %s", [id_bound]))
         of_task.append(f"t.created_at < {before_us:d}")
-    return [*conditions, index.task_matches((" AND ".join(of_task), [*wanted.handler_refs, *wanted.states]))]
+    task_condition = (" AND ".join(of_task), [*wanted.handler_refs, *wanted.states])
+    return [*conditions, index.task_matches(task_condition)]
 
 
-def _marks(values: Sized) -> str:
+def _placeholders(values: Sized) -> str:
     return ", ".join(["%s"] * len(values))
 
 
 def _found_task(row: Row, attempts: list[Row], reference: str | None) -> FoundTask:
     document = _task_document(row)
-    for attempt in attempts:
-        if (percent := attempt["progress_percent"]) is not None:
+    for attempt in attempts:  # The latest attempt that has reported progress counts.
+        percent = attempt["progress_percent"]
+        if percent is not None:
             document["progress"] = without_none({"percent": percent, "message": attempt["progress_message"]})
     return FoundTask(read(Task, document, "task"), _attempts(attempts), reference)
 
@@ -208,6 +224,7 @@ def _attempts(rows: list[Row]) -> list[Attempt]:
 
 
 def _task_document(row: Row) -> dict[str, Any]:
+    """Return the API's document for a task. A column that an older schema lacks counts as NULL."""
     columns = {name: row.get(name) for name in _TASK_COLUMNS}
     backoff = {name: columns.pop(name) for name in ("initial_backoff_ms", "max_backoff_ms", "multiplier")}
     retry = {"mode": columns.pop("retry_mode")}

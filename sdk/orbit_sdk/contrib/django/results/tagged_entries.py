@@ -1,4 +1,8 @@
-"""Reads the outbox's part of a search by tag."""
+"""Reads the outbox entries that match a search by tag, for `finding.py`.
+
+Some results exist only in the outbox: calls that wait to be sent, and calls that were refused, canceled or superseded
+there. A task in Orbit needs its entry too, which has the result's id and the time of the call.
+"""
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime
@@ -23,7 +27,7 @@ def is_waiting(entry: OutboxEntry) -> bool:
 
 
 def _is_sensitive_call(task: Task) -> bool:
-    """Children, replays and the runs of schedules have no entry."""
+    """Whether the task is sensitive and came from a call. Children, replays and scheduled runs have no entry."""
     return bool(task.sensitive) and not (task.parent_task_id or task.replayed_from or task.plan_id)
 
 
@@ -37,13 +41,14 @@ class TaggedEntries:
         self._unsent = UnsentEntries(search.tag, destination)
 
     def waiting(self) -> Iterator[OutboxEntry]:
-        """Yield those that are on their way to Orbit, newest first."""
+        """Yield the entries that are on their way to Orbit, newest first."""
+        # Waiting entries are listed first. A search that continues after a task or a time has passed them all.
         if self._search.before is None and self._wants(TaskState.READY):
             waiting = Q(state=OutboxState.PENDING) | Q(state=OutboxState.REFUSED, error_code=CANCELING)
             yield from self._newest_first(CURRENT, waiting | ENTRY_AWAITS_UPGRADE, self._before)
 
     def failed(self) -> Iterator[OutboxEntry]:
-        """Yield those that have ended without a task in Orbit, newest first."""
+        """Yield the entries that have ended without a task in Orbit, newest first."""
         failed = Q(state=OutboxState.REFUSED) & ~(Q(error_code=CANCELING) | ENTRY_AWAITS_UPGRADE)
         before = self._search.before
         if isinstance(before, Task):
@@ -54,18 +59,41 @@ class TaggedEntries:
 
     def of_tasks(self, found: Sequence[FoundTask]) -> dict[str, OutboxEntry]:
         """Return the entries that created these tasks, by task ID."""
-        task_ids = {name: one.task.task_id for one in found if (name := one.reference or reference_in(one.task))}
-        by_entry = {entry.pk: task_ids[reference] for reference, entry in cancels.find_entries(task_ids).items()}
-        stored = OutboxEntry.objects.using(self._tagged.db).filter(pk__in=by_entry)
-        known = {by_entry[one.pk]: one for one in stored if is_waiting(one) or one.task_id == by_entry[one.pk]}
-        # A sensitive task hides the payload that has its reference. Of calls that joined, the first one counts.
-        hidden = [one.task.task_id for one in found if one.reference is None and _is_sensitive_call(one.task)]
-        return known | {entry.task_id: entry for entry in self._tagged.filter(task_id__in=hidden).order_by("-pk")}
+        by_task_id = self._by_reference(found)
+        # A sensitive task hides the payload that has its reference, so its entry is found by the task's ID.
+        hidden_ids = [
+            match.task.task_id for match in found if match.reference is None and _is_sensitive_call(match.task)
+        ]
+        # If several calls joined one task, the first call counts. It comes last here.
+        for entry in self._tagged.filter(task_id__in=hidden_ids).order_by("-pk"):
+            by_task_id[entry.task_id] = entry
+        return by_task_id
+
+    def _by_reference(self, found: Sequence[FoundTask]) -> dict[str, OutboxEntry]:
+        """Return the entries of those tasks whose reference is known, by task ID."""
+        task_id_by_reference = {}
+        for match in found:
+            reference = match.reference or reference_in(match.task)
+            if reference:
+                task_id_by_reference[reference] = match.task.task_id
+
+        task_id_by_entry_id = {}
+        for reference, located in cancels.find_entries(task_id_by_reference).items():
+            task_id_by_entry_id[located.pk] = task_id_by_reference[reference]
+
+        by_task_id = {}
+        for entry in OutboxEntry.objects.using(self._tagged.db).filter(pk__in=task_id_by_entry_id):
+            task_id = task_id_by_entry_id[entry.pk]
+            # An entry gets its task's ID only after Orbit has accepted it, so a waiting one may be this task's.
+            if is_waiting(entry) or entry.task_id == task_id:
+                by_task_id[task_id] = entry
+        return by_task_id
 
     def _wants(self, state: TaskState) -> bool:
         return not self._search.states or state in self._search.states
 
     def _newest_first(self, ranges: tuple[Q, ...], condition: Q, before: OutboxEntry | None) -> Iterator[OutboxEntry]:
+        """Yield the unsent entries of the wanted handlers that meet `condition`, from these ranges of the index."""
         handlers = self._search.handlers
         names_handler = Q()
         for handler in handlers:  # This only narrows the query, because a payload can contain the name too.

@@ -18,18 +18,20 @@ def class_path(kind: type[BaseException]) -> str:
 
 
 def errors_of(attempts: Sequence[Attempt], timeout_ms: int | None) -> list[compat.TaskError]:
-    """One error for each attempt that failed, timed out or lost its worker."""
+    """Return one error for each attempt that failed, timed out or lost its worker."""
     errors = []
     for attempt in attempts:
         if attempt.error is not None and attempt.state != "LOST":
             errors.append(_reported_error(attempt.error))
-        elif (text := _unreported_failure(attempt, timeout_ms)) is not None:
+            continue
+        text = _unreported_failure(attempt, timeout_ms)
+        if text is not None:
             errors.append(error_of_class(OrbitTaskFailed, text))
     return errors
 
 
 def _unreported_failure(attempt: Attempt, timeout_ms: int | None) -> str | None:
-    """Why an attempt that raised no error failed, or None if it did not."""
+    """Explain why an attempt failed although it raised no error. Return None if it did not fail."""
     is_lost = attempt.state == "LOST"
     no_report = f"the worker {attempt.worker_name} did not report an outcome"
     if attempt.error is not None:
@@ -50,6 +52,7 @@ def ended_the_task(last: Attempt, row: Task) -> bool:
 
 
 def final_error(row: Task) -> compat.TaskError:
+    """Return the error of a task that has failed, expired or been canceled."""
     if row.superseded_by:
         return error_of_class(OrbitTaskCanceled, "A newer call of the debounced task replaced this one.")
     if row.state is TaskState.FAILED and row.error is not None:
@@ -60,9 +63,10 @@ def final_error(row: Task) -> compat.TaskError:
 
 
 def _reported_error(error: TaskError) -> compat.TaskError:
-    """The project's exception if the worker named one, else OrbitTaskFailed with Orbit's code and message."""
+    """Return the project's exception if the worker named one, or else OrbitTaskFailed with Orbit's message."""
     details = error.details if isinstance(error.details, dict) else {}
-    path, summary = details.get("exception_class"), f"{error.code}: {error.message}"
+    path = details.get("exception_class")
+    summary = f"{error.code}: {error.message}"
     traceback = str(details.get("traceback", summary))
     if isinstance(path, str):
         return compat.TaskError(exception_class_path=path, traceback=traceback)

@@ -1,4 +1,8 @@
-"""Lists outbox entries and their tasks' states in the project's admin site, and resends refused entries."""
+"""Lists outbox entries and their tasks' states in the project's admin site, and resends refused entries.
+
+`site/outbox_list.py` keeps the list of a large outbox fast, by limiting it to a *scope*. `site/task_states.py` reads
+the states from Orbit. Several calls of a `unique` task can *share* one task, which the list points out.
+"""
 
 from collections.abc import Iterable, Iterator
 from typing import Any
@@ -63,6 +67,7 @@ TASK_STATES = {
 
 
 def _hides_arguments(request: str) -> bool:
+    """Whether the request is a Celery call whose arguments must not be shown."""
     try:
         return MESSAGE_MARK in request and hides_arguments(encode_text(outbox.decode_request(request).payload))
     except InvalidRequest:  # A damaged message may hide some.
@@ -70,6 +75,7 @@ def _hides_arguments(request: str) -> bool:
 
 
 def _sharing_label(calls: int, may_be_more: bool) -> str:
+    """Return the note that says how many calls share a task, or "" if there is certainly only one."""
     if calls == 1:
         return gettext("May be shared") if may_be_more else ""
     count = f"{calls}+" if may_be_more else calls
@@ -78,7 +84,7 @@ def _sharing_label(calls: int, may_be_more: bool) -> str:
 
 @admin.register(OutboxEntry)
 class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not generic at run time
-    """Entries are read-only, because their key and content must stay as the project committed them."""
+    """Shows the entries read-only, because their key and content must stay as the project committed them."""
 
     list_display = ("task", "state", "task_state", "task_attempts", "send_error", "created_at", "key")
     list_filter = (("state", outbox_list.StateFilter),)
@@ -109,7 +115,8 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
         self, request: HttpRequest, queryset: QuerySet[OutboxEntry], search_term: str
     ) -> tuple[QuerySet[OutboxEntry], bool]:
         found, may_have_duplicates = super().get_search_results(request, queryset, search_term)
-        if is_id(reference := search_term.strip().lower()):
+        reference = search_term.strip().lower()
+        if is_id(reference):
             found |= queryset & outbox.with_reference(reference)
         return found, may_have_duplicates
 
@@ -153,7 +160,10 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
     def _count_unique_calls(
         self, request: HttpRequest, entries: list[OutboxEntry], scope: outbox_list.Scope | None
     ) -> None:
-        """Count the entries of each task. That column has no index, so a large outbox is searched only nearby."""
+        """Set `calls` and `may_have_more_calls` on each entry: how many entries have the same task.
+
+        `task_id` has no index, so only a part of a large outbox is counted.
+        """
         if not entries:
             return
         nearby = outbox_list.range_for_shared_calls(entries, scope)
@@ -165,7 +175,9 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
 
     def get_fields(self, request: HttpRequest, obj: OutboxEntry | None = None) -> list[Any]:
         """Leave out a secret request, and empty error fields, which suggest that a failed task had no error."""
-        hidden = [] if obj is None or obj.error_code or obj.error_message else list(SEND_ERROR_FIELDS)
+        hidden: list[str] = []
+        if obj is not None and not obj.error_code and not obj.error_message:
+            hidden += SEND_ERROR_FIELDS
         if obj is not None and (is_sensitive(obj.request) or _hides_arguments(obj.request)):
             hidden.append("request")
         return [name for name in super().get_fields(request, obj) if name not in hidden]
@@ -196,16 +208,20 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
         return text
 
     def _task_notes(self, entry: OutboxEntry, status: TaskStatus | None) -> Iterator[str]:
+        """Yield the notes below a task's state: about its replay, and about the calls that joined or share it."""
         if status and status.replayed_as:
             yield self._task_link(entry, status.replayed_as, pgettext("Orbit task", "Replayed"))
         if status and status.created_by_orbit:
             yield gettext("Joined an existing task")
-        if label := _sharing_label(getattr(entry, "calls", 1), getattr(entry, "may_have_more_calls", False)):
+        label = _sharing_label(getattr(entry, "calls", 1), getattr(entry, "may_have_more_calls", False))
+        if label:
             changelist = reverse("admin:orbit_outbox_outboxentry_changelist", current_app=self.admin_site.name)
             yield format_html('<a href="{}?q={}">{}</a>', changelist, entry.task_id, label)
 
     def _task_link(self, entry: OutboxEntry, task_id: str, label: str) -> str:
-        if site_path := getattr(entry, "site_path", None):
+        """Return the label, as a link to the task's page if the user can open Orbit's admin site."""
+        site_path = getattr(entry, "site_path", None)
+        if site_path:
             return format_html('<a href="{}admin/tasks_app/task/{}/change/">{}</a>', site_path, task_id, label)
         return label
 

@@ -12,6 +12,8 @@ from orbit_sdk.internals.django import check_django
 
 
 class OrbitConfig(AppConfig):
+    """Connects the rest of the SDK, which does not import Django, to the project's credentials and tables."""
+
     name = "orbit_sdk.contrib.django"
     label = "orbit_outbox"
     verbose_name = "Orbit"

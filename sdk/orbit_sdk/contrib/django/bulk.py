@@ -1,4 +1,4 @@
-"""Enqueues many calls of one Django task."""
+"""Enqueues many calls of one Django task, for `OrbitBackend.enqueue_many`. `enqueueing.py` handles a single call."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import fields
@@ -41,7 +41,7 @@ def enqueue_many(backend: SendsToOrbit, task: DjangoTask, calls: Calls) -> list[
 
 
 class _ManyCalls:
-    """Holds what all calls have in common, so that it is computed once."""
+    """The calls of one `enqueue_many()`. What they have in common is computed once."""
 
     def __init__(self, backend: SendsToOrbit, task: DjangoTask) -> None:
         self._backend = backend
@@ -52,6 +52,7 @@ class _ManyCalls:
         self._results: list[OrbitTaskResult] = []
 
     def write_to_outbox(self, calls: Calls) -> list[OrbitTaskResult]:
+        """Write an outbox entry for each call, all or none. A repeated call gets the earlier call's entry."""
         from orbit_sdk.contrib.django.outbox import batches  # Their models need the app registry.
         from orbit_sdk.contrib.django.outbox import entries as outbox
         from orbit_sdk.contrib.django.outbox.tags import tags_in
@@ -59,14 +60,16 @@ class _ManyCalls:
         template = self._template()
         check_submission(template)
         priority, keys = outbox.sending_priority(template), keys_of(template)
+        # If only the payloads differ, the rest of the request is encoded once.
         encode = None if self._options.depends_on_arguments else batches.request_encoder(template)
 
         def new_entry(args: Sequence[Any], kwargs: Mapping[str, Any]) -> batches.NewEntry:
             key, is_new, call = self._prepare(args, kwargs, has_reference=True)
             if encode:
-                return batches.NewEntry(key, is_new, encode(encoded(self._task, call).as_payload()), priority, keys)
-            task = self._submission(call)
-            return batches.NewEntry(key, is_new, outbox.encode_request(task), priority, keys_of(task))
+                payload = encoded(self._task, call).as_payload()
+                return batches.NewEntry(key, is_new, encode(payload), priority, keys)
+            submission = self._submission(call)
+            return batches.NewEntry(key, is_new, outbox.encode_request(submission), priority, keys_of(submission))
 
         def other_forms(index: int) -> list[SubmitTask]:
             return submissions.other_forms(entries[index].key, outbox.decode_request(entries[index].request))
@@ -74,14 +77,19 @@ class _ManyCalls:
         entries = for_each_call(calls, new_entry)
         written = batches.add_many(entries, other_forms, self._definition, backend=self._backend.alias)
         for result, entry, earlier in zip(self._results, entries, written.earlier, strict=True):
-            building.set_tags(result, tags_in((earlier or entry).request))
-            update_result(result, enqueued_at=written.created_at if earlier is None else earlier.created_at)
-            result.metadata["orbit_state"] = "PENDING" if earlier is None else str(earlier.state)
-            if earlier is not None:
+            if earlier is None:
+                building.set_tags(result, tags_in(entry.request))
+                update_result(result, enqueued_at=written.created_at)
+                result.metadata["orbit_state"] = "PENDING"
+            else:
+                building.set_tags(result, tags_in(earlier.request))
+                update_result(result, enqueued_at=earlier.created_at)
+                result.metadata["orbit_state"] = str(earlier.state)
                 building.read_refusal(result, earlier)
         return self._results
 
     def submit(self, calls: Calls) -> list[OrbitTaskResult]:
+        """Submit the calls to Orbit at once, in batches. A repeated call gets the earlier call's task."""
         client, seconds = self._backend.client, self._backend.submit_seconds()
 
         def new_item(args: Sequence[Any], kwargs: Mapping[str, Any]) -> BatchItem:
@@ -92,10 +100,12 @@ class _ManyCalls:
             try:
                 return client.submit_task_until_known(item.key, item.task, deadline=seconds)
             except IdempotencyConflict:
-                holder = submissions.find_same_call(client, item.key, item.task, self._definition, deadline=seconds)
-                if holder is None:
+                earlier_task = submissions.find_same_call(
+                    client, item.key, item.task, self._definition, deadline=seconds
+                )
+                if earlier_task is None:
                     raise
-                return holder
+                return earlier_task
 
         items = for_each_call(calls, new_item)
         receipts = submit_many(client, items, submit_one, seconds=seconds)
@@ -108,7 +118,10 @@ class _ManyCalls:
     def _prepare(
         self, args: Sequence[Any], kwargs: Mapping[str, Any], *, has_reference: bool
     ) -> tuple[str, bool, Call]:
-        """Add the call's result. Return its key, whether that was generated, and the call."""
+        """Check a call's arguments, and add its result. Return its key, whether that was generated, and the call.
+
+        `has_reference` is true for a call that goes through the outbox. Its result's id is derived from the key.
+        """
         result = building.new_result(self._task, "", args=args, kwargs=kwargs, alias=self._backend.alias)
         submissions.check_arguments(self._task, self._backend, result.args, result.kwargs)
         given_key = self._options.key_for(result.args, result.kwargs, submissions.task_parameters(self._task))
@@ -119,7 +132,7 @@ class _ManyCalls:
         return key, given_key is None, Call(result.args, result.kwargs, self._task.priority, reference)
 
     def _template(self) -> SubmitTask:
-        """The submission without what depends on a call's arguments."""
+        """Return the submission without what depends on a call's arguments."""
         options = self._options
         if options.depends_on_arguments:
             options = options.without(_FROM_ARGUMENTS & {field.name for field in fields(options)})

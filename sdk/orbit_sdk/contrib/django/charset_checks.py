@@ -8,7 +8,7 @@ from django.core.checks import CheckMessage, Warning
 from django.db import connections, router
 
 _APP_LABELS = ("orbit_outbox", "orbit_celery")
-_COMPLETE_SETS = ("utf8mb4", "utf16", "utf16le", "utf32", "gb18030", "binary")
+_UNICODE_SETS = ("utf8mb4", "utf16", "utf16le", "utf32", "gb18030", "binary")  # They can store every character.
 _COLUMNS = (
     "SELECT DISTINCT table_name, character_set_name FROM information_schema.columns"
     " WHERE table_schema = DATABASE() AND table_name LIKE 'orbit%'"
@@ -21,7 +21,8 @@ def check_character_sets(app_configs: Any, databases: Any = None, **kwargs: Any)
     for alias in databases or ():
         if connections[alias].vendor != "mysql":
             continue
-        if tables := {model._meta.db_table for model in models if router.allow_migrate_model(alias, model)}:
+        tables = {model._meta.db_table for model in models if router.allow_migrate_model(alias, model)}
+        if tables:
             yield from _check_database(alias, tables)
 
 
@@ -30,18 +31,21 @@ def _check_database(alias: str, tables: set[str]) -> Iterator[CheckMessage]:
         cursor.execute("SELECT @@character_set_database, @@character_set_connection")
         default_set, connection_set = cursor.fetchone()
         cursor.execute(_COLUMNS)
-        columns = [(table, name) for table, name in cursor.fetchall() if table in tables]
-    if connection_set not in _COMPLETE_SETS:
+        columns = [(table, charset) for table, charset in cursor.fetchall() if table in tables]
+    if connection_set not in _UNICODE_SETS:
         yield _warning(
             f"The connection to the database {alias!r} uses the character set {connection_set}.",
             f"Set 'charset' to 'utf8mb4' in DATABASES[{alias!r}]['OPTIONS'], and in any SET NAMES statement.",
         )
-    narrow = {table: name for table, name in columns if name and name not in _COMPLETE_SETS}
-    if default_set not in _COMPLETE_SETS:  # `migrate` runs the check just before it creates the missing tables.
-        narrow |= dict.fromkeys(tables - {table for table, _ in columns}, default_set)
-    if narrow:
-        names = " and ".join(sorted(set(narrow.values())))
-        statements = " ".join(f"ALTER TABLE `{table}` CONVERT TO CHARACTER SET utf8mb4;" for table in sorted(narrow))
+    limited_tables = {table: charset for table, charset in columns if charset and charset not in _UNICODE_SETS}
+    if default_set not in _UNICODE_SETS:  # `migrate` runs the check just before it creates the missing tables.
+        missing_tables = tables - {table for table, _ in columns}
+        limited_tables |= dict.fromkeys(missing_tables, default_set)
+    if limited_tables:
+        names = " and ".join(sorted(set(limited_tables.values())))
+        statements = " ".join(
+            f"ALTER TABLE `{table}` CONVERT TO CHARACTER SET utf8mb4;" for table in sorted(limited_tables)
+        )
         yield _warning(
             f"Orbit's tables in the database {alias!r} use the character set {names}.",
             f"After `migrate`, run: {statements}",

@@ -1,4 +1,9 @@
-"""Registers Orbit's system checks for `manage.py check`."""
+"""Registers Orbit's system checks for `manage.py check`.
+
+`apps.py` imports this module. The tasks library is imported inside functions, because a project that only uses the
+outbox has none. A project can have both Django tasks (`project.tasks`) and the tasks of an SDK `App` (`project.apps`),
+so several checks cover both kinds.
+"""
 
 import os
 from collections.abc import Iterator
@@ -69,7 +74,7 @@ def check_tasks(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
 
 @register
 def check_celery_app(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
-    """Without its app, `delay()` would fail with Celery's "No such transport"."""
+    """Report the broker `orbit://` without Orbit's Celery app. `delay()` would fail with "No such transport"."""
     app, name = "orbit_sdk.contrib.celery", "CELERY_BROKER_URL"
     url = os.environ.get(name) or getattr(settings, name, None) or getattr(settings, "BROKER_URL", None)
     if str(url).startswith("orbit://") and not apps.is_installed(app):
@@ -78,8 +83,12 @@ def check_celery_app(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
 
 @register(Tags.compatibility)
 def check_libraries(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
-    """Also check what only a worker uses, so that the problem shows before a deployment."""
-    if untested := python.untested_version():
+    """Report an untested Python, and libraries that lack the private names which Orbit uses.
+
+    It includes what only a worker uses, so that the problem shows before a deployment.
+    """
+    untested = python.untested_version()
+    if untested:
         yield Warning(f"{untested}.", hint=ADVICE, id="orbit_sdk.W040")
     names = [*python.WORKER_NAMES, *python.FORK_NAMES, *django.NAMES, *asgiref.NAMES, *optional.names_in_use()]
     with suppress(ImproperlyConfigured):  # A project that only uses the outbox needs no tasks library.
@@ -118,7 +127,8 @@ def check_mounts(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
             )
             continue
         for page in ("", "admin/", "static/"):
-            if (match := is_valid_path(prefix + page)) and match.namespace != mount.namespace:
+            match = is_valid_path(prefix + page)
+            if match and match.namespace != mount.namespace:
                 yield Warning(
                     f"Orbit's admin site cannot serve {prefix + page!r}: the pattern '{match.route}' matches it first.",
                     hint='In urlpatterns, move include("orbit_sdk.contrib.django.urls") before that pattern or the '
@@ -130,7 +140,7 @@ def check_mounts(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
 
 @register(Tags.database)
 def check_outbox_engine(app_configs: Any, databases: Any = None, **kwargs: Any) -> Iterator[CheckMessage]:
-    """On MySQL and MariaDB, a rollback removes an outbox entry or a completion record only from an InnoDB table."""
+    """Check that the outbox and the completion records use InnoDB on MySQL and MariaDB, so that rollbacks work."""
     from orbit_sdk.contrib.django.models import CompletionRecord, OutboxEntry
 
     for alias in databases or ():
@@ -142,6 +152,7 @@ def check_outbox_engine(app_configs: Any, databases: Any = None, **kwargs: Any) 
 
 
 def check_engine(alias: str, table: str, consequence: str) -> Iterator[CheckMessage]:
+    """Warn if the table exists on MySQL or MariaDB and does not use InnoDB."""
     if connections[alias].vendor != "mysql":
         return
     with connections[alias].cursor() as cursor:
@@ -174,7 +185,7 @@ def _check_task_options(project: "ProjectTasks") -> Iterator[CheckMessage]:
 
 
 def _check_limited_queues(project: "ProjectTasks") -> Iterator[CheckMessage]:
-    """A misspelled name would leave the intended queue without limits."""
+    """Report unknown names in QUEUE_LIMITS. A misspelled name would leave the intended queue without limits."""
     try:
         limited = declared_limits(project.backend.options)
         unknown = limited.keys() - (project.queues or ["default"])
@@ -206,6 +217,7 @@ def _check_outcome_options(project: "ProjectTasks") -> Iterator[CheckMessage]:
 
 
 def _check_on_failure(project: "ProjectTasks") -> Iterator[CheckMessage]:
+    """Report an `on_failure` that is not a task, or that cannot take the arguments of the failed task."""
     from orbit_sdk.contrib.django.defining.on_failure import follower_of, signature_warning  # needs a tasks library
 
     for path, task in project.tasks.items():
@@ -214,19 +226,26 @@ def _check_on_failure(project: "ProjectTasks") -> Iterator[CheckMessage]:
         except ConfigError as error:
             yield Error(f"{path}: {error}", id="orbit_sdk.E002")
             continue
-        if follower is not None and (warning := signature_warning(task, follower)):
+        if follower is None:
+            continue
+        warning = signature_warning(task, follower)
+        if warning:
             hint = "Give it the same parameters, followed by any of `state`, `error` and `result_id`."
             yield Warning(warning, hint=hint, id="orbit_sdk.W014")
 
 
 def _check_on_settled_signatures(project: "ProjectTasks") -> Iterator[CheckMessage]:
-    """Without this check, the mistake would show only after an operator has reconciled a task."""
+    """Report an `on_settled` task that cannot take its arguments.
+
+    Without this check, the mistake would show only after an operator has reconciled a task.
+    """
     warnings = []
     for path, task in project.tasks.items():
         on_settled = options_of(task, project.backend).on_settled
         follower = known_task(on_settled) if isinstance(on_settled, str) else on_settled
         if follower is not None and hasattr(follower, "enqueue"):
-            passes, takes = (signature_of(one.func, takes_context=one.takes_context) for one in (task, follower))
+            passes = signature_of(task.func, takes_context=task.takes_context)
+            takes = signature_of(follower.func, takes_context=follower.takes_context)
             if not can_follow(passes, takes):
                 warnings.append(
                     SIGNATURE_WARNING.format(task=path, passes=passes, follower=follower.module_path, takes=takes)
@@ -239,10 +258,14 @@ def _check_on_settled_signatures(project: "ProjectTasks") -> Iterator[CheckMessa
 
 
 def _check_schedules(project: "ProjectTasks") -> Iterator[CheckMessage]:
+    """Report scheduled tasks whose key functions need arguments, which a cron or interval schedule does not give."""
     tasks = [(path, options_of(task, project.backend), task_parameters(task)) for path, task in project.tasks.items()]
     tasks += [(task.name, task.options, task._parameters) for app in project.apps for task in app.tasks.values()]
     for name, options, parameters in tasks:
-        if isinstance(options.schedule, str | timedelta) and (keys := options.keys_that_need_arguments(parameters)):
+        if not isinstance(options.schedule, str | timedelta):
+            continue
+        keys = options.keys_that_need_arguments(parameters)
+        if keys:
             yield Warning(
                 f"{name}: the function in {' and '.join(keys)} needs arguments, but a scheduled run has none.",
                 hint="Give its parameters default values. Until then, workers cannot update any of the schedules.",
@@ -251,6 +274,7 @@ def _check_schedules(project: "ProjectTasks") -> Iterator[CheckMessage]:
 
 
 def _check_named_schedules(project: "ProjectTasks") -> Iterator[CheckMessage]:
+    """Report each `Schedule` that cannot be converted to a plan, by trying to convert it."""
     builders = [
         (f"{path}:{schedule.name}", partial(project.backend.plan_of, task, schedule, None))
         for path, task in project.tasks.items()
@@ -277,14 +301,17 @@ def _check_submissions(project: "ProjectTasks") -> Iterator[CheckMessage]:
             check_submission(SubmitTask(task.queue_name, path, None, retry=options_of(task, project.backend).retry))
         except ConfigError as error:
             yield Warning(f"{path}: {error}", id="orbit_sdk.W015")
-    for one in (task for app in project.apps for task in app.tasks.values()):
-        submission = SubmitTask(one.queue, one.name, None, priority=one._default_priority(one.queue), retry=one.retry)
-        # The project's worker submits these itself, whichever credentials the App has.
-        is_sent_by_project = one.app.config.outbox or one.options.schedule is not None
-        try:
-            check_submission(submission, main_policy if is_sent_by_project else partial(policy_of_app, one.app))
-        except ConfigError as error:
-            yield Warning(f"{one.name}: {error}", id="orbit_sdk.W015")
+    for app in project.apps:
+        for app_task in app.tasks.values():
+            priority = app_task._default_priority(app_task.queue)
+            submission = SubmitTask(app_task.queue, app_task.name, None, priority=priority, retry=app_task.retry)
+            # The project's worker submits these itself, whichever credentials the App has.
+            is_sent_by_project = app_task.app.config.outbox or app_task.options.schedule is not None
+            find_policy = main_policy if is_sent_by_project else partial(policy_of_app, app_task.app)
+            try:
+                check_submission(submission, find_policy)
+            except ConfigError as error:
+                yield Warning(f"{app_task.name}: {error}", id="orbit_sdk.W015")
 
 
 def _check_execution(project: "ProjectTasks") -> Iterator[CheckMessage]:
@@ -316,4 +343,5 @@ def _backends() -> list["OrbitBackend"]:
     from orbit_sdk.contrib.django.backend import OrbitBackend
     from orbit_sdk.contrib.django.compat import task_backends
 
-    return [backend for alias in settings.TASKS if isinstance(backend := task_backends[alias], OrbitBackend)]
+    backends = [task_backends[alias] for alias in settings.TASKS]
+    return [backend for backend in backends if isinstance(backend, OrbitBackend)]

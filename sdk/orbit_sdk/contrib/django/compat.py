@@ -76,8 +76,9 @@ class Subscriptable:
 
     def __class_getitem__(cls, arguments: object) -> GenericAlias:
         given = arguments if isinstance(arguments, tuple) else (arguments,)
-        # A union needs hashable members.
-        return GenericAlias(cls, tuple(tuple(one) if isinstance(one, list) else one for one in given))
+        # A union needs hashable members, so a list of parameter types becomes a tuple.
+        hashable = [tuple(argument) if isinstance(argument, list) else argument for argument in given]
+        return GenericAlias(cls, tuple(hashable))
 
 
 class BaseTaskBackend(DjangoBackend):

@@ -93,7 +93,7 @@ def task(
       queue share its slots.
     - `sequence_key`: a string or such a function. Tasks with the same key run one at a time, in the order of the calls.
     - `sequence_on_failure`: "halt" (the default) stops the sequence at a failed task, and "continue" runs the next.
-    - `debounce`: a `Debounce(key, wait, max_wait)`. Only the last call of a burst runs.
+    - `debounce`: a `Debounce(key, wait, max_wait)`. Only the last of a series of calls with that key runs.
     - `unique`: while a task is unfinished, a further call creates nothing and follows it. True compares the arguments.
       A string, or a function as for `key`, gives the key to compare.
     - `ignore_in_keys`: keyword arguments, such as a request id, that `unique=True` and key functions do not see.
@@ -130,6 +130,9 @@ def task(
 
 
 def _task_class(backend: DjangoBackend) -> Callable[..., DjangoTask]:
-    """Any other production backend keeps its own class, which refuses the options that it would not honour."""
+    """Return the class for the backend's tasks. Django's backends for tests get OrbitTask, so that they take options.
+
+    Any other backend keeps its own class, which refuses the options that it would not honour.
+    """
     is_for_tests = type(backend).__module__ in TEST_BACKEND_MODULES
     return OrbitTask if is_for_tests else backend.task_class

@@ -1,4 +1,8 @@
-"""Loads fields of a task or a result on first access, like the deferred fields of a model."""
+"""Loads fields of a task or a result on first access, like the deferred fields of a model.
+
+The result of a running task has fields, such as `enqueued_at`, that cost a query and that most tasks never read.
+`results/building.py` empties their slots with `defer_fields`. Reading an empty slot then fills it.
+"""
 
 import threading
 from collections.abc import Callable, Mapping, Sequence
@@ -13,7 +17,7 @@ Values = Mapping[str, Any]
 
 
 class DeferredFields:
-    """A base for classes with slots. The class must provide the slot `_load_deferred`, outside its dataclass fields."""
+    """Fills an empty slot when it is read. A subclass provides the slot `_load_deferred`, outside its fields."""
 
     __slots__ = ()
 
@@ -30,7 +34,11 @@ class DeferredFields:
 
 
 class DeferredRead:
-    """Calls `read` once, on first use. It may query the database, wherever in a task that first use is."""
+    """Calls `read` once, on first use, and keeps its values.
+
+    A task can cause that at any point, so `read` runs in another thread if a query is not safe in this one. `defaults`
+    answer an access that happens during the read itself.
+    """
 
     def __init__(self, read: Callable[[], Values], defaults: Values) -> None:
         self.defaults = defaults
@@ -41,6 +49,7 @@ class DeferredRead:
 
     @property
     def is_reading_here(self) -> bool:
+        """Whether the current thread is inside `read`."""
         return self._reading_thread == threading.get_ident()
 
     def __call__(self) -> Values:
@@ -72,12 +81,15 @@ def defer_fields(owner: DeferredFields, names: Sequence[str], load: DeferredRead
 
 
 def _may_query_here() -> bool:
-    """Django refuses a query in an event loop. Inside a task's transaction, a query could affect it or fail with it."""
+    """Whether a query is safe on this thread's connections.
+
+    Django refuses a query in an event loop. Inside a task's transaction, a query could affect it or fail with it.
+    """
     if is_in_event_loop():
         return False
     in_use = connections.all(initialized_only=True)
-    if any(one.errors_occurred and one.vendor != "sqlite" for one in in_use):
+    if any(connection.errors_occurred and connection.vendor != "sqlite" for connection in in_use):
         return False  # The task may have lost that connection.
-    in_transaction = [one for one in in_use if one.in_atomic_block]
+    in_transaction = [connection for connection in in_use if connection.in_atomic_block]
     # On SQLite, a second connection could deadlock: it would wait for the write lock of the task's transaction.
-    return all(one.vendor == "sqlite" and not one.needs_rollback for one in in_transaction)
+    return all(connection.vendor == "sqlite" and not connection.needs_rollback for connection in in_transaction)

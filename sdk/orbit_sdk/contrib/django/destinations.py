@@ -1,7 +1,10 @@
 """Decides which relay sends an outbox entry when several `TASKS` aliases share the outbox table.
 
-The main alias is "default", or the first OrbitBackend if "default" is another kind of backend. Aliases whose OPTIONS
-name the same connection have the same destination.
+Each entry has a *destination*, which names the alias whose relay sends it. The *main* alias is "default", or the first
+OrbitBackend if "default" is another kind of backend. Aliases whose OPTIONS name the same connection have the same
+destination.
+
+This module also gives the layers below `backend.py` their access to the project's backends.
 """
 
 from abc import ABC, abstractmethod
@@ -58,66 +61,72 @@ class SendsToOrbit(ABC):
 
 
 def orbit_backends() -> dict[str, SendsToOrbit]:
-    """The project's OrbitBackends by alias, with the main one first."""
+    """Return the project's OrbitBackends by alias, with the main one first."""
     if not getattr(settings, "TASKS", None):
         return {}  # A project that only uses the outbox needs no tasks library.
     from orbit_sdk.contrib.django.compat import task_backends
 
     aliases = sorted(settings.TASKS, key=lambda alias: alias != "default")
     backends: dict[str, object] = {alias: task_backends[alias] for alias in aliases}
-    return {alias: one for alias, one in backends.items() if isinstance(one, SendsToOrbit)}
+    return {alias: backend for alias, backend in backends.items() if isinstance(backend, SendsToOrbit)}
 
 
 def main_backend() -> SendsToOrbit | None:
+    """Return the backend of the main alias, or None if the project has no OrbitBackend."""
     backends = orbit_backends() if _is_tasks_setting(getattr(settings, "TASKS", None)) else {}
     return next(iter(backends.values()), None)
 
 
 def destination_of(alias: str | None) -> str:
-    """The value of `OutboxEntry.destination` for the tasks of an alias. None means the main alias."""
-    if alias is None and not (settings.DEBUG and _is_tasks_setting(getattr(settings, "TASKS", None))):
-        return MAIN
+    """Return the value of `OutboxEntry.destination` for the tasks of an alias. None means the main alias."""
+    if alias is None:
+        may_use_development_server = settings.DEBUG and _is_tasks_setting(getattr(settings, "TASKS", None))
+        if not may_use_development_server:
+            return MAIN
     backends = orbit_backends()
     backend = next(iter(backends.values()), None) if alias is None else backends.get(alias)
     suffix = DEVELOPMENT if backend is not None and backend._has_development_entries() else ""
-    return _first_alike(alias, backends) + suffix
+    return _first_with_same_connection(alias, backends) + suffix
 
 
 def alias_in(destination: str) -> str:
-    """The alias that a destination names, or MAIN."""
+    """Return the alias that a destination names, or MAIN."""
     return destination.removesuffix(DEVELOPMENT)
 
 
-def _first_alike(alias: str | None, backends: dict[str, SendsToOrbit]) -> str:
+def _first_with_same_connection(alias: str | None, backends: dict[str, SendsToOrbit]) -> str:
+    """Return the first alias that has the same connection as `alias`, or MAIN if that is the main alias."""
     if alias is None:
         return MAIN
     connections = {name: _connection(backend.options) for name, backend in backends.items()}
     if alias not in connections:
         return alias if connections else MAIN  # a backend that was built without the TASKS setting
-    first_alike = next(name for name in connections if connections[name] == connections[alias])
-    return MAIN if first_alike == next(iter(connections)) else first_alike
+    first = next(name for name in connections if connections[name] == connections[alias])
+    main_alias = next(iter(connections))
+    return MAIN if first == main_alias else first
 
 
 def policy_of(destination: str) -> Policy | None:
-    """The policy of the destination's namespace, if this process knows it. Makes no request."""
+    """Return the policy of the destination's namespace, if this process knows it. Makes no request."""
     backends, alias = orbit_backends(), alias_in(destination)
     backend = next(iter(backends.values()), None) if alias == MAIN else backends.get(alias)
     return None if backend is None else backend.known_policy()
 
 
 def main_policy() -> Policy | None:
-    """The policy that Orbit applies to the main alias. Credentials know it better than POLICY. Makes no request."""
+    """Return the policy of the main alias's namespace. The credentials count before POLICY. Makes no request."""
     main = next(iter(orbit_backends().values()), None)
     if main is None:
         return None if in_memory.orbit is None else in_memory.orbit.credentials.policy
     with suppress(ConfigError):  # A web process does not need credentials.
-        if policy := main.client.credentials.policy:
+        policy = main.client.credentials.policy
+        if policy:
             return policy
     return Policy.__members__.get(str(main.options.get("POLICY")).strip().upper())
 
 
 def policy_in_settings() -> Policy | None:
-    """The main backend's POLICY option, if it is set. Unlike `policy_of`, this never reads a credentials file."""
+    """Return the main backend's POLICY option, if it is set. Unlike `policy_of`, this reads no credentials file."""
     if not apps.is_installed("orbit_sdk.contrib.django"):
         return None  # The project may have no tasks library, and use the name TASKS for something else.
     main = next(iter(orbit_backends().values()), None)
@@ -125,10 +134,13 @@ def policy_in_settings() -> Policy | None:
 
 
 def _is_tasks_setting(value: object) -> bool:
-    """A project that only uses the outbox may use the name TASKS for something else."""
-    return isinstance(value, dict) and all(isinstance(one, dict) and "BACKEND" in one for one in value.values())
+    """Whether the value has the form of Django's TASKS. A project with only the outbox may use that name otherwise."""
+    if not isinstance(value, dict):
+        return False
+    return all(isinstance(backend, dict) and "BACKEND" in backend for backend in value.values())
 
 
 def _connection(options: dict[str, Any]) -> tuple[object, ...]:
+    """Return the options that decide which server and namespace a backend uses."""
     url, file = str(options.get("URL") or ""), str(options.get("CREDENTIALS_FILE") or "")
     return options.get("CLIENT"), options.get("NODE"), url, file

@@ -1,5 +1,9 @@
 """Chooses the process that does a job which all instances share (docs/internals/decisions/shared-jobs.md).
 
+Each job has a `JobLease` row. The process named there is the *holder*, and the others are *standbys*. A standby takes
+the lease once it has not been renewed for one *term*. Standbys announce themselves, because a holder that is alone does
+not renew. On SQLite, renewals and announcements touch a file instead of the row (see `heartbeat_files.py`).
+
 A lease only saves work: a job runs unless another process is known to hold it. The job's own thread renews the lease,
 with single statements outside transactions, so a frozen job loses it and holds no lock.
 """
@@ -28,7 +32,7 @@ from orbit_sdk.worker.databases.guard import own_statements
 
 _log = logging.getLogger("orbit_sdk.tasks")
 TERM_SECONDS = 4.0
-RENEW_TERMS = 0.4
+RENEW_TERMS = 0.4  # between two renewals
 ANNOUNCE_TERMS = 5  # between two announcements that there is a standby
 WANTED_TERMS = 7  # for how long an announcement counts
 CLOCK_SKEW_SECONDS = 1.0  # A renewal that is further in the future came from another clock, as after a restore.
@@ -43,7 +47,7 @@ _NOW = {  # the same clocks as `Now()`
 
 
 class _Row(NamedTuple):
-    """The ages are in seconds."""
+    """The lease as it was last read or written, with the seconds since its renewal and since an announcement."""
 
     holder: str = ""
     age: float = math.inf
@@ -51,7 +55,11 @@ class _Row(NamedTuple):
 
 
 class Lease:
-    """One thread's part in the job that `job()` names. Close it after use. No method raises a database error."""
+    """One thread's claim to the lease of the job that `job()` names.
+
+    The thread calls `refresh()` regularly, and skips the job while `is_standby`. Close it after use. No method raises a
+    database error.
+    """
 
     def __init__(
         self,
@@ -68,7 +76,11 @@ class Lease:
         self._machine = f"{socket.gethostname()}:"
         self._name = f"{self._machine}{os.getpid()}:{secrets.token_hex(4)}"
         self._row = _Row()
-        self._due_at = self._retry_at = self._create_at = self._failed_at = -math.inf
+        # These are times of the monotonic clock.
+        self._due_at = -math.inf  # of the next refresh
+        self._retry_at = -math.inf  # After a database error, nothing is tried before this.
+        self._create_at = -math.inf  # A missing row is not created before this.
+        self._failed_at = -math.inf  # when the job last failed here
         if connections.settings[self._rows.db]["ENGINE"] == "django.db.backends.dummy":
             self._retry_at = math.inf  # A worker without a relay needs no database.
         self._has_failed = False
@@ -90,6 +102,7 @@ class Lease:
 
     @property
     def is_on_this_machine(self) -> bool:
+        """Whether the holder runs on this machine."""
         return self._row.holder.startswith(self._machine)
 
     @property
@@ -109,7 +122,7 @@ class Lease:
             self._do_without(error)
             return
         self._has_warned = False
-        if self.is_standby:
+        if self.is_standby:  # It looks again when the holder's term would end.
             self._due_at = now + self._term - self._row.age
         else:
             age = self._row.age if self.is_held and self.is_shared else 0.0
@@ -128,6 +141,7 @@ class Lease:
         self._has_failed = False
 
     def close(self) -> None:
+        """Give up the lease, if this thread holds it."""
         if not self.is_held:
             return
         try:
@@ -138,12 +152,13 @@ class Lease:
         release_pooled_connections()
 
     def _read(self) -> None:
-        if (job := self._name_job()) != self._job:
+        """Load the job's row, and create it if it is missing."""
+        job = self._name_job()
+        if job != self._job:
             self._job, self._create_at = job, -math.inf
         row = self._select()
         if row is None and time.monotonic() >= self._create_at:
-            if unused := list(self._rows.filter(renewed_at__lt=Now() - FORGET_AFTER).values_list("job", flat=True)):
-                self._rows.filter(job__in=unused).delete()
+            self._delete_unused_rows()
             with suppress(IntegrityError):  # Another process was first. `get_or_create` would open a transaction.
                 self._rows.create(job=job, renewed_at=Now())
             row = self._select()
@@ -153,14 +168,23 @@ class Lease:
         self._create_at = time.monotonic() + RECREATE_SECONDS
         self._row = row
 
+    def _delete_unused_rows(self) -> None:
+        unused_jobs = list(self._rows.filter(renewed_at__lt=Now() - FORGET_AFTER).values_list("job", flat=True))
+        if unused_jobs:
+            self._rows.filter(job__in=unused_jobs).delete()
+
     def _select(self) -> _Row | None:
-        """Plain SQL, because standbys keep reading, and the ORM takes longer to build this than to run it."""
+        """Return the job's row, if it exists.
+
+        This is plain SQL, because standbys keep reading, and the ORM takes longer to build the query than to run it.
+        """
         connection = connections[self._rows.db]
         clock = _NOW.get(connection.vendor, "CURRENT_TIMESTAMP")
         statement = f"SELECT holder, renewed_at, wanted_at, {clock} FROM {JobLease._meta.db_table} WHERE job = %s"
         with connection.cursor() as cursor:
             cursor.execute(statement, [self._job])
-            if not (rows := cursor.fetchall()):
+            rows = cursor.fetchall()
+            if not rows:
                 return None
         holder, renewed_at, wanted_at, now = rows[0]
         if isinstance(now, str):
@@ -170,9 +194,10 @@ class Lease:
         return _Row(holder or "", age, wanted_age)
 
     def _write(self) -> bool:
-        """Return False if another process has changed the lease first."""
+        """Give up, renew or take the lease, or announce a standby. Return False if another process changed it first."""
         row = self._row
-        if self._has_failed or time.monotonic() - self._failed_at < TERM_SECONDS or self._is_draining():
+        has_failed_recently = time.monotonic() - self._failed_at < TERM_SECONDS
+        if self._has_failed or has_failed_recently or self._is_draining():
             if self.is_held:
                 return self._pass_to("")
         elif self.is_held:
@@ -199,15 +224,20 @@ class Lease:
         return HeartbeatFile(self._rows.db, f"lease {self._job} {event}")
 
     def _pass_to(self, holder: str) -> bool:
+        """Set the holder, unless it has changed since the last read, and return whether that worked. "" is nobody."""
         row = self._row
         unchanged = self._rows.filter(job=self._job, holder=row.holder)
         displaces = row.holder not in ("", self._name)  # The former holder may be alive, and is then a standby.
         announcement = {"wanted_at": Now()} if displaces else {}
         has_won = bool(unchanged.update(holder=holder, renewed_at=Now(), **announcement))
-        self._row = _Row(holder, 0.0, 0.0 if displaces else row.wanted_age) if has_won else _Row()
+        if has_won:
+            self._row = _Row(holder, age=0.0, wanted_age=0.0 if displaces else row.wanted_age)
+        else:
+            self._row = _Row()
         return has_won
 
     def _do_without(self, error: Exception) -> None:
+        """Let the job run without a lease for a while, after a database error. Warn once per outage."""
         if not self._has_warned:
             _log.warning(
                 "Other instances may repeat the job %s, because its lease is unavailable: %s", self._job, error
@@ -218,12 +248,16 @@ class Lease:
 
 
 def job_name(kind: str, credentials: Credentials, abilities: Iterable[str]) -> str:
-    """Processes share a job only if they see the same tasks, and their code can do the same with them."""
+    """Return the name of a job's lease, which has a digest of the credential and of `abilities`, such as task names.
+
+    Processes share a job only if they see the same tasks, and their code can do the same with them.
+    """
     parts = [credentials.credential_id or credentials.token, *sorted(abilities)]
     digest = hashlib.sha256("\n".join(parts).encode()).hexdigest()
     return f"{kind}:{digest[:12]}"
 
 
 def _age(moment: datetime | None, now: datetime) -> float:
+    """Return the seconds since `moment`, or infinity if it is missing or too far in the future."""
     seconds = math.inf if moment is None else (now - moment).total_seconds()
     return math.inf if seconds < -CLOCK_SKEW_SECONDS else seconds

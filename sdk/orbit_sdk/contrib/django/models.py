@@ -1,4 +1,8 @@
-"""Defines the outbox: submissions that are committed together with the project's own data."""
+"""Defines Orbit's tables in the project's database.
+
+The outbox stores submissions, cancels and signals, which are committed together with the project's own data. A *relay*
+sends them to Orbit afterwards. The other tables are the bookkeeping of the project's workers.
+"""
 
 from __future__ import annotations
 
@@ -54,6 +58,7 @@ class OutboxEntry(models.Model):
     fairness_hash: models.BigIntegerField[int, int] = models.BigIntegerField(
         default=0, db_default=0, help_text="a hash of the queue and the fairness key"
     )
+    # The entry's debounce group: the calls that have the same debounce key.
     burst: OptionalText = models.CharField(
         max_length=32, null=True, blank=True, help_text="a digest of the queue, the handler and the debounce key"
     )

@@ -1,4 +1,4 @@
-"""Finds where the project's URLconf includes Orbit's admin site."""
+"""Finds where the project's URLconf includes Orbit's admin site. Each such `include()` is a *mount*."""
 
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -13,25 +13,28 @@ APP_NAME = "orbit_site"
 
 
 class Mount(NamedTuple):
-    path: str
-    namespace: str
-    alias: str | None
+    path: str  # such as "/orbit/"
+    namespace: str  # for `reverse()`
+    alias: str | None  # in TASKS; None for the main backend
 
 
 def has_project_login() -> bool:
-    """Without it, a mounted site only points to the server's own login."""
+    """Whether the project has `django.contrib.auth`. Without it, a mount only points to the server's own login."""
     return apps.is_installed("django.contrib.auth")
 
 
 def mounted_path(alias: str | None) -> str | None:
-    """The path of the backend's site, such as `/orbit/`, if it has a usable one. None means the main alias."""
+    """Return the path of the backend's site, such as `/orbit/`, if it has a usable one. None means the main alias."""
     if not has_project_login():
         return None
-    return next((mount.path for mount in mounts() if destination_of(mount.alias) == destination_of(alias)), None)
+    for mount in mounts():
+        if destination_of(mount.alias) == destination_of(alias):
+            return mount.path
+    return None
 
 
 def mounts() -> Iterator[Mount]:
-    """The sites that have a fixed path."""
+    """Yield the mounts that have a fixed path."""
     if not getattr(settings, "ROOT_URLCONF", None):
         return
     for namespace, alias in _mounts(get_resolver(get_urlconf()), "", None):
@@ -42,6 +45,7 @@ def mounts() -> Iterator[Mount]:
 
 
 def _mounts(resolver: URLResolver, namespace: str, alias: str | None) -> Iterator[tuple[str, str | None]]:
+    """Yield the namespace prefix and the backend alias of each mount at or below `resolver`."""
     namespace += f"{resolver.namespace}:" if resolver.namespace else ""
     alias = (resolver.default_kwargs or {}).get("backend", alias)
     if resolver.app_name == APP_NAME:

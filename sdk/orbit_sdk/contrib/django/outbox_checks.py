@@ -1,4 +1,7 @@
-"""Checks that outbox entries are written where a relay reads them."""
+"""Checks that outbox entries are written where a relay reads them. `checks.py` registers these system checks.
+
+Here, a *tenant* is one of django-tenants or django-pgschemas, which give each tenant a PostgreSQL schema.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import timedelta
@@ -24,7 +27,10 @@ _REMOVE_TABLES = (
 
 
 def check_tenant_apps(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
-    """This is a warning, because a project may enqueue only in the public schema, or relay each tenant itself."""
+    """Report settings that install Orbit's app in each tenant's schema.
+
+    This is a warning, because a project may enqueue only in the public schema, or relay each tenant itself.
+    """
     config = OutboxEntry._meta.app_config
     names = {config.name, f"{type(config).__module__}.{type(config).__name__}"}
     for setting, installed in _tenant_apps().items():
@@ -38,7 +44,10 @@ def check_tenant_apps(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]
 
 
 def check_unread_outboxes(app_configs: Any, databases: Any = None, **kwargs: Any) -> Iterator[CheckMessage]:
-    """Report what settings do not show, such as tables that were left behind, or a router that follows the request."""
+    """Report outboxes that no relay reads, by looking into the databases.
+
+    This finds what settings do not show, such as tables that were left behind, or a router that follows the request.
+    """
     for alias in databases or ():
         vendor = connections[alias].vendor
         if vendor == "postgresql" and _tenant_apps():
@@ -48,16 +57,18 @@ def check_unread_outboxes(app_configs: Any, databases: Any = None, **kwargs: Any
 
 
 def _tenant_apps() -> dict[str, Sequence[str]]:
-    """The apps that django-tenants or django-pgschemas installs in the tenants' schemas, by setting."""
+    """Return the apps that are installed in the tenants' schemas, by the name of the setting that lists them."""
     setting = "TENANT_TYPES" if getattr(settings, "HAS_MULTI_TYPE_TENANTS", False) else "TENANTS"
     kinds = getattr(settings, setting, None)
-    by_kind = {
-        f"{setting}[{name!r}]['APPS']": kind["APPS"]
-        for name, kind in (kinds.items() if isinstance(kinds, Mapping) else ())
-        if name != _public_schema() and isinstance(kind, Mapping) and "APPS" in kind
-    }
-    for_all = getattr(settings, "TENANT_APPS", None)
-    return by_kind or ({"TENANT_APPS": for_all} if for_all else {})
+    apps_by_setting = {}
+    if isinstance(kinds, Mapping):
+        for name, kind in kinds.items():
+            if name != _public_schema() and isinstance(kind, Mapping) and "APPS" in kind:
+                apps_by_setting[f"{setting}[{name!r}]['APPS']"] = kind["APPS"]
+    if apps_by_setting:
+        return apps_by_setting
+    apps_of_all_tenants = getattr(settings, "TENANT_APPS", None)
+    return {"TENANT_APPS": apps_of_all_tenants} if apps_of_all_tenants else {}
 
 
 def _public_schema() -> str:
@@ -81,7 +92,7 @@ def _check_tenant_schemas(alias: str) -> Iterator[CheckMessage]:
 
 
 def _has_outbox(alias: str) -> bool:
-    """`migrate` runs the check before it creates the table or adds the column."""
+    """Whether the table and its `destination` column exist. `migrate` runs the check before it creates them."""
     introspection = connections[alias].introspection
     with connections[alias].cursor() as cursor:
         if _TABLE not in introspection.table_names(cursor):
@@ -90,6 +101,7 @@ def _has_outbox(alias: str) -> bool:
 
 
 def _check_unread_entries(alias: str) -> Iterator[CheckMessage]:
+    """Report entries that have long been due and were never tried, with the command that would send them."""
     due_before = timezone.now() - timedelta(minutes=UNREAD_MINUTES)
     unread = OutboxEntry.objects.using(alias).filter(
         state=OutboxState.PENDING, attempts=0, next_attempt_at__lt=due_before

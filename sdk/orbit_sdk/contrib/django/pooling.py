@@ -7,7 +7,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from orbit_sdk.worker.databases.sharing import SharedConnection
 
-# For every frequent job but the relay.
+# The one connection that the frequent background jobs share. The relay has its own.
 job_connection = SharedConnection(lambda: router.db_for_write(apps.get_model("orbit_outbox", "OutboxEntry")))
 
 

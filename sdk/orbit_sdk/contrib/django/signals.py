@@ -26,6 +26,7 @@ def has_receivers(name: str) -> bool:
 
 
 def _signals(name: str) -> Iterator[Signal]:
+    """Yield the signal with this name, and the backport's too if the project has imported both libraries."""
     yield getattr(compat, name)
     backport_signals = sys.modules.get(f"{compat.BACKPORT}.signals")
     if compat.package != compat.BACKPORT and backport_signals is not None:
@@ -33,7 +34,10 @@ def _signals(name: str) -> Iterator[Signal]:
 
 
 def _send_robust(signal: Signal, sender: type, task_result: compat.TaskResult) -> None:
-    """A receiver's failed query would make the caller's transaction roll back silently, so it gets a savepoint."""
+    """Send the signal, with a savepoint in each open transaction.
+
+    Without the savepoints, a receiver's failed query would make the caller's transaction roll back silently.
+    """
     if count_receivers(signal) <= 1:  # Django's own receiver makes no query.
         signal.send_robust(sender, task_result=task_result)
         return

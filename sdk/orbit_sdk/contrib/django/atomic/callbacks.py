@@ -1,7 +1,11 @@
-"""Runs the `on_commit` callbacks of atomic work.
+"""Runs the `on_commit` callbacks of an atomic task or step, for `records.py`.
 
-A crash after the commit loses them, and no retry registers them again. So a callback that only writes to the outbox
-runs before the commit, and its rows are held until its turn. No other may: a rollback would not undo its effect.
+A crash just after the commit would lose the callbacks, and a retry would not register them again, because the work is
+done. So a callback that only writes to the outbox runs *early*: before the commit, as part of the transaction. All
+others run *late*, after the commit, because a rollback would not undo their effects.
+
+The callbacks must still take effect in the order of their registration. If an early callback follows a late one, its
+rows are postponed (see `holds.py`) until the late one has run.
 """
 
 from collections.abc import Callable
@@ -29,7 +33,7 @@ from orbit_sdk.worker.workflows.caller import Caller
 
 Callback = Callable[[], object]
 
-_METHODS = ("enqueue", "enqueue_many", "delay", "apply_async", "cancel", "signal")
+_OUTBOX_METHODS = ("enqueue", "enqueue_many", "delay", "apply_async", "cancel", "signal")
 _WITHOUT_EFFECT = (str, int, float, list, dict, len, timedelta, timezone.now)
 # An enqueue registers callbacks of these modules, for which nothing has to wait.
 _OWN_MODULES = ("orbit_sdk.contrib.django.outbox.wakeups", "orbit_sdk.contrib.celery.transactions")
@@ -41,41 +45,49 @@ _CAN_BE_LOST = (
 
 
 class Callbacks:
-    """Those that are registered from now on.
+    """Takes over the `on_commit` callbacks that are registered on the connection from now on.
 
-    Django would drop them after a lost reply, and would raise their errors as if the commit had failed.
+    Django would drop them if the reply to the commit is lost, and would raise their errors as if the commit had failed.
     """
 
     def __init__(self, ctx: Caller, connection: BaseDatabaseWrapper) -> None:
         self._ctx = ctx
         self._connection = connection
         self._start = len(commit_hooks(connection))
-        self._remaining: list[Callback] = []
-        self._holds = Holds(ctx, connection.alias)
+        self._after_commit: list[Callback] = []
+        self._postponed = Holds(ctx, connection.alias)
 
     def before_commit(self) -> None:
+        """Run the early callbacks, including any that they register, and keep the others for `after_commit`."""
         connection = self._connection
-        must_wait = False
-        while not connection.needs_rollback and (callbacks := take_commit_hooks(connection, self._start)):
+        follows_late_callback = False
+        while not connection.needs_rollback:
+            callbacks = take_commit_hooks(connection, self._start)
+            if not callbacks:
+                break
             has_outbox = connection.alias == router.db_for_write(OutboxEntry)
             for callback in callbacks:
-                if not (has_outbox and _only_uses_outbox(callback)):
-                    self._remaining.append(partial(self._call_late, callback))
-                    must_wait = must_wait or getattr(callback, "__module__", None) not in _OWN_MODULES
-                elif must_wait and runs_commit_hooks(connection):  # In a TestCase, its turn may never come.
-                    self._holds.add(partial(self._call_early, callback))
-                    self._remaining.append(self._holds.release_next)
+                can_run_early = has_outbox and _only_uses_outbox(callback)
+                if not can_run_early:
+                    self._after_commit.append(partial(self._call_late, callback))
+                    if not follows_late_callback:
+                        follows_late_callback = getattr(callback, "__module__", None) not in _OWN_MODULES
+                elif follows_late_callback and runs_commit_hooks(connection):  # A TestCase may never release the rows.
+                    self._postponed.add(partial(self._call_early, callback))
+                    self._after_commit.append(self._postponed.release_next)
                 else:
                     self._call_early(callback)
 
     def after_commit(self) -> None:
-        for callback in self._remaining:
+        """Run the late callbacks and release the postponed rows, in the order of registration."""
+        for callback in self._after_commit:
             if self._connection.in_atomic_block:  # of a test, or of a caller of the ImmediateBackend
                 self._connection.on_commit(callback)
             else:
                 callback()
 
     def _call_early(self, callback: Callback) -> None:
+        """Run a callback inside the transaction. As after a commit, its error does not fail the work, but is logged."""
         try:
             callback()
         except DatabaseError:  # The transaction is broken, and a retry can succeed.
@@ -84,6 +96,7 @@ class Callbacks:
             self._ctx.log.error(_RAISED, type(error).__name__, exc_info=error)
 
     def _call_late(self, callback: Callback) -> None:
+        """Run a callback after the commit. Log its error, and warn if it wrote to the outbox."""
         has_written = False
 
         def watch(execute: Callable[..., object], sql: object, *others: object) -> object:
@@ -92,7 +105,7 @@ class Callbacks:
             return execute(sql, *others)
 
         try:
-            with self._holds.renewed(), self._connection.execute_wrapper(watch):
+            with self._postponed.renewed(), self._connection.execute_wrapper(watch):
                 callback()
         except BaseException as error:  # Not even SystemExit or Unknown changes the fact that the work is committed.
             self._ctx.log.error(_RAISED, type(error).__name__, exc_info=error)
@@ -103,11 +116,12 @@ class Callbacks:
 
 @singledispatch
 def sends_through_outbox(task: Any) -> bool:
-    """Another task library registers its classes here, to say whether their `delay()` writes to the outbox."""
+    """Whether the task's `delay()` writes to the outbox. Another task library registers its classes here."""
     return False
 
 
 def _only_uses_outbox(callback: Callback) -> bool:
+    """Whether the callback certainly has no effect but to write to the outbox. If that is unknown, it is False."""
     if _is_outbox_method(_without_arguments(callback)):
         return True
     effects = [call for call in calls_in(callback) or () if _may_have_effect(call)]
@@ -119,14 +133,17 @@ def _without_arguments(callback: Callback) -> object:
 
 
 def _may_have_effect(call: Call) -> bool:
+    """Whether the call is anything but a known harmless one, such as `str()` or a task's `using()`."""
     function = value_of(call.callee)
-    return not any(function is one for one in _WITHOUT_EFFECT) and not _is_outbox_task(call)
+    is_harmless = any(function is harmless for harmless in _WITHOUT_EFFECT)
+    return not is_harmless and not _is_outbox_task(call)
 
 
 def _is_outbox_method(callee: object) -> bool:
+    """Whether `callee` is a method such as `enqueue` or `cancel`, of an object that sends through the outbox."""
     if type(callee) is MethodType:
         callee = Attribute(callee.__self__, getattr(callee, "__name__", ""))
-    if type(callee) is not Attribute or callee.name not in _METHODS:
+    if type(callee) is not Attribute or callee.name not in _OUTBOX_METHODS:
         return False
     owner: Any = callee.owner
     kind = type(owner)
@@ -136,7 +153,8 @@ def _is_outbox_method(callee: object) -> bool:
         return bool(owner.app.config.outbox)
     if issubclass(kind, Flow):
         return all(task.app.config.outbox for task in owner.tasks)
-    if issubclass(kind, TaskHandle):  # Only that of an outbox has a reference. Its cancel() contacts Orbit at once.
+    if issubclass(kind, TaskHandle):
+        # Only the handle of a task in the outbox has a reference. Even its cancel() contacts Orbit at once.
         return callee.name == "signal" and "reference" in vars(owner)
     return _is_outbox_task(owner.task if issubclass(kind, Controls) else owner)
 
@@ -146,8 +164,10 @@ def _is_outbox_task(found: Any) -> bool:
     if type(found) is Call:
         if type(found.callee) is not Attribute or found.callee.name != "using":
             return False
-        return found.keywords is not None and "backend" not in found.keywords and _is_outbox_task(found.callee.owner)
-    if not (backends := orbit_backends()):
+        keeps_backend = found.keywords is not None and "backend" not in found.keywords
+        return keeps_backend and _is_outbox_task(found.callee.owner)
+    backends = orbit_backends()
+    if not backends:
         return False
     from orbit_sdk.contrib.django.compat import Task  # A project that only uses the outbox needs no tasks library.
 

@@ -1,7 +1,9 @@
 """Finds out what a short function calls, without running it.
 
-It reads bytecode, because a lambda has no reliable source. An instruction that is not listed here, such as a branch, an
-assignment or one that a later Python adds, makes the answer unknown.
+`callbacks.py` uses this to recognize a callback such as `lambda: send_mail.enqueue(order.id)`. It reads bytecode,
+because a lambda has no reliable source, and follows each instruction on a model of the interpreter's stack. An
+instruction that is not listed here, such as a branch, an assignment or one that a later Python adds, makes the answer
+unknown.
 """
 
 import builtins
@@ -26,47 +28,63 @@ _WITHOUT_VALUE = ("RESUME", "NOP", "EXTENDED_ARG", "COPY_FREE_VARS", "PRECALL", 
 
 
 class Attribute(NamedTuple):
+    """The expression `owner.name`, which has not been evaluated."""
+
     owner: object
     name: str
 
 
 class Call(NamedTuple):
-    """`callee` is an object, an Attribute, an earlier Call or UNKNOWN. `keywords` is None if arguments are unpacked."""
+    """A call that the function makes.
+
+    `callee` is an object, an Attribute, an earlier Call or UNKNOWN. `keywords` has the names of the keyword arguments,
+    and is None if arguments are unpacked.
+    """
 
     callee: object
     keywords: tuple[str, ...] | None = None
 
 
 def calls_in(callback: Callable[..., object]) -> list[Call] | None:
-    """Every call that `callback()` makes itself, or None if that is unknown."""
+    """Return every call that `callback()` makes itself, or None if that is unknown."""
     function = callback.func if isinstance(callback, partial) else callback
-    function = function.__func__ if isinstance(function, MethodType) else function
+    if isinstance(function, MethodType):
+        function = function.__func__
     if not isinstance(function, FunctionType):
         return None
+    # A partial or a bound method passes arguments, which replace the defaults.
     variables = _variables(function, with_defaults=function is callback)
     stack: list[object] = []
     calls: list[Call] = []
-    keywords: tuple[str, ...] = ()
-    for step in dis.get_instructions(function):
-        name, growth = step.opname, dis.stack_effect(step.opcode, step.arg)
+    announced_keywords: tuple[str, ...] = ()  # by KW_NAMES, for the next call
+    for instruction in dis.get_instructions(function):
+        name = instruction.opname
+        growth = dis.stack_effect(instruction.opcode, instruction.arg)  # negative if the stack shrinks
         if name in ("RETURN_VALUE", "RETURN_CONST"):
-            return None if function.__code__.co_exceptiontable else calls
+            has_exception_handlers = bool(function.__code__.co_exceptiontable)
+            return None if has_exception_handlers else calls
         if name.startswith(_LOADS):
-            names = step.argval if isinstance(step.argval, tuple) else [step.argval]
-            stack += [_NULL] * (growth - len(names)) + [_imported(variables.get(one, UNKNOWN)) for one in names]
+            # One instruction can load two variables, or a placeholder and a variable.
+            loaded = instruction.argval if isinstance(instruction.argval, tuple) else [instruction.argval]
+            stack += [_NULL] * (growth - len(loaded))
+            stack += [_imported(variables.get(variable, UNKNOWN)) for variable in loaded]
         elif name == "PUSH_NULL":
             stack.append(_NULL)
         elif name in ("LOAD_ATTR", "LOAD_METHOD"):
-            stack[-1:] = [Attribute(value_of(stack[-1]), step.argval)] * (growth + 1)
+            attribute = Attribute(value_of(stack[-1]), instruction.argval)
+            stack[-1:] = [attribute] * (growth + 1)  # A method takes two places.
         elif name in _CALLS:
-            callee = next(one for one in stack[growth - 1 :] if one is not _NULL)
-            given = stack[-1] if name == "CALL_KW" else None if name == "CALL_FUNCTION_EX" else keywords
-            calls.append(Call(callee, given if isinstance(given, tuple) else None))
-            stack[growth - 1 :], keywords = [calls[-1]], ()
-        elif name.startswith(_COMPUTING):
-            stack[len(stack) + growth - 1 :] = [step.argval if name == "LOAD_CONST" else UNKNOWN]
+            operands = stack[growth - 1 :]
+            callee = next(operand for operand in operands if operand is not _NULL)
+            call = Call(callee, _keywords_of_call(name, stack, announced_keywords))
+            calls.append(call)
+            stack[growth - 1 :] = [call]
+            announced_keywords = ()
+        elif name.startswith(_COMPUTING):  # It replaces its operands with one value.
+            value = instruction.argval if name == "LOAD_CONST" else UNKNOWN
+            stack[len(stack) + growth - 1 :] = [value]
         elif name == "KW_NAMES":
-            keywords = function.__code__.co_consts[step.arg or 0]
+            announced_keywords = function.__code__.co_consts[instruction.arg or 0]
         elif name in _WITHOUT_VALUE:
             del stack[len(stack) + growth :]
         else:
@@ -74,9 +92,17 @@ def calls_in(callback: Callable[..., object]) -> list[Call] | None:
     return None
 
 
+def _keywords_of_call(opname: str, stack: list[object], announced: tuple[str, ...]) -> tuple[str, ...] | None:
+    """Return the names of the keyword arguments of a call instruction, or None if they are unknown."""
+    if opname == "CALL_FUNCTION_EX":  # It unpacks its arguments.
+        return None
+    names = stack[-1] if opname == "CALL_KW" else announced
+    return names if isinstance(names, tuple) else None
+
+
 def value_of(found: object) -> object:
-    """Look up an Attribute without running a property. Unlike `isinstance`, `type` does not load a lazy object."""
-    if type(found) is not Attribute:
+    """Return the value of an Attribute without running a property. Anything else is returned as it is."""
+    if type(found) is not Attribute:  # Unlike `isinstance`, `type` does not load a lazy object.
         return found
     value = inspect.getattr_static(found.owner, found.name, UNKNOWN)
     if _LAZY_IMPORT and value is UNKNOWN and type(found.owner) is ModuleType and "__getattr__" not in vars(found.owner):
@@ -85,7 +111,7 @@ def value_of(found: object) -> object:
 
 
 def _imported(value: Any) -> object:
-    """The name in a `lazy import` holds a placeholder until its first use."""
+    """Resolve the placeholder that the name in a `lazy import` has until its first use. Other values stay."""
     return _loaded(value.resolve) if type(value) is _LAZY_IMPORT else value
 
 
@@ -97,11 +123,14 @@ def _loaded(load: Callable[[], object]) -> object:
 
 
 def _variables(function: FunctionType, *, with_defaults: bool) -> Mapping[str, object]:
+    """Map the names that the function can read to their values. Those of its local variables are UNKNOWN."""
     code = function.__code__
     own = dict.fromkeys(code.co_varnames + code.co_freevars, UNKNOWN)
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
         with suppress(ValueError):  # The variable has no value.
             own[name] = cell.cell_contents
     if with_defaults:
-        own.update(zip(code.co_varnames[: code.co_argcount][::-1], (function.__defaults__ or ())[::-1], strict=False))
+        parameters = code.co_varnames[: code.co_argcount]
+        defaults = function.__defaults__ or ()
+        own.update(zip(reversed(parameters), reversed(defaults), strict=False))  # The last parameters have them.
     return ChainMap(own, function.__globals__, vars(builtins))

@@ -1,4 +1,4 @@
-"""Chooses the database of atomic work, and tells which of its errors are temporary."""
+"""Chooses the database of an atomic task or step, checks its table of completion records, and classifies errors."""
 
 from django.db import ProgrammingError, connections, router
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -8,7 +8,10 @@ from orbit_sdk.errors import ConfigError
 
 
 def database_of(atomic: bool | str) -> str:
-    """The alias for a value of the option. True means the outbox's, so that enqueues commit too. Raises ConfigError."""
+    """Return the database alias for a value of the `atomic` option. Raises ConfigError.
+
+    True means the outbox's database, so that the tasks which the function enqueues commit with it.
+    """
     alias = atomic if isinstance(atomic, str) else router.db_for_write(OutboxEntry)
     if alias not in connections.settings:
         raise ConfigError(f"atomic names the database {alias!r}, which is not in DATABASES")
@@ -18,6 +21,7 @@ def database_of(atomic: bool | str) -> str:
 
 
 def has_records(alias: str) -> bool:
+    """Whether the database has the table of completion records."""
     return has_table(alias, CompletionRecord._meta.db_table)
 
 
@@ -32,7 +36,11 @@ def has_table(alias: str, table: str) -> bool:
 
 
 def require_migration(alias: str) -> None:
-    """For a system check, which must not query. A project may migrate through a second alias, to bypass its pooler."""
+    """Raise ConfigError if the routers never create the table of completion records in this database.
+
+    It makes no query, because a system check calls it. Any alias of the same database counts, because a project may
+    migrate through a second alias, to bypass its pooler.
+    """
     name = connections.settings[alias]["NAME"]
     aliases = [other for other, database in connections.settings.items() if database["NAME"] == name]
     if not any(router.allow_migrate_model(other, CompletionRecord) for other in aliases):

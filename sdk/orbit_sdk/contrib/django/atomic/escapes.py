@@ -1,4 +1,8 @@
-"""Reports the writes that atomic work makes through another connection than its own, which a retry would repeat."""
+"""Warns about writes that escape the transaction of an atomic task or step, because a retry would repeat them.
+
+A write escapes if it uses another connection: that of another thread, or of another database. Every connection gets an
+execute wrapper, which passes its statements to the guard of the current attempt, if there is one.
+"""
 
 import inspect
 import os
@@ -41,8 +45,8 @@ _OTHER_DATABASE = (
 def reporting_escapes(ctx: Caller, connection: BaseDatabaseWrapper) -> Iterator[None]:
     """Warn of writes outside the connection's transaction, once for each database, table and kind of statement."""
     _watch_other_threads()
-    for one in connections.all(initialized_only=True):
-        _watch(one)
+    for thread_connection in connections.all(initialized_only=True):
+        _watch(thread_connection)
     guard = _Guard(ctx, connection)
     try:
         with attempt_scope.entered(attempt_scope.current()._replace(write_guard=guard.check)):
@@ -56,7 +60,10 @@ def writes_to_outbox(sql: str) -> bool:
 
 
 class _Guard:
-    """Reports a write only while the attempt's log takes it, and so not after the work or in a forked process."""
+    """Logs the escaping writes of one piece of work.
+
+    It is silent after the work and in a forked process, where the attempt's log would not take the message.
+    """
 
     def __init__(self, ctx: Caller, connection: BaseDatabaseWrapper) -> None:
         self._ctx = ctx
@@ -67,12 +74,17 @@ class _Guard:
         self._reported: set[str] = set()
 
     def check(self, connection: BaseDatabaseWrapper, sql: str) -> None:
-        if connection is self._own or not (found := _WRITE.match(sql)) or os.getpid() != self._pid:
+        """Log a warning if `sql` is a harmful write on another connection than the work's own."""
+        if connection is self._own:
+            return
+        found = _WRITE.match(sql)
+        if not found or os.getpid() != self._pid:
             return
         is_other_database = connection.alias != self._own.alias
         if _may_repeat(connection) or (is_other_database and writes_to_outbox(sql)):
             return
-        write = " ".join([*found["verb"].split(), re.sub('["`]', "", found["table"])])  # The rest can contain secrets.
+        table = re.sub('["`]', "", found["table"])
+        write = " ".join([*found["verb"].split(), table])  # The rest of the statement can contain secrets.
         template = _OTHER_DATABASE if is_other_database else _OTHER_THREAD
         message = template.format(write=write, own=self._own.alias, other=connection.alias)
         with self._lock:
@@ -86,7 +98,10 @@ class _Guard:
 
 
 def _may_repeat(connection: BaseDatabaseWrapper) -> bool:
-    """Django never opens a durable block itself, so one shows that the project wants a separate commit."""
+    """Whether the current write may happen twice: it is in a durable block, or comes from logging or the cache.
+
+    Django never opens a durable block itself, so one shows that the project wants a separate commit.
+    """
     if is_in_durable_block(connection):
         return True
     callers = traceback.walk_stack(inspect.currentframe())
@@ -95,6 +110,7 @@ def _may_repeat(connection: BaseDatabaseWrapper) -> bool:
 
 @cache
 def _watch_other_threads() -> None:
+    """Install the wrapper on all existing and future connections, once per process."""
     connection_created.connect(_watch)
     for connection in known_connections():
         _watch(connection)

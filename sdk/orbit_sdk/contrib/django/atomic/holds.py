@@ -1,7 +1,10 @@
-"""Keeps what an `on_commit` callback wrote to the outbox from being sent before the callback's turn.
+"""Postpones the outbox rows that an `on_commit` callback wrote early, until the callbacks before it have run.
 
-A held row is dated in the future, which relays of every release respect. The worker keeps moving that date while the
-earlier callbacks run, so the row becomes due by itself after a crash.
+`callbacks.py` runs such a callback before the commit, so that a crash cannot lose it. Its rows are *postponed*: they
+are dated in the future, which relays of every release respect. The worker keeps moving that date while the earlier
+callbacks run, and then *releases* the rows. After a crash, they become due by themselves.
+
+This has nothing to do with the holds that pause a queue or a key.
 """
 
 import re
@@ -27,7 +30,7 @@ from orbit_sdk.contrib.django.pooling import release_connections
 from orbit_sdk.worker.databases.guard import own_statements
 from orbit_sdk.worker.workflows.caller import Caller
 
-HOLD_SECONDS = 30.0
+HOLD_SECONDS = 30.0  # how far in the future a postponed row is dated
 RENEW_SECONDS = 5.0
 _INSERTS_ENTRIES = re.compile(rf"INSERT INTO \W{OutboxEntry._meta.db_table}\W")
 _KEY_DIGEST = re.compile("[0-9a-f]{64}")
@@ -35,31 +38,32 @@ _NOT_UPDATED = "the outbox cannot be updated, so what on_commit callbacks wrote 
 
 
 class Holds:
-    """Those of one transaction, in the order of their callbacks."""
+    """The postponed rows of one transaction, in the order of their callbacks."""
 
     def __init__(self, ctx: Caller, alias: str) -> None:
         self._ctx = ctx
         self._alias = alias
-        self._held: deque[_Rows] = deque()
+        self._postponed: deque[_CallbackRows] = deque()
         self._renew_at = time.monotonic() + RENEW_SECONDS
 
     def add(self, callback: Callable[[], object]) -> None:
-        """Run the callback in the open transaction, and hold the rows that it inserts."""
-        rows = _Rows(self._alias)
+        """Run the callback in the open transaction, and postpone the rows that it inserts."""
+        rows = _CallbackRows(self._alias)
         with rows.collecting():
             callback()
         if not connections[self._alias].needs_rollback:
-            rows.hold()
-        self._held.append(rows)
+            rows.postpone()
+        self._postponed.append(rows)
 
     def release_next(self) -> None:
+        """Make the rows of the first callback that is still postponed due now."""
         with self._logging_errors():
-            self._held.popleft().release()
+            self._postponed.popleft().release()
 
     @contextmanager
     def renewed(self) -> Iterator[None]:
-        """Keep the holds from running out during the block."""
-        if not self._held:
+        """Keep the rows postponed during the block, however long it takes. A thread keeps moving their date."""
+        if not self._postponed:
             yield
             return
         has_ended = threading.Event()
@@ -74,14 +78,14 @@ class Holds:
     def _renew_until(self, has_ended: threading.Event) -> None:
         while not has_ended.wait(self._renew_at - time.monotonic()):
             with self._logging_errors():
-                for rows in self._held:
+                for rows in self._postponed:
                     rows.make_due_in(HOLD_SECONDS)
             release_connections()
             self._renew_at = time.monotonic() + RENEW_SECONDS
 
     @contextmanager
     def _logging_errors(self) -> Iterator[None]:
-        """The work is committed, so an error must not fail it."""
+        """Log a database error instead of raising it. The work is committed, so an error must not fail it."""
         try:
             with own_statements():
                 yield
@@ -89,7 +93,7 @@ class Holds:
             self._ctx.log.warning(_NOT_UPDATED, HOLD_SECONDS, error)
 
 
-class _Rows:
+class _CallbackRows:
     """The entries and commands that one callback inserted."""
 
     def __init__(self, alias: str) -> None:
@@ -97,11 +101,12 @@ class _Rows:
         self._connection = connections[alias]
         self._digests: list[str] = []
         self._command_ids: list[int] = []
-        self._digests_by_burst: dict[str, list[str]] = {}
+        self._digests_by_debounce_group: dict[str, list[str]] = {}
         self._destinations: set[str] = set()
 
     @contextmanager
     def collecting(self) -> Iterator[None]:
+        """Note the rows that this connection inserts into the outbox during the block."""
         post_save.connect(self._note_command, OutboxCommand)
         cancels.stored.connect(self._note_cancels, self._connection)
         try:
@@ -111,28 +116,33 @@ class _Rows:
             post_save.disconnect(self._note_command, OutboxCommand)
             cancels.stored.disconnect(self._note_cancels, self._connection)
 
-    def hold(self) -> None:
-        """A debounced entry also leaves its burst, in which relays send or supersede entries that are not due."""
+    def postpone(self) -> None:
+        """Date the rows in the future.
+
+        A debounced entry also leaves its debounce group (the column `burst`). Within a group, relays send or supersede
+        even the entries that are not due.
+        """
         for entries in self._entries(self._digests):
-            for digest, burst, destination in entries.values_list("key_digest", "burst", "destination"):
+            for digest, group, destination in entries.values_list("key_digest", "burst", "destination"):
                 self._destinations.add(destination)
-                if burst is not None:
-                    self._digests_by_burst.setdefault(burst, []).append(digest)
-            if self._digests_by_burst:
+                if group is not None:
+                    self._digests_by_debounce_group.setdefault(group, []).append(digest)
+            if self._digests_by_debounce_group:
                 entries.update(burst=None)
         self.make_due_in(HOLD_SECONDS)
 
     def release(self) -> None:
+        """Return the entries to their debounce groups, make all rows due now, and wake the relay."""
         with transaction.atomic(self._alias):
-            for burst, digests in self._digests_by_burst.items():
+            for group, digests in self._digests_by_debounce_group.items():
                 for entries in self._entries(digests):
-                    entries.update(burst=burst)
+                    entries.update(burst=group)
             self.make_due_in(0)
             for destination in self._destinations:
                 wake_relay_on_commit(self._alias, destination)
 
     def make_due_in(self, seconds: float) -> None:
-        """`created_at` moves too, because delays, expiry and the order of cancels count from it."""
+        """Set the rows' due time. `created_at` moves too: delays, expiry and the order of cancels count from it."""
         moment = timezone.now() + timedelta(seconds=seconds)
         lead = F("created_at") - F("next_attempt_at")  # It orders the calls of a batch.
         for entries in self._entries(self._digests):
@@ -141,6 +151,7 @@ class _Rows:
         commands.update(next_attempt_at=moment, created_at=moment)
 
     def _entries(self, digests: list[str]) -> Iterator[QuerySet[OutboxEntry]]:
+        """Yield querysets for the entries with these digests that no relay has tried to send, in batches."""
         untried = OutboxEntry.objects.using(self._alias).filter(attempts=0, task_id="")
         for first in range(0, len(digests), KEYS_PER_QUERY):
             yield untried.filter(key_digest__in=digests[first : first + KEYS_PER_QUERY])
@@ -155,9 +166,13 @@ class _Rows:
             self._note_command(command, self._alias)
 
     def _note_entries(self, execute: Callable[..., Any], sql: object, params: Any, many: bool, context: Any) -> Any:
-        """Most entries are inserted with plain SQL, which sends no signal and returns no IDs."""
+        """Note the key digests among the parameters of an INSERT into the outbox. This is an execute wrapper.
+
+        Most entries are inserted with plain SQL, which sends no signal and returns no IDs.
+        """
         result = execute(sql, params, many, context)
         if _INSERTS_ENTRIES.search(str(sql)):
-            values = (value for row in (params if many else [params]) for value in row)
-            self._digests += [value for value in values if isinstance(value, str) and _KEY_DIGEST.fullmatch(value)]
+            rows = params if many else [params]
+            for row in rows:
+                self._digests += [value for value in row if isinstance(value, str) and _KEY_DIGEST.fullmatch(value)]
         return result

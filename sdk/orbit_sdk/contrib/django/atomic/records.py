@@ -1,7 +1,12 @@
-"""Commits a function's writes together with its completion record.
+"""Commits the writes of an atomic task or step together with its completion record.
 
-Every transaction begins by writing the record, so the attempts and lookups of one piece of work run one at a time. The
-fences are in the same row, because under REPEATABLE READ only a locked row is certain to be current.
+The *completion record* is a row in the project's database that stores the result. An attempt that finds a result there
+returns it and does not call the function. Every transaction begins by writing the record, so the attempts and lookups
+of one piece of work run one at a time.
+
+A lookup that finds no result leaves a *fence*: the highest fencing token whose attempt must no longer commit. That
+makes its answer final, even if an old attempt is still alive. The fences are in the record itself, because under
+REPEATABLE READ only a locked row is certain to be current.
 """
 
 import hashlib
@@ -33,19 +38,21 @@ _ROLLED_BACK = "the function returned, but set_rollback() or a database error th
 
 
 class ProjectRecords:
-    """See `CompletionRecords`."""
+    """Implements the worker's `CompletionRecords` on the project's databases. `apps.py` registers it."""
 
     def run(self, work: AtomicWork, function: Callable[[], str]) -> str:
+        """Return the committed result, or else call `function` and commit its result. Raises RecordUnavailable."""
         try:
             return _Completion(work).run(function)
         except DatabaseError as error:
             alias = database_of(work.database)
-            if borrowed_blocks(alias) is None and is_caused_by_outage(error, alias):
+            if _is_in_worker(alias) and is_caused_by_outage(error, alias):
                 raise RecordUnavailable(f"the database became unusable during the transaction: {error}") from error
             raise
 
     def settle(self, work: AtomicWork, last_token: int) -> str | None:
-        return _Completion(work).settle(last_token).result
+        """Return the committed result. If there is none, make sure that no attempt up to `last_token` commits one."""
+        return _Completion(work).read_or_fence(last_token).result
 
     async def in_database_thread(self, function: Callable[[], object]) -> object:
         return await sync_to_async(function)()
@@ -57,6 +64,7 @@ class _Completion:
     def __init__(self, work: AtomicWork) -> None:
         if work.ctx.task.origin is None:
             raise Fail("SERVER_TOO_OLD", "atomic needs a newer version of the Orbit server", retryable=True)
+        # The origin identifies the work across replays: a digest, and the time at which Orbit first accepted it.
         digest, _, seconds = work.ctx.task.origin.partition(":")
         self._ctx = work.ctx
         self._key = hashlib.sha256(json.dumps([digest, work.step]).encode()).hexdigest()
@@ -67,6 +75,7 @@ class _Completion:
             raise ConfigError("atomic cannot be used inside transaction.atomic(), which could roll the work back later")
 
     def run(self, function: Callable[[], str]) -> str:
+        """Lock the record, call the function and commit, unless the record has a result already. Return the result."""
         token = int(self._ctx.fencing_token)
         with ExitStack() as open_transaction:
             with self._reporting_outages():
@@ -87,12 +96,12 @@ class _Completion:
                 record = self._after_failed_commit(error, token)
                 if record.result is None:
                     raise
-                if record.attempt_id != self._ctx.attempt_id:
+                if record.attempt_id != self._ctx.attempt_id:  # Another attempt committed, so the callbacks are its.
                     return record.result
         callbacks.after_commit()
         return result
 
-    def settle(self, last_token: int) -> CompletionRecord:
+    def read_or_fence(self, last_token: int) -> CompletionRecord:
         """Wait for an open transaction, and return the record. Without a result, fence the attempts up to the token."""
         task_id = self._ctx.task.task_id
         with self._reporting_outages(), self._locked() as record:
@@ -103,7 +112,7 @@ class _Completion:
 
     @contextmanager
     def _locked(self) -> Iterator[CompletionRecord]:
-        """Begin a transaction that holds the record, which is inserted if it is missing."""
+        """Begin a transaction that locks the record, which is inserted if it is missing."""
         task = self._ctx.task
         new = CompletionRecord(
             key=self._key,
@@ -121,30 +130,39 @@ class _Completion:
 
     @contextmanager
     def _reporting_outages(self) -> Iterator[None]:
+        """Turn a temporary database error into RecordUnavailable, and a missing table into ConfigError."""
         try:
             with own_statements():
                 yield
         except DatabaseError as error:
-            if not isinstance(error, OperationalError | InterfaceError | ProgrammingError) and not refuses_writes(
-                error
-            ):
+            may_be_outage_or_missing_table = isinstance(error, OperationalError | InterfaceError | ProgrammingError)
+            if not may_be_outage_or_missing_table and not refuses_writes(error):
                 raise
             if not is_temporary(self._connection, error):
                 if self._connection.needs_rollback or has_records(self._alias):
                     raise
                 raise missing_table(self._alias) from error
             # Without a worker, waits are skipped, so the caller would spin for as long as the error lasts.
-            if borrowed_blocks(self._alias) is not None:
+            if not _is_in_worker(self._alias):
                 raise
             raise RecordUnavailable(f"the completion record is locked or cannot be reached: {error}") from error
 
     def _store(self, record: CompletionRecord, result: str) -> None:
+        """Write the result into the record. Raises Fail if the transaction was, or will be, rolled back."""
         if self._connection.needs_rollback or not store_result(self._connection, record, result, self._ctx.attempt_id):
             raise Fail("ROLLED_BACK", _ROLLED_BACK)
 
     def _after_failed_commit(self, error: DatabaseError, token: int) -> CompletionRecord:
-        """The commit may have taken effect even though its reply was lost. Django has closed a broken connection."""
+        """Read the record, to learn whether a commit that raised an error took effect. Raises CommitUnknown.
+
+        Only the commit's reply may have been lost. Django has closed the connection if it is broken.
+        """
         try:
-            return self.settle(token - 1)
+            return self.read_or_fence(token - 1)
         except (RecordUnavailable, DatabaseError) as lookup_error:
             raise CommitUnknown(f"the database did not confirm the commit: {error}") from lookup_error
+
+
+def _is_in_worker(alias: str) -> bool:
+    """False if the work runs on its caller's connections, as it does in a test."""
+    return borrowed_blocks(alias) is None

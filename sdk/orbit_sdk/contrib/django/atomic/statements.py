@@ -70,6 +70,7 @@ def store_result(connection: BaseDatabaseWrapper, record: CompletionRecord, resu
 
 
 def _execute_with_innodb_limit(cursor: CursorWrapper, statement: str, values: _Values) -> None:
+    """Execute the statement on MySQL or MariaDB, and let it wait for a lock for at most LOCK_WAIT_SECONDS."""
     if cursor.db.mysql_is_mariadb:
         cursor.execute(f"SET STATEMENT innodb_lock_wait_timeout = {LOCK_WAIT_SECONDS:d} FOR {statement}", values)
         return
@@ -82,5 +83,5 @@ def _execute_with_innodb_limit(cursor: CursorWrapper, statement: str, values: _V
 
 
 def _quoted_names(connection: BaseDatabaseWrapper) -> tuple[str, str]:
-    """The table and its column `key`, which is a reserved word."""
+    """Return the quoted names of the table and of its column `key`, which is a reserved word."""
     return connection.ops.quote_name(CompletionRecord._meta.db_table), connection.ops.quote_name("key")

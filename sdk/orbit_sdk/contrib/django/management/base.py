@@ -10,8 +10,10 @@ from orbit_sdk.shared.command_errors import database_errors_in_one_line
 
 
 class DatabaseCommand(BaseCommand):
+    """A command that reports a database outage in one line, without a traceback."""
+
     def execute(self, *args: Any, **options: Any) -> str | None:
-        """After `call_command()`, the calling program gets the database's own exception."""
+        """Run the command. After `call_command()`, the calling program gets the database's own exception."""
         if not is_from_command_line(self):
             return super().execute(*args, **options)
         with database_errors_in_one_line(CommandError, OperationalError, InterfaceError):
@@ -22,5 +24,8 @@ class ServiceCommand(DatabaseCommand):
     """A command that runs a worker or a relay."""
 
     def get_check_kwargs(self, options: dict[str, Any]) -> dict[Any, Any]:
-        """Django 6.1's checks would connect to every database, and one that is down would prevent the start."""
+        """Run the system checks without databases.
+
+        Django 6.1's checks would connect to every database, and one that is down would prevent the start.
+        """
         return {**super().get_check_kwargs(options), "databases": []}

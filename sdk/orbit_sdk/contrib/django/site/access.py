@@ -17,15 +17,18 @@ PERMISSIONS = {
 
 
 def role_of(request: HttpRequest) -> Role | None:
-    """The highest role that the user's permissions grant."""
+    """Return the highest role that the user's permissions grant, or None."""
     has_perm = getattr(request.user, "has_perm", None)  # A custom user model need not have permissions.
     if has_perm is None or not request.user.is_authenticated or not request.user.is_active:
         return None
-    return next((role for role in reversed(PERMISSIONS) if has_perm(PERMISSIONS[role])), None)
+    for role, permission in reversed(PERMISSIONS.items()):
+        if has_perm(permission):
+            return role
+    return None
 
 
 def login_url() -> str | None:
-    """LOGIN_URL, unless it is Django's default and the project's login page is somewhere else."""
+    """Return LOGIN_URL. If that is Django's default and leads nowhere, try the usual names of a login page."""
     if settings.LOGIN_URL != global_settings.LOGIN_URL:
         return resolve_url(settings.LOGIN_URL)
     match = is_valid_path(str(global_settings.LOGIN_URL))
@@ -41,7 +44,7 @@ def login_url() -> str | None:
 
 
 def home_url(request: HttpRequest) -> str:
-    """The project's own admin site for its staff, and its root for other users."""
+    """Return the URL of the project's own admin site for its staff, and of its root for other users."""
     user = getattr(request, "user", None)
     try:
         return reverse("admin:index") if getattr(user, "is_staff", False) else quote(get_script_prefix())

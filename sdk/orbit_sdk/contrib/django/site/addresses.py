@@ -1,4 +1,8 @@
-"""Finds the address that the browser used, which a proxy may have changed on the way to the project."""
+"""Finds the address that the browser used, which a proxy may have changed on the way to the project.
+
+`views.py` tells it to Orbit's server, which needs it for its links and its CSRF check. The rules for trusted origins
+follow those of Django's `CsrfViewMiddleware`.
+"""
 
 from urllib.parse import SplitResult, urlsplit
 
@@ -9,7 +13,7 @@ from django.utils.http import is_same_domain
 
 
 def browser_origin(request: HttpRequest) -> str:
-    """The origin of the page that sent the request if Django's CSRF check trusts it, or else the request's own."""
+    """Return the origin of the page that sent the request if the project trusts it, or else the request's own."""
     own = f"{request.scheme}://{request.get_host()}"
     try:
         source = urlsplit(request.headers.get("Origin", request.headers.get("Referer", "")))
@@ -20,20 +24,26 @@ def browser_origin(request: HttpRequest) -> str:
 
 
 def stripped_prefix(request: HttpRequest) -> str:
-    """What `request.path` lacks. Under ASGI, Django does not add FORCE_SCRIPT_NAME to it."""
+    """Return the script prefix if `request.path` lacks it. Under ASGI, Django does not add FORCE_SCRIPT_NAME."""
     return get_script_prefix().rstrip("/") if request.path == request.path_info else ""
 
 
 def _is_trusted_origin(origin: SplitResult) -> bool:
-    return any(
-        origin.scheme == trusted.scheme
-        and (is_same_domain(origin.netloc, trusted.netloc.lstrip("*")) if "*" in trusted.netloc else origin == trusted)
-        for trusted in map(urlsplit, settings.CSRF_TRUSTED_ORIGINS)
-    )
+    for trusted in map(urlsplit, settings.CSRF_TRUSTED_ORIGINS):
+        if origin.scheme != trusted.scheme:
+            continue
+        if "*" in trusted.netloc:
+            matches = is_same_domain(origin.netloc, trusted.netloc.lstrip("*"))
+        else:
+            matches = origin == trusted
+        if matches:
+            return True
+    return False
 
 
 def _is_trusted_referer(referer: SplitResult, request: HttpRequest) -> bool:
     hosts = [urlsplit(trusted).netloc.lstrip("*") for trusted in settings.CSRF_TRUSTED_ORIGINS]
-    if domain := settings.SESSION_COOKIE_DOMAIN if settings.CSRF_USE_SESSIONS else settings.CSRF_COOKIE_DOMAIN:
+    domain = settings.SESSION_COOKIE_DOMAIN if settings.CSRF_USE_SESSIONS else settings.CSRF_COOKIE_DOMAIN
+    if domain:
         hosts.append(domain if request.get_port() in ("80", "443") else f"{domain}:{request.get_port()}")
     return referer.scheme == "https" and any(is_same_domain(referer.netloc, host) for host in hosts)

@@ -1,4 +1,7 @@
-"""Decides what passes between the browser and the node. Headers and cookies that are not listed here do not."""
+"""Converts the browser's request for Orbit's server, and the server's reply for the browser, for `views.py`.
+
+Only the headers and cookies that are listed here pass between the two.
+"""
 
 from collections.abc import AsyncIterator, Iterator
 from http.cookies import SimpleCookie
@@ -25,16 +28,18 @@ RESPONSE_HEADERS = (
     *("Content-Security-Policy", "Cross-Origin-Opener-Policy", "Permissions-Policy", "Referrer-Policy"),
     *("X-Content-Type-Options", "X-Frame-Options"),
 )
-# The node's cookies, and their names in the browser.
+# The server's cookies, and their names in the browser, where they must not collide with the project's own.
 COOKIES = {name: f"orbit_site_{name}" for name in ("csrftoken", "django_language", "messages", "sessionid")}
 
 
 def node_request(request: HttpRequest, path: str) -> tuple[Request, dict[str, str]]:
-    """The request for the node, and its headers."""
+    """Return the request for the server, and its headers. Raises RequestDataTooBig."""
     headers = {name: request.headers.get(name, "") for name in REQUEST_HEADERS}
-    if language := getattr(request, "LANGUAGE_CODE", None):
+    language = getattr(request, "LANGUAGE_CODE", None)
+    if language:
         headers["Accept-Language"] = language
-    cookies = SimpleCookie(_plain({name: request.COOKIES.get(own, "") for name, own in COOKIES.items()}))
+    cookie_values = {name: request.COOKIES.get(name_in_browser, "") for name, name_in_browser in COOKIES.items()}
+    cookies = SimpleCookie(_header_safe(cookie_values))
     headers["Cookie"] = "; ".join(cookie.OutputString() for cookie in cookies.values())
     if request.method != "POST":
         body = b""
@@ -45,15 +50,16 @@ def node_request(request: HttpRequest, path: str) -> tuple[Request, dict[str, st
         body = request.body
     if len(body) > BODY_BYTES_MAX:
         raise RequestDataTooBig(f"A request to Orbit's admin site may have at most {BODY_BYTES_MAX} bytes.")
-    return Request(str(request.method), f"/{path}", request.GET.urlencode(), body), _plain(headers)
+    return Request(str(request.method), f"/{path}", request.GET.urlencode(), body), _header_safe(headers)
 
 
-def _plain(values: dict[str, str]) -> dict[str, str]:
-    """Leave out empty values, and those that a header cannot hold."""
+def _header_safe(values: dict[str, str]) -> dict[str, str]:
+    """Leave out empty values, and those that a header cannot carry."""
     return {name: value for name, value in values.items() if value and value.isascii() and value.isprintable()}
 
 
 def browser_response(request: HttpRequest, reply: Reply, prefix: str) -> HttpResponseBase:
+    """Return the response for the browser. `prefix` is the path under which the project serves the site."""
     source = reply.response
     headers = {name: source.headers[name] for name in RESPONSE_HEADERS if name in source.headers}
     response: HttpResponseBase
@@ -69,6 +75,12 @@ def browser_response(request: HttpRequest, reply: Reply, prefix: str) -> HttpRes
     if source.status_code == 304:
         del response["Content-Type"]  # Django's default would replace the type of the cached file.
     patch_cache_control(response, private=True)  # A shared cache would skip the check of the user's permissions.
+    _copy_cookies(request, source, response, prefix)
+    return response
+
+
+def _copy_cookies(request: HttpRequest, source: httpx2.Response, response: HttpResponseBase, prefix: str) -> None:
+    """Set the server's cookies on the response, under their names in the browser and only for the site's path."""
     for header in source.headers.get_list("Set-Cookie"):
         for name, cookie in SimpleCookie(header).items():
             if name in COOKIES:
@@ -81,11 +93,10 @@ def browser_response(request: HttpRequest, reply: Reply, prefix: str) -> HttpRes
                     httponly=True,
                     samesite="Lax",
                 )
-    return response
 
 
 class _Download:
-    """A streamed body. If the node stops sending, the error aborts the response, so that it cannot look complete."""
+    """A streamed body. If the server stops sending, the error aborts the response, so that it cannot look complete."""
 
     def __init__(self, source: httpx2.Response) -> None:
         self._source = source

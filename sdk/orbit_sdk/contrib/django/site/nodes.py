@@ -1,4 +1,7 @@
-"""Sends a signed request to the first node that accepts it, or explains why none does."""
+"""Sends a request for the admin site to the first server that accepts it, or explains why none does.
+
+`views.py` calls `send`. A header, signed with the project's login key, tells the server who the user is.
+"""
 
 import ssl
 import time
@@ -23,7 +26,7 @@ from orbit_sdk.shared.logins import ACCEPTED, HEADER, RESULT_HEADER, Login, Refu
 from orbit_sdk.version import USER_AGENT
 
 CONNECT_SECONDS = 3.0
-RESPONSE_SECONDS = 25.0  # for all nodes together; gunicorn ends a worker after 30 seconds
+RESPONSE_SECONDS = 25.0  # for all servers together; gunicorn ends a worker after 30 seconds
 BODY_BYTES_MAX = 32 * 1024 * 1024  # except for downloads, which are streamed
 
 
@@ -34,7 +37,10 @@ class Reply:
 
 
 class Unavailable(Exception):
-    """`reason` is translated and says what to do. `may_have_run` means that the node may have acted on the request."""
+    """No server gave a usable answer.
+
+    `reason` is translated and says what to do. `may_have_run` means that a server may have acted on the request.
+    """
 
     def __init__(self, reason: str, detail: str, *, may_have_run: bool = False, status: int = 503) -> None:
         super().__init__(detail)
@@ -45,7 +51,10 @@ class Unavailable(Exception):
 
 
 def send(alias: str | None, login: Login, request: Request, headers: dict[str, str]) -> Reply:
-    """Try the next node only if that cannot repeat a change. Raises Unavailable."""
+    """Sign the request, and return the first server's reply. Raises Unavailable.
+
+    After a failure it tries the next server, unless that could repeat a change.
+    """
     nodes, keys = _nodes_and_keys(alias)
     headers = {**headers, "Accept-Encoding": "identity", "User-Agent": USER_AGENT, HEADER: sign(login, request, keys)}
     deadline = time.monotonic() + RESPONSE_SECONDS
@@ -64,11 +73,15 @@ def send(alias: str | None, login: Login, request: Request, headers: dict[str, s
 
 
 def _nodes_and_keys(alias: str | None) -> tuple[list[Credentials], list[str]]:
+    """Return the backend's servers, and the keys with which to sign. Raises Unavailable."""
     backends = orbit_backends()
     try:
         if alias is not None and alias not in backends:
             raise ConfigError(f"the URLconf names the backend {alias!r}, which is not an OrbitBackend in TASKS")
-        options = backends[alias or next(iter(backends))].options if backends else {}
+        options = {}
+        if backends:
+            main_alias = next(iter(backends))
+            options = backends[alias or main_alias].options
         node = node_options(options)
         nodes = [find_credentials(options)] if node is None else [node.credentials(url) for url in node_urls(node)]
         return nodes, login_keys(options)
@@ -108,14 +121,16 @@ def _send_to(node: Credentials, request: Request, headers: dict[str, str], deadl
 
 @cache
 def _tls_context(scheme: str) -> ssl.SSLContext:
-    """Loading the trusted certificates is slow, and plain HTTP does not need them."""
+    """Return a shared TLS context. Plain HTTP gets one without the trusted certificates, which are slow to load."""
     return httpx2.create_ssl_context() if scheme == "https" else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 
 
 def _receive(response: httpx2.Response, request: Request, address: str, deadline: float) -> Reply:
+    """Read the response, unless it is a download. Raises Unavailable if the server did not accept the login."""
     status, result = response.status_code, response.headers.get(RESULT_HEADER, "")
     is_static = request.path.startswith("/static/")
-    if result != ACCEPTED and not (is_static and status in (200, 304)):
+    is_served_file = is_static and status in (200, 304)  # Static files need no login.
+    if result != ACCEPTED and not is_served_file:
         response.close()
         raise Unavailable(
             _explain(status, result),
@@ -135,6 +150,7 @@ def _receive(response: httpx2.Response, request: Request, address: str, deadline
 
 
 def _explain(status: int, result: str) -> str:
+    """Return advice for the user. `result` is the server's verdict on the login, and empty if it gave none."""
     if result == Refusal.UNTRUSTED:
         return _(
             "The node does not trust this project. Add the project's LOGIN_KEY to ORBIT_LOGIN_KEYS on the server. "

@@ -1,6 +1,7 @@
 """Limits the admin's list of a large outbox to a scope that is cheap to read, and tells the user which one.
 
-Django's search, filters, ordering, counts and actions then apply within that scope.
+A *scope* is a subset of the entries, of one of the kinds in `Kind`. Django's search, filters, ordering, counts and
+actions then apply within it. A *part* is the scope of last resort: a range of consecutive entries.
 """
 
 from collections.abc import Iterable, Sequence
@@ -22,6 +23,8 @@ from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.site.outbox_search import all_entries, exact_matches, in_state
 
 PART_SIZE = 5_000
+
+# The parameters of a request.
 STATE = "state__exact"
 BEFORE = "_before"  # The part ends before this ID.
 EVERYTHING = "_everything"  # The user has asked for the whole outbox, however long that takes.
@@ -38,12 +41,16 @@ class Kind(Enum):
 
 @dataclass(frozen=True)
 class Scope:
+    """The entries that the list covers."""
+
     kind: Kind
     condition: Q
     first_id: int | None = None  # of a part, if there are older entries
 
 
 class OutboxChangeList(ChangeList):
+    """Django's list, restricted to a scope. The template shows `notice` and `notice_links` above it."""
+
     def __init__(self, request: HttpRequest, *args: Any, **kwargs: Any) -> None:
         self._request = request
         self._state_sizes: dict[str, int] = {}
@@ -55,10 +62,12 @@ class OutboxChangeList(ChangeList):
 
     def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> QuerySet[OutboxEntry]:
         entries: QuerySet[OutboxEntry] = super().get_queryset(request, exclude_parameters)
-        if selected := _selected_ids(request):
+        selected = _selected_ids(request)
+        if selected:
             return entries.filter(pk__in=selected)
         if self.scope.kind is Kind.STATE:
-            # To avoid a sort, the database might read the whole table in the order of its primary key.
+            # To avoid a sort, the database might read the whole table in the order of its primary key. It cannot do
+            # that for an expression.
             unindexed = {"-id": (F("pk") + 0).desc(), "-pk": (F("pk") + 0).desc()}
             entries = entries.order_by(*(unindexed.get(str(column), column) for column in entries.query.order_by))
         return entries.filter(self.scope.condition)
@@ -102,7 +111,7 @@ class OutboxChangeList(ChangeList):
         return [(label, self.get_query_string(changes)) for label, changes in links]
 
     def count_of(self, state: str) -> str:
-        """The number of matches in a state, with a plus sign if there may be more."""
+        """Return the number of matches in a state, with a plus sign if there may be more."""
         has_conditions = self._term or self.get_filters_params().keys() - {STATE}
         if not has_conditions and not self._is_whole:
             size = self._size_of(state)
@@ -117,6 +126,7 @@ class OutboxChangeList(ChangeList):
         return entries
 
     def _scope_of(self, states: Sequence[str]) -> Scope:
+        """Choose the scope for a list that is filtered by these states."""
         if self._is_whole:
             return Scope(Kind.WHOLE, Q())
         if self._exact_matches:
@@ -140,21 +150,25 @@ class OutboxChangeList(ChangeList):
 
     @property
     def _shared_matches(self) -> list[OutboxEntry]:
+        """The exact matches by task ID whose task other calls may share."""
         return [entry for entry in self._exact_matches if entry.task_id == self._term.lower() and is_unique_call(entry)]
 
     @cached_property
     def _part(self) -> Scope:
+        """The newest `PART_SIZE` entries, or those before the ID in BEFORE. For an action, the part that was shown."""
         end = Q(pk__lt=_entry_id(self.params[BEFORE])) if BEFORE in self.params else Q()
         if SHOWN_FROM in self._request.POST:
             return Scope(Kind.PART, end & Q(pk__gte=_entry_id(self._request.POST[SHOWN_FROM])))
         newest_first = all_entries().filter(end).order_by("-pk").values_list("pk", flat=True)
         last_and_next = list(newest_first[PART_SIZE - 1 : PART_SIZE + 1])
-        if len(last_and_next) == 2:
-            return Scope(Kind.PART, end & Q(pk__gte=last_and_next[0]), last_and_next[0])
+        has_older_entries = len(last_and_next) == 2
+        if has_older_entries:
+            first_id = last_and_next[0]
+            return Scope(Kind.PART, end & Q(pk__gte=first_id), first_id)
         return Scope(Kind.PART if end else Kind.WHOLE, end)
 
     def _size_of(self, state: str) -> int:
-        """The number of entries in a state, up to one more than `PART_SIZE`."""
+        """Count the entries in a state, up to one more than `PART_SIZE`."""
         if state not in self._state_sizes:
             self._state_sizes[state] = in_state(state).values("pk")[: PART_SIZE + 1].count()
         return self._state_sizes[state]
@@ -169,19 +183,19 @@ class StateFilter(ChoicesFieldListFilter):
 
 
 def is_unique_call(entry: OutboxEntry) -> bool:
-    """Whether other entries may have the same task."""
+    """Whether the entry is a call of a `unique` task, so that other entries may have the same task."""
     return '"unique_key"' in entry.request
 
 
 def range_for_shared_calls(entries: Sequence[OutboxEntry], scope: Scope | None) -> Q:
-    """The condition for the entries among which those with the same tasks are counted. It is empty for all of them."""
+    """Return the condition under which to look for other entries with the same tasks. An empty one means everywhere."""
     if scope is not None and scope.kind is not Kind.EXACT:
         return scope.condition
     return Q() if _is_small_outbox() else _near(entries)
 
 
 def _near(entries: Iterable[OutboxEntry]) -> Q:
-    """The condition for the entries that were written shortly before or after these."""
+    """Return the condition for the entries that were written shortly before or after these."""
     ranges = [Q(pk__range=(entry.pk - PART_SIZE // 2, entry.pk + PART_SIZE // 2)) for entry in entries]
     return Q(Q(pk__in=[]), *ranges, _connector=Q.OR)
 
@@ -192,7 +206,7 @@ def _is_small_outbox() -> bool:
 
 
 def _selected_ids(request: HttpRequest) -> list[int]:
-    """The entries that the user has ticked for an action. They may have left the scope since."""
+    """Return the entries that the user has ticked for an action. They may have left the scope since."""
     if request.POST.get("select_across", "0") != "0":
         return []
     return [_entry_id(text) for text in request.POST.getlist(ACTION_CHECKBOX_NAME)]

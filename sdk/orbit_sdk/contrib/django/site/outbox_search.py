@@ -34,7 +34,7 @@ def all_entries() -> QuerySet[OutboxEntry]:
 
 
 def in_state(state: str) -> QuerySet[OutboxEntry]:
-    """The entries in a state, in the order of the index `orbit_outbox_due`."""
+    """Return the entries in a state, in the order of the index `orbit_outbox_due`."""
     return all_entries().filter(state=state).order_by("next_attempt_at", "id")
 
 
@@ -50,7 +50,7 @@ def exact_matches(term: str) -> list[OutboxEntry]:
 
 
 def _by_stored_reference(task_id: str) -> list[OutboxEntry]:
-    """Read the task's result ID from Orbit's tables, if they are beside the project's."""
+    """Find the task's entry through its result ID, which Orbit's tables have, if they are beside the project's."""
     nodes = [] if in_memory.orbit else [node_options(backend.options) for backend in orbit_backends().values()]
     if not any(node is not None and node.is_derived for node in nodes):
         return []
@@ -66,7 +66,7 @@ def _by_stored_reference(task_id: str) -> list[OutboxEntry]:
 
 
 def _by_time(task_id: str) -> list[OutboxEntry]:
-    """Look among the entries that last became due before Orbit created the task."""
+    """Find the task's entry among those that last became due before Orbit created the task."""
     latest = datetime.fromtimestamp(int(task_id[:12], 16) / 1000, UTC) + _CLOCK_SKEW
     if not settings.USE_TZ:
         latest = timezone.make_naive(latest)
@@ -80,6 +80,7 @@ def _by_time(task_id: str) -> list[OutboxEntry]:
     with connection.cursor() as cursor:
         for size in _PROBE_SIZES:
             cursor.execute(candidates, [connection.ops.adapt_datetimefield_value(latest), size])
-            if found := [entry_id for entry_id, its_task_id in cursor.fetchall() if its_task_id == task_id]:
+            found = [entry_id for entry_id, its_task_id in cursor.fetchall() if its_task_id == task_id]
+            if found:
                 return list(all_entries().filter(pk=min(found)))
     return []

@@ -1,4 +1,7 @@
-"""Finds out what became of the tasks on a page of outbox entries."""
+"""Finds out what became of the tasks on a page of outbox entries, for `admin.py`.
+
+It reads Orbit's tables if they are beside the project's, and otherwise asks the server.
+"""
 
 import logging
 import time
@@ -53,8 +56,11 @@ def task_statuses(destination: str, entries: Sequence[OutboxEntry]) -> Iterator[
         except (DatabaseError, ConfigError) as error:
             _log.info("Asking a node for the states of tasks, because Orbit's tables cannot be read: %s", error)
     with ExitStack() as stack:
-        client = backend.client if backend else in_memory.orbit or stack.enter_context(create_client({}))
-        yield from _from_node(client, entries)
+        if backend:
+            client = backend.client
+        else:  # A project that only uses the outbox has no backend.
+            client = in_memory.orbit or stack.enter_context(create_client({}))
+        yield from _from_api(client, entries)
 
 
 def _from_tables(node: NodeOptions, task_ids: list[str]) -> list[TaskStatus]:
@@ -64,8 +70,11 @@ def _from_tables(node: NodeOptions, task_ids: list[str]) -> list[TaskStatus]:
     return [found.get(task_id, TaskStatus(task_id)) for task_id in task_ids]
 
 
-def _from_node(client: OrbitClient, entries: Sequence[OutboxEntry]) -> Iterator[TaskStatus]:
-    """The API cannot list tasks by ID. The list for the entries' period usually has them, and the rest are fetched."""
+def _from_api(client: OrbitClient, entries: Sequence[OutboxEntry]) -> Iterator[TaskStatus]:
+    """Yield the statuses from the HTTP API. Raises ConnectionLost after READ_SECONDS.
+
+    The API cannot list tasks by ID. The list for the entries' period usually has them, and the rest are fetched singly.
+    """
     deadline = time.monotonic() + READ_SECONDS
     missing = dict.fromkeys(entry.task_id for entry in entries)
     if len(missing) > 1:
@@ -79,7 +88,8 @@ def _from_node(client: OrbitClient, entries: Sequence[OutboxEntry]) -> Iterator[
                 del missing[task.task_id]
                 yield _status_of_task(task)
     for task_id in missing:
-        if (seconds_left := deadline - time.monotonic()) <= 0:
+        seconds_left = deadline - time.monotonic()
+        if seconds_left <= 0:
             raise ConnectionLost(f"reading them takes more than {READ_SECONDS:g} seconds")
         call = get(f"/v1/tasks/{task_id}", one(TaskSummary, "task", task_id=task_id))
         try:

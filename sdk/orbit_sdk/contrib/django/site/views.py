@@ -1,4 +1,7 @@
-"""Checks the project's user, and passes their request on to a node."""
+"""Serves Orbit's admin site inside the project: checks the project's user, and passes the request on to a server.
+
+`urls.py` routes to these views. The server trusts the signed `Login`, so the user needs no account there.
+"""
 
 from collections.abc import Iterable
 from pathlib import Path
@@ -27,13 +30,13 @@ from orbit_sdk.shared.logins import Login
 _TEMPLATES = Engine(dirs=[str(Path(__file__).parents[1] / "templates")], libraries={"i18n": "django.templatetags.i18n"})
 
 
-@csrf_exempt  # The node checks its own token, and compares the request's origin with the signed one.
+@csrf_exempt  # The server checks its own token, and compares the request's origin with the signed one.
 @login_not_required  # The view redirects, also if LOGIN_URL leads nowhere.
 @sensitive_variables()
 @sensitive_post_parameters()
 @require_http_methods(["GET", "HEAD", "POST"])
 def serve(request: HttpRequest, path: str = "", backend: str | None = None, **captured: object) -> HttpResponseBase:
-    """Answer with the node's `/path`. `backend` is an alias in TASKS, by default the main one."""
+    """Answer with the server's `/path`. `backend` is an alias in TASKS, by default the main one."""
     if not has_project_login() or not hasattr(request, "user"):
         return _point_to_server(request)
     if not request.user.is_authenticated:
@@ -45,30 +48,33 @@ def serve(request: HttpRequest, path: str = "", backend: str | None = None, **ca
     address = stripped_prefix(request) + request.path
     if not path:
         return HttpResponseRedirect(quote(address) + "admin/")
-    if not path.isprintable() or "\\" in path or {".", ".."} & set(path.split("/")):
+    has_dot_segment = not {".", ".."}.isdisjoint(path.split("/"))
+    if not path.isprintable() or "\\" in path or has_dot_segment:
         raise Http404
     prefix = address.removesuffix(path).rstrip("/")
     time_zone = get_current_timezone_name() if settings.TIME_ZONE else "UTC"
     login = Login(str(request.user.pk), name, role, prefix, browser_origin(request), time_zone)
     try:
-        return browser_response(request, send(backend, login, *node_request(request, path)), prefix)
+        forwarded, headers = node_request(request, path)
+        reply = send(backend, login, forwarded, headers)
+        return browser_response(request, reply, prefix)
     except Unavailable as error:
         return _notice(request, error.status, _("Orbit is unavailable"), error.reason, [error.detail])
 
 
-# A transaction would stay open while the node works, and on SQLite it could block the project's other writers.
+# A transaction would stay open while the server works, and on SQLite it could block the project's other writers.
 for _alias in settings.DATABASES:
     transaction.non_atomic_requests(using=_alias)(serve)
 
 
 @login_not_required
 def leave(request: HttpRequest, **captured: object) -> HttpResponse:
-    """Redirect to the project. The node's pages link here, because the node does not know the project's URLs."""
+    """Redirect to the project. The server's pages link here, because it does not know the project's URLs."""
     return HttpResponseRedirect(home_url(request))
 
 
 def _point_to_server(request: HttpRequest) -> HttpResponse:
-    """Anyone can open this page, so it does not show the server's address."""
+    """Tell the user to log in on the server itself. Anyone can open this page, so it does not show the address."""
     reason = _(
         "This page needs django.contrib.auth and its AuthenticationMiddleware. Without them, open /admin/ on Orbit's "
         "server. With NODE, the worker prints that address when it starts, and this command creates a user:"
@@ -80,7 +86,8 @@ def _point_to_server(request: HttpRequest) -> HttpResponse:
 def _ask_to_log_in(request: HttpRequest) -> HttpResponse:
     from django.contrib.auth.views import redirect_to_login  # It imports models, which need their app installed.
 
-    if url := login_url():
+    url = login_url()
+    if url:
         return redirect_to_login(quote(stripped_prefix(request)) + request.get_full_path(), url)
     reason = _("You are not logged in. Set LOGIN_URL to the project's login page.")
     return _notice(request, 403, _("Access to Orbit denied"), reason)

@@ -1,6 +1,14 @@
 """`manage.py orbit`: relays the outbox and runs the project's tasks.
 
-It can also start an Orbit node. With DEBUG, it then restarts the worker when the code changes.
+It can also start an Orbit server (a *node*): that of the NODE option or, with DEBUG and nothing configured, a
+development server. `handle` chooses one of these roles for the process:
+
+- It runs the background jobs and the worker itself. This is the usual case.
+- With options such as `--processes`, it runs the background jobs and supervises children that run this command again.
+- It is such a supervised child, and runs only the worker.
+- With DEBUG, it runs only the server, and restarts this command in a child whenever the code changes.
+
+The Celery integration subclasses the command, and overrides its public methods and those that print.
 """
 
 import logging
@@ -101,28 +109,39 @@ class Command(ServiceCommand):
             if supervised is not None:
                 self._run_supervised(supervised, options)
             elif is_development and self.reloads and not options["burst"]:
-                self._run_development(options["backend"])
-            elif self.reloads and self._reloads(options):
+                self._run_reloading_with_development_node(options["backend"])
+            elif self.reloads and self._should_reload(options):
                 self._run_reloading(options["backend"], self._warn if options["json"] else self._report)
             else:
-                node: AbstractContextManager[None]
-                if is_development:
-                    node = self._using_development_node(options["backend"])
-                else:
-                    node = self.run_node(options)
-                with (
-                    restarting_when_stuck(command_line()) if is_program else nullcontext(),
-                    self._prepared(options, runs_worker=not processes.need_supervisor) as libraries,
-                    serving_health(options["health_addr"]) as health,
-                    node,
-                ):
-                    self._serve(ProjectService(options["backend"], self._warn, libraries), processes, health, options)
+                self._run_service(processes, options, is_development=is_development, is_program=is_program)
+
+    def _run_service(
+        self, processes: ProcessOptions, options: dict[str, Any], *, is_development: bool, is_program: bool
+    ) -> None:
+        """Start the health endpoint and, if it is this command's job, the server. Then serve until stopped."""
+        node: AbstractContextManager[None]
+        if is_development:
+            node = self._using_development_node(options["backend"])
+        else:
+            node = self.run_node(options)
+        with (
+            restarting_when_stuck(command_line()) if is_program else nullcontext(),
+            self._prepared(options, runs_worker=not processes.need_supervisor) as libraries,
+            serving_health(options["health_addr"]) as health,
+            node,
+        ):
+            service = ProjectService(options["backend"], self._warn, libraries)
+            self._serve(service, processes, health, options)
 
     @contextmanager
     def _prepared(self, options: dict[str, Any], *, runs_worker: bool) -> Iterator[list[TaskLibrary]]:
-        """The libraries come first because they may fork, and even closing a guarded connection starts a thread."""
+        """Start the task libraries, and then guard the database connections against hanging. Yield the libraries.
+
+        The libraries come first because they may fork, and even closing a guarded connection starts a thread.
+        """
         with self.start_libraries(options, runs_worker=runs_worker) as libraries:
-            if notice := patching_notice():
+            notice = patching_notice()
+            if notice:
                 self._warn(notice)
             guard_connections()
             stop_with_reloader()
@@ -130,6 +149,7 @@ class Command(ServiceCommand):
 
     @contextmanager
     def start_libraries(self, options: dict[str, Any], *, runs_worker: bool) -> Iterator[list[TaskLibrary]]:
+        """Run the project's other task libraries, such as Celery, during the block. A supervisor only sets them up."""
         libraries = libraries_of(options["backend"])
         if libraries and options["skip_checks"] and not is_from_command_line(self):
             load_checked_modules()  # `call_command()` skips the checks unasked.
@@ -142,6 +162,7 @@ class Command(ServiceCommand):
             yield libraries
 
     def run_worker(self, worker: ExtensibleWorker, options: dict[str, Any]) -> None:
+        """Run the worker in this process until it has drained. Raises CommandError if attempts are left unfinished."""
         _require_finished(run_unsupervised(worker, json=options["json"]))
 
     def exit_status(self) -> int:
@@ -149,34 +170,39 @@ class Command(ServiceCommand):
         return 0
 
     def run_node(self, options: dict[str, Any]) -> AbstractContextManager[None]:
+        """Return a context manager that runs the server of NODE, if this command is to start one."""
         report = self._warn if options["json"] else self._report
         return production_node(options["backend"], report, starts=self.starts_node, is_burst=options["burst"])
 
-    def _reloads(self, options: dict[str, Any]) -> bool:
-        """Health checks mark a deployment, and must be answered by the process that starts the node."""
+    def _should_reload(self, options: dict[str, Any]) -> bool:
+        """Whether to start the server of NODE and restart the worker whenever the code changes.
+
+        Not with `--health-addr`: health checks mark a deployment, and the process that starts the server must answer
+        them.
+        """
         is_program = is_from_command_line(self)
         is_development = settings.DEBUG and is_program and not options["health_addr"] and not options["burst"]
         return is_development and self.starts_node and node_to_start(options["backend"]) is not None
 
     def _run_reloading(self, alias: str, report: Callable[[str], None]) -> None:
-        """Start the node of NODE, and run this command again in a child process."""
+        """Start the server of NODE, and run this command again in a child process."""
         guard_connections()
         with production_node(alias, report):
             if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # A closing terminal does not signal the child.
                 signal.signal(signal.SIGHUP, lambda *_: signal.raise_signal(signal.SIGTERM))
             status = run_reloading(command_line(), project_folder(), {}, is_service=True)
         if status:
-            sys.exit(status if status > 0 else 128 - status)
+            sys.exit(status if status > 0 else 128 - status)  # A negative status is a signal. Report it as shells do.
 
-    def _run_development(self, alias: str) -> None:
-        """Start a node, and run this command again in a child process that has the node's credentials."""
+    def _run_reloading_with_development_node(self, alias: str) -> None:
+        """Start a development server, and run this command again in a child process that has its credentials."""
         guard_connections()
         with self._development_node(alias) as environ:
             run_reloading(command_line(), connection.development_folder().parent, environ)
 
     @contextmanager
     def _using_development_node(self, alias: str) -> Iterator[None]:
-        """Start a node, and give its credentials to this process and its children."""
+        """Start a development server, and give its credentials to this process and its children."""
         with self._development_node(alias) as environ:
             previous = {name: os.environ[name] for name in environ if name in os.environ}
             os.environ.update(environ)
@@ -189,15 +215,16 @@ class Command(ServiceCommand):
 
     @contextmanager
     def _development_node(self, alias: str) -> Iterator[dict[str, str]]:
-        """Run a node during the block, which gets the environment variables that lead to it."""
+        """Run a development server during the block, which gets the environment variables that lead to it."""
         if sys.platform == "win32":
             raise CommandError("The development node does not run on Windows. Use WSL 2 or a container.", returncode=2)
         guard = development_guard(alias)
         admit_worker(guard)
-        if notice := guard.notice():
+        notice = guard.notice()
+        if notice:
             self._warn(notice)
         folder, credentials = connection.development_folder(), connection.development_credentials()
-        # The node and the worker run in separate sessions, so this process must stop them on SIGTERM or SIGHUP.
+        # The server and the worker run in separate sessions, so this process must stop them on SIGTERM or SIGHUP.
         signal.signal(signal.SIGHUP, lambda *_: signal.raise_signal(signal.SIGTERM))
         if not credentials.exists():
             self._report(f"creating a development node in {folder}")
@@ -209,15 +236,17 @@ class Command(ServiceCommand):
                 self._report(f"using the node {node.url}, which another `manage.py orbit` runs")
             else:
                 self._print(f"node {node.url}; its admin: user {USER}, password {node.password}")
-            if mounted := mounted_path(alias):
+            mounted = mounted_path(alias)
+            if mounted:
                 self._report(f"admin site: {mounted} in your project, with your project's login")
             yield {FILE_VARIABLE: str(credentials), URL_VARIABLE: node.url}
 
     def _report(self, message: str) -> None:
+        """Show a progress message. A subclass may also write it to a log."""
         self._print(message)
 
     def _print(self, message: str) -> None:
-        """Unlike a report, this never reaches a log, so it can show a password."""
+        """Write to standard output. Unlike `_report`, this never reaches a log, so it can show a password."""
         self.stdout.write(f"orbit: {message}")
         self.stdout.flush()
 
@@ -273,13 +302,17 @@ class Command(ServiceCommand):
                         self.run_worker(worker, options)
 
     def _list_queues(self, service: ProjectService) -> None:
-        """The worker does not need the list, so it also starts if the node is not up yet or the file is read-only."""
+        """Add the project's new queues to the development server's credentials file, or warn.
+
+        The worker does not need the list, so it also starts if the server is not up yet or the file is read-only.
+        """
         try:
             list_queues_in_credentials(service.client)
         except (OrbitError, OSError) as error:
             self._warn(f"new queues cannot be listed in {connection.development_credentials()}: {error}")
 
     def _run_supervised(self, supervised: SupervisedProcess, options: dict[str, Any]) -> None:
+        """Run only the worker, as the child of a supervisor."""
         with self._prepared(options, runs_worker=True) as libraries:
             supervised.watch_supervisor()
             service = ProjectService(options["backend"], self._warn, libraries)
@@ -293,6 +326,7 @@ class Command(ServiceCommand):
 
 
 def _log_to_console(level: str) -> None:
+    """Apply `--loglevel`, and add a handler for the console unless the project has one."""
     root = logging.getLogger()
     root.setLevel(level)
     logging.getLogger("orbit_sdk").setLevel(level)
@@ -325,6 +359,7 @@ def command_errors() -> Iterator[None]:
         message = f"{error}\n{patching_notice()}".rstrip()
         raise CommandError(message, returncode=2 if isinstance(error, ConfigError) else 1) from None
     except Exception as error:
-        if (notice := patching_notice()) and notice not in getattr(error, "__notes__", ()):
+        notice = patching_notice()
+        if notice and notice not in getattr(error, "__notes__", ()):
             error.add_note(notice)
         raise

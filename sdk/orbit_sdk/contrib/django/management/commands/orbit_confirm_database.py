@@ -1,4 +1,8 @@
-"""`manage.py orbit_confirm_database ID`: lets the project use a database that was refused as a copy or as new."""
+"""`manage.py orbit_confirm_database ID`: lets the project use a database that `manage.py orbit` has refused.
+
+That command refuses a project database that looks like a copy of another, and an Orbit database that is not the one
+which the project has used so far. It prints the ID with which an operator confirms the change.
+"""
 
 from argparse import ArgumentParser
 from typing import Any
@@ -8,9 +12,7 @@ from django.core.management.base import CommandError
 
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.management.base import DatabaseCommand
-from orbit_sdk.contrib.django.server.connection import (
-    uses_development_node,
-)
+from orbit_sdk.contrib.django.server.connection import uses_development_node
 from orbit_sdk.contrib.django.server.copies import ProjectGuard
 from orbit_sdk.contrib.django.server.guards import DevelopmentGuard
 from orbit_sdk.contrib.django.server.identity import confirm_database
@@ -47,7 +49,7 @@ def _uses_development_server() -> bool:
 
 
 def _namespace_of(alias: str) -> str | None:
-    """None for a project without NODE, which has only its own database to confirm."""
+    """Return the namespace of the backend's NODE. Without NODE, there is only the project's database to confirm."""
     backend = orbit_backends().get(alias)
     if backend is None and alias != "default":
         raise ConfigError(f"--backend: TASKS has no OrbitBackend with the alias {alias!r}")

@@ -48,6 +48,7 @@ class Command(BaseCommand):
             raise CommandError(f'cannot write the environment of NODE["PYTHON"]: {error}', returncode=2) from None
 
     def _install(self, alias: str, location: str | None, extras: list[str]) -> None:
+        """Install the server, or raise one ConfigError that lists every obstacle."""
         backend = orbit_backends().get(alias)
         if backend is None:
             raise ConfigError(f"--backend: TASKS has no OrbitBackend with the alias {alias!r}")
@@ -70,12 +71,15 @@ class Command(BaseCommand):
 
 
 def _objections_to_node(alias: str, node: NodeOptions | None) -> Iterator[str]:
+    """Yield the reasons why the backend's NODE option does not allow an installation."""
     if node is None or node.python is None:
         yield (
             f'TASKS[{alias!r}] has no NODE["PYTHON"] in its OPTIONS. Set it to the Python to create, such as '
             '".orbit-server/bin/python". Without NODE, `manage.py orbit` installs a development server itself'
         )
-    elif objection := objection_to_python(node.python):
-        yield objection
+    else:
+        objection = objection_to_python(node.python)
+        if objection:
+            yield objection
     if node is not None and not node.is_embedded:
         yield f'TASKS[{alias!r}] runs no server: it has NODE["URL"] but no NODE["DATABASE_URL"]'

@@ -61,7 +61,7 @@ class Command(ServiceCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         _check_options(options)
         guard_connections()
-        kept = None if options["prune_after"] is None else timedelta(days=options["prune_after"])
+        retention = None if options["prune_after"] is None else timedelta(days=options["prune_after"])
         with (
             stop_signals() as signals,
             command_errors(),
@@ -81,39 +81,43 @@ class Command(ServiceCommand):
                 self.stdout.write(f"{relay.retry_refused()} refused entries will be sent again")
             if options["once"]:
                 with own_statements():
-                    self._send_due(relay, kept, signals)
+                    self._send_due(relay, retention, signals)
             else:
                 watch = DatabaseWatch(options["database"])
-                self._keep_sending(relay, watch, options["interval"], kept, health, signals)
+                self._keep_sending(relay, watch, options["interval"], retention, health, signals)
 
     def _keep_sending(
         self,
         relay: Relay,
         watch: DatabaseWatch,
         interval: float,
-        kept: timedelta | None,
+        retention: timedelta | None,
         health: Health,
         signals: list[int],
     ) -> None:
+        """Run the relay in the background until it fails, or until `signals` has received a stop signal."""
+
         def report(outcome: RoundResult | Exception) -> None:
             health.record_round(outcome, interval=interval)
             self._report(outcome)
 
-        job = partial(relay.run, interval=interval, kept=kept, report=report)
+        job = partial(relay.run, interval=interval, kept=retention, report=report)
         failed = threading.Event()
         release_pooled_connections()
         with health.watching(worker=False, relay=True), in_background(job, watch.run, on_failure=failed.set):
             while not signals and not failed.is_set():
                 failed.wait(POLL_SECONDS)
 
-    def _send_due(self, relay: Relay, kept: timedelta | None, signals: list[int]) -> None:
+    def _send_due(self, relay: Relay, retention: timedelta | None, signals: list[int]) -> None:
+        """Send the entries that are due, and then delete the sent ones that are older than `retention`."""
         while not signals:
-            done = relay.run_once()
-            self._report(done)
-            if done.seen == done.later and not done.has_more_to_erase:
+            outcome = relay.run_once()
+            self._report(outcome)
+            has_made_progress = outcome.seen != outcome.later  # `later` counts the entries left for a retry.
+            if not has_made_progress and not outcome.has_more_to_erase:
                 break
-        while kept is not None and not signals:
-            if not relay.prune_sent(timezone.now() - kept):
+        while retention is not None and not signals:
+            if not relay.prune_sent(timezone.now() - retention):
                 break
 
     def _report(self, outcome: RoundResult | Exception) -> None:
@@ -138,7 +142,7 @@ def _check_options(options: dict[str, Any]) -> None:
 
 
 def _client(alias: str | None) -> AbstractContextManager[OrbitClient]:
-    """The client for an alias in TASKS, or for the main one. Raises ConfigError."""
+    """Return a context manager with the client of an alias in TASKS, or of the main one. Raises ConfigError."""
     options: dict[str, Any]
     options_by_alias = {name: backend.options for name, backend in orbit_backends().items()}
     if alias is None:

@@ -1,4 +1,8 @@
-"""`manage.py orbit_recover`: after a restore, runs the server's command of that name with the project's outbox."""
+"""`manage.py orbit_recover`: after a restore, runs the server's command of that name with the project's outbox.
+
+A restored Orbit database lacks the tasks that were accepted after the backup, but the outbox still has their entries.
+This command exports those to files, from which the server recovers the tasks.
+"""
 
 import json
 import os
@@ -74,7 +78,8 @@ class Command(DatabaseCommand):
             raise CommandError(message, returncode=2) from None
 
     def _run_server(self, alias: str, using: str, flags: list[str]) -> None:
-        nodes, guard = _nodes(), ProjectGuard()
+        """Export the outbox for each namespace in the server's database, and pass the files to its command."""
+        nodes, guard = _embedded_nodes(), ProjectGuard()
         if alias not in nodes:
             raise ConfigError(
                 f"TASKS[{alias!r}] does not run a server with NODE. For a separate server, use --export FILE, and pass "
@@ -94,8 +99,9 @@ class Command(DatabaseCommand):
             environ = server_environment(node, node.port)
             environ[OUTBOX_VARIABLE] = json.dumps([node.application, node.namespace, guard.outbox_fingerprint()])
             done = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)  # noqa: S603
-        if done.returncode in FINISHED_STATUSES and not {"--dry-run", "--resume"}.intersection(flags):
-            guard.confirm()
+        has_recovered = done.returncode in FINISHED_STATUSES and "--dry-run" not in flags and "--resume" not in flags
+        if has_recovered:
+            guard.confirm()  # The project's restored database no longer counts as a copy.
         self.stdout.write(done.stdout, ending="")
         if done.returncode:
             message = done.stderr.strip().removeprefix("CommandError: ") or "the command was interrupted; run it again"
@@ -103,22 +109,23 @@ class Command(DatabaseCommand):
         self.stderr.write(done.stderr, ending="")
 
 
-def _nodes() -> dict[str, NodeOptions]:
-    """The servers that the project runs, by alias."""
+def _embedded_nodes() -> dict[str, NodeOptions]:
+    """Return the servers that the project runs, by alias."""
     nodes = {alias: node_options(backend.options) for alias, backend in orbit_backends().items()}
     return {alias: node for alias, node in nodes.items() if node is not None and node.is_embedded}
 
 
 def _identity_arguments(node: NodeOptions, guard: ProjectGuard) -> Iterator[str]:
-    """With these, the server refuses the database of another project, or of the original of a copied one."""
-    if known := NodeDatabase.objects.using(router.db_for_write(NodeDatabase)).filter(namespace=node.name).first():
+    """Yield the arguments with which the server refuses the database of another project, or of a copy's original."""
+    known = NodeDatabase.objects.using(router.db_for_write(NodeDatabase)).filter(namespace=node.name).first()
+    if known:
         yield f"--database-id={known.database_id}"
     if guard.is_copy():
         yield f"--project-copy-id={guard.copy_id()}"
 
 
 def _export(path: Path, using: str, destination: str) -> None:
-    """Only its owner can read the file, because it contains the arguments of tasks."""
+    """Write the destination's entries to a new file. Only its owner can read it, because it has tasks' arguments."""
     with open(path.expanduser(), "x", encoding="utf-8", opener=partial(os.open, mode=0o600)) as file:
         write_export(file, _entries(using, destination))
 

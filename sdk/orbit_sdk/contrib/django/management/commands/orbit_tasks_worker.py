@@ -1,4 +1,4 @@
-"""`manage.py orbit_tasks_worker`: like `manage.py orbit`, but it never starts a node."""
+"""`manage.py orbit_tasks_worker`: like `manage.py orbit`, but it never starts a server."""
 
 from orbit_sdk.contrib.django.management.commands import orbit
 

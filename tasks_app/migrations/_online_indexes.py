@@ -12,6 +12,8 @@ from tasks_app.shared.online_indexes import OnlineIndexes
 class AddIndexOnline(migrations.AddIndex):
     """Like AddIndex, but it blocks no writes on PostgreSQL, and it can be repeated after an interruption."""
 
+    model_attribute = "model_name_lower"  # It changes one table, so `migrate` need not render the other models.
+
     def database_forwards(
         self, app_label: str, schema_editor: Any, from_state: ProjectState, to_state: ProjectState
     ) -> None:

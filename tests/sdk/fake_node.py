@@ -262,7 +262,7 @@ class FakeNode:
 
     def _holds(self, item: wire.Item) -> bool:
         held = self.all.get(item.attempt_id)
-        return held is not None and held.fencing_token == item.held.fencing_token and item.attempt_id not in self.lost
+        return held is not None and held.fencing_token == item.ref.fencing_token and item.attempt_id not in self.lost
 
     def _start(self, item: wire.Item) -> Result:
         if item.attempt_id in self.refuse_start or item.attempt_id not in self.held:

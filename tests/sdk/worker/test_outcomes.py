@@ -38,7 +38,7 @@ def test_a_report_is_written_as_the_server_reads_it() -> None:
 
     item = as_the_server_reads_it(report)
 
-    assert (item.fault, item.attempt_id, item.held.fencing_token) == (None, "a" * 32, 7)
+    assert (item.fault, item.attempt_id, item.ref.fencing_token) == (None, "a" * 32, 7)
     assert (item.retryable, item.retry_after_ms) == (False, 250)
     assert item.error == wire.ErrorReport('say "no"', "ü\n", '{"n":1.10}')
 

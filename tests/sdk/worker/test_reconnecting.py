@@ -127,7 +127,7 @@ def test_what_the_session_holds_and_the_worker_does_not_know(
         del node.held[running]
 
     (message,) = node.of_kind(wire.Release)
-    assert [(item.attempt_id, item.held.fencing_token) for item in message.items] == [(reserved, 3)]
+    assert [(item.attempt_id, item.ref.fencing_token) for item in message.items] == [(reserved, 3)]
     assert any("was abandoned" in record.message and running in record.message for record in caplog.records)
 
 

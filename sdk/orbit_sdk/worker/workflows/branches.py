@@ -1,9 +1,13 @@
-"""Tells a handler's own flow of control from its branches: the threads and asyncio tasks that it starts."""
+"""Identifies the asyncio tasks of a handler, for `steps.py` and `caught_exceptions.py`.
+
+A *branch* is a thread or an asyncio task that a handler starts, and in which it can run steps concurrently.
+"""
 
 import asyncio
 
 
 def current_task() -> asyncio.Task[object] | None:
+    """Return the running asyncio task, or None if there is none."""
     try:
         return asyncio.current_task()
     except RuntimeError:  # This thread has no event loop.
@@ -11,11 +15,13 @@ def current_task() -> asyncio.Task[object] | None:
 
 
 def sibling_tasks() -> set[asyncio.Task[object]]:
-    """The other asyncio tasks that run the same function as this one, as in an `asyncio.gather` over a list."""
-    if (own := current_task()) is None:
+    """Return the other asyncio tasks that run the same function as this one, as in `asyncio.gather` over a list."""
+    own = current_task()
+    if own is None:
         return set()
     return {task for task in asyncio.all_tasks() if task is not own and _code_of(task) is _code_of(own)}
 
 
 def _code_of(task: asyncio.Task[object]) -> object:
+    """Return the code that the task runs. If that is unknown, return the task, which matches no other."""
     return getattr(task.get_coro(), "cr_code", task)

@@ -1,4 +1,7 @@
-"""What steps, children and atomic work need to know about the attempt that calls them."""
+"""Declares what steps, children and atomic work need to know about the attempt that calls them.
+
+They use these protocols in place of `handling/context.py`, which imports them.
+"""
 
 import logging
 from datetime import datetime
@@ -6,7 +9,7 @@ from typing import Protocol
 
 
 class CallingTask(Protocol):
-    """Implemented by `OfferedTask`."""
+    """The task whose attempt is running. `OfferedTask` implements this."""
 
     task_id: str
     queue_id: str
@@ -20,7 +23,7 @@ class CallingTask(Protocol):
 
 
 class Caller(Protocol):
-    """Implemented by `Context`."""
+    """The running attempt. `Context` implements this."""
 
     attempt_id: str
     fencing_token: str

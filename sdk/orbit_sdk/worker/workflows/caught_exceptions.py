@@ -1,8 +1,11 @@
-"""Decides which exceptions of steps are recorded, so that later attempts take the same branch.
+"""Decides which exceptions of steps are recorded, so that later attempts take the same path through the task's code.
 
-An exception is recorded when the task continues with a step, a wait or a child. Later attempts get it instead of
-running the step. If it ends the attempt after all, as after a cleanup step, a second record releases it, and a retry
-runs the step again.
+An exception is recorded when the task catches it and continues with a step, a wait or a child. Later attempts get the
+exception instead of running the step. If it ends the attempt after all, as after a cleanup step, a second record
+*releases* it, and a retry runs the step again.
+
+A recorded exception is rebuilt from JSON, and may lack some of its data. A task *diverges* if it fails on such an
+exception although an earlier attempt handled the original. `Steps` has one `CaughtExceptions` for each attempt.
 """
 
 import re
@@ -19,17 +22,29 @@ from orbit_sdk.worker.workflows.exception_records import is_faithful, rebuilt, r
 
 
 @dataclass(eq=False)
-class _Raised:
+class _StepException:
+    """An exception that one call of a step raised, and what the task has done since."""
+
     step: str
     record_name: str
     error: Exception
     outer_step: str | None  # the step whose function called this one
-    siblings: Collection[object] = field(default_factory=sibling_tasks)  # They continue without having seen it.
+    # The other asyncio tasks that run the same function. They continue without having seen the exception.
+    siblings: Collection[object] = field(default_factory=sibling_tasks)
     is_recorded: bool = False
     commit: Future[None] | None = None  # if this attempt recorded it
     may_diverge: bool = False  # It was rebuilt in part, and the task has not continued after it yet.
     led_to_other_work: bool = False  # other than sleeping and trying the step again
     led_to_sleep: bool = False  # before any other work
+
+    def is_seen_by_current_branch(self) -> bool:
+        return not self.siblings or current_task() not in self.siblings
+
+    def is_commit_outstanding(self) -> bool:
+        """Whether this attempt has sent the record, and its commit is still pending or has failed."""
+        if self.commit is None:
+            return False
+        return not self.commit.done() or self.commit.exception() is not None
 
 
 class CaughtExceptions:
@@ -38,76 +53,99 @@ class CaughtExceptions:
     def __init__(self, done: Mapping[str, Any], write: Callable[[str, object], Future[None]]) -> None:
         self._done = done
         self._write = write
-        self._raised: list[_Raised] = []
+        self._raised: list[_StepException] = []
         self._numbers: Counter[str] = Counter()  # of the latest exception, by step
-        self._failures_in_a_row: list[_Raised] = []
+        self._failures_in_a_row: list[_StepException] = []  # since a step last succeeded
         self._lock = threading.Lock()
 
     def recorded(self, step: str, *, outer_step: str | None, in_branch: Callable[[], bool]) -> Exception | None:
-        """The exception that this call of the step raised in an earlier attempt, if any."""
+        """Return the exception that this call of the step raised in an earlier attempt, unless it was released."""
         with self._lock:
             while (name := self._next_name(step)) in self._done:
                 self._numbers[step] += 1
-                if step_codec.release_name(name) not in self._done:
-                    record = step_codec.decode_exception(self._done[name])
-                    error = rebuilt(record)
-                    # That of a branch may have been recorded only because another branch continued.
-                    may_diverge = not is_faithful(error, record) and not in_branch()
-                    self._add(_Raised(step, name, error, outer_step, is_recorded=True, may_diverge=may_diverge))
-                    return error
+                if step_codec.release_name(name) in self._done:
+                    continue
+                record = step_codec.decode_exception(self._done[name])
+                error = rebuilt(record)
+                # The exception of a branch may have been recorded only because another branch continued.
+                may_diverge = not is_faithful(error, record) and not in_branch()
+                self._add(_StepException(step, name, error, outer_step, is_recorded=True, may_diverge=may_diverge))
+                return error
         return None
 
     def step_ended(self, step: str, error: Exception | None, *, outer_step: str | None) -> None:
-        """The outcome of a step replaces those of the steps inside it."""
+        """Note that a step has returned or raised `error`. This replaces the exceptions of the steps inside it."""
         with self._lock:
-            self._raised = [one for one in self._raised if one.outer_step != step]
+            self._raised = [raised for raised in self._raised if raised.outer_step != step]
             if error is None:
                 self._failures_in_a_row.clear()
             else:
-                self._add(_Raised(step, self._next_name(step), error, outer_step))
+                self._add(_StepException(step, self._next_name(step), error, outer_step))
                 self._numbers[step] += 1
 
     def task_continues(self, step: str | None = None, *, is_sleep: bool = False) -> list[Future[None]]:
         """Record the exceptions so far. The caller waits for the returned commits before it does anything else."""
         with self._lock:
-            seen = [one for one in self._raised if not one.siblings or current_task() not in one.siblings]
-            for one in seen:
-                one.may_diverge = False
-                one.led_to_other_work |= not is_sleep and step != one.step
-                one.led_to_sleep |= is_sleep and not one.led_to_other_work
-                if not one.is_recorded:
-                    one.commit = self._write(
-                        one.record_name, step_codec.encode_exception(one.step, record_of(one.error))
-                    )
-                    one.is_recorded = True
-            return [one.commit for one in seen if one.commit and (not one.commit.done() or one.commit.exception())]
+            seen = [raised for raised in self._raised if raised.is_seen_by_current_branch()]
+            for raised in seen:
+                raised.may_diverge = False
+                if is_sleep:
+                    if not raised.led_to_other_work:
+                        raised.led_to_sleep = True
+                elif step != raised.step:
+                    raised.led_to_other_work = True
+
+                if not raised.is_recorded:
+                    record = step_codec.encode_exception(raised.step, record_of(raised.error))
+                    raised.commit = self._write(raised.record_name, record)
+                    raised.is_recorded = True
+            return [raised.commit for raised in seen if raised.commit and raised.is_commit_outstanding()]
 
     @property
     def errors(self) -> list[Exception]:
-        return [one.error for one in (*self._raised, *self._failures_in_a_row)]
+        return [raised.error for raised in (*self._raised, *self._failures_in_a_row)]
 
     @property
     def diverged_step(self) -> str | None:
-        """In a failed attempt, a step whose rebuilt exception the task did not handle as it handled the original."""
-        return next((one.step for one in self._raised if one.may_diverge), None)
+        """The first step whose partly rebuilt exception the task has not got past. Read it once the task has failed."""
+        for raised in self._raised:
+            if raised.may_diverge:
+                return raised.step
+        return None
 
     def release(self, error: BaseException, *, outer_step: str | None = None) -> list[Future[None]]:
-        """Let the steps run again that caused `error`, which ends the attempt or `outer_step`. Returns the commits."""
-        with self._lock:
-            own = [one for one in self._raised if one.outer_step == outer_step and not one.may_diverge]
-            causes, handled = _chain(error, "__cause__"), _chain(error, "__context__")
-            # A loop has used up its tries. If its last try succeeded, the task failed for another reason.
-            gave_up = _retried_steps(self._failures_in_a_row)
-            released = [
-                one
-                for one in own
-                if id(one.error) in causes
-                or (not one.led_to_other_work and (one.step in gave_up or id(one.error) in handled))
-            ]
-            self._raised = [one for one in self._raised if one not in released]
-            return [self._write(step_codec.release_name(one.record_name), None) for one in released if one.is_recorded]
+        """Release the exceptions that led to `error`, so that their steps run again. Return the commits to wait for.
 
-    def _add(self, raised: _Raised) -> None:
+        `error` ends `outer_step`, or the attempt if that is None. An exception led to it if it is `error` itself or one
+        of its causes. If the task has done no other work since the exception, it is also enough that `error` was raised
+        while handling it, or that the task retried the step in a loop without success.
+        """
+        with self._lock:
+            cause_ids = _chain(error, "__cause__")
+            handled_ids = _chain(error, "__context__")
+            # A loop has used up its tries. If its last try succeeded, the task failed for another reason.
+            abandoned_steps = _retried_steps(self._failures_in_a_row)
+
+            def led_to_error(raised: _StepException) -> bool:
+                if id(raised.error) in cause_ids:
+                    return True
+                if raised.led_to_other_work:
+                    return False
+                return raised.step in abandoned_steps or id(raised.error) in handled_ids
+
+            candidates = [
+                raised for raised in self._raised if raised.outer_step == outer_step and not raised.may_diverge
+            ]
+            released = [raised for raised in candidates if led_to_error(raised)]
+            self._raised = [raised for raised in self._raised if raised not in released]
+
+            commits = []
+            for raised in released:
+                if raised.is_recorded:
+                    commits.append(self._write(step_codec.release_name(raised.record_name), None))
+            return commits
+
+    def _add(self, raised: _StepException) -> None:
         self._raised.append(raised)
         self._failures_in_a_row.append(raised)
 
@@ -115,25 +153,34 @@ class CaughtExceptions:
         return step_codec.exception_name(step, self._numbers[step] + 1)
 
 
-def _retried_steps(failures: list[_Raised]) -> set[str]:
-    """The steps that repeated an earlier one of `failures`: under its name, or renumbered after a sleep."""
-    retried = {step for step, count in Counter(one.step for one in failures).items() if count > 1}
+def _retried_steps(failures: list[_StepException]) -> set[str]:
+    """Return the steps among `failures` that were another try of an earlier one.
+
+    Such a step has the same name. If the task slept in between, the names may differ in their digits, as in "fetch 1"
+    and "fetch 2".
+    """
+    failures_by_step = Counter(failure.step for failure in failures)
+    retried = {step for step, count in failures_by_step.items() if count > 1}
     slept_after: set[str] = set()
-    for one in failures:
-        unnumbered = re.sub(r"\d+", "", one.step)
+    for failure in failures:
+        unnumbered = re.sub(r"\d+", "", failure.step)
         if unnumbered in slept_after:
-            retried.add(one.step)
-        if one.led_to_sleep:
+            retried.add(failure.step)
+        if failure.led_to_sleep:
             slept_after.add(unnumbered)
     return retried
 
 
 def _chain(error: BaseException, link: str) -> set[int]:
-    """The ids of `error`, of the exceptions that the attribute `link` leads to, and of the members of groups."""
+    """Return the ids of `error`, of the exceptions that the attribute `link` leads to, and of the members of groups."""
     found: set[int] = set()
     unvisited: list[BaseException | None] = [error]
     while unvisited:
-        if (one := unvisited.pop()) is not None and id(one) not in found:
-            found.add(id(one))
-            unvisited += [getattr(one, link), *(one.exceptions if isinstance(one, BaseExceptionGroup) else ())]
+        current = unvisited.pop()
+        if current is None or id(current) in found:
+            continue
+        found.add(id(current))
+        unvisited.append(getattr(current, link))
+        if isinstance(current, BaseExceptionGroup):
+            unvisited += current.exceptions
     return found

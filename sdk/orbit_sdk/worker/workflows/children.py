@@ -19,6 +19,9 @@ TaskDefinition: TypeAlias = Any  # an App task or a Django task
 
 
 class Parent(Caller, Protocol):
+    """The running attempt as the parent of child tasks. `Context` implements this."""
+
+    # By handler and version, the function that gives a child's result the types that its task declares.
     _result_readers: dict[tuple[str, str], Callable[[Any], Any]]
 
     def _require_publisher(self) -> ChildPublisher: ...
@@ -47,8 +50,12 @@ class ChildOptions(TypedDict, total=False):
 
 
 def build_child(parent: Parent, handler: str | TaskDefinition, payload: Any, options: ChildOptions) -> SubmitTask:
-    """Raises TypeError for an argument or option that would have no effect."""
-    if unknown := sorted(options.keys() - ChildOptions.__optional_keys__):
+    """Return the submission of a child, for a handler's name or for an App or Django task. Nothing is sent yet.
+
+    Raises TypeError for an argument or option that would have no effect.
+    """
+    unknown = sorted(options.keys() - ChildOptions.__optional_keys__)
+    if unknown:
         known = ", ".join(sorted(ChildOptions.__optional_keys__))
         raise TypeError(f"a child task has no option {', '.join(unknown)}; its options are {known}")
     if isinstance(handler, str):
@@ -62,23 +69,32 @@ def build_child(parent: Parent, handler: str | TaskDefinition, payload: Any, opt
         publisher.expect(handler)
         version = options.get("version") or child.handler_version
         parent._result_readers[child.handler, version] = partial(result_of_child, handler)
-    overrides: dict[str, Any] = {
-        "handler_version" if name == "version" else name: value
-        for name, value in options.items()
-        if name not in ("args", "kwargs") and (value is not None or name == "debounce")
-    }
+    overrides = _overridden_fields(child, options)
+    return replace(child, **overrides, parent_task_id=parent.task.task_id, parent_fencing_token=parent.fencing_token)
+
+
+def _overridden_fields(child: SubmitTask, options: ChildOptions) -> dict[str, Any]:
+    """Return the fields of the submission that the options replace."""
+    overrides: dict[str, Any] = {}
+    for name, value in options.items():
+        if name in ("args", "kwargs"):
+            continue  # They are in the payload already.
+        if value is None and name != "debounce":
+            continue  # None means "not given", but `debounce=None` turns off the task's own option.
+        field = "handler_version" if name == "version" else name
+        overrides[field] = value
     if "tags" in overrides:
         overrides["tags"] = (*child.tags, *checked_tags(overrides["tags"]))
     if "delay_ms" in overrides:
         overrides["available_at"] = None
-    return replace(child, **overrides, parent_task_id=parent.task.task_id, parent_fencing_token=parent.fencing_token)
+    return overrides
 
 
 @singledispatch
 def submission_of_child(
     task: Any, args: Sequence[Any], kwargs: Mapping[str, Any], publisher: ChildPublisher
 ) -> SubmitTask:
-    """The submission of an App task with its own options. The Django integration registers its tasks here."""
+    """Return the submission of an App task with its own options. The Django integration registers its tasks here."""
     if not hasattr(task, "request"):
         kinds = "a name or a task of an App or of Django"
         raise TypeError(f"a child's handler must be {kinds}, not {type(task).__name__}")
@@ -90,18 +106,18 @@ def submission_of_child(
 
 @singledispatch
 def result_of_child(task: Any, result: Any) -> Any:
-    """A child's result with the types that its task declares. The Django integration registers its tasks here."""
+    """Give a child's result the types that its task declares. The Django integration registers its tasks here."""
     return task._types.result(result) if hasattr(task, "_types") else unwrapped(result)
 
 
 def with_restored_result(parent: Parent, child: SubmitTask, outcome: ChildOutcome) -> ChildOutcome:
-    """The result of a child that is known only by its name stays JSON."""
+    """Return the outcome with its result in the declared types. For a child given only by name, it stays JSON."""
     read = parent._result_readers.get((child.handler, child.handler_version), unwrapped)
     return replace(outcome, result=read(outcome.result))
 
 
 def _arguments(name: str, positional: Any, options: ChildOptions) -> Sequence[Any]:
-    """The positional arguments of a task: given in place of the payload, as in `apply_async`, or as `args`."""
+    """Return a task's positional arguments, given in place of the payload (as in `apply_async`) or as `args`."""
     if positional is not None and "args" in options:
         raise TypeError(f"{name}: pass the arguments either after the task or as args=, not both")
     args = options.get("args", ()) if positional is None else positional

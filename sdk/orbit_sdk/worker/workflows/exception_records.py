@@ -15,23 +15,29 @@ from orbit_sdk.worker.outcomes import clean_message
 VALUE_BYTES_MAX: Final = 4096
 _VALUE_LEVEL: Final = 12  # in a `step` message, with room for nested exception groups
 _OS_ERROR_FIELDS: Final = ("errno", "strerror", "filename")  # `vars` does not list them
-_STAND_IN: Final = "_orbit_stand_in"
+_STAND_IN: Final = "_orbit_stand_in"  # the attribute that marks the classes which `_stand_in` creates
 
 
 class ExceptionRecord(TypedDict):
+    """The JSON form of an exception."""
+
     classes: list[str]  # the class and its bases
     message: str
     args: list[object]
     attributes: dict[str, object]
     objects: dict[str, dict[str, int]]  # the other attributes, such as a response with its status code
     members: list["ExceptionRecord"]  # of an ExceptionGroup
-    is_complete: bool
+    is_complete: bool  # whether every argument and attribute comes back unchanged
 
 
 def record_of(error: Exception) -> ExceptionRecord:
+    """Describe an exception as JSON. Of an attribute that is too large or not JSON, only integer members are kept."""
     attributes = dict(vars(error))
     if isinstance(error, OSError):
-        attributes |= {name: value for name in _OS_ERROR_FIELDS if (value := getattr(error, name)) is not None}
+        for name in _OS_ERROR_FIELDS:
+            value = getattr(error, name)
+            if value is not None:
+                attributes[name] = value
     kept = {name: value for name, value in attributes.items() if _fits(value)}
     objects = {name: _integers_of(value) for name, value in attributes.items() if name not in kept}
     return ExceptionRecord(
@@ -40,20 +46,26 @@ def record_of(error: Exception) -> ExceptionRecord:
         args=[value if _fits(value) else clean_message(value) for value in error.args],
         attributes=kept,
         objects={name: integers for name, integers in objects.items() if integers},
-        members=[record_of(one) for one in error.exceptions] if isinstance(error, ExceptionGroup) else [],
-        is_complete=all(map(_survives, [*error.args, *attributes.values()])),
+        members=[record_of(member) for member in error.exceptions] if isinstance(error, ExceptionGroup) else [],
+        is_complete=all(map(_comes_back_unchanged, [*error.args, *attributes.values()])),
     )
 
 
 def rebuilt(record: ExceptionRecord) -> Exception:
-    """An instance of the recorded class, or else of its nearest base class that this process has and can create."""
+    """Recreate an exception in its recorded class, or else in the nearest base that this process can instantiate.
+
+    Only classes that are already loaded count. No module is imported, and no `__init__` runs.
+    """
     loaded = set(_subclasses(Exception))
     for path in record["classes"]:
-        if kinds := tuple(kind for kind in loaded if _path(kind) == path):
-            with suppress(TypeError):  # Its `__new__` needs arguments, or it cannot be subclassed.
-                error = _instance(kinds[0], record)
-                is_enough = len(kinds) == 1 and clean_message(error) == record["message"]
-                return error if is_enough else _instance(_stand_in(kinds, record["message"]), record)
+        kinds = tuple(kind for kind in loaded if _path(kind) == path)
+        if not kinds:
+            continue
+        with suppress(TypeError):  # Its `__new__` needs arguments, or it cannot be subclassed.
+            error = _instance(kinds[0], record)
+            if len(kinds) == 1 and clean_message(error) == record["message"]:
+                return error
+            return _instance(_stand_in(kinds, record["message"]), record)
     return Exception(record["message"])
 
 
@@ -63,21 +75,28 @@ def is_faithful(error: Exception, record: ExceptionRecord) -> bool:
 
 
 def _instance(kind: type[Exception], record: ExceptionRecord) -> Exception:
-    group = (record["args"][0], [rebuilt(one) for one in record["members"]]) if record["members"] else ()
-    error = kind.__new__(kind, *group)
+    """Create an instance of `kind` with the recorded arguments and attributes, without calling its `__init__`."""
+    if record["members"]:
+        group_message = record["args"][0]
+        members = [rebuilt(member) for member in record["members"]]
+        error = kind.__new__(kind, group_message, members)
+    else:
+        error = kind.__new__(kind)
     objects = {name: SimpleNamespace(**integers) for name, integers in record["objects"].items()}
-    for name, value in {"args": tuple(record["args"]), **record["attributes"], **objects}.items():
+    attributes = {"args": tuple(record["args"]), **record["attributes"], **objects}
+    for name, value in attributes.items():
         object.__setattr__(error, name, value)  # The class may be a frozen dataclass.
     return error
 
 
 def _stand_in(kinds: tuple[type[Exception], ...], message: str) -> type[Exception]:
-    """A subclass with a fixed message. It has several bases if a function has defined the class several times."""
+    """Create a subclass with a fixed message. It has several bases if a function defined the class several times."""
     names = {"__module__": kinds[0].__module__, "__qualname__": kinds[0].__qualname__}
     return type(kinds[0].__name__, kinds, {**names, "__str__": lambda self: message, _STAND_IN: True})
 
 
 def _subclasses(kind: type[Exception]) -> Iterator[type[Exception]]:
+    """Yield `kind` and all its loaded subclasses, except those that `_stand_in` has created."""
     if _STAND_IN not in vars(kind):
         yield kind
         for subclass in kind.__subclasses__():
@@ -90,18 +109,19 @@ def _path(kind: type) -> str:
 
 
 def _integers_of(value: object) -> dict[str, int]:
-    """Text is left out, because requests and clients hold credentials."""
+    """Return an object's public integer attributes. Text is left out, because requests and clients have credentials."""
     members: Mapping[str, object] = getattr(value, "__dict__", {})
-    return {name: one for name, one in members.items() if isinstance(one, int) and not name.startswith("_")}
+    return {name: member for name, member in members.items() if isinstance(member, int) and not name.startswith("_")}
 
 
 def _fits(value: object) -> bool:
+    """Whether the value is JSON, and small enough for a record."""
     try:
         return len(encode_text(marked(value), level=_VALUE_LEVEL).encode()) <= VALUE_BYTES_MAX
     except InvalidJson:
         return False
 
 
-def _survives(value: object) -> bool:
-    """Tuples and enum members fit into a record, but come back as other types."""
+def _comes_back_unchanged(value: object) -> bool:
+    """Whether a record restores the value exactly. Tuples and enum members fit, but come back as other types."""
     return _fits(value) and repr(decode(encode_text(marked(value)))) == repr(value)

@@ -1,4 +1,9 @@
-"""Decides whether a resumed `ctx.gather` asks for the children that an earlier attempt submitted."""
+"""Decides whether a resumed `ctx.gather` asks for the children that an earlier attempt submitted.
+
+A task that resumes runs from its start, and so builds its children again. `gathering.py` compares their *fingerprint*
+with the recorded one. They match exactly, in another order, or *loosely*: apart from UUIDs and timestamps, which a
+handler may generate anew in each attempt.
+"""
 
 from __future__ import annotations
 
@@ -29,8 +34,8 @@ _CALLERS_OF_HANDLERS: Final = ("orbit_sdk.worker.running.execution", "asyncio.ev
 class Fingerprint:
     """Digests of the children of one gather: handlers, versions and payloads, but no options such as the priority."""
 
-    ordered: str
-    unordered: str
+    ordered: str  # of the children in the given order
+    unordered: str  # of the same children in any order
     masked: str  # of the call site, and of the children without timestamps and UUIDs
     since: int  # when the children were submitted, in seconds
 
@@ -50,30 +55,41 @@ class Fingerprint:
 
 
 def positions(children: Sequence[SubmitTask], submitted: Sequence[Task]) -> list[int] | None:
-    """For each child, the position of the submitted task that does the same work. None if one has no such task."""
-    wanted, found = [_content(child) for child in children], [_content(task) for task in submitted]
+    """Return for each child the position of the submitted task that does the same work, or None if one has no match.
+
+    If they do not match exactly, UUIDs and timestamps are ignored.
+    """
+    wanted = [_content(child) for child in children]
+    found = [_content(task) for task in submitted]
     if sorted(wanted) != sorted(found):
         since = int(submitted[0].created_at.timestamp())
-        wanted, found = [_masked(text, since) for text in wanted], [_masked(text, since) for text in found]
+        wanted = [_masked(content, since) for content in wanted]
+        found = [_masked(content, since) for content in found]
     if sorted(wanted) != sorted(found):
         return None
-    free: dict[str, list[int]] = defaultdict(list)
+
+    # The positions are in reverse, so that `pop` assigns them to equal children in their original order.
+    unassigned: dict[str, list[int]] = defaultdict(list)
     for position in reversed(range(len(found))):
-        free[found[position]].append(position)
-    return [free[content].pop() for content in wanted]
+        unassigned[found[position]].append(position)
+    return [unassigned[content].pop() for content in wanted]
 
 
 def are_identical(children: Sequence[SubmitTask], submitted: Sequence[Task]) -> bool:
-    """Whether they differ at most in their order."""
+    """Whether the children and the submitted tasks differ at most in their order."""
     return sorted(map(_content, children)) == sorted(map(_content, submitted))
 
 
 def call_site(frame: FrameType | None) -> str:
-    """A digest of the code from the handler down to `frame`. Its file and its place in the file do not count."""
+    """Return a digest of the code from the handler down to `frame`. File names and places in a file do not count."""
     parts = []
-    while frame is not None and (module := frame.f_globals.get("__name__", "")) not in _CALLERS_OF_HANDLERS:
+    while frame is not None:
+        module = frame.f_globals.get("__name__", "")
+        if module in _CALLERS_OF_HANDLERS:
+            break
         if not module.startswith("orbit_sdk."):
-            parts.append(f"{_code_text(frame.f_code)} {frame.f_lineno - frame.f_code.co_firstlineno}")
+            line_in_function = frame.f_lineno - frame.f_code.co_firstlineno
+            parts.append(f"{_code_text(frame.f_code)} {line_in_function}")
         frame = frame.f_back
     return digest(parts)
 
@@ -83,12 +99,16 @@ def digest(texts: Iterable[str]) -> str:
 
 
 def _code_text(value: object) -> str:
+    """Describe a code object or one of its constants in a way that is the same in every process."""
     if isinstance(value, CodeType):
         return repr((value.co_code, value.co_names, [_code_text(constant) for constant in value.co_consts]))
-    return repr(sorted(map(repr, value)) if isinstance(value, frozenset) else value)
+    if isinstance(value, frozenset):
+        return repr(sorted(map(repr, value)))
+    return repr(value)
 
 
 def _content(task: SubmitTask | Task) -> str:
+    """Return the task's handler, versions and payload as text, which is equal for tasks that do the same work."""
     payload = _with_sorted_keys(decode(encode_text(unmarked(task.payload))))
     return f"{task.handler} {task.handler_version} {task.payload_version} {encode_text(payload)}"
 
@@ -96,7 +116,9 @@ def _content(task: SubmitTask | Task) -> str:
 def _with_sorted_keys(value: Any) -> Any:
     if isinstance(value, dict):
         return {key: _with_sorted_keys(value[key]) for key in sorted(value)}
-    return [_with_sorted_keys(item) for item in value] if isinstance(value, list) else value
+    if isinstance(value, list):
+        return [_with_sorted_keys(item) for item in value]
+    return value
 
 
 def _masked(content: str, since: int) -> str:
@@ -111,7 +133,7 @@ def _masked(content: str, since: int) -> str:
 
 
 def _as_seconds(match: re.Match[str]) -> list[float]:
-    """The Unix times that a match may stand for."""
+    """Return the Unix times that a match may stand for. The unit of a number may be anything from s to ns."""
     if match["number"]:
         return [float(match[0]) / per_second for per_second in (1, 1e3, 1e6, 1e9)]
     try:

@@ -47,15 +47,20 @@ class GatherParts:
     @property
     def unchecked(self) -> dict[int, str]:
         """The children that `have_order` cannot check, because Orbit recorded them for a replay."""
-        return {position: one for part in self._parts if not part.order for position, one in part.task_ids.items()}
+        task_ids: dict[int, str] = {}
+        for part in self._parts:
+            if not part.order:
+                task_ids.update(part.task_ids)
+        return task_ids
 
 
 def new_part(parent_id: str, order: str, task_ids: Mapping[int, str]) -> dict[str, Any]:
-    """`task_ids` has the children by position, in ascending order."""
+    """Return the record of a part. `task_ids` has the children by position, in ascending order."""
     return GatherPart(parent_id, order, task_ids).encode()
 
 
 def fits_step_limits(part: Mapping[str, Any], done: Mapping[str, Any], children: int) -> bool:
     """Whether the task's step limits allow this part, and after it the record of the whole gather."""
-    gather_bytes = len(packed(["0" * 32] * children)) + _RECORD_BYTES
+    placeholder_ids = ["0" * 32] * children
+    gather_bytes = len(packed(placeholder_ids)) + _RECORD_BYTES
     return has_room(done, size=len(encode_text(part)) + gather_bytes, steps=3)  # the part, the gather and its outcomes

@@ -1,4 +1,9 @@
-"""Submits the children of a `ctx.gather`, and collects their outcomes in a later attempt."""
+"""Submits the children of a `ctx.gather`, and collects their outcomes in a later attempt.
+
+The first attempt that reaches a gather submits the children, records their ids and suspends the task. A later attempt
+checks that it asks for the same children (see `fingerprints.py`), and reads their outcomes. If a queue is full,
+submitting takes several attempts (see `gather_parts.py`). `Steps.gather` calls this module.
+"""
 
 from __future__ import annotations
 
@@ -58,17 +63,21 @@ class Gathers:
         self._counts: Counter[str | None] = Counter()  # by the step that made the call, if any
 
     def run(self, gather: Gather) -> Work:
-        """The outcomes of the children, in order. Raises Suspended until all have ended."""
+        """Return the outcomes of the children, in order. Raises Suspended until all have ended."""
         if gather.name not in self._journal.done:
             yield from self._submit_children(gather)
             raise self._waits.suspended(children=True)  # Orbit wakes the task at once if they have already ended.
         recorded = self._journal.read(gather.name, GatherRecord.decode)
-        order = yield from self._match(gather, recorded.task_ids, recorded.fingerprint)
-        outcomes = yield from self._outcomes(gather, recorded.task_ids, is_replay=recorded.parent_id != self._task_id)
+        order = yield from self._match_children(gather, recorded.task_ids, recorded.fingerprint)
+        is_replay = recorded.parent_id != self._task_id
+        outcomes = yield from self._outcomes(gather, recorded.task_ids, is_replay=is_replay)
         return [outcomes[position] for position in order]
 
     def next_name(self, step: str | None) -> str:
-        """Number a gather. Those inside a step are counted separately, because later attempts skip them."""
+        """Return a numbered name for the next unnamed gather. `step` is the step whose function calls it, if any.
+
+        Gathers inside a step are counted separately, because later attempts skip them once the step is recorded.
+        """
         unscoped = self._journal.done.get(step_codec.gather_name(self._counts[None] + 1))
         if step_codec.is_gather_without_fingerprint(unscoped):
             step = None  # Records without a fingerprint were numbered across steps.
@@ -81,7 +90,8 @@ class Gathers:
         parts = GatherParts(gather.name, self._journal.done)
         if not parts.have_order(fingerprint.ordered):
             raise _children_changed(gather.name)
-        if unchecked := parts.unchecked:
+        unchecked = parts.unchecked
+        if unchecked:
             yield from _require_same_children(gather, unchecked)
         self._check_limits(gather, fingerprint)
         task_ids = parts.task_ids
@@ -105,47 +115,54 @@ class Gathers:
             if (size := len(encode(child.payload))) > PAYLOAD_BYTES_MAX:
                 field = f"children[{position}].payload"
                 reason = f"must be at most {PAYLOAD_BYTES_MAX} bytes, not {size}"
-                message, details = f"{field}: {reason}", [{"field": field, "reason": reason}]
+                message = f"{field}: {reason}"
+                details = [{"field": field, "reason": reason}]
                 raise PayloadTooLarge(code="PAYLOAD_TOO_LARGE", status=413, message=message, details=details)
         count = len(gather.children)
-        record = GatherRecord(self._task_id, str(fingerprint), ["0" * 32] * count).encode()
-        require_room(
-            self._journal.done, f"the IDs of the {count} children of {gather.name!r}", size=len(encode(record))
-        )
+        placeholder_ids = ["0" * 32] * count
+        record = GatherRecord(self._task_id, str(fingerprint), placeholder_ids).encode()
+        what = f"the IDs of the {count} children of {gather.name!r}"
+        require_room(self._journal.done, what, size=len(encode(record)))
 
     def _wait_for_capacity(self, gather: Gather, parts: GatherParts, order: str, accepted: Mapping[int, str]) -> Work:
-        """Record the children that this attempt added, and suspend the task. Returns only if the task must not wait."""
+        """Record the children that this attempt added, and suspend the task until the full queue may have room.
+
+        Returns without waiting if the record would exceed the step limits, or if this task has no child yet. Parents
+        that waited before their first child could fill the queue themselves, and wait for each other.
+        """
         if accepted:
             part = new_part(self._task_id, order, accepted)
             if fits_step_limits(part, self._journal.done, len(gather.children)):
                 yield from self._journal.record(parts.next_step_name, part)
                 raise self._waits.suspended(until=self._now() + CAPACITY_POLL_MAX, children=True) from None
-        # Parents that waited before their first child could fill the queue themselves, and wait for each other.
         elif parts.has_part_of(self._task_id):
             # Other tasks fill the queue, and their end does not wake this one.
             pause = min(timedelta(seconds=self._task.attempt), CAPACITY_POLL_MAX)
             raise self._waits.suspended(until=self._now() + pause) from None
 
-    def _match(self, gather: Gather, task_ids: Sequence[str], fingerprint: str) -> Work:
-        """For each child, its position among the recorded ones. Raises Fail if the children differ."""
+    def _match_children(self, gather: Gather, task_ids: Sequence[str], fingerprint: str) -> Work:
+        """Return for each child its position among the recorded ones. Raises Fail if the children differ."""
         if len(task_ids) != len(gather.children):
             raise _children_changed(gather.name)
         same_order = range(len(task_ids))
         if fingerprint:
-            before = Fingerprint.parse(fingerprint)
-            now = Fingerprint.of(gather.children, gather.site, before.since)
-            if now.ordered == before.ordered:
+            recorded = Fingerprint.parse(fingerprint)
+            current = Fingerprint.of(gather.children, gather.site, recorded.since)
+            if current.ordered == recorded.ordered:
                 return same_order
-            if now.unordered != before.unordered:
-                if now.masked != before.masked:
+            if current.unordered != recorded.unordered:
+                if current.masked != recorded.masked:
                     raise _children_changed(gather.name)
                 yield from self._accept_loose_match(gather)
                 return same_order
         # The order has changed or the record has no fingerprint, so the submitted tasks themselves are compared.
         submitted = yield Call(gather.read_tasks, (task_ids,), blocks=True)
-        if submitted is None and not fingerprint:
-            return same_order  # They have been pruned, and only their number is left to compare.
-        if submitted is None or (order := positions(gather.children, submitted)) is None:
+        if submitted is None:  # They have been pruned.
+            if fingerprint:
+                raise _children_changed(gather.name)
+            return same_order  # Only their number was left to compare.
+        order = positions(gather.children, submitted)
+        if order is None:
             raise _children_changed(gather.name)
         if not are_identical(gather.children, submitted):
             yield from self._accept_loose_match(gather)
@@ -162,6 +179,7 @@ class Gathers:
         yield from self._journal.record_if_it_fits(step_codec.loose_match_name(gather.name), None)
 
     def _outcomes(self, gather: Gather, task_ids: Sequence[str], *, is_replay: bool) -> Work:
+        """Return the children's outcomes, from their record or from Orbit. Raises Suspended until all have ended."""
         outcomes_step = step_codec.outcomes_name(gather.name)
         if outcomes_step in self._journal.done:
             known = [step_codec.decode_outcome(outcome) for outcome in self._journal.done[outcomes_step]]
@@ -174,9 +192,8 @@ class Gathers:
                 raise self._waits.suspended(until=self._now() + REPLAY_POLL)
             raise self._waits.suspended(children=True)
         outcomes = [step_codec.encode_outcome(outcome) for outcome in found]
-        yield from self._journal.record_if_it_fits(
-            outcomes_step, outcomes
-        )  # Otherwise, later attempts read them again.
+        # If the record does not fit, later attempts read the outcomes from Orbit again.
+        yield from self._journal.record_if_it_fits(outcomes_step, outcomes)
         # Numbers get the types with which a later attempt reads them from the record.
         return [
             step_codec.decode_outcome(decode(encode_text(marked(outcome)), numbers=self._numbers))
@@ -185,7 +202,7 @@ class Gathers:
 
 
 def _require_same_children(gather: Gather, task_ids: Mapping[int, str]) -> Work:
-    """Raises Fail unless each of these tasks does the work of the child at its position."""
+    """Raise Fail unless each of these tasks does the work of the child at its position."""
     submitted = yield Call(gather.read_tasks, (list(task_ids.values()),), blocks=True)
     if submitted is None:
         raise Fail(

@@ -1,4 +1,8 @@
-"""Reads and writes the records of a task's steps, waits and gathers."""
+"""Reads and writes the records of a task's steps, waits and gathers.
+
+Orbit stores each record as a named step, and sends all of them to the worker when an attempt starts. `step_codec.py`
+defines their names and formats. `Steps` creates one `Journal` for each attempt.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
@@ -38,6 +42,7 @@ class Journal:
         return self.done[name]
 
     def record_if_it_fits(self, name: str, result: object) -> Work:
+        """Write a record that the task can do without, unless it exists or would exceed the step limits."""
         if name not in self.done:
             try:
                 yield from self.record(name, result)
@@ -46,7 +51,7 @@ class Journal:
                     raise
 
     def record_result(self, name: str, result: Any) -> Work:
-        """`record`, for the return value of a step's function."""
+        """Record the return value of a step's function. One that looks like the record of a wait is marked first."""
         if step_codec.needs_result_marker(result) and not self._is_marked_as_result(name):
             yield from self.record(step_codec.result_marker_name(name), None)
         return (yield from self.record(name, result))
@@ -56,13 +61,13 @@ class Journal:
         return self._report(name, "DONE", _encoded(name, value))
 
     def result_of(self, name: str) -> Any:
-        """The recorded result of a step. Raises Fail if the name belonged to a wait before."""
+        """Return a step's recorded result. Raises Fail if an earlier attempt used the name for a wait or a gather."""
         if step_codec.is_wait_record(self.done[name]) and not self._is_marked_as_result(name):
             raise kind_changed(name)
         return self.done[name]
 
     def read(self, name: str, decode_record: Callable[[object], T]) -> T:
-        """The record of a wait or a gather. Raises Fail if the name belonged to another kind of step before."""
+        """Decode the record of a wait or a gather. Raises Fail if an earlier attempt used the name for another kind."""
         if self._is_marked_as_result(name):
             raise kind_changed(name)
         try:
@@ -75,6 +80,7 @@ class Journal:
 
 
 def kind_changed(name: str) -> Fail:
+    """Return the error for a name that an earlier attempt used for another kind of step."""
     message = f"an earlier attempt recorded {name!r} as a different kind of step: rename the changed step"
     return Fail(STEP_CHANGED, message)
 

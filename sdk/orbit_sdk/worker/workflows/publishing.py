@@ -89,9 +89,10 @@ class ChildPublisher:
             self._creates_queues = True
 
     def expect(self, task: Any) -> None:
-        """Called with each App task or Django task that becomes a child. A publisher that runs children needs it."""
+        """Do nothing. This hook gets each App or Django task that becomes a child, for subclasses that run children."""
 
     def publish(self, key: str, task: SubmitTask) -> Accepted:
+        """Submit one child under an idempotency key. After a conflict, try the forms that older releases sent."""
         try:
             return self._publish(key, task)
         except IdempotencyConflict:
@@ -102,11 +103,11 @@ class ChildPublisher:
 
     def _publish(self, key: str, task: SubmitTask) -> Accepted:
         try:
-            return _until_known(lambda: self.client.submit_task(key, task))
+            return _retry_until_known(lambda: self.client.submit_task(key, task))
         except IdempotencyConflict:
             # An earlier attempt may have run under release 5c42f5a, which did not mark the Decimals of a payload.
             plain = replace(task, payload=unmarked(task.payload))
-            return _until_known(lambda: self.client.submit_task(key, plain))
+            return _retry_until_known(lambda: self.client.submit_task(key, plain))
 
     def publish_all(self, items: Sequence[BatchItem]) -> list[str]:
         """Submit any number of tasks and return their ids, in order. Raises BacklogFull, or any other rejection."""
@@ -122,18 +123,21 @@ class ChildPublisher:
         return list(task_ids.values())
 
     def _publish_batch(self, items: Sequence[BatchItem]) -> Iterator[tuple[int, str]]:
-        """Yields the index and the id of each accepted item, and then raises the first refusal."""
-        results = _until_known(partial(self._submit_together, items))
+        """Yield the index and the id of each accepted item, and then raise the first refusal."""
+        results = _retry_until_known(partial(self._submit_together, items))
         if results is None:
-            yield from enumerate(self.publish(one.key, one.task).task_id for one in items)
+            for index, item in enumerate(items):
+                yield index, self.publish(item.key, item.task).task_id
             return
-        yield from ((index, one.receipt.task_id) for index, one in enumerate(results) if one.receipt is not None)
+        for index, result in enumerate(results):
+            if result.receipt is not None:
+                yield index, result.receipt.task_id
         for result in results:
             if result.error is not None:
                 raise result.error
 
     def _submit_together(self, items: Sequence[BatchItem]) -> Sequence[BatchItemResult] | None:
-        """Returns None if the items must be submitted one at a time."""
+        """Submit the items as one batch, and return their results, or None if they must be submitted one at a time."""
         try:
             results = self.client.submit_tasks(items).items
         except InvalidRequest:  # too large for one batch, or one of them is invalid
@@ -141,21 +145,21 @@ class ChildPublisher:
         if any(result.error is not None and result.error.code == "IDEMPOTENCY_CONFLICT" for result in results):
             return None
         # An item with an unknown outcome may have been accepted, so it matters even after a capacity error.
-        first_error = next((one for one in results if one.error and one.error.code not in full_errors.BY_CODE), None)
-        if first_error is not None and first_error.to_repeat:
-            raise OutcomeUnknown(str(first_error.error))
+        other_failures = [result for result in results if result.error and result.error.code not in full_errors.BY_CODE]
+        if other_failures and other_failures[0].to_repeat:
+            raise OutcomeUnknown(str(other_failures[0].error))
         return results
 
     def tasks(self, task_ids: Sequence[str]) -> list[Task] | None:
-        """These tasks with their payloads; None if one has been pruned."""
+        """Read these tasks with their payloads. Return None if one has been pruned."""
         try:
-            return _until_known(lambda: [task_with_payload(self.client, task_id) for task_id in task_ids])
+            return _retry_until_known(lambda: [task_with_payload(self.client, task_id) for task_id in task_ids])
         except NotFound:
             return None
 
     def outcomes(self, task_ids: Sequence[str]) -> list[ChildOutcome] | None:
-        """The outcomes of these children of one parent, or of their replays; None if one has not ended."""
-        return _until_known(partial(self._read_outcomes, task_ids))
+        """Read the outcomes of these children of one parent, or of their replays. Return None if one has not ended."""
+        return _retry_until_known(partial(self._read_outcomes, task_ids))
 
     def _read_outcomes(self, task_ids: Sequence[str]) -> list[ChildOutcome] | None:
         known = self._siblings(task_ids)
@@ -191,12 +195,13 @@ class ChildPublisher:
             client.close()
 
     def close(self) -> None:
+        """Close the HTTP client. A later call creates a new one."""
         self.use(self._credentials)
 
 
 @without_retries()
-def _until_known(request: Callable[[], T]) -> T:
-    """Retry a request while its outcome is unknown, so that a node's restart does not fail the parent."""
+def _retry_until_known(request: Callable[[], T]) -> T:
+    """Retry a request while its outcome is unknown, so that a server's restart does not fail the parent."""
     backoff: RetryBackoff | None = None
     while True:
         try:

@@ -1,4 +1,8 @@
-"""Defines the answers of a reconcile function, and checks the options that declare one."""
+"""Defines the answers of a reconcile function, and checks the options that declare one.
+
+A reconcile function finds out whether the work of an interrupted task or once step took effect. Users return `Done` or
+`NotDone` from it. `running/answering.py` calls it, and converts that to the `Answer` that the worker sends to Orbit.
+"""
 
 import enum
 from collections.abc import Callable, Mapping, Sequence
@@ -31,7 +35,7 @@ class InvalidAnswer(TypeError):
 
 
 def checked_answer(found: object, function: Callable[..., object]) -> Done | NotDone | None:
-    """Return what `function` found. Raises InvalidAnswer."""
+    """Return `found`, the return value of the reconcile function, if it is a valid answer. Raises InvalidAnswer."""
     if found is None or isinstance(found, Done | NotDone):
         return found
     while isinstance(function, partial):
@@ -42,6 +46,8 @@ def checked_answer(found: object, function: Callable[..., object]) -> Done | Not
 
 
 class Finding(enum.StrEnum):
+    """What a reconcile function found out. FAILED means that it raised `Fail`, and UNDECIDED that it gave no answer."""
+
     DONE = "DONE"
     NOT_DONE = "NOT_DONE"
     FAILED = "FAILED"
@@ -58,7 +64,7 @@ class Answer:
 
     @property
     def fields(self) -> str:
-        """Its members of the message `answer`, each with a leading comma."""
+        """This answer as JSON members of the message `answer`, each with a leading comma."""
         result = "" if self.result is None else f',"result":{self.result}'
         error = "" if self.error is None else self.error.error_field
         return f',"finding":"{self.finding}"{result}{error}'

@@ -1,4 +1,8 @@
-"""Waits for signals, and tells repeated waits apart so that each has the same outcome in every attempt."""
+"""Implements `ctx.wait_for` and `ctx.wait_for_any`, so that each wait has the same outcome in every attempt.
+
+Orbit stores a signal among the task's records. A wait returns it if it is there, and otherwise suspends the task. A
+timeout is recorded too. A task may wait again after a timeout, so each of its waits needs a name of its own.
+"""
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
@@ -28,7 +32,7 @@ class SignalWaits:
         self._waits = waits
         self._now = now
         self._numbers: Counter[tuple[frozenset[str], str | None]] = Counter()
-        self._alternatives: set[str] = set()  # of the pending waits for several signals
+        self._alternatives: set[str] = set()  # the signals of the pending waits for any of several
         self._has_timed_out: dict[frozenset[str], bool] = {}  # for the latest wait for these signals
 
     def next_name(self, signals: Sequence[str], scope: str | None) -> str:
@@ -46,17 +50,21 @@ class SignalWaits:
 
     def wait(self, name: str, signals: Sequence[str], scope: str | None, seconds: float | None) -> Work:
         """Return the name and the payload of the first of the signals, or None after the timeout."""
-        done, timeout_name = self._journal.done, step_codec.timeout_name(name)
+        done = self._journal.done
+        timeout_name = step_codec.timeout_name(name)
         if timeout_name not in done:
-            if name not in signals and name not in done:
+            is_named_after_signal = name in signals  # Such a wait records only a deadline, and only if it has one.
+            if not is_named_after_signal and name not in done:
                 ends_at = None if seconds is None else self._now() + timedelta(seconds=seconds)
                 yield from self._journal.record(name, step_codec.encode_signal_wait(signals, ends_at))
-            if (received := self._first_received(signals)) is not None:
+            received = self._first_received(signals)
+            if received is not None:
                 return received
             until = yield from self._deadline(name, signals, seconds)
             # Only an attempt that was woken after the deadline has all signals.
             if until is None or self._waits.woken_at < until:
-                self._alternatives.update(signals if len(signals) > 1 else ())
+                if len(signals) > 1:
+                    self._alternatives.update(signals)
                 raise self._waits.suspended(until=until, signals=signals)
             # In later attempts, this wait must ignore a late signal.
             yield from self._journal.record(timeout_name, step_codec.encode_timeout(scope))
@@ -64,20 +72,33 @@ class SignalWaits:
         return None
 
     def _first_received(self, signals: Sequence[str]) -> tuple[str, object] | None:
-        """Orbit lists the records in the order of their arrival, so a later signal cannot change the answer."""
+        """Return the name and the payload of the signal that arrived first, or None if none has arrived.
+
+        Orbit lists the records in the order of their arrival, so a later signal cannot change the answer.
+        """
         by_record = {step_codec.signal_name(signal): signal for signal in signals}
         records = self._journal.done.copy()  # Another thread may add one.
-        return next(((by_record[name], records[name]) for name in records if name in by_record), None)
+        for name, payload in records.items():
+            if name in by_record:
+                return by_record[name], payload
+        return None
 
     def _deadline(self, name: str, signals: Sequence[str], seconds: float | None) -> Work:
+        """Return the wait's recorded deadline, or None if it has no timeout."""
         if name in signals:
-            return None if seconds is None else (yield from self._waits.deadline(name, seconds, WaitKind.SIGNAL))
+            if seconds is None:
+                return None
+            return (yield from self._waits.deadline(name, seconds, WaitKind.SIGNAL))
         text = self._journal.done[name]["until"]
         return None if text is None else parse_instant(text)
 
     @property
     def refusal(self) -> Fail | None:
-        """Orbit watches only some signals at a time. That delays a wait for one, but could hang a wait for any."""
+        """The error that fails the task if Orbit cannot watch all the signals of its waits for any of several.
+
+        Orbit watches only WAIT_SIGNALS_MAX signals at a time. That merely delays a wait for one signal, but could make
+        a wait for any of several hang.
+        """
         if self._alternatives.issubset(self._waits.pending.get("signals", ())):
             return None
         rule = f"with wait_for_any, all branches together can wait for at most {WAIT_SIGNALS_MAX} signals"

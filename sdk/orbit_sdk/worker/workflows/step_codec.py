@@ -1,4 +1,4 @@
-"""The names and formats under which waits, gathers, failed tries and caught exceptions are stored as steps.
+"""Defines the names and formats under which waits, gathers, failed tries and caught exceptions are stored as steps.
 
 Workers of different releases share tasks during a deploy, and those of release 5c42f5a reject a record with an
 additional member. So the kind of a wait is stored as the UTC offset of its deadline, and the fingerprint of a gather
@@ -23,6 +23,8 @@ from orbit_sdk.worker.workflows.publishing import ChildOutcome
 
 
 class WaitKind(Enum):
+    """What a recorded deadline belongs to."""
+
     SLEEP = auto()
     SIGNAL = auto()
 
@@ -65,7 +67,8 @@ class Deadline:
         except ValueError as error:
             raise WrongFormat(f"the deadline {error}") from error
         match = _DEADLINE.fullmatch(text)
-        return cls(_KINDS.get(match["offset"]) if match else None, until, text)
+        kind = _KINDS.get(match["offset"]) if match else None
+        return cls(kind, until, text)
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,10 +96,12 @@ def encode_signal_wait(signals: Sequence[str], until: datetime | None) -> dict[s
 
 
 def encode_timeout(scope: str | None) -> dict[str, str] | None:
+    """Return the record of a wait's timeout. `scope` identifies the call of the step that the wait is in, if any."""
     return None if scope is None else {"timed_out_in": scope}
 
 
 def is_timeout_in_other_step(value: object, scope: str | None) -> bool:
+    """Whether the value records the timeout of a wait inside a step, and that step's call is not `scope`."""
     return _has_members(value, "timed_out_in") and value != encode_timeout(scope)
 
 
@@ -137,49 +142,54 @@ def needs_result_marker(result: object) -> bool:
 
 
 def result_marker_name(step: str) -> str:
-    """This record says that the step returned a value that only looks like a wait's record."""
+    """Name the record which says that the step returned a value that only looks like a wait's record."""
     return f"result of step {digest([step])}"
 
 
 def signal_name(signal: str) -> str:
+    """Name the record in which Orbit stores a signal's payload."""
     return SIGNAL_PREFIX + signal
 
 
 def signal_wait_name(signals: Sequence[str], scope: str | None, number: int) -> str:
-    """The name of a repeated wait, or of one for several signals. The first wait for one signal has that one's name."""
+    """Name a repeated wait, or one for several signals. The first wait for one signal has that signal's name."""
     return f"wait {number} for signals {digest([scope or '', *sorted(signals)])}"
 
 
 def timeout_name(wait: str) -> str:
+    """Name the record which says that the wait has timed out."""
     return f"{wait}:over"
 
 
 def try_name(task_id: str, step: str, number: int) -> str:
-    """This record says that a try of the step failed. A replay has another id, so its steps get all their tries."""
+    """Name the record of a step's failed try. A replay has another task id, so its steps get all their tries."""
     return f"try {number} of step {digest([task_id, step])}"
 
 
 def gather_name(number: int, step: str | None = None) -> str:
-    """The default name of a gather. `step` is the step whose function calls it."""
-    return f"gather {number}" + ("" if step is None else f" in step {digest([step])}")
+    """Return the default name of a gather. `step` is the step whose function calls it."""
+    if step is None:
+        return f"gather {number}"
+    return f"gather {number} in step {digest([step])}"
 
 
 def outcomes_name(gather: str) -> str:
+    """Name the record that has a copy of the outcomes of the gather's children."""
     return f"{gather}:ended"
 
 
 def loose_match_name(gather: str) -> str:
-    """This record says that a later attempt passed other UUIDs or timestamps to the gather."""
+    """Name the record which says that a later attempt passed other UUIDs or timestamps to the gather."""
     return f"loose match of gather {digest([gather])}"
 
 
 def exception_name(step: str, number: int) -> str:
-    """Exceptions are numbered, because a loop can make one step raise many times."""
+    """Name the record of a caught exception. They are numbered, because a loop can make one step raise many times."""
     return f"exception {number} of step {digest([step])}"
 
 
 def release_name(exception: str) -> str:
-    """This record says that the exception ended an attempt after all, so its step can run again."""
+    """Name the record which says that the exception ended an attempt after all, so that its step can run again."""
     return f"{exception}:released"
 
 

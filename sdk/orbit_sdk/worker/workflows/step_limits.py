@@ -1,4 +1,7 @@
-"""Applies Orbit's limits on steps before work is done whose record Orbit would refuse."""
+"""Checks the limits on the number and the size of a task's steps in advance.
+
+A gather uses this so that it submits no children whose record Orbit would then refuse.
+"""
 
 from collections.abc import Mapping
 from typing import Any
@@ -14,10 +17,10 @@ def has_room(done: Mapping[str, Any], *, size: int, steps: int = 1) -> bool:
     """Whether further steps with `size` bytes fit. Orbit drops the copied outcomes of gathers to make room."""
     done = dict(done)  # Another thread may record a step.
     gathers = [name for name, value in done.items() if step_codec.is_wait_record(value) and "children" in value]
-    copies = set(map(step_codec.outcomes_name, gathers))
-    kept = [value for name, value in done.items() if name not in copies and not name.startswith(SIGNAL_PREFIX)]
-    used = sum(len(encode(marked(value))) for value in kept if value is not None)
-    return len(kept) + steps <= STEPS_MAX and used + size <= STEP_RESULTS_BYTES_MAX
+    droppable = set(map(step_codec.outcomes_name, gathers))
+    counted = [value for name, value in done.items() if name not in droppable and not name.startswith(SIGNAL_PREFIX)]
+    used_bytes = sum(len(encode(marked(value))) for value in counted if value is not None)
+    return len(counted) + steps <= STEPS_MAX and used_bytes + size <= STEP_RESULTS_BYTES_MAX
 
 
 def require_room(done: Mapping[str, Any], what: str, *, size: int) -> None:

@@ -27,7 +27,10 @@ class StepRunner:
 
 @dataclass(frozen=True, slots=True)
 class StepOptions:
-    """See `Context.using`. The values are checked when a step uses them, so that an error can name the step."""
+    """The options of one step, as `Context.using` documents them.
+
+    The values are checked only when a step uses them, so that an error can name the step.
+    """
 
     once: bool
     refused: object
@@ -37,7 +40,7 @@ class StepOptions:
     retry: object = None
 
     def declaration(self, name: str, args: Sequence[object], kwargs: Mapping[str, object]) -> str | None:
-        """What Orbit stores in order to ask about the step, if it has a reconcile function. Raises ConfigError."""
+        """Return the JSON with which any worker can call the step's reconcile function, or None. Raises ConfigError."""
         if self.reconcile is None:
             if self.reconcile_after is not None:
                 raise ConfigError(f"step {name!r}: reconcile_after needs reconcile")
@@ -48,12 +51,15 @@ class StepOptions:
 
 
 def exception_classes(refused: Any) -> tuple[type[BaseException], ...]:
-    """`except` would notice a wrong value only after the step has begun."""
+    """Flatten the option `refused` into a tuple of exception classes. Raises TypeError.
+
+    An `except` clause would notice a wrong value only after the step has begun.
+    """
     if refused is None:
         return ()
     refused = get_args(refused) or refused  # a union such as `KeyError | ValueError`
     if isinstance(refused, tuple | list | set | frozenset):
-        return tuple(one for member in refused for one in exception_classes(member))
+        return tuple(kind for member in refused for kind in exception_classes(member))
     if not (isinstance(refused, type) and issubclass(refused, BaseException)):
         raise TypeError(f"refused must contain only exception classes, not {refused!r}")
     return (refused,)
@@ -77,7 +83,8 @@ def take_options(
     reconcile, reconcile_after = _take_reconcile(function, kwargs)
     for keyword, option in (("atomic", atomic), ("reconcile", reconcile)):
         value = kwargs.get(keyword)
-        if not option and (value is True or isinstance(value, str) or callable(value)):
+        looks_like_option = value is True or isinstance(value, str) or callable(value)
+        if not option and looks_like_option:
             warn(
                 f"The step {name!r} runs without the option {keyword}, because its function receives that keyword. "
                 f"Write using({keyword}=...).step(...) for the option, or using().step(...) for an argument."
@@ -86,6 +93,7 @@ def take_options(
 
 
 def _take_atomic(function: StepFunction, kwargs: dict[str, object], *, once: bool) -> object:
+    """Return the option `atomic`, or False. Remove it from `kwargs` if the function cannot receive it."""
     if "atomic" not in kwargs:
         return False
     parameter = _parameter_for(function, "atomic")
@@ -97,28 +105,39 @@ def _take_atomic(function: StepFunction, kwargs: dict[str, object], *, once: boo
 
 
 def _selects_database(value: object) -> bool:
-    if "django.conf" not in sys.modules or not (settings := sys.modules["django.conf"].settings).configured:
+    """Whether the value is a valid option `atomic` in this process: True or the alias of a Django database."""
+    if "django.conf" not in sys.modules:
+        return False
+    settings = sys.modules["django.conf"].settings
+    if not settings.configured:
         return False
     return value is True or (isinstance(value, str) and value in settings.DATABASES)
 
 
-def _take_reconcile(function: StepFunction, kwargs: dict[str, object]) -> list[object]:
-    """The values of `reconcile` and `reconcile_after`."""
-    is_option = is_reconcile_function(kwargs.get("reconcile"))
-    return [
-        kwargs.pop(option) if option in kwargs and (is_option or _parameter_for(function, option) is None) else None
-        for option in ("reconcile", "reconcile_after")
-    ]
+def _take_reconcile(function: StepFunction, kwargs: dict[str, object]) -> tuple[object, object]:
+    """Remove the options `reconcile` and `reconcile_after` from `kwargs`, and return them. A missing one is None."""
+    has_reconcile_function = is_reconcile_function(kwargs.get("reconcile"))
+
+    def take(keyword: str) -> object:
+        if keyword not in kwargs:
+            return None
+        is_option = has_reconcile_function or _parameter_for(function, keyword) is None
+        return kwargs.pop(keyword) if is_option else None
+
+    return take("reconcile"), take("reconcile_after")
 
 
 def _parameter_for(function: StepFunction, keyword: str) -> Parameter | None:
-    """The parameter that would receive this keyword argument."""
+    """Return the parameter that would receive this keyword argument, or None."""
     try:
         parameters = signature_of(function).parameters.values()
     except (TypeError, ValueError):  # Some built-in functions, such as `dict`, have no signature.
         return Parameter("kwargs", Parameter.VAR_KEYWORD)
-    for one in parameters:
-        is_named = one.name == keyword and one.kind in (one.POSITIONAL_OR_KEYWORD, one.KEYWORD_ONLY)
-        if is_named or one.kind is one.VAR_KEYWORD:
-            return one
+    for parameter in parameters:
+        is_named = parameter.name == keyword and parameter.kind in (
+            parameter.POSITIONAL_OR_KEYWORD,
+            parameter.KEYWORD_ONLY,
+        )
+        if is_named or parameter.kind is parameter.VAR_KEYWORD:
+            return parameter
     return None

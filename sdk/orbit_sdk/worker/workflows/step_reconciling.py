@@ -25,7 +25,7 @@ RULE = "a function at the top level of a module that imports Done or NotDone"
 def declaration(
     step: str, function: object, after: object, args: Sequence[object], kwargs: Mapping[str, object]
 ) -> str:
-    """The member `reconcile` of the step's BEGUN report, as JSON text. Raises ConfigError."""
+    """Return the member `reconcile` of the step's BEGUN report, as JSON text. Raises ConfigError."""
     if not is_reconcile_function(function) or (path := _path_of(function)) is None:
         raise ConfigError(f"step {step!r}: reconcile must be {RULE}, so that another worker can call it")
     if not accepts(function, args, kwargs):
@@ -40,29 +40,36 @@ def declaration(
 
 
 def recorded_call(call: Mapping[str, Any]) -> Callable[[], object]:
-    """The reconcile function that a step recorded, bound to the step's arguments. Raises ConfigError."""
+    """Return the reconcile function that a step recorded, bound to the step's arguments. Raises ConfigError."""
     path = call["function"]
     function = _find(path)
     if not is_reconcile_function(function):
         raise ConfigError(f"on this worker, {path} is not {RULE}")
-    bound, annotations = signature_of(function).bind(*call["args"], **call["kwargs"]), annotations_of(function)
+    bound = signature_of(function).bind(*call["args"], **call["kwargs"])
+    annotations = annotations_of(function)
     bound.arguments.update({name: restored(value, annotations[name]) for name, value in bound.arguments.items()})
     return partial(function, *bound.args, **bound.kwargs)
 
 
 def is_reconcile_function(value: object) -> TypeGuard[Callable[..., object]]:
-    """Whether the function was written to answer. A stored name must not make a worker call a library's function."""
+    """Whether the value is a function that names `Done` or `NotDone`, or whose module imports one of them.
+
+    Without this test, a stored name could make a worker call any function of a library.
+    """
     while isinstance(value, partial):
         value = value.func
     function = inspect.unwrap(getattr(value, "__func__", value)) if callable(value) else None
     if not inspect.isfunction(function) or function.__module__.partition(".")[0] == "orbit_sdk":
         return False
-    imports_an_answer = any(one is Done or one is NotDone for one in list(function.__globals__.values()))
-    return imports_an_answer or not {"Done", "NotDone"}.isdisjoint(function.__code__.co_names)
+    module_members = list(function.__globals__.values())
+    if any(member is Done or member is NotDone for member in module_members):
+        return True
+    names_in_code = function.__code__.co_names
+    return "Done" in names_in_code or "NotDone" in names_in_code
 
 
 def _path_of(function: Callable[..., object]) -> str | None:
-    """None if no name leads to the function, as with a lambda, a nested function or the method of an instance."""
+    """Return "module:name" for the function. A lambda, a nested function or an instance's method has none."""
     # A spawned process has the main program under both names.
     module = "__main__" if function.__module__ == "__mp_main__" else function.__module__
     path = f"{module}:{getattr(function, '__qualname__', '')}"
@@ -70,7 +77,10 @@ def _path_of(function: Callable[..., object]) -> str | None:
 
 
 def _find(path: str) -> object:
-    """None if there is no such name. Imports only from packages that the program already uses, and runs no script."""
+    """Return the object at "module:name", or None if there is none.
+
+    It imports only from packages that the program already uses, and runs no `__main__` script.
+    """
     package, *modules = path.partition(":")[0].split(".")
     if package not in sys.modules or "__main__" in modules:
         return None

@@ -35,7 +35,9 @@ class StepRetry:
 
     @property
     def tries_max(self) -> int:
-        return 1 if self.policy.mode == RetryMode.NEVER else self.policy.max_attempts or limits.RETRY_ATTEMPTS_DEFAULT
+        if self.policy.mode == RetryMode.NEVER:
+            return 1
+        return self.policy.max_attempts or limits.RETRY_ATTEMPTS_DEFAULT
 
     def applies_to(self, error: BaseException) -> bool:
         """Whether a task with this policy would be retried after the error."""
@@ -51,6 +53,7 @@ class StepRetry:
         return is_safe and self.retry_on is None
 
     def backoff(self, error: Exception, tries: int) -> timedelta:
+        """Return how long to wait after the step has failed `tries` times, most recently with `error`."""
         if isinstance(error, Retry) and error.after_ms is not None:
             return timedelta(milliseconds=error.after_ms)
         given = self.policy.as_json()
@@ -72,11 +75,15 @@ class Tries:
 
     @property
     def backoff(self) -> Suspended | None:
-        """What ends the attempt, once a step waits for its next try. Of several backoffs, the longest applies."""
-        return max(self._backoffs, key=lambda pair: pair[0])[1] if self._backoffs else None
+        """The wait that ends the attempt, if a step waits for its next try. Of several, the longest applies."""
+        if not self._backoffs:
+            return None
+        _, suspended = max(self._backoffs, key=lambda due_at_and_wait: due_at_and_wait[0])
+        return suspended
 
     def is_final(self, error: BaseException) -> bool:
-        if any(error is one for one in self.final_errors):
+        """Whether the error, or a member of the group, comes from a step that is not tried again."""
+        if any(error is final_error for final_error in self.final_errors):
             return True
         return isinstance(error, BaseExceptionGroup) and any(map(self.is_final, error.exceptions))
 
@@ -99,15 +106,25 @@ class Tries:
         raise suspended
 
     def _current_try(self, step: str, task_id: str) -> tuple[str, int]:
-        """The name of this try's record, and its number. A step that is called again after its last try starts over."""
-        records = tries = 1
-        while (name := step_codec.try_name(task_id, step, records)) in self._journal.done:
-            records += 1
-            tries = 1 if self._journal.done[name] == step_codec.LAST_TRY else tries + 1
-        return name, tries
+        """Return the name of this try's record, and the try's number.
+
+        A step that is called again after its last try starts over at try 1, while the numbers of its records keep
+        growing.
+        """
+        record_number = 1
+        try_number = 1
+        while (name := step_codec.try_name(task_id, step, record_number)) in self._journal.done:
+            record_number += 1
+            if self._journal.done[name] == step_codec.LAST_TRY:
+                try_number = 1
+            else:
+                try_number += 1
+        return name, try_number
 
 
 def _failure(step: str, place: str, error: Exception) -> Fail:
-    report, kind = report_of_exception(error, asked_to_stop=False, with_traceback=False), type(error)
+    """Return the error of a failed try as Orbit shows it. `place` names the step and the try."""
+    report = report_of_exception(error, asked_to_stop=False, with_traceback=False)
+    kind = type(error)
     details = {"step": step, "exception_class": f"{kind.__module__}.{kind.__qualname__}"}
     return Fail(report.code or "ERROR", f"{report.message} ({place})".lstrip(), details=details)

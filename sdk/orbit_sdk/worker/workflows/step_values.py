@@ -1,4 +1,8 @@
-"""Stores a step's return value as JSON, and restores it from the annotation of the step's function."""
+"""Stores a step's return value as JSON, and restores it from the annotation of the step's function.
+
+A value that is not JSON, such as a dataclass, is recorded as `{"$orbit.value": …}`. Only such a record is converted
+back.
+"""
 
 from collections.abc import Callable
 from functools import partial
@@ -46,9 +50,11 @@ class StepValues:
 
 
 def recorded_form(value: object) -> Any:
-    """Convert a value without checking that an annotation restores it. Raises InvalidRequest."""
+    """Return the value as it is recorded, without checking that an annotation restores it. Raises InvalidRequest."""
     form = stored(value, "result")
-    return {_MARK: unwrapped(form)} if form is not value and is_wrapped(form) else form
+    if form is not value and is_wrapped(form):
+        return {_MARK: unwrapped(form)}
+    return form
 
 
 def invalid_result(step: str, reason: object) -> Fail:
@@ -60,6 +66,7 @@ def _is_converted(recorded: object) -> bool:
 
 
 def _return_annotation(function: Callable[..., object]) -> object:
+    """Return the type that the function declares for its result. A class returns its own instances."""
     while isinstance(function, partial):
         function = function.func
     if isinstance(function, type):

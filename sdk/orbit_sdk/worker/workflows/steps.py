@@ -1,7 +1,13 @@
 """Records the steps of a running task, so that no later attempt repeats them.
 
-Each operation is written once, as a generator that yields what it waits for: a report to Orbit (a future) or a function
-call. `perform` waits for either in a thread, `aperform` in a coroutine.
+`Context` calls `Steps` for `ctx.step`, `ctx.sleep`, `ctx.wait_for` and `ctx.gather`. Each operation is written once, as
+a generator that yields what it waits for: a report to Orbit (a future) or a function call. `perform` waits for either
+in a thread, `aperform` in a coroutine.
+
+- A *branch* is a thread or an asyncio task that the handler has started.
+- A *once step* has `once=True`. It is *open* from its report BEGUN until its report DONE or UNDONE. If the attempt ends
+  while it is open, the task becomes UNKNOWN.
+- To *hand back* a task is to end its attempt between two steps, so that another worker continues it.
 """
 
 from __future__ import annotations
@@ -51,6 +57,7 @@ Store = Callable[[object], object]  # converts the return value of a step to wha
 
 
 def _exception_changed(name: str, error: Exception) -> Fail:
+    """Return the error for a task that handled a step's exception in an earlier attempt, but not the rebuilt one."""
     problem = f"the task raised {type(error).__name__} instead of handling the recorded exception of step {name!r}"
     return Fail(STEP_CHANGED, f"{problem}: keep that exception's class, and read only its JSON attributes")
 
@@ -87,7 +94,7 @@ class Steps:
         self._numbers = numbers
         self.wait = self._waits.pending  # what the task waits for, once the attempt is suspended
         self.open_step_error: Unknown | None = None  # what a once step raised when it stayed open
-        self._named: set[str] = set()
+        self._used_names: set[str] = set()
         self._calls: Counter[str] = Counter()  # by step; a loop can call one again after an exception
         self.atomic_names: set[str] = set()  # the steps that run in a transaction
         self._once_finished: Future[None] | None = None  # resolved when the latest once step ends
@@ -116,6 +123,7 @@ class Steps:
             self._handler_task = None
 
     def _pause(self, seconds: float) -> Any:
+        """Sleep without ending the attempt. In a coroutine, return an awaitable that does so."""
         return asyncio.sleep(seconds) if self.in_coroutine else time.sleep(seconds)
 
     @property
@@ -126,14 +134,16 @@ class Steps:
 
     @property
     def errors(self) -> list[BaseException]:
-        """The exceptions that this object keeps, although the task may have caught them."""
+        """The exceptions that this object refers to, even caught ones. Their frames are cleared after the attempt."""
         endings = (*self._snoozes, self.open_step_error, self._hand_back, self.tries.backoff)
-        return [one for one in (*self._caught.errors, *self.tries.final_errors, *endings) if one is not None]
+        return [error for error in (*self._caught.errors, *self.tries.final_errors, *endings) if error is not None]
 
     @property
     def snooze(self) -> Snooze | None:
-        """The snooze that ends the attempt, once one has left a step. It must not hide an unknown outcome."""
-        return prevailing_snooze(self._snoozes) if self.open_step_error is None else None
+        """The snooze that ends the attempt, if a step has raised one. An open once step takes precedence over it."""
+        if self.open_step_error is not None:
+            return None  # A snooze must not hide an unknown outcome.
+        return prevailing_snooze(self._snoozes)
 
     def next_gather_name(self) -> str:
         return self._gathers.next_name(self.current)
@@ -146,9 +156,9 @@ class Steps:
             raise ConfigError(f"{name!r} cannot be used inside a step with atomic=True: {advice}")
         if checked_name(name, "a step's name").startswith(SIGNAL_PREFIX):
             raise ConfigError(f"a step's name must not begin with {SIGNAL_PREFIX!r}")
-        if name in self._named:
+        if name in self._used_names:
             raise DuplicateStep(name)
-        self._named.add(name)
+        self._used_names.add(name)
 
     def move_on(self, step: str | None = None, *, is_sleep: bool = False) -> Work:
         """Record the exceptions that the task has caught, before a step, a wait or a child can depend on them."""
@@ -161,8 +171,9 @@ class Steps:
             return (yield from self._suspend(error))
         if not isinstance(error, Exception) or isinstance(error, Cancelled):
             return error
-        if (name := self._caught.diverged_step) is not None:
-            return _exception_changed(name, error)
+        diverged_step = self._caught.diverged_step
+        if diverged_step is not None:
+            return _exception_changed(diverged_step, error)
         try:
             yield from self._caught.release(error)
         except (Fail, Cancelled) as refusal:  # a step limit, or a lost lease
@@ -170,7 +181,7 @@ class Steps:
         return error
 
     def _suspend(self, suspended: Suspended) -> Work:
-        """Return what ends an attempt in which a branch waits. Meanwhile, the steps of others may have failed."""
+        """Return the exception that ends an attempt in which a branch waits. Other branches' steps may have failed."""
         try:
             if isinstance(suspended, Snooze) and suspended not in self._snoozes:
                 yield from self._caught.release(suspended)  # The step whose exception has led to it must run again.
@@ -183,9 +194,9 @@ class Steps:
         return snooze or self.tries.backoff or self._signals.refusal or suspended
 
     def _use_outside_once_step(self, name: str) -> None:
-        """`use`, for operations that are not allowed inside a once step."""
+        """Claim a name like `use`, for an operation that is not allowed inside a once step. Raises ConfigError."""
         self.use(name)
-        if _inside_once.get() is self:
+        if self._is_inside_once_step():
             raise ConfigError(
                 f"{name!r} cannot be used inside a step with once=True: move it before or after that step"
             )
@@ -203,18 +214,26 @@ class Steps:
         reconcile: str | None = None,
         retry: StepRetry | None = None,
     ) -> Work:
-        """See `Context.step`."""
+        """Return the step's result: the recorded one, or else that of running its function. See `Context.step`.
+
+        If an earlier attempt caught an exception of this call, that is raised again and the function does not run.
+        """
         call = Call(function, args, kwargs)
-        if retry is not None and retry.is_default and _inside_once.get() is self:
+        if retry is not None and retry.is_default and self._is_inside_once_step():
             retry = None  # A task cannot wait while a step is open.
         if retry is not None:
             refused = (*refused, Retry)
-        (self._use_outside_once_step if once or retry else self.use)(name)
+        if once or retry:
+            self._use_outside_once_step(name)
+        else:
+            self.use(name)
         self._calls[name] += 1
         yield from self.move_on(name)
+
         outer_step = self.current
-        if (caught := self._caught.recorded(name, outer_step=outer_step, in_branch=self._is_in_branch)) is not None:
-            self._named.remove(name)
+        caught = self._caught.recorded(name, outer_step=outer_step, in_branch=self._is_in_branch)
+        if caught is not None:
+            self._used_names.remove(name)
             caught.add_note(f"Step {name!r} raised this in an earlier attempt, and did not run again.")
             if retry is not None:
                 self.tries.final_errors.append(caught)
@@ -223,25 +242,29 @@ class Steps:
             result = self._journal.result_of(name)
         else:
             try:
-                result = yield from (
-                    self._once(name, call, store, refused, reconcile) if once else self._repeatable(name, call, store)
-                )
-            except (Cancelled, ChildFailed):  # One is about this attempt only, and the other has a record of its own.
+                if once:
+                    result = yield from self._run_once_step(name, call, store, refused, reconcile)
+                else:
+                    result = yield from self._run_repeatable_step(name, call, store)
+            except (Cancelled, ChildFailed):
+                # Neither is recorded: Cancelled is about this attempt only, and ChildFailed has a record of its own.
                 raise
             except Exception as error:
-                if (inner_step := self._caught.diverged_step) is not None:
+                inner_step = self._caught.diverged_step
+                if inner_step is not None:
                     raise _exception_changed(inner_step, error) from error
                 yield from self._caught.release(error, outer_step=name)
                 if retry is not None and self.open_step_error is None:
                     yield from self.tries.failed(name, error, retry)
                 self._caught.step_ended(name, error, outer_step=outer_step)
-                self._named.remove(name)  # A loop may try it again.
+                self._used_names.remove(name)  # A loop may try it again.
                 raise
         self._caught.step_ended(name, None, outer_step=outer_step)
         return result
 
-    def _repeatable(self, name: str, call: Call, store: Store) -> Work:
-        with self._begin(name):
+    def _run_repeatable_step(self, name: str, call: Call, store: Store) -> Work:
+        """Call the function and record its result. If the attempt is lost in between, the next one calls it again."""
+        with self._running_step(name):
             result = yield from self._call(name, call)
             try:
                 return (yield from self._journal.record_result(name, store(result)))
@@ -249,8 +272,8 @@ class Steps:
                 raise invalid_result(name, error) from error
 
     @contextmanager
-    def _begin(self, name: str) -> Iterator[None]:
-        """Count a step as running until it is recorded. Raises Suspended if it is left to another worker."""
+    def _running_step(self, name: str) -> Iterator[None]:
+        """Count a step as running during the block. If the task is handed back, raise Suspended instead."""
         with self._lock:
             if self._hand_back is None and self._should_hand_back() and self._can_hand_back():
                 self._hand_back = self._waits.suspended(until=self._waits.woken_at)  # a wait that is already over
@@ -269,13 +292,18 @@ class Steps:
 
     def _can_hand_back(self) -> bool:
         """Whether ending the attempt here interrupts no step and undoes none."""
-        if self.open_step_error is not None or _inside_once.get() is self:
+        if self.open_step_error is not None or self._is_inside_once_step():
             return False
-        others, enclosing = self._running.copy(), self.current
-        while enclosing is not None:
-            enclosing = others.pop(enclosing, None)
-        reaches_handler = self.in_coroutine or not self._is_in_branch()
-        return reaches_handler and not others and not _is_in_transaction()
+        other_steps = self._running.copy()
+        enclosing = self.current
+        while enclosing is not None:  # The steps around this call do not count.
+            enclosing = other_steps.pop(enclosing, None)
+        # A coroutine handler can be cancelled from a branch, but an exception in another thread might not reach it.
+        can_stop_handler = self.in_coroutine or not self._is_in_branch()
+        return can_stop_handler and not other_steps and not _is_in_transaction()
+
+    def _is_inside_once_step(self) -> bool:
+        return _inside_once.get() is self
 
     def _is_in_branch(self) -> bool:
         if self.in_coroutine:
@@ -283,39 +311,47 @@ class Steps:
         return threading.get_ident() != self._handler_thread
 
     def raise_if_handed_back(self) -> None:
-        """Keeps `finally` blocks, and code that has caught the hand-back, from doing anything that Orbit records.
+        """Raise the exception that ends the attempt again, if the task is being handed back.
 
-        The backoff or snooze of a step is a hand-back too, but it lets the open step of another branch finish.
+        This keeps `finally` blocks, and code that has caught the exception, from doing anything that Orbit records. The
+        backoff or snooze of a step is a hand-back too, but it lets the open step of another branch finish.
         """
-        if (backoff := self.tries.backoff) is not None and _inside_once.get() is not self:
+        backoff = self.tries.backoff
+        if backoff is not None and not self._is_inside_once_step():
             raise backoff
         if self._hand_back is not None:
             raise self._hand_back
-        if (snooze := self.snooze) is not None and _inside_once.get() is not self:
+        snooze = self.snooze
+        if snooze is not None and not self._is_inside_once_step():
             raise snooze
 
     def _call(self, name: str, call: Call) -> Work:
+        """Call a step's function, with the step as `current`."""
         reset_token = _current_step.set((self, name))
         try:
             return (yield call)
         finally:
             _current_step.reset(reset_token)
 
-    def _once(
+    def _run_once_step(
         self, name: str, call: Call, store: Store, refused: tuple[type[BaseException], ...], reconcile: str | None
     ) -> Work:
-        """Once steps run one at a time, also from several threads: Orbit can ask an operator about only one."""
+        """Run a once step after the previous one has ended.
+
+        They run one at a time, even in several branches, because Orbit can ask an operator about only one open step.
+        """
         if not callable(call.function):  # Once the step is open, any error makes the task UNKNOWN.
             raise TypeError(
                 f"step {name!r} needs a function, not {type(call.function).__name__}: do not call it yourself"
             )
         finished: Future[None] = Future()
         with self._lock:
-            before, self._once_finished = self._once_finished, finished
+            previous_finished = self._once_finished
+            self._once_finished = finished
         try:
-            if before is not None:
-                yield before
-            with self._begin(name):
+            if previous_finished is not None:
+                yield previous_finished
+            with self._running_step(name):
                 return (yield from self._open_and_call(name, call, store, refused, reconcile))
         except Unknown as unknown:
             self.open_step_error = self.open_step_error or unknown
@@ -326,6 +362,11 @@ class Steps:
     def _open_and_call(
         self, name: str, call: Call, store: Store, refused: tuple[type[BaseException], ...], reconcile: str | None
     ) -> Work:
+        """Report a once step as begun, call its function, and record the result.
+
+        An exception in `refused`, or the step's own snooze, says that the function had no effect, so the step is
+        reported as undone. After any other error the step stays open, and this raises Unknown.
+        """
         try:
             yield self._report(name, "BEGUN", reconcile)
         except asyncio.CancelledError:
@@ -350,21 +391,23 @@ class Steps:
         try:
             return (yield from self._journal.record_result(name, store(result)))
         except (InvalidJson, Fail) as error:
-            failure = (
-                error if isinstance(error, Fail) and error.code == "INVALID_RESULT" else invalid_result(name, error)
-            )
+            if isinstance(error, Fail) and error.code == "INVALID_RESULT":
+                failure = error
+            else:
+                failure = invalid_result(name, error)
             raise Unknown(failure.message, step=name) from error
 
     def sleep(self, name: str, seconds: float) -> Work:
-        """See `Context.sleep`."""
+        """Wait for `seconds`, and suspend the task unless that is very short. See `Context.sleep`."""
         self._use_outside_once_step(name)
         yield from self.move_on(is_sleep=True)
         yield from self._waits.sleep(name, seconds, self._pause)
 
     def wait_for(self, signals: Sequence[str], seconds: float | None) -> Work:
-        """The name and the payload of the first signal, or None after the timeout. See `Context.wait_for_any`."""
+        """Return the first signal's name and payload, or None after the timeout. See `Context.wait_for_any`."""
         self.raise_if_handed_back()
-        scope = None if (step := self.current) is None else f"call {self._calls[step]} of {step}"
+        step = self.current
+        scope = None if step is None else f"call {self._calls[step]} of {step}"
         name = self._signals.next_name(signals, scope)
         self._use_outside_once_step(name)
         self.use(step_codec.timeout_name(name))
@@ -372,18 +415,18 @@ class Steps:
         return (yield from self._signals.wait(name, signals, scope, seconds))
 
     def gather(self, gather: Gather) -> Work:
-        """The outcomes of the children, in order. See `Context.gather`."""
+        """Return the outcomes of the children, in order. See `Context.gather`."""
         self._use_outside_once_step(gather.name)
         self.use(step_codec.outcomes_name(gather.name))
         yield from self.move_on()
         return (yield from self._gathers.run(gather))
 
     def suspended_until(self, until: datetime) -> Suspended:
-        """The exception that ends the attempt, for a step that cannot run yet."""
+        """Return the exception that ends the attempt, for a step that cannot run yet."""
         return self._waits.suspended(until=until)
 
     def record(self, name: str, result: Any) -> Work:
-        """See `Journal.record`."""
+        """Record a result, and return it as later attempts will see it. See `Journal.record`."""
         return self._journal.record(name, result)
 
 
@@ -391,14 +434,19 @@ def _is_in_transaction() -> bool:
     """Whether an exception would roll back a Django transaction, with the queries of steps that are recorded."""
     if "django.db" not in sys.modules or not sys.modules["django.conf"].settings.configured:
         return False
-    return any(one.in_atomic_block for one in sys.modules["django.db"].connections.all(initialized_only=True))
+    connections = sys.modules["django.db"].connections.all(initialized_only=True)
+    return any(connection.in_atomic_block for connection in connections)
 
 
 def perform(action: Future[Any] | Call) -> Any:
-    return action.result() if isinstance(action, Future) else action.function(*action.args, **action.kwargs)
+    """Carry out what a `Work` generator has yielded, in this thread, and return the result."""
+    if isinstance(action, Future):
+        return action.result()
+    return action.function(*action.args, **action.kwargs)
 
 
 async def aperform(action: Future[Any] | Call) -> Any:
+    """Carry out what a `Work` generator has yielded, without blocking the event loop, and return the result."""
     if isinstance(action, Future):
         return await _acknowledged(action)
     if action.blocks:

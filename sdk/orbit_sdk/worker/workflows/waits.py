@@ -1,4 +1,8 @@
-"""Suspends a task until a deadline, a signal or the end of its children."""
+"""Suspends a task until a deadline, a signal or the end of its children.
+
+A waiting task occupies no worker. Its attempt ends with the exception `Suspended`, which tells Orbit what to wait for,
+and a later attempt runs the task from its start. Deadlines are recorded, so that every attempt sees the same ones.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ from orbit_sdk.worker.workflows.work import Call, Work
 
 SHORT_SECONDS = 1.0  # a shorter sleep is not worth another attempt
 LONGEST_WAIT = timedelta(days=30)  # a longer sleep takes several waits
-NO_DEFAULT: Any = object()
+NO_DEFAULT: Any = object()  # The caller of `ctx.wait_for` gave no `default`, so a timeout raises an exception.
 
 
 class Waits:
@@ -37,19 +41,23 @@ class Waits:
             yield Call(pause, (max(0.0, seconds),))
             return
         until = yield from self.deadline(name, seconds, WaitKind.SLEEP)
-        left = 0.0 if self.woken_at >= until else (until - self._now()).total_seconds()
-        if left >= SHORT_SECONDS:
+        seconds_left = 0.0 if self.woken_at >= until else (until - self._now()).total_seconds()
+        if seconds_left >= SHORT_SECONDS:
             raise self.suspended(until=until)
-        yield Call(pause, (max(0.0, left),))
+        yield Call(pause, (max(0.0, seconds_left),))
 
     def suspended(
         self, *, until: datetime | None = None, signals: Sequence[str] = (), children: bool = False
     ) -> Suspended:
-        """Merge the waits of a coroutine's branches into one, which ends with the first of them."""
+        """Add to what the task waits for, and return the exception that ends the attempt.
+
+        Several concurrent branches of a handler may wait. Their waits are merged into one, which ends with the first of
+        them.
+        """
         if until is not None:
-            known = parse_instant(self.pending["until"]) if "until" in self.pending else until
-            first = min(until, known, self._now() + LONGEST_WAIT)
-            self.pending["until"] = self._deadline_texts.get(first) or format_instant(first)
+            pending_until = parse_instant(self.pending["until"]) if "until" in self.pending else until
+            earliest = min(until, pending_until, self._now() + LONGEST_WAIT)
+            self.pending["until"] = self._deadline_texts.get(earliest) or format_instant(earliest)
         if signals:
             distinct = dict.fromkeys([*self.pending.get("signals", ()), *signals])
             self.pending["signals"] = list(distinct)[:WAIT_SIGNALS_MAX]
@@ -58,7 +66,7 @@ class Waits:
         return Suspended(self.pending)
 
     def deadline(self, name: str, seconds: float, kind: WaitKind) -> Generator[Future[Any] | Call, Any, datetime]:
-        """The deadline of a wait, as the first attempt that reached it has recorded it."""
+        """Return the deadline of a wait. The first attempt that reaches the wait computes and records it."""
         if name not in self._journal.done:
             until = self._now() + timedelta(seconds=seconds)
             yield from self._journal.record(name, Deadline.of(kind, until).encode())

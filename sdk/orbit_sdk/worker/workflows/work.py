@@ -1,4 +1,8 @@
-"""What a step, a wait or a gather yields: a report to Orbit (a future) or a function call."""
+"""Defines `Work`, the generator in which a step, a wait or a gather is written once for threads and coroutines.
+
+The generator does no I/O itself. It yields a future, which resolves when Orbit has committed a record, or a `Call`. Its
+driver waits for the future or makes the call (see `steps.perform` and `steps.aperform`), and sends back the result.
+"""
 
 from collections.abc import Callable, Generator, Mapping, Sequence
 from concurrent.futures import Future

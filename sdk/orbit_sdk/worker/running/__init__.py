@@ -1,1 +1,1 @@
-"""Runs handlers in threads, coroutines and child processes."""
+"""Runs handlers in threads, coroutines and child processes. Start with `runners.py`, then `execution.py`."""

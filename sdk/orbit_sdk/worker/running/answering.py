@@ -1,4 +1,8 @@
-"""Calls the reconcile function that an inquiry asks for, and turns its result or exception into an answer."""
+"""Calls the reconcile function that an inquiry asks for, and turns its result or exception into an answer.
+
+An *inquiry* is Orbit's question whether the work of an UNKNOWN task took effect. `inquiry_threads.py` calls this module
+in a thread for each one.
+"""
 
 import inspect
 from collections.abc import Awaitable, Callable
@@ -21,7 +25,7 @@ Wait = Callable[[Awaitable[object], OfferedTask], object]  # blocks until an asy
 
 
 def find_answer(inquiry: Inquiry, handler: Handler | None, wait: Wait, *, with_traceback: bool) -> Answer:
-    """Call the function in this thread. Never raises."""
+    """Call the inquiry's reconcile function in this thread, and return the answer for Orbit. Never raises."""
     task = OfferedTask(inquiry.task)
     task.sensitive |= handler is not None and handler.sensitive
     with task.masking():
@@ -46,19 +50,23 @@ def _find_answer(
         if not isinstance(error, Fail):
             context.log.warning("reconciling %s raised %s", task.handler, type(error).__name__, exc_info=error)
         release_locals(error)
-        return Answer(Finding.FAILED if isinstance(error, Fail) else Finding.UNDECIDED, error=report)
+        finding = Finding.FAILED if isinstance(error, Fail) else Finding.UNDECIDED
+        return Answer(finding, error=report)
 
 
 def wait_in_lasting_loop(found: Awaitable[object], task: OfferedTask) -> object:
-    """Use the event loop of async Django tasks. The async ORM uses this thread's connections."""
+    """Await `found` in the event loop of async Django tasks. The async ORM uses this thread's connections."""
 
     async def call() -> object:
         return await found
 
-    return (lasting_loop.run_with_django if is_in_a_django_project() else lasting_loop.run)(call, task)
+    if is_in_a_django_project():
+        return lasting_loop.run_with_django(call, task)
+    return lasting_loop.run(call, task)
 
 
 def _bound_function(inquiry: Inquiry, handler: Handler | None, context: Context) -> Callable[[], object]:
+    """Return the reconcile function of the step, or else of the handler, with its arguments. Raises ConfigError."""
     if inquiry.call is not None:
         return recorded_call(inquiry.call)
     reconciler = None if handler is None else handler.reconciler
@@ -66,17 +74,19 @@ def _bound_function(inquiry: Inquiry, handler: Handler | None, context: Context)
     if handler is None or reconciler is None or inquiry.kind != reconciler.kind:
         option = "atomic" if inquiry.kind == "ATOMIC" else "reconcile"
         raise ConfigError(f"on this worker, {context.task.handler} does not have the option {option}")
-    # Not `checked_payload`: its Fail would decide the task.
+    # `checked_payload` would raise Fail for an invalid payload, and that would count as the answer FAILED.
     payload = context.task.payload if handler.reader is None else handler.reader(context.task.payload)
     return partial(reconciler.function, context, payload)
 
 
 def _answer_of(found: Done | NotDone | None, *, is_step: bool) -> Answer:
+    """Convert the return value of a reconcile function. A result that cannot be stored leaves the task undecided."""
     if found is None:
         return Answer(Finding.UNDECIDED)
     if isinstance(found, NotDone):
         return Answer(Finding.NOT_DONE)
-    report = report_of_result(marked(recorded_form(found.result)) if is_step else found.result)
+    result = marked(recorded_form(found.result)) if is_step else found.result
+    report = report_of_result(result)
     if report.outcome != "SUCCEEDED":  # The work is done, so the task must not fail.
         return Answer(Finding.UNDECIDED, error=report)
     return Answer(Finding.DONE, result=report.result)

@@ -20,7 +20,7 @@ CRASHES_MAX = 5
 STABLE_SECONDS = 60.0  # A job that has run for this long has recovered from its crashes.
 HANG_SECONDS = 600.0  # Far more than a request takes to time out, so that an outage is not mistaken for a hang.
 WATCH_SECONDS = 10.0  # between two searches for hanging jobs
-REMIND_SECONDS = 1.0
+REMIND_SECONDS = 1.0  # between two calls of `on_failure`
 
 
 class JobFailed(Exception):
@@ -36,7 +36,8 @@ def in_background(
     A job that crashes is restarted. If one keeps crashing or hangs, another thread calls `on_failure` until the
     block ends. The block then raises OrbitError.
     """
-    ended, changed = threading.Event(), threading.Event()
+    ended = threading.Event()
+    changed = threading.Event()
     runners = [_Runner(job, changed.set) for job in jobs]
     for runner in runners:
         runner.start()
@@ -53,12 +54,13 @@ def in_background(
         for runner in runners:
             if runner.failure is None:
                 runner.join(HANG_SECONDS if join_seconds is None else join_seconds)
-    if failures := [runner.failure for runner in runners if runner.failure is not None]:
+    failures = [runner.failure for runner in runners if runner.failure is not None]
+    if failures:
         raise OrbitError("; ".join(failures))
 
 
 class _WatchedEvent(threading.Event):
-    """Measures how long its job has neither checked it nor waited for it."""
+    """The event that tells a job to stop. It measures how long the job has neither checked it nor waited for it."""
 
     unchecked_seconds = 0.0  # `_watch` counts them, so time during which the whole process is frozen is left out.
 
@@ -67,7 +69,7 @@ class _WatchedEvent(threading.Event):
         return super().is_set()
 
     def wait(self, timeout: float | None = None) -> bool:
-        self.unchecked_seconds = -math.inf
+        self.unchecked_seconds = -math.inf  # A job that waits here does not hang, however long it waits.
         try:
             return super().wait(timeout)
         finally:
@@ -91,6 +93,7 @@ class _Runner(threading.Thread):
             self._on_failure()
 
     def _run_job(self) -> None:
+        """Run the job, and restart it after a crash. Set `failure` if it gives up or keeps crashing."""
         crashes = 0
         while True:
             began = time.monotonic()
@@ -102,7 +105,9 @@ class _Runner(threading.Thread):
                 return
             except BaseException:  # A job imports the project's modules, which can even raise SystemExit.
                 _log.exception("The background job %s crashed.", self.name)
-            crashes = 1 if time.monotonic() - began >= STABLE_SECONDS else crashes + 1
+            if time.monotonic() - began >= STABLE_SECONDS:
+                crashes = 0
+            crashes += 1
             if crashes >= CRASHES_MAX:
                 self.failure = f"the background job {self.name} crashed {crashes} times in a row"
                 return
@@ -113,7 +118,10 @@ class _Runner(threading.Thread):
 def _watch(
     runners: Sequence[_Runner], changed: threading.Event, ended: threading.Event, on_failure: Callable[[], None]
 ) -> None:
-    """`changed` is set when a job has failed or the block has ended."""
+    """Wait until a job fails or hangs, and then call `on_failure` repeatedly until the block has ended.
+
+    `changed` is set when a job has failed or the block has ended, and `ended` only in the second case.
+    """
     while not (changed.wait(WATCH_SECONDS) and ended.is_set()):
         for runner in runners:
             runner.stopping.unchecked_seconds += WATCH_SECONDS

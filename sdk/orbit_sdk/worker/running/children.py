@@ -1,4 +1,8 @@
-"""The worker's side of one child process: starting it, supervising its job, and ending it."""
+"""The worker's side of one child process: starting it, supervising its job, and ending it.
+
+A *job* is one attempt that the child runs. `pool.py` keeps the children, and `processes.py` is the code inside them.
+These are processes of the operating system, and unrelated to child tasks.
+"""
 
 import multiprocessing
 import os
@@ -27,6 +31,8 @@ _STATUS_SECONDS = 5.0  # for the exit code of a killed child
 
 
 class Process(Protocol):
+    """What a spawned process and one forked from the template have in common."""
+
     @property
     def pid(self) -> int | None: ...
 
@@ -57,7 +63,7 @@ class NotStarted(Exception):
 
 
 class Child:
-    """Raises NotStarted."""
+    """One child process and the pipe to it. Creating it starts the process, and raises NotStarted if that fails."""
 
     def __init__(self, start: StartProcess, target: Target, index: int) -> None:
         self.index = index
@@ -83,7 +89,7 @@ class Child:
 
     @property
     def has_died_idle(self) -> bool:
-        """An idle child sends nothing, so only its exit makes the pipe readable."""
+        """Whether this idle child has exited. It sends nothing, so only its exit makes the pipe readable."""
         try:
             return self._pipe.poll()
         except OSError:  # Windows reports the end of a pipe in this way.
@@ -97,17 +103,25 @@ class Child:
         credentials: Callable[[], Credentials],
         on_outcome: Callable[[Outcome], None],
     ) -> Report:
-        """Send the job and wait for its report. Raises EOFError or OSError when the child is gone."""
+        """Send the job and wait for its report. Raises EOFError or OSError when the child is gone.
+
+        Meanwhile, tell the child about a cancellation, a renewed lease or new credentials, and pass on its log lines
+        and progress. Kill it if it outlasts its lease or its deadline, or if its overseer says so (see `overseers.py`).
+        """
         self._pipe.send(replace(job, outlives_lease=attempt.outlives_lease))
-        sent: tuple[str | None, float, Credentials] = (None, job.lease_ends_at, job.credentials)
+        sent_cancel_reason: str | None = None
+        sent_status = (sent_cancel_reason, job.lease_ends_at, job.credentials)
         kill_at = attempt.hard_deadline + OVERDUE_SECONDS
         overseer: Overseer | None = None
         while elapsed() < kill_at:
             status = (context.cancel_reason, attempt.lease_ends_at, credentials())
-            if status != sent:
-                self._pipe.send(sent := status)
+            if status != sent_status:
+                self._pipe.send(status)
+                sent_status = status
+                sent_cancel_reason = status[0]
                 if context.cancel_reason == "LEASE_LOST" and not attempt.outlives_lease:
                     kill_at = min(kill_at, elapsed() + processes.KILL_SECONDS)
+
             if self._pipe.poll(_POLL_SECONDS):
                 match self._pipe.recv():
                     case Report() as report:
@@ -122,11 +136,15 @@ class Child:
                         context._write_log(text)
                     case progress:
                         context.progress(*progress)
-            if overseer is not None and attempt.is_awaited and attempt.must_stop:
-                break  # Without an overseer, the task's function is not running, and its hooks may finish.
-            if context.cancel_reason != sent[0]:
+
+            if overseer is None:
+                continue  # For a handler that uses overseers, its function is not running, and its hooks may finish.
+            if attempt.is_awaited and attempt.must_stop:
+                break
+            if context.cancel_reason != sent_cancel_reason:
                 continue  # The child must hear of it first, because the overseer can wait for a database.
-            if overseer is not None and (verdict := overseer(context, self.pid)) is not None:
+            verdict = overseer(context, self.pid)
+            if verdict is not None:
                 self._kill_for_overseer()
                 if job.handler.on_kill is not None:
                     job.handler.on_kill(context, verdict)
@@ -135,12 +153,14 @@ class Child:
         raise EOFError("it did not stop after its lease was lost")
 
     def _kill_for_overseer(self) -> None:
+        """Kill the child at its overseer's request. Raises EOFError if the child had just replaced that overseer."""
         self.kill()
         self._process.join(_STATUS_SECONDS)
         if any(isinstance(message, SetOverseer) for message in self._last_messages()):
             raise EOFError("it had just dismissed its overseer, so its outcome is unknown")
 
     def _last_messages(self) -> Iterator[object]:
+        """Yield the messages that the killed child has left in the pipe."""
         with suppress(EOFError, OSError):  # the end of the pipe, perhaps within a message
             while self._pipe.poll():
                 yield self._pipe.recv()
@@ -150,7 +170,10 @@ class Child:
             self._pipe.send(None)
 
     def end(self, *, timeout: float = 1.0, spares_descendants: bool = False) -> None:
-        """Wait for the child's exit, and kill it if that takes too long."""
+        """Wait for the child's exit, and kill it if that takes too long.
+
+        The processes that its handlers started are killed too, unless `spares_descendants` is set and it exits cleanly.
+        """
         deadline = elapsed() + timeout
         with suppress(OSError):  # It was ended before.
             self._pipe.poll(timeout)  # This also works for a child whose template has died.

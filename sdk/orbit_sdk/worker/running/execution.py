@@ -1,4 +1,9 @@
-"""Runs one handler and turns its result or exception into a report."""
+"""Runs one handler and turns its result or exception into a report.
+
+`Runners` calls it in a thread or an event loop, and `processes.py` in a child process. The outcome is *announced* to
+the worker before its *observers* run: log handlers, error trackers and a project's signal receivers. If those block,
+the worker can report the outcome without them (see `lingering.py`).
+"""
 
 import asyncio
 import contextvars
@@ -29,7 +34,8 @@ def execute(
     `on_outcome` is called once, before the observers of the outcome run. What the handler sets in context variables,
     such as Django's active language and time zone, ends with it.
     """
-    return contextvars.copy_context().run(_execute, handler, context, _Ending(context, with_traceback, on_outcome))
+    ending = _Ending(context, with_traceback, on_outcome)
+    return contextvars.copy_context().run(_execute, handler, context, ending)
 
 
 def _execute(handler: Handler, context: Context, ending: "_Ending") -> Report:
@@ -67,21 +73,25 @@ async def execute_coroutine(
             result = await context._await_handler(handler.function(context, payload))
             report = ending.conclude(outcomes.report_of_result(result))
         except BaseException as error:
-            stopped = isinstance(error, asyncio.CancelledError) and context.cancelled
-            report = ending.conclude(Report("CANCELED"), error) if stopped else ending.conclude_error(error)
+            if isinstance(error, asyncio.CancelledError) and context.cancelled:
+                report = ending.conclude(Report("CANCELED"), error)
+            else:
+                report = ending.conclude_error(error)
         set_outcome(span, report.outcome)
         return report
 
 
 def will_return(result: object, *, has_receivers: bool) -> None:
-    """For a handler with observers of its own: announce its result before it calls them."""
-    if (ending := _ending.get()) is not None:
+    """Announce the running handler's result early. A handler calls this before it runs observers of its own."""
+    ending = _ending.get()
+    if ending is not None:
         ending.announce(partial(outcomes.report_of_result, result), has_receivers)
 
 
 def will_raise(error: BaseException, *, has_receivers: bool) -> None:
     """Like `will_return`, for an exception."""
-    if (ending := _ending.get()) is not None:
+    ending = _ending.get()
+    if ending is not None:
         ending.announce_error(_exception_to_report(error), has_receivers)
 
 
@@ -96,11 +106,13 @@ class _Ending:
     outer_error: BaseException | None = field(default_factory=sys.exception)
 
     def announce(self, outcome: KnownOutcome, has_receivers: bool = False) -> None:
+        """Pass the outcome to `on_outcome`, unless one has been announced already."""
         on_outcome, self.on_outcome = self.on_outcome, None
         if on_outcome is not None:
             on_outcome(outcome, has_receivers)
 
     def announce_error(self, error: BaseException, has_receivers: bool = False) -> Report:
+        """Announce the outcome of an attempt that `error` ends, and return its report."""
         asked_to_stop = self.context.cancelled
         report = outcomes.report_of_exception(error, asked_to_stop=asked_to_stop, with_traceback=self.with_traceback)
         if not self.context._may_retry:
@@ -111,6 +123,7 @@ class _Ending:
         return report
 
     def conclude(self, report: Report, *errors: BaseException) -> Report:
+        """Announce the report, free the variables that the attempt's exceptions refer to, and return the report."""
         self.announce(lambda: report)
         if report.outcome == "SUCCEEDED" and self.context._ungathered is not None:
             self.context.log.warning(
@@ -119,12 +132,12 @@ class _Ending:
                 self.context._ungathered,
             )
         steps = self.context._steps
-        release_locals(
-            *errors, *self.context._conflicts, *(() if steps is None else steps.errors), keep=self.outer_error
-        )
+        step_errors = () if steps is None else steps.errors
+        release_locals(*errors, *self.context._conflicts, *step_errors, keep=self.outer_error)
         return report
 
     def conclude_error(self, raised: BaseException) -> Report:
+        """Announce and log the handler's exception, and return its report."""
         error = self.context._failure_of(_exception_to_report(raised))
         report = self.announce_error(error)
         _log_error(error, self.context)
@@ -135,6 +148,7 @@ _ending: contextvars.ContextVar[_Ending | None] = contextvars.ContextVar("orbit_
 
 
 def _log_error(error: BaseException, context: Context) -> None:
+    """Log an exception with its traceback, unless it is one of those that end an attempt on purpose."""
     if not isinstance(error, HandlerExit | Unknown | Suspended | Died):
         context.log.error("the handler raised %s", type(error).__name__, exc_info=error)
     elif isinstance(error, Unknown) and isinstance(error.__cause__, Exception):
@@ -153,6 +167,7 @@ def _exception_to_report(error: BaseException) -> BaseException:
 
 
 def _leaves(error: BaseException) -> list[BaseException]:
+    """Return the exceptions in a group and its nested groups, or the exception itself if it is no group."""
     if not isinstance(error, BaseExceptionGroup):
         return [error]
-    return [leaf for one in error.exceptions for leaf in _leaves(one)]
+    return [leaf for member in error.exceptions for leaf in _leaves(member)]

@@ -28,7 +28,7 @@ class ThreadPool:
         self._name = name
         self._lock = threading.Lock()  # Keeps a job from entering the backlog while a thread becomes idle.
         self._backlog: deque[_Job] = deque()
-        self._idle_inboxes: list[queue.SimpleQueue[_Job]] = []
+        self._idle_inboxes: list[queue.SimpleQueue[_Job]] = []  # Each idle thread waits for a job in its own queue.
         self._threads: list[threading.Thread] = []
         self._usable = 0  # threads that are neither stuck nor about to end
 
@@ -58,6 +58,7 @@ class ThreadPool:
         self._usable += 1
 
     def _assign(self, job: _Job) -> None:
+        """Give the job to the thread that became idle last, or put it into the backlog if all are busy."""
         with self._lock:
             if self._idle_inboxes:
                 self._idle_inboxes.pop().put(job)
@@ -93,7 +94,8 @@ class CoroutineLoop:
         self._name = name
         self._loop: asyncio.AbstractEventLoop | None = None
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._waiting: dict[str, Coroutine[Any, Any, None]] = {}  # Whichever thread removes one owns it.
+        # The coroutines that have not begun. Whichever thread removes one owns it: to run it, or to discard it.
+        self._waiting: dict[str, Coroutine[Any, Any, None]] = {}
         self._stopped = False
         self._probed_at: float | None = None  # of a probe that the loop has not answered yet
 
@@ -109,9 +111,11 @@ class CoroutineLoop:
 
     def withdraw(self, key: str) -> bool:
         """Discard a coroutine unless it has begun. Returns whether it was discarded."""
-        if (coroutine := self._waiting.pop(key, None)) is not None:
-            coroutine.close()
-        return coroutine is not None
+        coroutine = self._waiting.pop(key, None)
+        if coroutine is None:
+            return False
+        coroutine.close()
+        return True
 
     def cancel(self, key: str) -> None:
         """Raise CancelledError in the coroutine, if it still runs."""
@@ -119,8 +123,9 @@ class CoroutineLoop:
             self._loop.call_soon_threadsafe(self._cancel, key)
 
     def blocked_seconds(self, now: float) -> float:
-        """For how long the loop has not run a callback. Call it regularly."""
-        if (probed_at := self._probed_at) is not None:
+        """Return for how long the loop has not run a callback. Call it regularly, because it sends the probes."""
+        probed_at = self._probed_at  # Read once, because the loop's thread resets it.
+        if probed_at is not None:
             return now - probed_at
         if self._loop is not None:
             self._probed_at = now
@@ -137,7 +142,10 @@ class CoroutineLoop:
             self._loop.call_soon_threadsafe(self._loop.stop)
 
     def _run(self, loop: asyncio.AbstractEventLoop) -> None:
-        """asyncio leaves `run_forever` when any task raises SystemExit or KeyboardInterrupt, or calls `stop`."""
+        """Run the loop until `stop`, and restart it if a task ends it.
+
+        asyncio leaves `run_forever` when any task raises SystemExit or KeyboardInterrupt, or stops the loop.
+        """
         while not self._stopped:
             with errors_printed("an asyncio task", also=KeyboardInterrupt):
                 loop.run_forever()
@@ -149,10 +157,12 @@ class CoroutineLoop:
         task.add_done_callback(lambda _: self._tasks.pop(key, None))
 
     async def _begin(self, key: str) -> None:
-        if (coroutine := self._waiting.pop(key, None)) is not None:
+        coroutine = self._waiting.pop(key, None)
+        if coroutine is not None:
             await coroutine
 
     def _cancel(self, key: str) -> None:
-        if (task := self._tasks.get(key)) is not None:
+        task = self._tasks.get(key)
+        if task is not None:
             # Queued behind the task's first step: a task that is cancelled before it never runs, and never reports.
             task.get_loop().call_soon(task.cancel)

@@ -21,7 +21,8 @@ def release_locals(*errors: BaseException, keep: BaseException | None = None) ->
     seen = {id(keep)}
     cleared: set[FrameType] = set()
     while unvisited:
-        if (error := unvisited.pop()) is None or id(error) in seen:
+        error = unvisited.pop()
+        if error is None or id(error) in seen:
             continue
         seen.add(id(error))
         unvisited += [error.__cause__, error.__context__]
@@ -35,6 +36,7 @@ def release_locals(*errors: BaseException, keep: BaseException | None = None) ->
 
 
 def _clear(frame: FrameType) -> bool:
+    """Clear a frame's variables if it has finished, and return whether it has."""
     # Clearing would close a suspended coroutine, such as the reader of a shared connection. The garbage collector
     # tracks a frame only after it has finished.
     if frame.f_code.co_flags & _SUSPENDABLE and not gc.is_tracked(frame):

@@ -1,4 +1,7 @@
-"""Gives each inquiry a thread, so that a reconcile function that hangs takes no slot and delays no other task."""
+"""Gives each inquiry a thread, so that a reconcile function that hangs takes no slot and delays no other task.
+
+An *inquiry* is Orbit's question whether the work of an UNKNOWN task took effect. `answering.py` finds the answer.
+"""
 
 import asyncio
 import threading
@@ -22,7 +25,10 @@ CALLS_PER_HANDLER_MAX = 16
 
 
 class InquiryThreads:
-    """Belongs to the connection's event loop, where it calls `on_answer` whenever an answer is ready to be sent."""
+    """Runs the inquiries that the worker has accepted, and calls `on_answer` whenever an answer is ready to be sent.
+
+    It belongs to the connection's event loop.
+    """
 
     def __init__(
         self,
@@ -42,12 +48,14 @@ class InquiryThreads:
         self._running: set[Inquiry] = set()
 
     def start_taken(self) -> None:
+        """Start a thread for each inquiry that the worker has accepted since the last call."""
         while self._inquiries.taken:
             self._start(self._inquiries.taken.popleft())
 
     def _start(self, inquiry: Inquiry) -> None:
         for member, limit in (("task_id", CALLS_PER_TASK_MAX), ("handler", CALLS_PER_HANDLER_MAX)):
-            if sum(other.task[member] == inquiry.task[member] for other in self._running) >= limit:
+            running_calls = sum(other.task[member] == inquiry.task[member] for other in self._running)
+            if running_calls >= limit:
                 self._decline(inquiry, "RECONCILE_STUCK", f"{limit} earlier calls of the function have not returned")
                 return
         self._running.add(inquiry)
@@ -70,14 +78,19 @@ class InquiryThreads:
         handler = self._handlers.get(inquiry.task["handler"], inquiry.task["handler_version"])
         # An async function shares the event loop of the tasks, because the program's clients are bound to it.
         is_coroutine = handler is not None and handler.run_in is RunIn.COROUTINE
-        uses_lasting_loop = is_in_a_django_project() and not is_coroutine
-        wait = wait_in_lasting_loop if uses_lasting_loop else partial(self._wait_in_coroutine_loop, inquiry)
+        wait: Callable[[Awaitable[object], OfferedTask], object]
+        if is_in_a_django_project() and not is_coroutine:
+            wait = wait_in_lasting_loop
+        else:
+            wait = partial(self._wait_in_coroutine_loop, inquiry)
         with fresh_connections():
             answer = find_answer(inquiry, handler, wait, with_traceback=self._with_traceback)
             with suppress(RuntimeError):  # The worker has stopped, and Orbit will ask another one.
-                self._loop.call_soon_threadsafe(self._end, inquiry, answer)  # Closing a connection can block.
+                # The answer is sent before the block ends, because closing a connection can block.
+                self._loop.call_soon_threadsafe(self._end, inquiry, answer)
 
     def _wait_in_coroutine_loop(self, inquiry: Inquiry, found: Awaitable[object], task: OfferedTask) -> object:
+        """Await `found` in the event loop of coroutine handlers, and block until it has ended."""
         outcome: Future[object] = Future()
 
         async def call() -> None:

@@ -1,7 +1,8 @@
 """Runs the coroutines of attempts that have a thread, such as async Django tasks, in one event loop per process.
 
-A module-level client binds its connections to a loop, so attempts must share one. But a task that blocks that loop
-holds up the others. Such a task gets a new loop for each attempt instead, unless it keeps connections open.
+A module-level client binds its connections to a loop, so attempts must share one that lasts as long as the process. But
+a task that blocks that loop delays the others. Such a task gets a new loop for each attempt instead, unless it keeps
+connections open. A watching thread finds such tasks by probing the loop.
 """
 
 import asyncio
@@ -53,6 +54,7 @@ class _Run:
     subtasks: set[asyncio.Task[Any]] = field(default_factory=set)  # those that end with the attempt
 
     def has_connections(self) -> bool:
+        """Whether a socket that this attempt has used is still open."""
         return any(_inode(descriptor) == inode for descriptor, inode in self.sockets.copy().items())
 
 
@@ -60,6 +62,8 @@ _current: ContextVar[_Run | None] = ContextVar("orbit_run", default=None)
 
 
 class _LastingLoop:
+    """The shared event loop, which starts on first use. Its only instance is `lasting_loop`."""
+
     def __init__(self) -> None:
         self._inherited: list[object] = []
         self._reset()
@@ -71,9 +75,9 @@ class _LastingLoop:
         self._entry = threading.Lock()  # Attempts enter one by one, so that each sees whether the last one blocks.
         self._histories: defaultdict[str, _History] = defaultdict(_History)
         self._runs: set[_Run] = set()
-        self._owners: dict[asyncio.Task[Any] | None, _Run] = {}
-        self._in_use = threading.Event()
-        self._blocked_seconds = 0.0
+        self._owners: dict[asyncio.Task[Any] | None, _Run] = {}  # the attempt that each asyncio task belongs to
+        self._in_use = threading.Event()  # The watching thread sleeps while this is clear.
+        self._blocked_seconds = 0.0  # for how long the loop has not answered the current probe
 
     def _after_fork(self) -> None:
         self._inherited += [self._loop, self._owners]  # Finalizing them would run the parent's cleanup code.
@@ -81,7 +85,8 @@ class _LastingLoop:
 
     def run(self, call: Call[T], task: OfferedTask) -> T:
         """Await `call()`, and block until it ends."""
-        if (loop := self._enter(task)) is None:
+        loop = self._enter(task)
+        if loop is None:
             return asyncio.run(call())
         return asyncio.run_coroutine_threadsafe(self._await(call, task.handler), loop).result()
 
@@ -98,22 +103,26 @@ class _LastingLoop:
         return result
 
     def held_up_seconds(self) -> float:
-        """For how long an attempt has blocked others that are already in the loop."""
+        """Return for how long an attempt has blocked others that are already in the loop."""
         return self._blocked_seconds if len(self._runs) > 1 else 0.0
 
     # -- In the attempt's thread
 
     def _enter(self, task: OfferedTask) -> asyncio.AbstractEventLoop | None:
-        """Wait until the loop is free, or return None if the attempt needs a new one. `_await` releases `_entry`."""
+        """Wait until the shared loop responds, and return it. Return None if the attempt must use a new loop.
+
+        If it returns the loop, the lock `_entry` stays locked until `_await` runs there.
+        """
         if _current.get() is not None or is_in_event_loop():  # The loop may wait for the caller.
             return None
-        seconds = WAIT_SECONDS_MAX
+        blocked_seconds_max = WAIT_SECONDS_MAX
         if task.attempt_timeout_ms is not None:
-            seconds = min(seconds, task.attempt_timeout_ms / 1000 / 4)
+            blocked_seconds_max = min(blocked_seconds_max, task.attempt_timeout_ms / 1000 / 4)
 
-        def wait_for(event: Callable[..., bool]) -> bool:
-            while self._blocked_seconds < seconds and not self._needs_own_loop(task.handler):
-                if event(timeout=_SAMPLE_SECONDS):
+        def wait_for(wait: Callable[..., bool]) -> bool:
+            """Call `wait` until it succeeds. Give up if the loop stays blocked, or the task needs its own loop."""
+            while self._blocked_seconds < blocked_seconds_max and not self._needs_own_loop(task.handler):
+                if wait(timeout=_SAMPLE_SECONDS):
                     return True
             return False
 
@@ -121,7 +130,9 @@ class _LastingLoop:
             return None
         is_free = False
         try:
-            loop = self._loop = self._loop or self._start()
+            if self._loop is None:
+                self._loop = self._start()
+            loop = self._loop
             self._in_use.set()
             is_free = wait_for(_probe(loop).wait)
         finally:
@@ -130,6 +141,7 @@ class _LastingLoop:
         return loop if is_free else None
 
     def _needs_own_loop(self, name: str) -> bool:
+        """Whether the task is known to block the loop, and has no open connections that are bound to it."""
         history = self._histories[name]
         if not history.is_blocking or history.keeps_connections:
             return False
@@ -148,7 +160,9 @@ class _LastingLoop:
     # -- In the loop
 
     async def _await(self, call: Call[T], name: str) -> T:
-        run, history = _Run(name), self._histories[name]
+        """Await an attempt's call in the shared loop. Then cancel the asyncio tasks that it has left running."""
+        run = _Run(name)
+        history = self._histories[name]
         self._runs.add(run)
         self._in_use.set()
         self._entry.release()
@@ -170,8 +184,10 @@ class _LastingLoop:
                     history.blocked_seconds = 0.0
 
     def _create_task(self, loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> asyncio.Task[Any]:
+        """Create an asyncio task, and note which attempt it belongs to. This is the loop's task factory."""
         task = asyncio.Task(coroutine, loop=loop, **options)
-        if (run := _current.get()) is not None:
+        run = _current.get()
+        if run is not None:
             self._owners[task] = run
             task.add_done_callback(self._owners.pop)
             if not _is_called_by_a_library(run.name):  # A connection pool needs its background tasks later.
@@ -182,13 +198,14 @@ class _LastingLoop:
     # -- In the watching thread
 
     def _watch(self, loop: asyncio.AbstractEventLoop, thread: threading.Thread) -> None:
+        """Probe the loop while it is in use, and charge each delay to the attempt whose code is running."""
         while self._in_use.wait():
             self._in_use.clear()
             answered = _probe(loop)
             while not answered.wait(_SAMPLE_SECONDS):
                 self._blocked_seconds += _SAMPLE_SECONDS
                 with errors_printed("watching the event loop"):
-                    if not _is_importing(thread):  # That happens only once.
+                    if not _is_importing(thread):  # An import blocks only once.
                         self._count_blocking(self._owners.get(asyncio.current_task(loop)))
             self._blocked_seconds = 0.0
             if self._runs or self._entry.locked():
@@ -198,7 +215,8 @@ class _LastingLoop:
     def _count_blocking(self, run: _Run | None) -> None:
         if run is None:
             return
-        run.has_blocked, history = True, self._histories[run.name]
+        run.has_blocked = True
+        history = self._histories[run.name]
         history.blocked_seconds += _SAMPLE_SECONDS
         if history.blocked_seconds >= BLOCKING_SECONDS and not history.is_blocking:
             history.is_blocking = True
@@ -210,13 +228,14 @@ class _Selector(selectors.DefaultSelector):
 
     def register(self, fileobj: Any, events: int, data: object = None) -> selectors.SelectorKey:
         key = super().register(fileobj, events, data)
-        if (run := _current.get()) is not None:
+        run = _current.get()
+        if run is not None:
             run.sockets[key.fd] = _inode(key.fd)
         return key
 
 
 def _inode(descriptor: int) -> int | None:
-    """None if the descriptor is closed."""
+    """Return the inode, which tells a socket from a later one with the same descriptor, or None if it is closed."""
     try:
         return os.fstat(descriptor).st_ino
     except OSError:
@@ -231,14 +250,16 @@ def _run_forever(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def _probe(loop: asyncio.AbstractEventLoop) -> threading.Event:
+    """Return an event that is set as soon as the loop runs a callback."""
     answered = threading.Event()
     loop.call_soon_threadsafe(answered.set)
     return answered
 
 
 async def _cancel(tasks: set[asyncio.Task[Any]]) -> None:
-    if pending := [task for task in tasks if task.cancel()]:
-        await asyncio.wait(pending)
+    cancelled = [task for task in tasks if task.cancel()]
+    if cancelled:
+        await asyncio.wait(cancelled)
 
 
 def _is_importing(thread: threading.Thread) -> bool:
@@ -251,7 +272,8 @@ def _is_called_by_a_library(task_name: str) -> bool:
     for frame, _ in traceback.walk_stack(sys._getframe()):
         package = frame.f_globals.get("__name__", "").partition(".")[0]
         if package not in ("asyncio", "orbit_sdk"):
-            return package != task_name.partition(".")[0] and f"-packages{os.sep}" in frame.f_code.co_filename
+            is_installed = f"-packages{os.sep}" in frame.f_code.co_filename
+            return is_installed and package != task_name.partition(".")[0]
     return False
 
 

@@ -1,6 +1,7 @@
 """Tracks attempts whose outcome is known, but whose observers or cleanup still run.
 
-They normally end at once, and the outcome follows them, so that whoever reads it also sees their effects. If they
+*Observers* are the code that reacts to an outcome: log handlers, error trackers and a project's signal receivers. They
+normally end at once, and the outcome is reported after them, so that whoever reads it also sees their effects. If they
 block, the outcome is reported without them, and the attempt *lingers*.
 """
 
@@ -15,24 +16,28 @@ HANG_SECONDS = 60.0  # After this long, they are not expected to end.
 
 
 class LingeringAttempts:
-    """Except for `note_outcome`, it is used in the connection's event loop only."""
+    """Decides when an outcome stops waiting for its observers. Its length is the number of lingering attempts.
+
+    Except for `note_outcome`, it is used in the connection's event loop only.
+    """
 
     def __init__(self, leases: LeaseClock) -> None:
         self._leases = leases
-        self._known: dict[Attempt, tuple[float, KnownOutcome]] = {}
+        self._known: dict[Attempt, tuple[float, KnownOutcome]] = {}  # with the time at which each is due
         self._reported_at: dict[Attempt, float] = {}
 
     def __len__(self) -> int:
         return len(self._reported_at)
 
     def note_outcome(self, attempt: Attempt, outcome: KnownOutcome, has_receivers: bool) -> None:
+        """Remember an attempt's outcome, and until when it may wait for its observers."""
         due_at = elapsed() + WAIT_SECONDS
         if has_receivers:
             due_at = max(due_at, min(elapsed() + RECEIVERS_SECONDS, self._leases.time_limit(attempt)))
         self._known.setdefault(attempt, (due_at, outcome))
 
     def take_due(self, now: float, drain_ends_at: float) -> list[tuple[Attempt, KnownOutcome]]:
-        """The outcomes that must be reported now."""
+        """Return the outcomes that must be reported now, and count them as reported."""
         due = []
         for attempt, (due_at, outcome) in self._known.copy().items():
             latest = min(attempt.lease_ends_at, drain_ends_at) - REPORT_SECONDS
@@ -47,4 +52,5 @@ class LingeringAttempts:
         return self._reported_at.pop(attempt, None) is not None
 
     def hanging(self, now: float) -> int:
+        """Count the attempts that have lingered for so long that they are not expected to end."""
         return sum(now - reported_at >= HANG_SECONDS for reported_at in self._reported_at.values())

@@ -1,4 +1,9 @@
-"""Keeps the child processes in which handlers run. A thread of the worker supervises each busy child."""
+"""Keeps the child processes in which handlers run. A thread of the worker supervises each busy child.
+
+These are processes of the operating system, for handlers with `process=True` and for Celery's prefork pool.
+`children.py` controls one of them, and `processes.py` is the code inside it. Each has an *index*, which its replacement
+takes over.
+"""
 
 import enum
 import itertools
@@ -34,7 +39,7 @@ class Loss(enum.Enum):
 
 
 def report_of_loss(context: Context, loss: Loss, message: str) -> Report | None:
-    """Without a report, the attempt's lease expires."""
+    """Return the report for an attempt whose child gave none. With None, the attempt's lease expires instead."""
     if loss is Loss.NOT_STARTED:
         return failure("PROCESS_NOT_STARTED", message, retryable=True)
     if context.cancel_reason == "LEASE_LOST":  # The child's death is the consequence, not the cause.
@@ -44,7 +49,7 @@ def report_of_loss(context: Context, loss: Loss, message: str) -> Report | None:
 
 @dataclass(frozen=True)
 class PoolOptions:
-    """The defaults are those of handlers with `process=True`."""
+    """How a pool starts and uses its children. The defaults are those of handlers with `process=True`."""
 
     start: StartProcess = spawn
     size: int = 0  # This many children are kept ready. Others start when a task needs one.
@@ -53,6 +58,8 @@ class PoolOptions:
 
 
 class Pool:
+    """Starts child processes, gives them one job at a time, and replaces those that die or reach a limit."""
+
     def __init__(self, options: PoolOptions, credentials: Credentials, on_started: Callable[[], None]) -> None:
         self._on_started = on_started  # called in any thread, when a child is ready or has failed to start
         self.credentials = credentials  # replaced after a rotation; children get them with their next message
@@ -74,32 +81,40 @@ class Pool:
         except NotStarted as error:
             message = f"the process for {handler.label} did not start: {error}"
             return self._options.on_loss(context, Loss.NOT_STARTED, message)
-        task, ends_at = dict(attempt.task), attempt.lease_ends_at
         job = Job(
-            handler, attempt.attempt_id, attempt.fencing_token, task, ends_at, with_traceback, self.credentials, True
+            handler=handler,
+            attempt_id=attempt.attempt_id,
+            fencing_token=attempt.fencing_token,
+            task=dict(attempt.task),
+            lease_ends_at=attempt.lease_ends_at,
+            with_traceback=with_traceback,
+            credentials=self.credentials,
+            wants_outcome=True,
         )
-        known: Report | None = None
+        known_report: Report | None = (
+            None  # The outcome that the child has announced counts even if it dies afterwards.
+        )
 
-        def note(outcome: Outcome) -> None:
-            nonlocal known
-            known = outcome.report
+        def note_outcome(outcome: Outcome) -> None:
+            nonlocal known_report
+            known_report = outcome.report
             on_outcome(lambda: outcome.report, outcome.has_receivers)
 
         try:
             if context.cancelled:  # while the child was starting
                 return Report("CANCELED")
-            return child.run(job, context, attempt, lambda: self.credentials, note)
+            return child.run(job, context, attempt, lambda: self.credentials, note_outcome)
         except (EOFError, OSError):
             child.end()
             ending = "was stopped by its worker's shutdown" if self._is_closed else child.describe_exit()
             message = f"the process that ran the task {handler.name} {ending}"
             loss = Loss.INTERRUPTED if self._is_closed else Loss.DIED
-            note(Outcome(known or self._options.on_loss(context, loss, message)))
+            note_outcome(Outcome(known_report or self._options.on_loss(context, loss, message)))
             if loss is Loss.DIED:
                 # A child that stalls, or holds its GIL, is killed before it can report its own hang.
                 is_overdue = elapsed() >= attempt.hard_deadline
                 context.log.error("%s%s", message, " after the task exceeded its timeout" if is_overdue else "")
-            return known
+            return known_report
         except BaseException:
             child.kill()
             raise
@@ -117,9 +132,11 @@ class Pool:
         if self._options.size and now >= self._check_at:
             self._check_at = now + CHECK_SECONDS
             with self._lock:
-                for ready in [one for one in self._idle if _is_ready(one) and one.result().has_died_idle]:
+                dead = [ready for ready in self._idle if _is_ready(ready) and ready.result().has_died_idle]
+                for ready in dead:
                     self._idle.remove(ready)
-                    self._replace(ready.result().index, ready.result())
+                    child = ready.result()
+                    self._replace(child.index, child)
 
     @property
     def unready(self) -> int:
@@ -142,7 +159,8 @@ class Pool:
         """Let idle children exit, and kill the others. Python would wait for a spawned child when it exits."""
         self.interrupt()
         with self._lock:
-            idle, self._idle = [one.result() for one in self._idle if _is_ready(one)], []
+            idle = [ready.result() for ready in self._idle if _is_ready(ready)]
+            self._idle = []
         for child in idle:
             child.ask_to_exit()
         deadline = elapsed() + processes.EXIT_SECONDS
@@ -155,13 +173,16 @@ class Pool:
                 remaining.kill()
 
     def _take(self) -> Child:
-        """A child that is ready for a job. Raises NotStarted."""
+        """Return a child that is ready for a job, and count it as busy. This may wait for one. Raises NotStarted."""
         while True:
             with self._lock:
                 # The child that ran last has its pages in the cache, and perhaps a connection.
-                ready = next(filter(_is_ready, reversed(self._idle)), None) or self._next_to_start()
+                ready = next(filter(_is_ready, reversed(self._idle)), None)
+                if ready is None:
+                    ready = self._next_to_start()
                 self._idle.remove(ready)
-            is_new, child = not ready.done(), ready.result()
+            is_new = not ready.done()
+            child = ready.result()
             with self._lock:
                 if not self._is_closed and (is_new or not child.has_died_idle):
                     self._busy.add(child)
@@ -173,12 +194,15 @@ class Pool:
             raise NotStarted("the worker is shutting down")
 
     def _next_to_start(self) -> Future[Child]:
+        """Return a child that is starting already, or else start one with the lowest free index."""
         self._require_open()
         if self._idle:
             return self._idle[0]
-        return self._replace(next(index for index in itertools.count() if index not in self._children), None)
+        free_index = next(index for index in itertools.count() if index not in self._children)
+        return self._replace(free_index, None)
 
     def _give_back(self, child: Child) -> None:
+        """Make a child idle after its job, or end it if it can take no other."""
         with self._lock:
             self._busy.discard(child)
             if child.is_spent or self._is_closed:
@@ -189,13 +213,15 @@ class Pool:
                 self._idle.append(ready)
 
     def _replace(self, index: int, old: Child | None) -> Future[Child]:
-        """In another thread, end `old` and start the next child with that index. The caller holds the lock."""
+        """In another thread, end `old` and start the next child with that index. The caller holds the lock.
+
+        A child beyond the pool's size gets no successor, and the returned future is then of no use.
+        """
         ready: Future[Child] = Future()
         ready.add_done_callback(lambda _: self._on_started())
         needs_successor = old is None or index < self._options.size
-        thread = threading.Thread(
-            target=self._renew, args=(index, old, ready if needs_successor else None), daemon=True
-        )
+        successor = ready if needs_successor else None
+        thread = threading.Thread(target=self._renew, args=(index, old, successor), daemon=True)
         try:
             thread.start()
         except RuntimeError as error:  # The system is out of threads.
@@ -205,12 +231,13 @@ class Pool:
             ready.set_exception(NotStarted(str(error)))
         else:
             self._children[index] = old
-            self._replacing = [one for one in (*self._replacing, thread) if one.is_alive()]
+            self._replacing = [replacer for replacer in (*self._replacing, thread) if replacer.is_alive()]
         if needs_successor:
             self._idle.append(ready)
         return ready
 
     def _renew(self, index: int, old: Child | None, ready: Future[Child] | None) -> None:
+        """End `old`, if any, and start a successor if `ready` waits for one. Without a successor, free the index."""
         if old is not None:
             old.ask_to_exit()
             old.end(timeout=processes.EXIT_SECONDS, spares_descendants=not self._is_closed)
@@ -224,9 +251,10 @@ class Pool:
                     logger.error("a child process did not start: %s", error)
         with self._lock:
             del self._children[index]
-            self._idle = [one for one in self._idle if one is not ready]
+            self._idle = [other for other in self._idle if other is not ready]
 
     def _start(self, index: int) -> Child:
+        """Start a child and wait until it is ready. Raises NotStarted."""
         with self._lock:
             self._children[index] = None
             self._require_open()
@@ -236,8 +264,9 @@ class Pool:
             self._children[index] = child
             if self._is_closed:
                 child.kill()
+        seconds_max = START_SECONDS_MAX if self._options.routine.set_up is None else SET_UP_SECONDS_MAX
         try:
-            child.wait_ready(START_SECONDS_MAX if self._options.routine.set_up is None else SET_UP_SECONDS_MAX)
+            child.wait_ready(seconds_max)
         except NotStarted:
             child.end(timeout=0.0)
             raise

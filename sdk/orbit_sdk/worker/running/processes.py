@@ -1,7 +1,11 @@
 """What a child process of a `Pool` runs, and the messages that it exchanges with its worker.
 
+The worker sends a `Job` (one attempt), then `(cancel_reason, lease_ends_at, credentials)` whenever one of those
+changes, and None to make the child exit. The child sends "ready" once. For each job, it sends any log lines, progress
+and `SetOverseer` messages, an `Outcome`, perhaps `Spent`, and last the `Report`. `children.py` is the other side.
+
 The child watches its lease, in case its worker is frozen: a handler whose lease has expired is cancelled, and killed
-KILL_SECONDS later unless it may outlive its lease. That needs a worker that is awake, and so can stop it.
+KILL_SECONDS later. One that may outlive its lease is spared, but only while its worker is awake and so can stop it.
 
 Each child leads a process group, so that the processes which its handlers start end with it.
 """
@@ -50,6 +54,8 @@ EXIT_SECONDS = 5.0  # for an idle child to run its exit handlers, which send buf
 
 @dataclass(frozen=True)
 class _Job:
+    """A message that asks a child to run one attempt."""
+
     handler: Handler
     attempt_id: str
     fencing_token: str
@@ -63,14 +69,14 @@ class _Job:
 
 @dataclass(frozen=True)
 class _Outcome:
-    """Sent before the observers run. The plain report follows when the child is free again."""
+    """A message that announces the report before the observers run. The report follows when the child is free."""
 
     report: Report | None
     has_receivers: bool = False
 
 
 class Spent:
-    """Precedes the report of a child that has reached a limit of its `Routine`."""
+    """A message that precedes the last report of a child that has reached a limit of its `Routine`."""
 
 
 @dataclass(frozen=True)
@@ -143,6 +149,7 @@ serve = _serve
 
 
 def _exit_with_descendants() -> NoReturn:
+    """Kill this process and its process group at once."""
     if sys.platform != "win32":
         with suppress(ProcessLookupError):  # a handler has moved this process to another group
             os.killpg(os.getpid(), signal.SIGKILL)
@@ -165,6 +172,7 @@ class _JobRunner:
         self._next_progress_at = 0.0
 
     def run(self, index: int) -> None:
+        """Set up the child, and run jobs until the worker asks it to exit."""
         if self._routine.set_up is not None:
             self._routine.set_up(index)
         self._pipe.send("ready")
@@ -188,6 +196,7 @@ class _JobRunner:
                 self._pipe.send(report)
 
     def _next_job(self) -> tuple[_Job, Context] | None:
+        """Wait for a job, or for None if the child must exit. Call `on_idle` once if the wait is long."""
         if self._routine.on_idle is not None:
             with suppress(queue.Empty):
                 return self._jobs.get(timeout=IDLE_SECONDS)
@@ -196,8 +205,12 @@ class _JobRunner:
         return self._jobs.get()
 
     def _is_spent(self, jobs: int) -> bool:
-        max_tasks, max_kib = self._routine.max_tasks, self._routine.max_memory_kib
-        return bool((max_tasks and jobs >= max_tasks) or (max_kib and resident_kib() > max_kib))
+        """Whether the child has reached its limit of tasks or of memory after this many jobs."""
+        max_tasks = self._routine.max_tasks
+        if max_tasks and jobs >= max_tasks:
+            return True
+        max_kib = self._routine.max_memory_kib
+        return bool(max_kib and resident_kib() > max_kib)
 
     def _send_outcome(self, job: _Job, outcome: KnownOutcome, has_receivers: bool) -> None:
         if job.wants_outcome:
@@ -206,11 +219,13 @@ class _JobRunner:
                 self._pipe.send(_Outcome(outcome(), has_receivers))
 
     def _send(self, job: _Job | None, message: object) -> None:
+        """Send a message if `job` is still the running one. With None, send it only if no job runs."""
         with self._lock:
             if job is self._running:  # a thread that outlives its handler must not write to the next attempt
                 self._pipe.send(message)
 
     def _report_progress(self, job: _Job, progress: Progress) -> None:
+        """Send the job's progress, or leave it to a thread if the last was sent within PROGRESS_SECONDS."""
         with self._lock:
             if job is self._running:
                 if not self._next_progress_at:
@@ -230,12 +245,14 @@ class _JobRunner:
                     self._flush_progress()
 
     def _flush_progress(self) -> None:
-        """The caller holds the lock."""
+        """Send the latest progress if it is unsent. The caller holds the lock."""
         if self._unsent_progress is not None:
             self._pipe.send(self._unsent_progress)
-            self._unsent_progress, self._next_progress_at = None, elapsed() + PROGRESS_SECONDS
+            self._unsent_progress = None
+            self._next_progress_at = elapsed() + PROGRESS_SECONDS
 
     def _listen(self) -> None:
+        """Handle the worker's messages, and watch the running job's lease between them."""
         context: Context | None = None
         lease_ends_at = math.inf
         cancel_reason: str | None = None
@@ -255,20 +272,23 @@ class _JobRunner:
                 time.sleep(EXIT_SECONDS)  # A thread that a handler left behind can prevent the exit.
                 _exit_with_descendants()
             if isinstance(message, _Job):
-                self._use(message.credentials)
-                context, lease_ends_at, cancel_reason = self._start(message), message.lease_ends_at, None
+                self._use_credentials(message.credentials)
+                context = self._start(message)
+                lease_ends_at = message.lease_ends_at
+                cancel_reason = None
             elif context is not None:
                 cancel_reason, lease_ends_at, credentials = message
-                self._use(credentials)
+                self._use_credentials(credentials)
                 if cancel_reason is not None:
                     context._cancel(cancel_reason)
 
-    def _use(self, credentials: Credentials) -> None:
+    def _use_credentials(self, credentials: Credentials) -> None:
         if (credentials.url, credentials.token) != (self._credentials.url, self._credentials.token):
             self._credentials = credentials
             self._publisher.use(credentials)
 
     def _start(self, job: _Job) -> Context:
+        """Hand the job to the main thread, and return its context."""
         context = Context(
             attempt_id=job.attempt_id,
             fencing_token=job.fencing_token,
@@ -286,10 +306,14 @@ class _JobRunner:
         if self._pipe.poll(max(0.0, ends_at - elapsed())):
             return
         context._cancel("LEASE_LOST")
-        outlives_lease = (job := self._running) is not None and job.outlives_lease
-        if outlives_lease and worker_knows:
-            return
-        if not self._pipe.poll(FROZEN_SECONDS if outlives_lease else max(0.0, ends_at + KILL_SECONDS - elapsed())):
+        job = self._running
+        if job is not None and job.outlives_lease:
+            if worker_knows:
+                return
+            grace_seconds = FROZEN_SECONDS
+        else:
+            grace_seconds = max(0.0, ends_at + KILL_SECONDS - elapsed())
+        if not self._pipe.poll(grace_seconds):
             with self._lock:
                 if self._running is not None:
                     _exit_with_descendants()

@@ -1,4 +1,7 @@
-"""After an upgrade in place, a worker of 1.7.0 runs this file to replace a reaper that has died."""
+"""Runs `system/reaper.py` from its former path.
+
+After an upgrade in place, a worker of 1.7.0 runs this file to replace a reaper that has died.
+"""
 
 import runpy
 from pathlib import Path

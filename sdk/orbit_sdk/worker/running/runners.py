@@ -28,7 +28,9 @@ class ProcessPools:
         self, options: Mapping[str, PoolOptions], credentials: Credentials, on_started: Callable[[], None]
     ) -> None:
         self._default = Pool(PoolOptions(), credentials, on_started)
-        self._by_version = {version: Pool(own, credentials, on_started) for version, own in options.items()}
+        self._by_version = {
+            version: Pool(pool_options, credentials, on_started) for version, pool_options in options.items()
+        }
         self._all = (self._default, *self._by_version.values())
 
     def __iter__(self) -> Iterator[Pool]:
@@ -42,7 +44,10 @@ class ProcessPools:
 
 
 class Runners:
-    """Calls `on_outcome` when an attempt's outcome is known, and `on_end` after its cleanup, both in any thread."""
+    """Starts the handlers of a worker's attempts.
+
+    It calls `on_outcome` when an attempt's outcome is known, and `on_end` after its cleanup, both in any thread.
+    """
 
     def __init__(
         self,
@@ -88,7 +93,8 @@ class Runners:
     # -- In the handlers' threads
 
     def _run_function(self, attempt: Attempt, handler: Handler, context: Context) -> None:
-        report, with_traceback = None, self._with_traceback
+        report = None
+        with_traceback = self._with_traceback
         on_outcome = partial(self._on_outcome, attempt)
         with errors_printed(f"running {handler.label}", also=BaseException):  # Without a report, the lease expires.
             if handler.run_in is RunIn.PROCESS:
@@ -103,13 +109,13 @@ class Runners:
         report = None
 
         def on_outcome(outcome: KnownOutcome, has_receivers: bool) -> None:
-            if thread is None:
+            if database_thread is None:
                 self._on_outcome(attempt, outcome, has_receivers)
-            else:  # The task has not ended while its last call still runs there.
-                thread.submit(self._on_outcome, attempt, outcome, has_receivers)
+            else:  # The task has not ended while its last `sync_to_async` call still runs in that thread.
+                database_thread.submit(self._on_outcome, attempt, outcome, has_receivers)
 
         with errors_printed(f"running {handler.label}", also=asyncio.CancelledError):
-            async with self._database_threads.own_thread() as thread:
+            async with self._database_threads.own_thread() as database_thread:
                 report = await execute_coroutine(
                     handler, context, with_traceback=self._with_traceback, on_outcome=on_outcome
                 )

@@ -26,6 +26,7 @@ class StuckHandlers:
         return bool(self._watched or self._stuck)
 
     def watch(self, attempt: Attempt) -> None:
+        """Start to watch the handler of an attempt that has been cancelled."""
         if attempt not in self._stuck:
             self._watched.setdefault(attempt, None)
 
@@ -37,14 +38,15 @@ class StuckHandlers:
         return was_stuck
 
     def newly_stuck(self, now: float) -> list[Attempt]:
-        """The handlers whose grace period has ended since the last call.
+        """Return the attempts whose handlers' grace period has ended since the last call, and count them as stuck.
 
         A lease that expired only by the worker's clock does not count: the server may still accept the result.
         """
         found = []
         for attempt, ended_at in list(self._watched.items()):
             if ended_at is None:
-                if (attempt.lost and not attempt.outlives_lease) or now >= attempt.hard_deadline:
+                has_ended = (attempt.lost and not attempt.outlives_lease) or now >= attempt.hard_deadline
+                if has_ended:
                     self._watched[attempt] = now
             elif now >= min(ended_at + GRACE_SECONDS, attempt.hard_deadline + OVERDUE_SECONDS):
                 del self._watched[attempt]

@@ -15,11 +15,12 @@ from orbit_sdk.worker.reporting.observers import errors_printed
 
 @contextmanager
 def attempt_span(context: Context) -> Iterator[Any]:
-    """The current span while the handler runs; None without OpenTelemetry."""
+    """Run the block in a span for the attempt, and yield that span, or None without OpenTelemetry."""
     if "opentelemetry.trace" not in sys.modules:
         yield None
         return
-    stack, span = ExitStack(), None
+    stack = ExitStack()
+    span = None
     with errors_printed("starting a span"):
         span = stack.enter_context(_span(context))
     try:

@@ -20,14 +20,17 @@ class _HasDescriptor(Protocol):
     def fileno(self) -> int: ...
 
 
-_private: set[_HasDescriptor] = set()
+_private: set[_HasDescriptor] = set()  # the sockets and pipes that forked processes must not keep open
 _guards: list[bool] = []  # one for each open `guarded_forks`: whether it covers the main thread
-_forking = threading.local()
+_forking = threading.local()  # During a fork, `mask` is the signal mask to restore, or None if it is not guarded.
 
 
 @contextmanager
 def guarded_forks(*, in_main_thread: bool = False) -> Iterator[None]:
-    """Clean up processes that are forked during the block. Forks of the main thread usually belong to the program."""
+    """Make processes that are forked during the block drop the worker's signal handlers, sockets and connections.
+
+    Forks of the main thread usually belong to the program, so they are left alone unless `in_main_thread` is set.
+    """
     _guards.append(in_main_thread)
     try:
         yield
@@ -38,7 +41,7 @@ def guarded_forks(*, in_main_thread: bool = False) -> Iterator[None]:
 
 @contextmanager
 def stop_signals_blocked() -> Iterator[None]:
-    """A process started inside the block gets no SIGTERM or SIGINT until it unblocks them."""
+    """Block SIGTERM and SIGINT, so that a process started inside the block gets neither until it unblocks them."""
     if sys.platform == "win32":  # no process groups that are signalled, and no signals to block
         yield
         return
@@ -50,13 +53,14 @@ def stop_signals_blocked() -> Iterator[None]:
 
 
 def detach_on_fork(channel: _HasDescriptor) -> None:
-    """Processes that handlers fork do not inherit this socket or pipe."""
-    _private.difference_update([one for one in list(_private) if _descriptor(one) < 0])
+    """Keep the processes that handlers fork from inheriting this socket or pipe."""
+    closed = [other for other in list(_private) if _descriptor(other) < 0]
+    _private.difference_update(closed)
     _private.add(channel)
 
 
 def _descriptor(channel: _HasDescriptor) -> int:
-    """Negative once the channel is closed."""
+    """Return the channel's descriptor, or a negative number once it is closed."""
     try:
         return channel.fileno()
     except (OSError, ValueError):
@@ -65,7 +69,8 @@ def _descriptor(channel: _HasDescriptor) -> int:
 
 def _before_fork() -> None:
     _forking.mask = None
-    if any(_guards) or (_guards and threading.current_thread() is not threading.main_thread()):
+    covers_main_thread = any(_guards)
+    if covers_main_thread or (_guards and threading.current_thread() is not threading.main_thread()):
         # Python discards a signal that reaches the new process before its handlers are reset.
         _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
         _forking.connections = django_connections.known_connections()
@@ -94,10 +99,14 @@ def _after_fork_in_child() -> None:
 
 
 def detach_private_descriptors() -> None:
-    """Point them to the null device. Closing them would free numbers that their objects still use."""
+    """Point the descriptors given to `detach_on_fork` to the null device.
+
+    Closing them would free numbers that their objects still use.
+    """
     null = os.open(os.devnull, os.O_RDWR)
     for channel in list(_private):
-        if (descriptor := _descriptor(channel)) >= 0:
+        descriptor = _descriptor(channel)
+        if descriptor >= 0:
             os.dup2(null, descriptor, inheritable=False)
     os.close(null)
     _private.clear()

@@ -1,4 +1,7 @@
-"""Decides what a forked child keeps of its worker's state."""
+"""Decides what a forked child keeps of its worker's state.
+
+`template.py` uses it. The *template* is the process that a worker forks at its start, and that forks its children.
+"""
 
 import atexit
 import logging
@@ -15,7 +18,11 @@ from orbit_sdk.worker.reporting.observers import errors_printed
 
 @dataclass(frozen=True)
 class LateState:
-    """What the worker sets after it has forked the template: its node's address, and the mark of `orphans`."""
+    """What a child must get from its worker, because the worker sets it after it has forked the template.
+
+    That is Orbit's environment variables, which include the server's address, and the mark by which `orphans.py`
+    recognizes the worker's descendants.
+    """
 
     environ: dict[str, str]
     mark: tuple[int, int]
@@ -24,8 +31,8 @@ class LateState:
     def of_this_process(cls) -> Self:
         import resource  # not at the top: Windows lacks it
 
-        own = {name: value for name, value in os.environ.copy().items() if name.lstrip("_").startswith("ORBIT_")}
-        return cls(own, resource.getrlimit(resource.RLIMIT_RSS))
+        environ = {name: value for name, value in os.environ.copy().items() if name.lstrip("_").startswith("ORBIT_")}
+        return cls(environ, resource.getrlimit(resource.RLIMIT_RSS))
 
     def apply(self) -> None:
         import resource
@@ -60,7 +67,10 @@ class ExitHandlers:
         atexit.register(self._after_own_handlers)
 
     def run(self, *, worker_stops: bool) -> None:
-        """Do what the interpreter does at its exit. An inherited function could remove what a running worker needs."""
+        """Do what the interpreter does at its exit.
+
+        The inherited functions run only if the worker stops too, because they could remove what a running worker needs.
+        """
         self._runs_inherited = self._keeps_inherited and worker_stops
         python.run_finalizers()
         _send_errors_and_spans()  # A thread that never ends must not hold them back.
@@ -68,6 +78,7 @@ class ExitHandlers:
         python.run_atexit_handlers()
 
     def _after_own_handlers(self) -> None:
+        """Flush the telemetry, and end the process unless the inherited functions are to run."""
         try:
             _send_errors_and_spans()
             _flush_provider("opentelemetry._logs", "get_logger_provider")
@@ -82,13 +93,18 @@ class ExitHandlers:
 
 def _send_errors_and_spans() -> None:
     with errors_printed("sending buffered errors"):
-        if sentry := sys.modules.get("sentry_sdk"):
+        sentry = sys.modules.get("sentry_sdk")
+        if sentry:
             sentry.flush()
     _flush_provider("opentelemetry.trace", "get_tracer_provider")
 
 
 def _flush_provider(module_name: str, getter: str) -> None:
+    """Flush an OpenTelemetry provider, if the program has imported its module."""
     with errors_printed(f"sending what {module_name} has buffered"):
         module = sys.modules.get(module_name)
-        if module and hasattr(provider := getattr(module, getter)(), "force_flush"):
+        if not module:
+            return
+        provider = getattr(module, getter)()
+        if hasattr(provider, "force_flush"):
             provider.force_flush()

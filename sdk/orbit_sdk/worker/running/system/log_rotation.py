@@ -12,6 +12,7 @@ from orbit_sdk.internals import python
 
 
 def follow_rotations() -> None:
+    """Make each rotating log handler notice when another process has rotated its file."""
     for handler in python.all_log_handlers():
         if isinstance(handler, RotatingFileHandler | TimedRotatingFileHandler) and "a" in handler.mode:
             handler.addFilter(_Reopener(handler))
@@ -37,6 +38,7 @@ class _Reopener:
         return True
 
     def _follow(self) -> None:
+        """If another process has rotated the file, open the new one and compute its deadline."""
         handler = self._handler
         current = os.stat(handler.baseFilename)
         if handler.stream is not None:
@@ -47,8 +49,10 @@ class _Reopener:
             handler.rolloverAt = self._deadline_after(handler, int(current.st_mtime))
 
     def _deadline_after(self, handler: TimedRotatingFileHandler, written_at: int) -> int:
+        """Return the time of the first rotation after `written_at`."""
         if handler.when.startswith(("MIDNIGHT", "W")):
             deadline = handler.computeRollover(written_at)
             return deadline if deadline > written_at else handler.computeRollover(written_at + 1)
         # An interval that began at the last write would never end for short-lived children.
-        return written_at + handler.interval - (written_at - self._first_deadline) % max(handler.interval, 1)
+        seconds_into_interval = (written_at - self._first_deadline) % max(handler.interval, 1)
+        return written_at + handler.interval - seconds_into_interval

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 
 def resident_kib(child_pids: Iterable[int] = ()) -> int:
-    """The sum of their resident memory. Without /proc, the peak of this process alone."""
+    """Return the resident memory of this process and these children. Without /proc, return this process's peak."""
     if sys.platform == "win32":
         return 0  # It has neither /proc nor `resource`.
     if not os.path.exists("/proc/self/statm"):

@@ -23,9 +23,10 @@ _reapers: list["_Reaper"] = []
 
 
 def guard_against_orphans() -> ExitStack:
-    """Until the result is closed, processes that this one starts end with it, unless they start their own session.
+    """Make the processes that this one starts end with it, until the returned stack is closed.
 
-    Does nothing outside the main thread, where the worker is only a part of a program with processes of its own.
+    Those that start their own session are spared. Does nothing outside the main thread, where the worker is only a part
+    of a program with processes of its own.
     """
     guard = ExitStack()
     can_run_python = not getattr(sys, "frozen", False)
@@ -41,11 +42,13 @@ def reaper_arguments() -> tuple[int, int, int] | None:
 
 
 def _start_reaper(guard: ExitStack) -> None:
+    """Mark this process and start its reaper. Closing `guard` undoes both."""
     import resource  # not at the top: Windows lacks it
 
     if _reapers:  # A process has only one mark.
         return
-    mark, limits = _MARK_MIN + secrets.randbelow(_MARK_MIN), resource.getrlimit(resource.RLIMIT_RSS)
+    mark = _MARK_MIN + secrets.randbelow(_MARK_MIN)
+    limits = resource.getrlimit(resource.RLIMIT_RSS)
     resource.setrlimit(resource.RLIMIT_RSS, (mark, limits[1]))
     guard.callback(resource.setrlimit, resource.RLIMIT_RSS, limits)
     with stop_signals_blocked():  # A service manager sends them to every process. The new thread inherits the mask.

@@ -27,7 +27,7 @@ Target = Callable[[Connection], bool]  # What a child runs. It must be picklable
 
 
 class Template:
-    """The worker's side. Creating it forks the process. Raises OSError or ConfigError.
+    """The worker's link to its template process. Creating it forks that process. Raises OSError or ConfigError.
 
     With `keeps_exit_handlers`, a child that ends with its worker also runs the `atexit` functions that it inherits.
     """
@@ -56,7 +56,8 @@ class Template:
             socket.send_fds(self._requests, [b"f"], [pipe.fileno(), other_end.fileno()])
         if not channel.poll(FORK_SECONDS_MAX):
             raise TimeoutError(f"the template process did not answer within {FORK_SECONDS_MAX:g} s")
-        if isinstance(answer := channel.recv(), OSError):
+        answer = channel.recv()  # the child's ID, or the error of the fork
+        if isinstance(answer, OSError):
             raise answer
         channel.send((inheritance.LateState.of_this_process(), target))
         return ForkedProcess(answer, channel)
@@ -76,7 +77,10 @@ class Template:
 
 
 class ForkedProcess:
-    """Has the part of `multiprocessing.Process` that a pool uses. Without the template, the exit code stays unknown."""
+    """A child of the template, with the part of `multiprocessing.Process` that a pool uses.
+
+    The template reports its exit code, so that stays unknown if the template has died.
+    """
 
     def __init__(self, pid: int, channel: Connection) -> None:
         self.pid = pid
@@ -97,7 +101,7 @@ class ForkedProcess:
 
 
 class _Forker:
-    """The template's side."""
+    """Runs in the template process: forks a child for each request, and reports each child's exit."""
 
     def __init__(self, requests: socket.socket, worker_pid: int, keeps_exit_handlers: bool) -> None:
         detach_private_descriptors()
@@ -116,11 +120,12 @@ class _Forker:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
 
     def _pass_to_worker(self, number: int, frame: object) -> None:
-        """A task that signals its parent means to stop its worker."""
+        """Forward SIGTERM to the worker, because a task that signals its parent means to stop its worker."""
         if os.getppid() == self._worker_pid:
             os.kill(self._worker_pid, number)
 
     def run(self) -> None:
+        """Serve requests until the worker closes its socket or dies. Then kill the remaining children."""
         while True:
             ready = wait([self._requests, self._signaled])
             if self._signaled in ready:
@@ -130,9 +135,10 @@ class _Forker:
                 request, descriptors, _, _ = socket.recv_fds(self._requests, 1, 2)
                 if not request:
                     break
-                if len(ends := [Connection(one) for one in descriptors]) == 2:  # Fewer arrive at the limit of files.
+                ends = [Connection(descriptor) for descriptor in descriptors]
+                if len(ends) == 2:  # Fewer arrive at the limit of open files.
                     self._fork(*ends)
-                del ends
+                del ends  # This closes a single end, so that the worker does not wait for it.
         for pid in self._channels:
             os.kill(pid, signal.SIGKILL)
             with suppress(ProcessLookupError, PermissionError):  # It has no group yet.
@@ -160,6 +166,7 @@ class _Forker:
                     _answer(channel, os.waitstatus_to_exitcode(status))
 
     def _become_child(self, pipe: Connection, channel: Connection) -> None:
+        """In a new child, drop the template's signal handlers and sockets, and run the worker's target."""
         signal.set_wakeup_fd(-1)
         for number, handler in self._handlers.items():
             signal.signal(number, signal.SIG_DFL if handler is None else handler)
@@ -182,7 +189,7 @@ def _answer(channel: Connection, answer: int | OSError) -> None:
 
 
 def _run_and_exit(function: Callable[[], None]) -> NoReturn:
-    """A forked process must never return into the code that forked it."""
+    """Call the function and end the process. A forked process must never return into the code that forked it."""
     status = 1
     try:
         function()

@@ -34,10 +34,17 @@ class OwnChildren:
         self._earlier = _all_children()  # Any of them may have an owner.
 
     def pids(self) -> set[int]:
-        """The children whose exit status the program may still ask for."""
+        """Return the children whose exit status the program may still ask for."""
         self._earlier = {pid for pid in self._earlier if Path(f"/proc/{pid}").exists()}
-        owners = [vars(owner) for reference in self._owners.valuerefs() if (owner := reference()) is not None]
-        return self._earlier | {one["pid"] for one in owners if one.get("pid") and one.get("returncode") is None}
+        pids = set(self._earlier)
+        for reference in self._owners.valuerefs():
+            owner = reference()
+            if owner is None:
+                continue
+            attributes = vars(owner)  # Its constructor may not have set them yet.
+            if attributes.get("pid") and attributes.get("returncode") is None:
+                pids.add(attributes["pid"])
+        return pids
 
     def _record_instances(self, kind: Any) -> None:
         initialize = kind.__init__
@@ -52,7 +59,7 @@ class OwnChildren:
 
 @cache
 def own_children() -> OwnChildren:
-    """The first call starts the recording."""
+    """Return the process's only `OwnChildren`. The first call starts the recording."""
     return OwnChildren()
 
 
@@ -67,7 +74,7 @@ def _all_children() -> set[int]:
 
 @contextmanager
 def collecting_zombies() -> Iterator[None]:
-    """Does nothing in a process that adopts no orphans."""
+    """Collect adopted zombies in a thread during the block. Does nothing in a process that adopts no orphans."""
     ended = threading.Event()
     children = Path(f"/proc/self/task/{os.getpid()}/children")
     if children.exists() and (os.getpid() == 1 or _is_subreaper()):
@@ -96,7 +103,8 @@ def _collect(children: Path, own: OwnChildren, ended: threading.Event) -> None:
             pids = children.read_text().split()
         except OSError:  # Tasks have used up the file descriptors for now.
             continue
-        earlier, zombies = zombies, set(filter(_is_zombie, map(int, pids)))
+        earlier = zombies
+        zombies = {pid for pid in map(int, pids) if _is_zombie(pid)}
         # Code that waits for a child has had a whole round to get its status.
         for pid in (earlier & zombies) - own.pids():
             with suppress(ChildProcessError):

@@ -29,6 +29,7 @@ T = TypeVar("T")
 
 _LEFT_OPEN = "a task left a transaction open on the database %r: it was rolled back"
 _thread = threading.local()
+# Inside `borrowed_connections`, the number of atomic blocks that its caller had open, by alias.
 _borrowed: ContextVar[dict[str, int] | None] = ContextVar("orbit_borrowed_blocks", default=None)
 _known: weakref.WeakSet[Any] = weakref.WeakSet()  # the connections of all threads
 _inherited: list[Any] = []  # kept after a fork: garbage-collecting one would end the parent's database session
@@ -38,7 +39,7 @@ _inherited: list[Any] = []  # kept after a fork: garbage-collecting one would en
 def fresh_connections(*, keeps_own: bool = False) -> Iterator[None]:
     """Reset this thread's connections before and after the block. A failure to do so is printed, not raised.
 
-    With `keeps_own`, a session that only Orbit has used outlives CONN_MAX_AGE. The caller closes it when it is idle.
+    With `keeps_own`, a connection that only Orbit has used outlives CONN_MAX_AGE. The caller closes it when it is idle.
     """
     reset_connections(keeps_own=keeps_own)
     try:
@@ -50,43 +51,48 @@ def fresh_connections(*, keeps_own: bool = False) -> Iterator[None]:
 @contextmanager
 def borrowed_connections() -> Iterator[None]:
     """Roll back what the block leaves open, but keep the caller's connections and transactions, such as a test's."""
-    if (connections := _connections()) is None:
+    connections = _connections()
+    if connections is None:
         yield
         return
     _watch_new_connections()
     known = connections.all(initialized_only=True)
-    depths = {one.alias: len(open_blocks(one)) for one in known}
-    in_transaction = {one.alias for one in known if _is_in_transaction(one)}
+    depths = {connection.alias: len(open_blocks(connection)) for connection in known}
+    in_transaction = {connection.alias for connection in known if _is_in_transaction(connection)}
     reset_token = _borrowed.set(depths)
     try:
         yield
     finally:
         _borrowed.reset(reset_token)
-        for one in connections.all(initialized_only=True):
-            with errors_printed(f"resetting the database connection {one.alias!r}"):
-                _leave_atomic_blocks(one, depths.get(one.alias, 0))
-                if one.alias not in in_transaction and one.settings_dict["AUTOCOMMIT"] and _is_in_transaction(one):
-                    one.rollback()
-                    one.set_autocommit(True)
-                    logger.warning(_LEFT_OPEN, one.alias)
+        for connection in connections.all(initialized_only=True):
+            with errors_printed(f"resetting the database connection {connection.alias!r}"):
+                _leave_atomic_blocks(connection, depths.get(connection.alias, 0))
+                began_in_autocommit = connection.alias not in in_transaction and connection.settings_dict["AUTOCOMMIT"]
+                if began_in_autocommit and _is_in_transaction(connection):
+                    connection.rollback()
+                    connection.set_autocommit(True)
+                    logger.warning(_LEFT_OPEN, connection.alias)
 
 
 def borrowed_blocks(alias: str) -> int | None:
-    """How many atomic blocks the caller of `borrowed_connections` has open on a database. None in a worker."""
+    """Return how many atomic blocks the caller of `borrowed_connections` has open on a database. None in a worker."""
     depths = _borrowed.get()
     return None if depths is None else depths.get(alias, 0)
 
 
 def _leave_atomic_blocks(connection: Any, depth: int) -> None:
-    if left_open := open_blocks(connection)[depth:]:
+    """Roll back the open atomic blocks, except for the outermost `depth` of them."""
+    left_open = open_blocks(connection)[depth:]
+    if left_open:
         for block in reversed(left_open):
             block.__exit__(RuntimeError, None, None)
         logger.warning(_LEFT_OPEN, connection.alias)
 
 
 def _is_in_transaction(connection: Any) -> bool:
-    """Also detects a BEGIN in plain SQL, if the driver reports it."""
-    if (driver := connection.connection) is None:
+    """Whether a transaction is open. That includes a BEGIN in plain SQL, if the driver reports it."""
+    driver = connection.connection
+    if driver is None:
         return False
     if not connection.autocommit:
         return True
@@ -111,7 +117,9 @@ class _ThreadConnections:
 
     def __init__(self) -> None:
         self.by_alias: dict[str, Any] = {}
-        weakref.finalize(self, self._close, self.by_alias, os.getpid(), threading.get_ident()).atexit = False
+        # Only the thread's local storage refers to this object, so the finalizer runs when the thread ends.
+        finalizer = weakref.finalize(self, self._close, self.by_alias, os.getpid(), threading.get_ident())
+        finalizer.atexit = False
 
     @staticmethod
     def _close(by_alias: dict[str, Any], pid: int, thread_id: int) -> None:
@@ -135,7 +143,10 @@ class DatabaseThreads:
 
     @asynccontextmanager
     async def own_thread(self) -> AsyncIterator[ThreadPoolExecutor | None]:
-        """The block ends only when the thread is idle: a cancelled coroutine's last call may still be running."""
+        """Run the block's `sync_to_async` calls in a thread of their own. Yield its executor, or None without Django.
+
+        The block ends only when the thread is idle: a cancelled coroutine's last call may still be running.
+        """
         if _connections() is None:
             yield None
             return
@@ -157,7 +168,7 @@ def is_in_a_django_project() -> bool:
 
 
 def known_connections() -> list[Any]:
-    """The connections that were opened since the first task began, in any thread."""
+    """Return the connections that were opened since the first task began, in any thread."""
     return members_of(_known)
 
 
@@ -165,7 +176,8 @@ def disown(inherited: list[Any]) -> None:
     """In a forked process, leave the parent's connections untouched, so that queries open new ones."""
     _inherited.extend(inherited)
     _inherited.extend(take_pools())  # New connections would use them.
-    if (connections := _connections()) is None:
+    connections = _connections()
+    if connections is None:
         return
     for connection in connections.all(initialized_only=True):
         if not (connection.vendor == "sqlite" and connection.is_in_memory_db()):
@@ -174,7 +186,7 @@ def disown(inherited: list[Any]) -> None:
 
 
 def _connections() -> Any:
-    """`django.db.connections`, or None unless Django is set up."""
+    """Return `django.db.connections`, or None unless Django is set up."""
     settings = getattr(sys.modules.get("django.conf"), "settings", None)
     if settings is None or not settings.configured:
         return None
@@ -182,6 +194,7 @@ def _connections() -> Any:
 
 
 def _remember(connection: Any, **signal_arguments: Any) -> None:
+    """Note a connection, so that it is closed when its thread ends and left alone after a fork."""
     _known.add(connection)
     if not hasattr(_thread, "connections"):
         _thread.connections = _ThreadConnections()
@@ -189,7 +202,8 @@ def _remember(connection: Any, **signal_arguments: Any) -> None:
 
 
 def _watch_new_connections() -> None:
-    if (signals := sys.modules.get("django.db.backends.signals")) is not None:
+    signals = sys.modules.get("django.db.backends.signals")
+    if signals is not None:
         _remember_new_connections(signals)
 
 
@@ -199,7 +213,12 @@ def _remember_new_connections(signals: ModuleType) -> None:
 
 
 def reset_connections(*, keeps_own: bool = False) -> None:
-    if (connections := _connections()) is None:
+    """Roll back what this thread's connections have left open, and close those that are broken or too old.
+
+    See `fresh_connections` for `keeps_own`.
+    """
+    connections = _connections()
+    if connections is None:
         return
     _watch_new_connections()
     guard_new_connections(connections)
@@ -213,9 +232,10 @@ def reset_connections(*, keeps_own: bool = False) -> None:
 
 
 def _reset(connection: Any, keeps_own: bool) -> bool:
-    """Returns whether the next task can use this connection object."""
+    """Reset one connection, and return whether the next task can use this connection object."""
     connection.queries_log.clear()
-    if (guard := guard_of(connection)) is not None:
+    guard = guard_of(connection)
+    if guard is not None:
         guard.between_tasks()
         if keeps_own and not (guard.is_used_by_project or guard.is_in_transaction or connection.errors_occurred):
             return True

@@ -20,7 +20,7 @@ _FULL_CODES = (1040, 1203, 1226)
 
 
 def descriptor_of(session: Any) -> int | None:
-    """None if there is no open session, or if its driver does not reveal the socket."""
+    """Return the session's socket, or None if the session is closed or its driver does not reveal the socket."""
     if is_closed(session):
         return None
     owner = owner_of_descriptor(session)
@@ -33,16 +33,17 @@ def is_closed(session: Any) -> bool:
 
 
 def is_read_only(session: Any, vendor: str) -> bool:
-    """Ask the server. Raises the driver's errors."""
+    """Ask the database server whether the session is read-only. Raises the driver's errors."""
     with session.cursor() as cursor:
         cursor.execute(_READ_ONLY_SETTINGS[vendor])
         return any(row[-1].lower() != "off" for row in cursor.fetchall())
 
 
 def refuses_writes(error: BaseException) -> bool:
-    """Whether only a new session, which may reach another server, can write."""
+    """Whether the error says that this server takes no writes. Only a new session may reach one that does."""
     return code_of(error) in _WRITES_REFUSED
 
 
 def has_no_free_connection(error: BaseException) -> bool:
+    """Whether connecting failed because the server has reached its limit of connections."""
     return code_of(error) in _FULL_CODES or any(text in str(error) for text in _FULL_TEXTS)

@@ -1,7 +1,11 @@
 """Makes Django's connections in a worker or relay recover from a failover (docs/internals/decisions/silence.md).
 
-Orbit's own statements have a time limit, and those of tasks have none. A session that is silent, closed or read-only
-is replaced together with the others in its pool. A task's first query is preceded by a check, unless one is recent.
+A *connection* is Django's object, and a *session* is the driver's connection inside it. A `Guard` wraps each
+connection. Orbit's *own statements*, such as the relay's, have a time limit, and those of tasks have none. A watchdog
+thread *cuts* an overdue call by shutting down its socket.
+
+A session that is silent, closed or read-only is *useless*, and is replaced together with the others in its pool. A
+task's first query is preceded by a check of the session, unless one is recent.
 """
 
 import math
@@ -21,10 +25,12 @@ from orbit_sdk.worker.databases import drivers, pools, sockets
 from orbit_sdk.worker.databases.sockets import watchdog
 from orbit_sdk.worker.reporting.events import logger
 
-RESPONSE_SECONDS = 12
-DOUBLINGS_MAX = 4  # of that limit, so that a statement that is only slow ends, and few abandoned ones wait for a lock
+RESPONSE_SECONDS = 12  # for a connect, a check, or one of Orbit's own statements
+# That limit doubles after a cut, so that a statement that is only slow ends, and few abandoned ones wait for a lock.
+DOUBLINGS_MAX = 4
 CHECK_SECONDS = 3.0  # how long a session counts as working after its check
-TASK_WAIT_SECONDS = 25.0  # less than the default lease and drain timeout, after which the outcome would be unknown
+# How long a task waits for a connection. After the default lease or drain timeout, its outcome would be unknown.
+TASK_WAIT_SECONDS = 25.0
 RECONNECT_SECONDS = 0.5
 MAIN_ALIAS = "default"  # Any other database may be a replica, or one that tasks can do without.
 
@@ -40,7 +46,7 @@ class Failure(NamedTuple):
     """Marks a driver's error that concerns the connection, and not one statement."""
 
     alias: str
-    has_waited: bool = False  # for a connection, in vain
+    has_waited: bool = False  # whether the caller has already waited for a connection in vain
 
 
 def guard_connections() -> None:
@@ -53,10 +59,12 @@ def guard_connections() -> None:
 
 @cache
 def guard_new_connections(connections: Any) -> None:
+    """Make `connections` put a guard on each connection that it creates. Repeated calls do nothing."""
     create = connections.create_connection
 
     def create_connection(alias: str) -> Any:
-        guard_of(connection := create(alias))
+        connection = create(alias)
+        guard_of(connection)
         return connection
 
     connections.create_connection = create_connection
@@ -64,7 +72,9 @@ def guard_new_connections(connections: Any) -> None:
 
 def guard_of(connection: Any) -> "Guard | None":
     """Return the connection's guard, which the first call installs. SQLite and the server's own backends need none."""
-    if connection.vendor not in drivers.VENDORS or hasattr(connection, "is_lost"):
+    if connection.vendor not in drivers.VENDORS:
+        return None
+    if hasattr(connection, "is_lost"):  # Only the backends of Orbit's server have this.
         return None
     installed = connection.wrap_database_errors
     return installed if isinstance(installed, Guard) else Guard(connection)
@@ -100,13 +110,16 @@ def project_statements() -> Iterator[None]:
 
 @contextmanager
 def sparing_first_check() -> Iterator[None]:
-    """For statements that Orbit runs on a task's behalf. They do not count as its first query."""
-    used = [guard for guard in _guards() if guard.has_served_task]
+    """Keep the block's statements from counting as a task's first query, which is preceded by a check.
+
+    It is for statements that Orbit runs on a task's behalf.
+    """
+    already_served = [guard for guard in _guards() if guard.has_served_task]
     try:
         yield
     finally:
         for guard in _guards():
-            guard.has_served_task = guard in used
+            guard.has_served_task = guard in already_served
 
 
 @contextmanager
@@ -121,7 +134,7 @@ def waiting_for_database(is_cancelled: Callable[[], bool]) -> Iterator[None]:
 
 
 def last_failure(alias: str) -> float:
-    """The monotonic time at which a thread last failed to connect, or found its session useless."""
+    """Return the monotonic time at which a thread last failed to connect, or found its session useless."""
     return _failed_at.get(alias, -math.inf)
 
 
@@ -130,36 +143,42 @@ def has_refused_writes(alias: str) -> bool:
 
 
 def empty_pool(alias: str) -> Any:
-    """The database's pool, if its last request timed out although none of its sessions was in use."""
+    """Return the database's pool if its last request timed out although none of its sessions was in use."""
     pool = _empty_pools.get(alias)
     return None if pool is None or pool.closed else pool
 
 
 def failure_behind(error: BaseException) -> Failure | None:
-    """Only for Django's own exception. One that a task raises in its place is the task's decision."""
+    """Return the `Failure` with which a guard marked the cause of this database error of Django's, if any.
+
+    An exception that a task raises in its place has none, because that is the task's decision.
+    """
     return getattr(error.__cause__, "orbit_failure", None)
 
 
 def _guards() -> list["Guard"]:
+    """Return the guards of this thread's connections."""
     known = sys.modules["django.db"].connections.all(initialized_only=True)
-    return [one.wrap_database_errors for one in known if isinstance(one.wrap_database_errors, Guard)]
+    wrappers = [connection.wrap_database_errors for connection in known]
+    return [wrapper for wrapper in wrappers if isinstance(wrapper, Guard)]
 
 
 class Guard:
-    """Wraps the methods of one connection object, because its class belongs to the project's backend.
+    """Limits, checks and replaces the sessions of one connection. Creating it installs it.
 
-    It takes the place of `wrap_database_errors`, which Django enters for each call of the driver.
+    It wraps the methods of the connection object, because the class belongs to the project's backend. It also takes the
+    place of `wrap_database_errors`, which Django enters for each call of the driver.
     """
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
-        self._translation = connection.wrap_database_errors
-        self._requests: list[Request] = []
-        self._useless_session: Any = None
-        self._is_check_due = False
+        self._wrap_database_errors = connection.wrap_database_errors
+        self._requests: list[Request] = []  # the running calls of the driver, which can be nested
+        self._useless_session: Any = None  # It is closed at the next opportunity outside an atomic block.
+        self._is_check_due = False  # before the next statement, whether Orbit's or a task's
         self.has_served_task = connection.connection is not None  # If not, the project's next query needs a check.
-        self._was_cut = False
-        self._doublings = 0
+        self._was_cut = False  # since the last `end_work`
+        self._doublings = 0  # of RESPONSE_SECONDS
         self.is_used_by_project = True  # False while the session has run only Orbit's own statements.
         connection.wrap_database_errors = self
         connection.ensure_connection = partial(self._note_use, vars(connection).get("ensure_connection"))
@@ -178,11 +197,17 @@ class Guard:
         return bool(connection.in_atomic_block or (connection.connection is not None and not connection.autocommit))
 
     def between_tasks(self) -> None:
+        """Finish the previous task's work, and make the next statement check the session first."""
         self.end_work()
-        self._is_check_due, self.has_served_task = True, False
+        self._is_check_due = True
+        self.has_served_task = False
 
     def end_work(self) -> None:
-        self._doublings = min(self._doublings + 1, DOUBLINGS_MAX) if self._was_cut else 0
+        """After a task or a block of own statements, adjust the time limit and close the session if it is useless."""
+        if self._was_cut:
+            self._doublings = min(self._doublings + 1, DOUBLINGS_MAX)
+        else:
+            self._doublings = 0
         self._was_cut = False
         if not self._connection.in_atomic_block:
             # If a MySQL session dies just after a COMMIT, Django cannot restore autocommit. The driver still calls the
@@ -194,23 +219,28 @@ class Guard:
     # -- Calls of the driver
 
     def __enter__(self) -> None:
+        """Have the watchdog watch the call of the driver that begins."""
         seconds_max = RESPONSE_SECONDS * 2**self._doublings if _is_own.get() else None
         request = Request(drivers.descriptor_of(self._connection.connection), seconds_max)
         watchdog.watch(request)
         self._requests.append(request)
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        """Mark an error that shows the session to be useless, and let Django convert it to its own exception."""
         session = self._connection.connection
-        self._end(self._requests.pop(), session)
+        self._end_request(self._requests.pop(), session)
         if error is not None and isinstance(error, self._connection.Database.Error):
-            if refuses_writes := drivers.refuses_writes(error):
+            refuses_writes = drivers.refuses_writes(error)
+            if refuses_writes:
                 _write_refused_at[self._connection.alias] = time.monotonic()
             if refuses_writes or drivers.is_closed(session):
                 vars(error).setdefault("orbit_failure", Failure(self._connection.alias))
-                self._give_up(session)
-        self._translation.__exit__(kind, error, traceback)
+                self._mark_useless(session)
+        self._wrap_database_errors.__exit__(kind, error, traceback)
 
     def __call__(self, function: Callable[..., object]) -> Callable[..., object]:
+        """Guard one function. Django also uses `wrap_database_errors` as a decorator."""
+
         def call(*args: object, **kwargs: object) -> object:
             with self:
                 return function(*args, **kwargs)
@@ -223,27 +253,32 @@ class Guard:
 
     @contextmanager
     def _limited(self, session: Any) -> Iterator[None]:
+        """Cut the session if the block takes longer than RESPONSE_SECONDS."""
         request = Request(drivers.descriptor_of(session), RESPONSE_SECONDS)
         watchdog.watch(request)
         try:
             yield
         finally:
-            self._end(request, session)
+            self._end_request(request, session)
 
-    def _end(self, request: Request, session: Any) -> None:
+    def _end_request(self, request: Request, session: Any) -> None:
         watchdog.forget(request)
         if request.was_cut:
             self._was_cut = True
-            self._give_up(session)
+            self._mark_useless(session)
             logger.warning("the database %r did not respond, so its connection is replaced", self._connection.alias)
 
     # -- New sessions
 
     def _with_connect_timeout(self, get_params: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+        """Return the connection's parameters, with a timeout for connecting unless the project has set one."""
         is_in_environment = self._connection.vendor == "postgresql" and "PGCONNECT_TIMEOUT" in os.environ
-        return get_params() if is_in_environment else {"connect_timeout": RESPONSE_SECONDS, **get_params()}
+        if is_in_environment:
+            return get_params()
+        return {"connect_timeout": RESPONSE_SECONDS, **get_params()}
 
     def _connect(self, connect: Callable[[dict[str, Any]], Any], conn_params: dict[str, Any]) -> Any:
+        """Open a session. A task that may wait keeps trying while the database is unreachable or still read-only."""
         waits_until = time.monotonic() + TASK_WAIT_SECONDS
         while True:
             try:
@@ -268,22 +303,32 @@ class Guard:
         return session
 
     def _note_no_connection(self, error: Exception, waits_until: float) -> None:
-        """A pool whose sessions are in use shows no outage: the task itself may hold them all."""
-        if (pool := self._pool) is None:
+        """Mark the error of a failed connect with a `Failure`, which says whether waiting has already been tried.
+
+        A pool whose sessions are in use shows no outage: the task itself may be using them all.
+        """
+        pool = self._pool
+        if pool is None:
             has_waited = time.monotonic() >= waits_until
-        elif has_waited := not pools.is_in_use(pool):
+        elif pools.is_in_use(pool):
+            has_waited = False
+        else:
+            has_waited = True
             _empty_pools[self._connection.alias] = pool
         vars(error)["orbit_failure"] = Failure(self._connection.alias, has_waited)
 
     def _may_wait(self, until: float) -> bool:
-        """A pool has waited already, for as long as the project wants."""
+        """Whether the caller is a task that may keep waiting for the main database. See `waiting_for_database`.
+
+        With a pool it may not, because the pool has waited already, for as long as the project wants.
+        """
         if _is_own.get() or self._connection.alias != MAIN_ALIAS or self._pool is not None:
             return False
         is_cancelled = _is_cancelled.get()
         return is_cancelled is not None and not is_cancelled() and time.monotonic() < until
 
     def _is_still_read_only(self, session: Any) -> bool:
-        """This costs a statement only if the database has recently refused a write."""
+        """Whether a new session is read-only. The database is asked only if it has recently refused a write."""
         if time.monotonic() - _write_refused_at.get(self._connection.alias, -math.inf) >= TASK_WAIT_SECONDS:
             return False
         with self._limited(session):
@@ -292,7 +337,9 @@ class Guard:
         return is_read_only
 
     def _working_session(self, connect: Callable[[], Any]) -> Any:
-        if (pool := self._pool) is None:
+        """Return a new session, or one from the pool. Pooled sessions that fail their check are replaced."""
+        pool = self._pool
+        if pool is None:
             session = connect()
             _checked_at[session] = time.monotonic()
             return session
@@ -305,7 +352,7 @@ class Guard:
         for _ in range(pool.max_size):
             if not session.autocommit or self._works(session, accepts_read_only=accepts_read_only):
                 break
-            self._give_up(session)
+            self._mark_useless(session)
             session.close()
             pool.putconn(session)
             session = connect()
@@ -318,7 +365,10 @@ class Guard:
     # -- Old sessions
 
     def _note_use(self, earlier_wrapper: Callable[[], None] | None) -> None:
-        """Django calls this for each cursor and transaction, and so does code that wants the driver's connection."""
+        """Note whether the project uses the session, and then do what `ensure_connection` does.
+
+        Django calls that method for each cursor and transaction, and so does code that wants the driver's connection.
+        """
         if not _is_own.get():
             self.is_used_by_project = True
         if earlier_wrapper is not None:
@@ -327,15 +377,20 @@ class Guard:
             type(self._connection).ensure_connection(self._connection)
 
     def _before_use(self, check_health: Callable[[], None]) -> None:
-        session, is_due, self._is_check_due = self._connection.connection, self._is_check_due, False
+        """Check the session if that is due, and close it if it is useless. Then run Django's own health check."""
+        session = self._connection.connection
+        is_due = self._is_check_due
+        self._is_check_due = False
         if not self.has_served_task and not _is_own.get():  # The session may have died since Orbit's own statements.
-            is_due = self.has_served_task = True
+            is_due = True
+            self.has_served_task = True
         if is_due and session is not None and not self.is_in_transaction and not self._works(session):
-            self._give_up(session)
+            self._mark_useless(session)
             self._close_if_useless()
         check_health()
 
     def _works(self, session: Any, *, accepts_read_only: bool = False) -> bool:
+        """Whether the session responds and, on the main database, can write. A recent check is not repeated."""
         is_recent = time.monotonic() - _checked_at.get(session, -math.inf) < CHECK_SECONDS
         if is_recent and not sockets.may_be_closed(drivers.descriptor_of(session)):
             return True
@@ -349,11 +404,13 @@ class Guard:
         self._connection.health_check_done = True
         return not is_read_only or accepts_read_only or self._connection.alias != MAIN_ALIAS
 
-    def _give_up(self, session: Any) -> None:
+    def _mark_useless(self, session: Any) -> None:
+        """Note that the session must be closed, and have its pool replace the others, which may have failed too."""
         _failed_at[self._connection.alias] = time.monotonic()
         if session is not self._useless_session:
             self._useless_session = session
-            if (pool := self._pool) is not None and pools.seconds_since_drain(pool) >= CHECK_SECONDS:
+            pool = self._pool
+            if pool is not None and pools.seconds_since_drain(pool) >= CHECK_SECONDS:
                 pools.drain(pool)
 
     def _close_if_useless(self) -> None:

@@ -1,4 +1,7 @@
-"""Tells an outage of a database from a task's own error, by trying a new session. Only a failure triggers that."""
+"""Tells an outage of a database from a task's own error, by trying a new connection.
+
+That happens only after `guard.py` has seen a connection fail, so a working database gets no extra statement.
+"""
 
 import math
 import sys
@@ -18,6 +21,7 @@ def is_suspected(alias: str) -> bool:
 
 
 def is_unusable(alias: str) -> bool:
+    """Whether the database has an outage. After a failure this connects, and trusts a bad result for a moment."""
     if not is_suspected(alias):
         return False
     now = time.monotonic()
@@ -31,25 +35,31 @@ def is_unusable(alias: str) -> bool:
 
 
 def is_caused_by_outage(error: BaseException, alias: str) -> bool:
+    """Whether a task's error is a failed connection to this database during an outage. In a group, all must be."""
     if isinstance(error, BaseExceptionGroup):
-        return all(is_caused_by_outage(one, alias) for one in error.exceptions)
+        return all(is_caused_by_outage(member, alias) for member in error.exceptions)
     failure = guard.failure_behind(error)
     return failure is not None and failure.alias == alias and (failure.has_waited or is_unusable(alias))
 
 
 def _accepts_work(alias: str) -> bool:
+    """Open a new session outside the pool, and return whether tasks could use the database."""
     connection = sys.modules["django.db"].connections.create_connection(alias)
     options = {name: value for name, value in connection.settings_dict["OPTIONS"].items() if name != "pool"}
     connection.settings_dict = {**connection.settings_dict, "OPTIONS": options}  # A pool may just be busy.
     guard.guard_of(connection)
     try:
-        with guard.own_statements(), closing(connection.get_new_connection(connection.get_connection_params())) as new:
-            connection.connection = new
+        with (
+            guard.own_statements(),
+            closing(connection.get_new_connection(connection.get_connection_params())) as session,
+        ):
+            connection.connection = session
             with connection.wrap_database_errors:
                 # A project that never writes may use a read-only database on purpose.
-                if guard.has_refused_writes(alias) and drivers.is_read_only(new, connection.vendor):
+                if guard.has_refused_writes(alias) and drivers.is_read_only(session, connection.vendor):
                     return False
-        if (pool := guard.empty_pool(alias)) is not None:  # Its backoff can outlast the outage by minutes.
+        pool = guard.empty_pool(alias)
+        if pool is not None:  # Its backoff can outlast the outage by minutes.
             pool.putconn(pool.getconn(timeout=_POOL_SECONDS))
     except (connection.Database.Error, sys.modules["django.db"].Error) as error:
         return drivers.has_no_free_connection(error)  # The open connections still work.

@@ -1,4 +1,7 @@
-"""Removes the sessions that a failover has left in Django's PostgreSQL pool."""
+"""Removes the sessions that a failover has left in Django's PostgreSQL pool.
+
+A *session* is a connection of the driver. `guard.py` decides when to call these functions.
+"""
 
 import math
 import time
@@ -18,18 +21,22 @@ _users: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()  # the pool of each of
 
 
 def pool_of(connection: Any) -> Any:
-    """None if the connection has no pool."""
+    """Return the pool of one of Django's connections, or None if it has none."""
     return getattr(connection, "pool", None) if connection.settings_dict["OPTIONS"].get("pool") else None
 
 
 def note_user(connection: Any) -> None:
+    """Remember that this connection takes its sessions from its pool, for `is_in_use`."""
     _users[connection] = pool_of(connection)
 
 
 def is_in_use(pool: Any) -> bool:
-    """Whether any thread holds one of its sessions. The pool's statistics also count those that it has yet to open."""
-    users = [reference() for reference in _users.keyrefs()]
-    return any(one is not None and one.connection is not None and _users[one] is pool for one in users)
+    """Whether any thread uses one of the pool's sessions. Its statistics also count those that it has yet to open."""
+    for reference in _users.keyrefs():
+        user = reference()
+        if user is not None and user.connection is not None and _users[user] is pool:
+            return True
+    return False
 
 
 def drain(pool: Any) -> None:
@@ -44,7 +51,10 @@ def seconds_since_drain(pool: Any) -> float:
 
 
 def limit_health_check(pool: Any, seconds_max: float) -> None:
-    """With CONN_HEALTH_CHECKS, the pool itself waits for a silent session. Its check has no public setter."""
+    """Give the pool's own health check a time limit.
+
+    With CONN_HEALTH_CHECKS, the pool itself would wait for a silent session. Its check has no public setter.
+    """
     check = health_check_of(pool)
     if check is not None and not isinstance(check, _LimitedCheck):
         replace_health_check(pool, _LimitedCheck(pool, check, seconds_max))
@@ -52,6 +62,8 @@ def limit_health_check(pool: Any, seconds_max: float) -> None:
 
 @dataclass(frozen=True)
 class _LimitedCheck:
+    """A pool's health check that gives up after `seconds_max`, and then has all the pool's sessions replaced."""
+
     pool: Any
     check: Callable[[Any], None]
     seconds_max: float

@@ -33,7 +33,7 @@ class SharedConnection:
 
     @contextmanager
     def borrowed(self) -> Iterator[None]:
-        """Make it this thread's connection during the block."""
+        """Make the shared connection this thread's connection during the block, if it becomes free in time."""
         own = self._connections[self._alias()]
         if not _is_replaceable(own):
             yield
@@ -47,14 +47,14 @@ class SharedConnection:
 
     @contextmanager
     def returned(self) -> Iterator[None]:
-        """Leave it to other jobs while this one waits. The caller is in no transaction."""
+        """Inside `borrowed`, leave the connection to other jobs during the block. The caller is in no transaction."""
         own = self._give_back()
         yield
         if own is not None:
             self._take(own)
 
     def close(self) -> None:
-        """If another job is using the connection, that job closes it later."""
+        """Close the connection. If another job is using it, that job closes it later."""
         if self._lock.acquire(blocking=False):
             try:
                 self._discard()
@@ -62,9 +62,11 @@ class SharedConnection:
                 self._lock.release()
 
     def _take(self, own: Any) -> None:
+        """Put the shared connection in the place of this thread's `own`, unless another job keeps it for too long."""
         if not self._lock.acquire(timeout=WAIT_SECONDS_MAX):
             return
-        self._borrower, self._displaced = threading.get_ident(), own
+        self._borrower = threading.get_ident()
+        self._displaced = own
         if self._shared is not None and (time.monotonic() >= self._expires_at or _was_closed_by_server(self._shared)):
             self._discard()
         if self._shared is None:
@@ -74,13 +76,15 @@ class SharedConnection:
         self._connections[own.alias] = self._shared
 
     def _give_back(self) -> Any:
-        """Return this thread's own connection, or None if it has not borrowed the shared one."""
+        """Restore this thread's own connection and return it, or return None if it has not borrowed the shared one."""
         if self._borrower != threading.get_ident():
             return None
-        own, self._borrower = self._displaced, None
+        own = self._displaced
+        self._borrower = None
         try:
             self._connections[own.alias] = own
-            if self._shared is not None and (guard := guard_of(self._shared)) is not None:
+            guard = None if self._shared is None else guard_of(self._shared)
+            if guard is not None:
                 guard.end_work()
                 # A hook of the project may have changed the session's settings.
                 if guard.is_in_transaction or guard.is_used_by_project or self._shared.errors_occurred:
@@ -96,13 +100,15 @@ class SharedConnection:
 
 
 def _is_replaceable(connection: Any) -> bool:
-    guard, settings = guard_of(connection), connection.settings_dict
+    """Whether the shared connection may take the place of this one: it is in autocommit mode, and has no pool."""
+    guard = guard_of(connection)
+    settings = connection.settings_dict
     if guard is None or guard.is_in_transaction:
         return False
     return bool(settings["AUTOCOMMIT"]) and not settings["OPTIONS"].get("pool")
 
 
 def _was_closed_by_server(connection: Any) -> bool:
-    """Where the socket cannot tell, the next statement fails, and its job tries again."""
+    """Whether the socket looks closed. Where it cannot tell, the next statement fails, and its job tries again."""
     descriptor = drivers.descriptor_of(connection.connection)
     return sys.platform != "win32" and descriptor is not None and sockets.may_be_closed(descriptor)

@@ -25,7 +25,10 @@ def enable_keepalive(descriptor: int | None) -> None:
 
 
 def may_be_closed(descriptor: int | None) -> bool:
-    """Whether an idle connection has something to read, which is usually the server's farewell."""
+    """Whether an idle connection has something to read, which usually means that the server has closed it.
+
+    Also true if that cannot be found out.
+    """
     if sys.platform == "win32" or descriptor is None:
         return True
     poller = select.poll()

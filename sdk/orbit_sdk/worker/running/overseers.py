@@ -1,6 +1,7 @@
 """Lets a handler in a child process have its worker watch it, for limits that the child cannot enforce itself.
 
-An *overseer* is a function that the child sends to the worker. The Celery integration uses them for time limits and slow hooks.
+An *overseer* is a function that the child sends to the worker, which calls it while the job runs. The Celery
+integration uses overseers for time limits and slow hooks.
 """
 
 from collections.abc import Callable

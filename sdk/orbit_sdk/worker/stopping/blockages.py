@@ -1,4 +1,8 @@
-"""Notices handlers, observers and event loops that block, and decides how the worker recovers."""
+"""Notices handlers, observers and event loops that block, and decides how the worker recovers.
+
+*Observers* are the code that reacts to an outcome, such as log handlers and signal receivers. Python cannot end a
+thread that blocks, so the worker works around it, and has its process replaced when too many do.
+"""
 
 import math
 from collections.abc import Callable
@@ -15,7 +19,7 @@ from orbit_sdk.worker.stopping.draining import Shutdown
 
 
 class BlockageMonitor:
-    """Used in the connection's event loop only."""
+    """Checks one worker for code that blocks. It is used in the connection's event loop only."""
 
     def __init__(
         self,
@@ -35,6 +39,7 @@ class BlockageMonitor:
         self._awake_at = elapsed()
 
     def check(self, now: float) -> None:
+        """Run the checks that apply at the moment. The worker calls this regularly."""
         self._check_observers(now)
         if self._attempts or self._intake.is_loop_blocked:
             self._check_coroutine_loop(now)
@@ -42,13 +47,17 @@ class BlockageMonitor:
             self._check_cancelled_handlers(now)
 
     def report_stall(self) -> None:
-        """Explain a pause of the connection's loop that was long enough to miss a renewal."""
-        before, self._awake_at = self._awake_at, elapsed()
-        seconds = self._awake_at - before
-        if seconds > self._protocol.leases.lease_seconds / 3 and (handlers := self._attempts.running_handlers()):
-            self._log_event("stalled", seconds=round(seconds, 1), handlers=handlers)
+        """Log the running handlers if the connection's loop has paused for long enough to miss a lease renewal."""
+        previous_awake_at = self._awake_at
+        self._awake_at = elapsed()
+        seconds = self._awake_at - previous_awake_at
+        if seconds > self._protocol.leases.lease_seconds / 3:
+            handlers = self._attempts.running_handlers()
+            if handlers:
+                self._log_event("stalled", seconds=round(seconds, 1), handlers=handlers)
 
     def _check_observers(self, now: float) -> None:
+        """Report the outcomes whose observers take too long, and have the process replaced if too many hang."""
         self._attempts.report_known_outcomes(now, self._shutdown.drain_ends_at or math.inf)
         self._intake.update_pause()
         hanging = self._attempts.lingering.hanging(now)

@@ -1,4 +1,8 @@
-"""Ends a worker's run: drains it, enforces the drain timeout, and hands over to a replacement process."""
+"""Ends a worker's run: drains it, enforces the drain timeout, and hands over to a replacement process.
+
+A draining worker takes no new tasks, and waits for the running ones. *Recycling* is a drain without a time limit, after
+which a supervisor replaces the process.
+"""
 
 import asyncio
 import math
@@ -67,12 +71,16 @@ class Shutdown:
         self._limit_drain(seconds)
 
     async def wait_for_observers(self) -> None:
-        while len(self._attempts.lingering) > self._attempts.lingering.hanging(elapsed()):
-            if elapsed() >= (self.drain_ends_at or math.inf) or StopReason.CRASHED in self._stopping.reasons:
+        """Wait for the observers of reported outcomes, such as signal receivers, until they hang or the drain ends."""
+        lingering = self._attempts.lingering
+        while len(lingering) > lingering.hanging(elapsed()):
+            has_drain_ended = elapsed() >= (self.drain_ends_at or math.inf)
+            if has_drain_ended or StopReason.CRASHED in self._stopping.reasons:
                 return
             await asyncio.sleep(OBSERVER_POLL_SECONDS)
 
     def unfinished(self) -> set[Attempt]:
+        """Return the attempts that the end of the drain has interrupted, and those that have no outcome yet."""
         return self._interrupted.union(self._protocol.slots.unreported)
 
     def _begin_drain(self) -> None:
@@ -85,18 +93,23 @@ class Shutdown:
         self._link.wake_writer()
 
     def _limit_drain(self, seconds: float) -> None:
+        """End the drain in `seconds`, unless it ends earlier anyway."""
         self.drain_ends_at = min(self.drain_ends_at or math.inf, elapsed() + seconds)
         self._loop.call_later(seconds, self._end_drain)
 
     def _end_drain(self) -> None:
-        """Unlike a thread, a child can be killed, so Orbit need not wait for its lease."""
-        in_children = [one for one in self._protocol.slots if self._attempts.run_in(one) is RunIn.PROCESS]
+        """Kill the busy child processes, and exit once their attempts are reported.
+
+        Unlike a thread, a child can be killed, so Orbit need not wait for its lease.
+        """
+        in_children = [attempt for attempt in self._protocol.slots if self._attempts.run_in(attempt) is RunIn.PROCESS]
         self._interrupted.update(in_children)
         for pool in self._pools:
             pool.interrupt()
         self._exit_once_reported(elapsed() + INTERRUPT_SECONDS)
 
     def _exit_once_reported(self, latest: float) -> None:
+        """Exit as soon as the interrupted attempts have left their slots, but no later than `latest`."""
         if elapsed() >= latest or self._interrupted.isdisjoint(self._protocol.slots):
             self._link.exit()
         else:
@@ -105,17 +118,20 @@ class Shutdown:
     # -- Replacing the process
 
     def replace_process(self, reason: str) -> None:
+        """Drain so that a new process can take over: by recycling under a supervisor, and otherwise by a restart."""
         if self._recycling is None:
             self.drain_for_restart(reason)
         else:
             self._recycle(reason)
 
     def drain_for_restart(self, reason: str) -> None:
+        """Drain within the drain timeout, and make the run raise WorkerStuck. A worker that is stopping ignores it."""
         if self._stopping.restart(reason, elapsed()):
             self._log_event("restart_needed", reason=reason)
             self._begin_drain()
 
     def follow_supervisor(self, now: float) -> None:
+        """Under a supervisor, obey its request to stop, check the limits, and ask for a replacement when one is due."""
         if self._recycling is None:
             return
         if self._recycling.stop_requested and not self._stopping.has_deadline:
@@ -125,6 +141,7 @@ class Shutdown:
             self._recycling.request_replacement()
 
     def check_limits(self) -> None:
+        """Begin recycling if the process has reached `--max-tasks` or `--max-memory`."""
         if self._recycling is not None and not self._protocol.draining:
             reason = self._recycling.reached_limit(self._protocol.slots.started, self._pools.pids)
             if reason is not None:
@@ -133,7 +150,8 @@ class Shutdown:
     def _recycle(self, reason: str) -> None:
         """Drain without a time limit: nobody waits for this process, and no running task may be lost."""
         if not self._protocol.draining:
-            name, running = self._protocol.profile.worker_name, self._protocol.slots.running
+            name = self._protocol.profile.worker_name
+            running = self._protocol.slots.running
             self._log_event("recycling", name=name, reason=reason, running=running)
             self._protocol.drain()
             self._stopping.recycle(elapsed())

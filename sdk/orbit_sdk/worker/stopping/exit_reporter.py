@@ -7,7 +7,7 @@ import asyncio
 import json
 import select
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from websockets.exceptions import WebSocketException
 
@@ -22,13 +22,13 @@ CLOSE_SECONDS = 0.5
 
 
 def main() -> None:
-    order = json.loads(sys.stdin.readline())
-    has_exited, _, _ = select.select([sys.stdin], [], [], order["lease_seconds"])
+    instructions = json.loads(sys.stdin.readline())
+    has_exited, _, _ = select.select([sys.stdin], [], [], instructions["lease_seconds"])
     if not has_exited:  # The program has gone on without its worker, and the leases have expired.
         return
-    if order["orphans"] is not None:  # The reaper does this too, but it must be done before a retry can begin.
-        kill_orphans(*order["orphans"])
-    failure = asyncio.run(_report(Credentials(**order["credentials"]), order["messages"]))
+    if instructions["orphans"] is not None:  # The reaper does this too, but it must be done before a retry can begin.
+        kill_orphans(*instructions["orphans"])
+    failure = asyncio.run(_report(Credentials(**instructions["credentials"]), instructions["messages"]))
     if failure is not None:
         sys.exit(f"orbit: the unfinished tasks could not be reported, so their leases will expire: {failure}")
 
@@ -50,17 +50,23 @@ async def _report(credentials: Credentials, messages: Sequence[str]) -> str | No
 
 
 async def _exchange(credentials: Credentials, messages: Sequence[str]) -> None:
+    """Connect to the server, and send each message after the previous one is answered. Raises OrbitError."""
     websocket = await open_websocket(credentials, open_seconds=REPORT_SECONDS, close_seconds=CLOSE_SECONDS)
     try:
         for message in messages:
             await websocket.send(message)
             reply = json.loads(await websocket.recv())
-            while "re" not in reply and reply["type"] not in ("welcome", "error"):
+            while not _is_answer(reply):
                 reply = json.loads(await websocket.recv())
             if reply["type"] == "error":
                 raise OrbitError(reply["message"])
     finally:
         await websocket.close()
+
+
+def _is_answer(message: Mapping[str, object]) -> bool:
+    """Whether the server sent this message in reply, and not on its own. `re` names the message that it answers."""
+    return "re" in message or message["type"] in ("welcome", "error")
 
 
 if __name__ == "__main__":

@@ -1,8 +1,9 @@
 """Reports the attempts that outlast a drain, once this process has exited. Nothing else stops a thread's code.
 
-The worker starts the program `exit_reporter`, which waits for that exit. A container or a service manager would kill
-the reporter along with its command. So a command does not exit, but replaces itself with the program `exit_waiter`.
-That ends every thread too, and keeps the process id and the command's own node until the reports are sent.
+The worker starts the program `exit_reporter` (the *reporter*), which waits for that exit. A container or a service
+manager would kill the reporter along with the command that runs the worker. So that command does not exit, but replaces
+itself with the program `exit_waiter` (the *waiter*). That ends every thread too, and keeps the process id and the
+command's own server until the reports are sent.
 """
 
 import json
@@ -33,14 +34,14 @@ _WAITER = Path(__file__).with_name("exit_waiter.py")
 
 
 class OwnNode(NamedTuple):
-    """A node that is a child of this process. It stops when `channel` is shut down."""
+    """A server that is a child of this process. It stops when `channel` is shut down."""
 
     pid: int
     channel: socket.socket
 
 
 class ProcessExit:
-    """What must outlive the threads of this process."""
+    """Starts reporters, and makes the exit of this process wait for them. Its only instance is `process_exit`."""
 
     def __init__(self) -> None:
         self.node: OwnNode | None = None
@@ -49,7 +50,7 @@ class ProcessExit:
 
     @property
     def awaits_reports(self) -> bool:
-        """Whether the process will become the waiter, which then stops the node."""
+        """Whether the process will become the waiter, which then stops the server."""
         return self._is_command and bool(self._running_reporters()) and _WAITER.exists()
 
     def report_afterwards(self, protocol: WorkerProtocol, credentials: Credentials) -> None:
@@ -57,19 +58,20 @@ class ProcessExit:
         messages = protocol.messages_after_exit()
         if not messages or os.name != "posix" or getattr(sys, "frozen", False):
             return
-        order = {
+        instructions = {
             "credentials": {"url": credentials.url, "token": credentials.token, "use_proxy": credentials.use_proxy},
             "messages": messages,
             "lease_seconds": protocol.leases.lease_seconds,
             "orphans": reaper_arguments(),
         }
         with errors_printed("starting the process that reports unfinished tasks"):
-            self._reporters = [*self._running_reporters(), _start_reporter(json.dumps(order))]
+            self._reporters = [*self._running_reporters(), _start_reporter(json.dumps(instructions))]
 
     @contextmanager
     def as_command(self, status_of_return: Callable[[], int] = lambda: 0) -> Iterator[None]:
         """Run a block after which the process exits, and make that exit wait for the reports."""
-        self._is_command, status = True, 1
+        self._is_command = True
+        status = 1
         try:
             yield
             status = status_of_return()
@@ -97,6 +99,7 @@ class ProcessExit:
         return [reporter for reporter in self._reporters if reporter.poll() is None]
 
     def _wait_at_exit(self, status: int) -> None:
+        """When the interpreter exits, run its exit handlers and become the waiter, without joining any thread."""
         timer = ExitTimer(status, before_exit=lambda: self.exit_now(status))
 
         def leave() -> None:
@@ -110,12 +113,15 @@ class ProcessExit:
         before_joining_threads(leave)
 
     def _become_waiter(self, *, status: int = 1, command: Sequence[str] = ()) -> None:
-        """Return only if there is nothing to wait for, or the waiter cannot be started."""
+        """Replace this process with the waiter, which later exits with `status` or runs `command`.
+
+        Returns only if there is nothing to wait for, or the waiter cannot be started.
+        """
         if not self.awaits_reports:
             return
         with suppress(OSError):  # The reporter then works without the waiter, for as long as it can.
             node = self.node
-            order = {
+            instructions = {
                 "reporters": [reporter.pid for reporter in self._reporters],
                 "node": None if node is None else [node.pid, node.channel.fileno()],
                 "status": status,
@@ -125,10 +131,11 @@ class ProcessExit:
                 node.channel.set_inheritable(True)
             # A repeated signal must not end the waiter. Celery uses SIGQUIT too.
             signal.pthread_sigmask(signal.SIG_BLOCK, [*STOP_SIGNALS, signal.SIGQUIT])
-            os.execv(sys.executable, [sys.executable, "-I", "-S", str(_WAITER), json.dumps(order)])  # noqa: S606
+            os.execv(sys.executable, [sys.executable, "-I", "-S", str(_WAITER), json.dumps(instructions)])  # noqa: S606
 
 
-def _start_reporter(order: str) -> subprocess.Popen[bytes]:
+def _start_reporter(instructions: str) -> subprocess.Popen[bytes]:
+    """Start a reporter, and write its instructions to its standard input, which stays open until this process ends."""
     read_end, write_end = os.pipe()  # Only the end of this process closes `write_end`, which the reporter waits for.
     try:
         with stop_signals_blocked():  # A service manager sends them to every process.
@@ -142,7 +149,7 @@ def _start_reporter(order: str) -> subprocess.Popen[bytes]:
     finally:
         os.close(read_end)
     with open(write_end, "w", closefd=False) as pipe:
-        pipe.write(f"{order}\n")
+        pipe.write(f"{instructions}\n")
     return reporter
 
 

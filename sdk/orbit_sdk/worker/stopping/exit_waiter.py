@@ -1,4 +1,4 @@
-"""A program that takes over a command's process, waits for its reporters, and stops its node. See `exit_reports`.
+"""A program that takes over a command's process, waits for its reporters, and stops its server. See `exit_reports`.
 
 It then exits with the command's status, or starts the command again. It imports only the standard library.
 """
@@ -17,20 +17,20 @@ NODE_SECONDS = 45.0
 POLL_SECONDS = 0.02
 
 
-def main(order: dict[str, Any]) -> None:
-    node_pid, channel = order["node"] or (None, None)
-    if not order["command"]:
+def main(instructions: dict[str, Any]) -> None:
+    node_pid, channel = instructions["node"] or (None, None)
+    if not instructions["command"]:
         _close_descriptors(keep=channel)
-    for pid in order["reporters"]:
+    for pid in instructions["reporters"]:
         _wait_or_kill(pid, REPORTER_SECONDS)
     if node_pid is not None:
-        with suppress(OSError), socket.socket(fileno=channel) as to_node:  # The node may have died.
+        with suppress(OSError), socket.socket(fileno=channel) as to_node:  # The server may have died.
             to_node.shutdown(socket.SHUT_WR)
         _wait_or_kill(node_pid, NODE_SECONDS)
-    if order["command"]:
+    if instructions["command"]:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM, signal.SIGINT, signal.SIGQUIT])
-        os.execv(order["command"][0], order["command"])  # noqa: S606
-    sys.exit(order["status"])
+        os.execv(instructions["command"][0], instructions["command"])  # noqa: S606
+    sys.exit(instructions["status"])
 
 
 def _close_descriptors(*, keep: int | None) -> None:

@@ -1,4 +1,7 @@
-"""Keeps the threads, pools and processes that tasks have left running from delaying a worker's exit."""
+"""Keeps the threads, pools and processes that tasks have left running from delaying a worker's exit.
+
+These are called *leftovers*. Python would wait for them at its exit, without a time limit.
+"""
 
 import atexit
 import multiprocessing
@@ -17,13 +20,18 @@ JOIN_SECONDS_MIN = 1.0  # Idle pools need a moment to end.
 
 
 def abandon_leftovers(*, at: float, status: int) -> None:
-    """When the interpreter exits, let it wait for them only until `at`, a value of `elapsed`."""
-    exiting, joined = threading.Event(), threading.Event()
+    """When the interpreter exits, let it wait for leftovers only until `at`, a value of `elapsed`.
+
+    Child processes are then killed. If threads still remain, the exit handlers run and the process ends with `status`.
+    """
+    exiting = threading.Event()  # The interpreter is about to join its threads.
+    joined = threading.Event()  # It has joined them all.
     timer = ExitTimer(status)
 
     def abandon() -> None:
         exiting.wait()
-        time.sleep(max(JOIN_SECONDS_MIN, min(at - elapsed(), threading.TIMEOUT_MAX / 2)))
+        seconds_left = min(at - elapsed(), threading.TIMEOUT_MAX / 2)  # `at` may be infinite.
+        time.sleep(max(JOIN_SECONDS_MIN, seconds_left))
         for child in multiprocessing.active_children():
             child.kill()
         if not joined.wait(JOIN_SECONDS_MIN):  # The thread of a process pool ends with its processes.

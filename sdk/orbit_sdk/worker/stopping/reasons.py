@@ -27,7 +27,7 @@ class Stopping:
         self.reasons: frozenset[StopReason] = frozenset()  # Immutable, because handlers' threads read it.
         self.error: BaseException | None = None  # What the run raises when it ends.
         self._key_holding_seconds = key_holding_seconds
-        self._holds_keys_until = math.inf
+        self._keeps_resource_keys_until = math.inf
         self._handover_at = math.inf  # When a process that is being recycled asks for its replacement.
 
     @property
@@ -42,7 +42,7 @@ class Stopping:
         return self._drain_for(StopReason.DRAIN_REQUESTED, now)
 
     def restart(self, explanation: str, now: float) -> bool:
-        """A worker that already has a deadline will exit anyway, so it needs no restart."""
+        """Note that only a new process can help. A worker with a deadline will exit anyway, so it ignores this."""
         if self.has_deadline:
             return False
         if StopReason.CRASHED not in self.reasons:
@@ -50,6 +50,7 @@ class Stopping:
         return self._drain_for(StopReason.RESTART_NEEDED, now)
 
     def recycle(self, now: float) -> None:
+        """Note that the process drains in order to be replaced, and set the time at which it asks for that."""
         self.reasons |= {StopReason.RECYCLING}
         self._handover_at = now + HANDOVER_SECONDS
 
@@ -59,20 +60,24 @@ class Stopping:
 
     def should_hand_back(self, now: float, *, has_resource_key: bool) -> bool:
         """Whether a task should leave its next step to another worker."""
-        # A wait releases the resource key, so the task first gets a chance to finish.
-        return self.has_deadline and (not has_resource_key or now >= self._holds_keys_until)
+        if not self.has_deadline:
+            return False
+        # Handing a task back releases its resource key, so such a task first gets a chance to finish.
+        return not has_resource_key or now >= self._keeps_resource_keys_until
 
     def take_replacement_request(self, now: float, *, has_free_slots: bool) -> bool:
         """Whether to ask the supervisor for another process. Recycling asks once, and a restart keeps asking."""
         # While every slot is busy, a replacement would only exceed the concurrency.
-        is_due = (now >= self._handover_at and has_free_slots) or StopReason.RESTART_NEEDED in self.reasons
+        is_handover_due = now >= self._handover_at and has_free_slots
+        is_due = is_handover_due or StopReason.RESTART_NEEDED in self.reasons
         if is_due:
             self._handover_at = math.inf
         return is_due
 
     def _drain_for(self, reason: StopReason, now: float) -> bool:
+        """Add a reason that has a deadline, and return whether it is the first such reason."""
         is_first = not self.has_deadline
         if is_first:
-            self._holds_keys_until = now + self._key_holding_seconds
+            self._keeps_resource_keys_until = now + self._key_holding_seconds
         self.reasons |= {reason}
         return is_first

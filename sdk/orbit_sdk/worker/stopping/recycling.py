@@ -31,12 +31,13 @@ class Recycling:
         if self.max_memory_mib is None or not started:
             return None
         children = list(child_pids())
-        used = resident_kib(children) // 1024
-        if children and used >= self.max_memory_mib:  # That sum counts a shared page once for each process.
+        used_mib = resident_kib(children) // 1024
+        if children and used_mib >= self.max_memory_mib:
+            # That sum counts a shared page once for each process. The exact measurement is slow, so it is made rarely.
             if time.monotonic() < self._measure_at:
                 return None
             self._measure_at = time.monotonic() + MEASURE_SECONDS
-            used = proportional_kib(children) // 1024
-        if used >= self.max_memory_mib:
-            return f"it uses {used} MiB, and --max-memory is {self.max_memory_mib}"
+            used_mib = proportional_kib(children) // 1024
+        if used_mib >= self.max_memory_mib:
+            return f"it uses {used_mib} MiB, and --max-memory is {self.max_memory_mib}"
         return None

@@ -26,11 +26,15 @@ _NAME_VARIABLE = "_ORBIT_BURST_WORKER"
 
 @dataclass
 class Burst:
-    """Watches the work of `worker`, or of the supervised processes that share its name.
+    """Decides when a command with `--burst` is done. It watches `worker`, or the supervised processes of that name.
 
-    `send` relays the outbox, and returns whether it sent or still expects to send anything. `chores` run when no task
-    is left, and do what the background jobs may not have got to. `updates` are those that also run between
-    tasks. `finish` runs once, last. All raise OrbitError.
+    It is *quiet* when Orbit has nothing due for the worker and the outbox has nothing to send. The command is done when
+    it is still quiet after QUIET_ROUNDS rounds of chores. All these functions raise OrbitError:
+
+    - `send` relays the outbox, and returns whether it sent or still expects to send anything.
+    - `chores` run when no task is left, and do what the background jobs may not have got to.
+    - `updates` are the chores that also run between tasks.
+    - `finish` runs once, last.
     """
 
     client: OrbitClient
@@ -45,7 +49,7 @@ class Burst:
     _worked_at: float = field(default_factory=time.monotonic, init=False)
 
     def run(self, stopping: threading.Event, *, drain: Callable[[], None]) -> None:
-        """A background job that calls `drain` at the end."""
+        """Poll until the work is done, and then call `drain`. This runs as a background job."""
         checked_at = time.monotonic()
         while not stopping.wait(POLL_SECONDS):
             try:
@@ -78,6 +82,7 @@ class Burst:
         return not self.send(has_work) and not has_work
 
     def _has_work(self) -> bool:
+        """Whether to keep waiting for Orbit. For anything but tasks, the wait lasts at most PATIENCE_SECONDS."""
         due = self._ask()
         if due in ("TASKS", "NOTHING"):
             self._worked_at = time.monotonic()
@@ -88,11 +93,15 @@ class Burst:
         return not is_overdue  # This code may be unable to answer an inquiry, which is then left to an operator.
 
     def _ask(self) -> str:
-        handlers = [*((one.name, one.version) for one in self.worker.handlers), (FLOW_HANDLER, FLOW_VERSION)]
+        """Ask Orbit what is due for this worker, and return its answer, such as TASKS, MAINTENANCE or NOTHING."""
+        handlers = [(handler.name, handler.version) for handler in self.worker.handlers]
+        handlers.append((FLOW_HANDLER, FLOW_VERSION))
         request = {
             "worker_name": self.worker.name,
             "queue_ids": self.worker.queue_ids,
-            "handlers": [{"handler": name, "handler_version": own} for name, own in handlers[:HELLO_HANDLERS_MAX]],
+            "handlers": [
+                {"handler": name, "handler_version": version} for name, version in handlers[:HELLO_HANDLERS_MAX]
+            ],
             "resource_keys": self.worker.resource_keys,
         }
         try:
@@ -119,4 +128,5 @@ def share_name(worker: Worker) -> None:
 
 
 def take_shared_name(worker: Worker) -> None:
+    """In a supervised process, give the worker the name from `share_name`, if there is one."""
     worker.name = os.environ.pop(_NAME_VARIABLE, worker.name)

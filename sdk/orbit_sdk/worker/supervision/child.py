@@ -32,7 +32,7 @@ class Notice(bytes, enum.Enum):
 
 
 class Child:
-    """One worker process. Raises OSError."""
+    """One supervised worker process. Creating it starts the process, and raises OSError if that fails."""
 
     def __init__(self, command: Sequence[str], on_beat: Callable[[Beat], None]) -> None:
         with ExitStack() as own_ends, ExitStack() as child_ends:
@@ -51,9 +51,9 @@ class Child:
             self._sockets = own_ends.pop_all()
         self.started_at = self._polled_at = time.monotonic()
         self.notices: set[Notice] = set()
-        self.is_connected = True
+        self.is_connected = True  # to the supervisor: False once the child has closed its end of the stream
         self.was_killed = False
-        self.silent_seconds = 0.0
+        self.silent_seconds = 0.0  # since its last beat, or else since its start
         self._on_beat = on_beat
         self._beat: Beat | None = None
 
@@ -74,16 +74,18 @@ class Child:
         self._polled_at = now
         with suppress(BlockingIOError, ConnectionError):  # macOS reports the exit of the child as a reset.
             while datagram := self.pulse.recv(BEAT_FORMAT.size):
-                self._beat, self.silent_seconds = Beat(*BEAT_FORMAT.unpack(datagram)), 0.0
+                self._beat = Beat(*BEAT_FORMAT.unpack(datagram))
+                self.silent_seconds = 0.0
                 self._on_beat(self._beat)
 
     @property
     def running(self) -> int:
+        """The number of attempts that it was running at its last beat."""
         return 0 if self._beat is None else self._beat.running
 
     @property
     def is_steady(self) -> bool:
-        """Whether its worker is connected to a node, and neither exits nor waits to be replaced."""
+        """Whether its worker is connected to a server, and neither exits nor waits to be replaced."""
         is_working = self._beat is not None and self._beat.is_connected and not self.is_silent
         return is_working and self.is_connected and Notice.REPLACE not in self.notices
 
@@ -100,6 +102,7 @@ class Child:
         return self._beat is not None and self.is_silent and self.silent_seconds > self._beat.timeout_seconds
 
     def drain(self) -> None:
+        """Ask it to finish its running tasks and exit."""
         with suppress(OSError):  # It has already exited.
             self.socket.shutdown(socket.SHUT_WR)
 

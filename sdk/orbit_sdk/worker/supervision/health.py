@@ -22,7 +22,10 @@ PORT_MAX = 65_535
 
 
 class Health:
-    """What the parts of a command have reported. A part counts as broken unless it keeps reporting."""
+    """Collects the reports of a command's *parts*, which are its worker and its outbox relay.
+
+    A part counts as broken unless it keeps reporting.
+    """
 
     def __init__(self) -> None:
         self._is_running = False
@@ -32,7 +35,8 @@ class Health:
     def watching(self, *, worker: bool, relay: bool) -> Iterator[None]:
         """Expect reports from these parts during the block. Outside it, the command is live but not ready."""
         if worker:
-            self._beat_at, self._connected_at = time.monotonic(), -math.inf
+            self._beat_at = time.monotonic()
+            self._connected_at = -math.inf
         if relay:
             self._round_due_at = -math.inf
         self._is_running = True
@@ -53,21 +57,22 @@ class Health:
 
     @property
     def is_connected(self) -> bool:
-        """Whether a worker process has recently been connected to a node."""
+        """Whether a worker process has recently been connected to a server."""
         return self._connected_at >= time.monotonic() - READY_SECONDS
 
     def liveness_problems(self) -> list[str]:
-        """What a restart can fix. A background job that is beyond recovery ends the command instead."""
+        """Return the problems that a restart can fix. A background job that cannot recover ends the command instead."""
         is_silent = self._is_running and time.monotonic() - self._beat_at > LIVE_SECONDS
         return ["the worker does not respond"] if is_silent else []
 
     def readiness_problems(self) -> list[str]:
+        """Return the reasons why the command cannot do its work at the moment."""
         if not self._is_running:
             return ["the command is starting or stopping"]
-        problems, oldest = self.liveness_problems(), time.monotonic() - READY_SECONDS
+        problems = self.liveness_problems()
         if not self.is_connected:
             problems.append("the worker is not connected to a node")
-        if self._round_due_at < oldest:
+        if self._round_due_at < time.monotonic() - READY_SECONDS:
             problems.append("the relay cannot send the outbox")
         return problems
 
@@ -89,15 +94,16 @@ def serving_health(address: str | None) -> Iterator[Health]:
 
 
 def parse_address(address: str) -> tuple[str, int]:
-    """The host and port of `--health-addr`. An empty host means every IPv4 interface. Raises ConfigError."""
+    """Return the host and port of `--health-addr`. An empty host means every IPv4 interface. Raises ConfigError."""
     host, _, port = address.rpartition(":")
-    if not (address.isascii() and port.isdigit() and len(port) <= len(str(PORT_MAX)) and 1 <= int(port) <= PORT_MAX):
+    is_short_number = address.isascii() and port.isdigit() and len(port) <= len(str(PORT_MAX))
+    if not is_short_number or not 1 <= int(port) <= PORT_MAX:
         raise ConfigError(f"--health-addr must be PORT or HOST:PORT with a port from 1 to {PORT_MAX}, not {address!r}")
     return host.removeprefix("[").removesuffix("]"), int(port)
 
 
 class _Server(ThreadingTCPServer):
-    """Unlike `http.server`'s, it does not look up its host name, which can be slow in a container."""
+    """Serves the health checks. `HTTPServer` would look up its host name, which can be slow in a container."""
 
     allow_reuse_address = True
     daemon_threads = True
@@ -125,7 +131,9 @@ class _Request(BaseHTTPRequestHandler):
         check = self.server.checks.get(self.path.partition("?")[0])
         if check is None:
             self._respond(HTTPStatus.NOT_FOUND, "use /livez or /readyz")
-        elif problems := check():
+            return
+        problems = check()
+        if problems:
             self._respond(HTTPStatus.SERVICE_UNAVAILABLE, "\n".join(problems))
         else:
             self._respond(HTTPStatus.OK, "ok")

@@ -28,7 +28,7 @@ from orbit_sdk.worker.supervision.supervisor import ProcessOptions
 from orbit_sdk.worker.worker import Worker
 
 SIGNAL_AGAIN_SECONDS = 1.0
-LEFTOVER_SECONDS = 5.0
+LEFTOVER_SECONDS = 5.0  # How long the exit waits for threads and processes that tasks have left running.
 
 
 class SupervisedProcess:
@@ -43,7 +43,7 @@ class SupervisedProcess:
 
     @classmethod
     def attach(cls, options: ProcessOptions) -> Self | None:
-        """Return None unless a supervisor started this process."""
+        """Connect to the supervisor that started this process. Return None if there is none."""
         link = _inherited_socket(SOCKET_VARIABLE)
         if link is None:
             return None
@@ -59,7 +59,8 @@ class SupervisedProcess:
         # A service manager signals every process, so a repeated signal must not cut the drain short.
         handle_stop_signals(lambda *_: self._request_stop())
         self._send(Notice.CONFIGURED)
-        limit, used = self._recycling.max_memory_mib, resident_kib() // 1024
+        limit = self._recycling.max_memory_mib
+        used = resident_kib() // 1024
         if limit is not None and used >= limit:
             EventLog(quiet=False, as_json=json).emit("memory_limit_too_low", limit=limit, used=used)
         worker._recycling = self._recycling
@@ -76,8 +77,9 @@ class SupervisedProcess:
             # Python removes handlers as it exits, and a signal would look like a crash.
             handle_stop_signals(signal.SIG_IGN)
             # A thread that a task left behind must not delay the replacement.
-            abandon_leftovers(at=elapsed() + LEFTOVER_SECONDS, status=0 if unfinished == 0 else 1)
-            limit_exit_time(status=0 if unfinished == 0 else 1, after=LEFTOVER_SECONDS)
+            status = 0 if unfinished == 0 else 1
+            abandon_leftovers(at=elapsed() + LEFTOVER_SECONDS, status=status)
+            limit_exit_time(status=status, after=LEFTOVER_SECONDS)
 
     def _request_stop(self) -> None:
         self._recycling.stop_requested = True
@@ -85,6 +87,7 @@ class SupervisedProcess:
             self._worker._call_soon(Runtime.wake)
 
     def _watch_supervisor(self) -> None:
+        """Wait until the supervisor closes the link or dies, and then stop this process."""
         with suppress(ConnectionError):  # A killed supervisor may have left notices unread.
             self._link.recv(1)
         self._request_stop()
@@ -93,6 +96,7 @@ class SupervisedProcess:
             time.sleep(SIGNAL_AGAIN_SECONDS)
 
     def _send(self, notice: Notice) -> None:
+        """Send a notice to the supervisor, at most once."""
         if notice in self._sent:
             return
         self._sent.add(notice)
@@ -106,6 +110,7 @@ class SupervisedProcess:
 
 
 def _inherited_socket(variable: str) -> socket.socket | None:
+    """Return the socket whose descriptor the supervisor put into this environment variable, or None."""
     descriptor = os.environ.pop(variable, None)  # Programs that tasks start must not inherit it.
     if descriptor is None:
         return None
@@ -117,7 +122,11 @@ def _inherited_socket(variable: str) -> socket.socket | None:
 
 
 def run_unsupervised(worker: Worker, *, json: bool, is_done: Callable[[], bool] = lambda: False) -> int:
-    """Like `worker.run`, but raises WorkerStuck only if no signal has asked the process to stop."""
+    """Run the worker until a signal stops it, and return the number of attempts left unfinished.
+
+    Unlike `worker.run`, it raises WorkerStuck only if no signal has asked the process to stop, and it keeps threads
+    that tasks have left running from delaying the exit.
+    """
     unfinished: int | None = None
     with stop_signals(worker.stop) as signals:
         try:
@@ -129,9 +138,9 @@ def run_unsupervised(worker: Worker, *, json: bool, is_done: Callable[[], bool] 
         finally:
             if threading.current_thread() is threading.main_thread():
                 # A command that stops without a signal before it is done has failed, as in a background job.
-                abandon_leftovers(
-                    at=worker._drain_ends_at, status=0 if (signals or is_done()) and unfinished == 0 else 1
-                )
+                was_meant_to_stop = bool(signals) or is_done()
+                status = 0 if was_meant_to_stop and unfinished == 0 else 1
+                abandon_leftovers(at=worker._drain_ends_at, status=status)
     if unfinished or worker._left_stuck_handlers:
         # Python would wait forever for an executor's thread that such a handler uses.
         limit_exit_time(status=0 if unfinished == 0 else 1)

@@ -21,7 +21,8 @@ def run_reloading(command: Sequence[str], folder: Path, environ: Mapping[str, st
 
     A service whose code has never changed ends with its child, so that a process manager can restart it.
     """
-    code, environ = 0, {**environ, _RELOADER_PID: str(os.getpid())}
+    code = 0
+    environ = {**environ, _RELOADER_PID: str(os.getpid())}
     with stop_signals() as signals, collecting_zombies():
         while not signals:
             seen = fingerprint(folder)
@@ -32,9 +33,10 @@ def run_reloading(command: Sequence[str], folder: Path, environ: Mapping[str, st
             if is_service and code >= 0:
                 break
             if not signals:
-                reason = (
-                    f"signal {-code} killed the process" if code < 0 and not has_changed else "the code has changed"
-                )
+                if code < 0 and not has_changed:
+                    reason = f"signal {-code} killed the process"
+                else:
+                    reason = "the code has changed"
                 print(f"orbit: restarting, because {reason}", file=sys.stderr)  # noqa: T201
     return code
 
@@ -56,9 +58,10 @@ def stop_with_reloader() -> None:
 
 
 def _wait(child: subprocess.Popen[bytes], folder: Path, seen: int, signals: list[int], is_service: bool) -> int:
-    """Make the child drain after a changed file or a request to stop, and wait. A second request makes it exit.
+    """Wait until the child must be restarted or the reloader must stop, and return the child's exit code.
 
-    A child that ended by itself (an error in the code) is not restarted before the code changes; a killed one is.
+    A changed file or a request to stop makes the child drain, and a second request makes it exit. A child that ended by
+    itself (an error in the code) is not restarted before the code changes; a killed one is.
     """
     changed = is_draining = False
     while True:
@@ -66,20 +69,26 @@ def _wait(child: subprocess.Popen[bytes], folder: Path, seen: int, signals: list
         # A slow scan must not delay a signal: the child may have received its own copy, and would count two requests.
         changed = changed or (not signals and fingerprint(folder) != seen)
         code = child.poll()
-        if code is not None and (changed or signals or code < 0 or is_service):
-            return code
-        # A second request is repeated, because the child may take it for a duplicate.
-        if code is None and (len(signals) > 1 or ((changed or signals) and not is_draining)):
+        should_end = changed or bool(signals)
+        if code is not None:
+            was_killed = code < 0
+            if should_end or was_killed or is_service:
+                return code
+        elif len(signals) > 1 or (should_end and not is_draining):
+            # A second request is repeated, because the child may take it for a duplicate.
             is_draining = True
             child.terminate()
 
 
 def fingerprint(folder: Path) -> int:
-    """Changes whenever a Python file below `folder` is written, made or removed."""
+    """Return a number that changes whenever a Python file below `folder` is written, created or removed."""
     stamps = []
     for directory, folders, files in os.walk(folder):
         folders[:] = [name for name in folders if name not in _SKIPPED and not name.startswith(".")]
-        for path in (os.path.join(directory, name) for name in files if name.endswith(".py")):
+        for name in files:
+            if not name.endswith(".py"):
+                continue
+            path = os.path.join(directory, name)
             with suppress(FileNotFoundError):  # removed meanwhile
                 stamps.append((path, os.stat(path).st_mtime_ns))
     return hash(tuple(sorted(stamps)))

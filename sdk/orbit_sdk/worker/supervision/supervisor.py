@@ -1,4 +1,8 @@
-"""Keeps a number of worker processes running. Each one is the same command line, started again."""
+"""Keeps a number of worker processes running. Each one is the same command line, started again.
+
+The supervisor runs no task itself. It replaces a process that exits, asks to be replaced, or goes *silent*: its event
+loop sends no more beats. `child.py` is the supervisor's side of the link to a process, and `process.py` the other side.
+"""
 
 import os
 import select
@@ -20,7 +24,8 @@ from orbit_sdk.worker.worker import Worker
 PROCESSES_MAX = 256
 POLL_SECONDS = 0.1
 STEADY_SECONDS = 1.0  # between two polls while no process starts or ends
-RESTART_SECONDS_MIN, RESTART_SECONDS_MAX = 0.5, 30.0
+RESTART_SECONDS_MIN = 0.5
+RESTART_SECONDS_MAX = 30.0
 STABLE_SECONDS = 30.0  # The restart delay is reset when a process has run for this long.
 CONFIG_ERROR_STATUS = 2
 
@@ -109,7 +114,12 @@ class Supervisor:
 
     @property
     def _children(self) -> list[Child]:
-        return [child for one in self._positions for child in (one.current, *one.predecessors) if child is not None]
+        children = []
+        for position in self._positions:
+            if position.current is not None:
+                children.append(position.current)
+            children += position.predecessors
+        return children
 
     def _wait(self, seconds: float, *others: socket.socket) -> None:
         """Sleep until the next poll, until a child sends a notice or closes its socket, or `others` can be read."""
@@ -122,19 +132,16 @@ class Supervisor:
         poller.poll(seconds * 1000)
 
     def _maintain(self, position: _Position) -> None:
-        for predecessor in list(position.predecessors):
-            if (status := predecessor.poll()) is not None:
-                predecessor.close()
-                position.predecessors.remove(predecessor)
-                if status != 0:
-                    self.log.emit("drain_failed", reason=_describe_exit(predecessor, status))
-            elif predecessor.is_overdue:
-                self._kill_silent(predecessor)
+        """Poll the position's processes, and start, kill or replace the current one as needed."""
+        self._poll_predecessors(position)
         child = position.current
         if child is None:
             if time.monotonic() >= position.start_at:
                 self._start(position)
-        elif (status := child.poll()) is not None:
+            return
+
+        status = child.poll()
+        if status is not None:
             child.close()
             position.current = None
             self._on_exit(position, child, status)
@@ -147,8 +154,23 @@ class Supervisor:
             position.current = None
             position.predecessors.append(child)
 
+    def _poll_predecessors(self, position: _Position) -> None:
+        """Forget the replaced processes that have exited, and kill those that hang."""
+        for predecessor in list(position.predecessors):
+            status = predecessor.poll()
+            if status is not None:
+                predecessor.close()
+                position.predecessors.remove(predecessor)
+                if status != 0:
+                    self.log.emit("drain_failed", reason=_describe_exit(predecessor, status))
+            elif predecessor.is_overdue:
+                self._kill_silent(predecessor)
+
     def _may_replace(self, position: _Position) -> bool:
-        """Bounds the number of processes. No slot is wasted once the predecessors alone run `concurrency` tasks."""
+        """Whether another process may start while the position's predecessors still drain.
+
+        This bounds the number of processes. No slot is wasted once the predecessors alone run `concurrency` tasks.
+        """
         return sum(max(1, child.running) for child in position.predecessors) < self.worker.concurrency
 
     def _kill_silent(self, child: Child) -> None:
@@ -166,6 +188,7 @@ class Supervisor:
             self._restart_later(position, f"a worker process could not be started: {error}")
 
     def _on_exit(self, position: _Position, child: Child, status: int) -> None:
+        """Decide what follows the exit of a position's process: a new one at once or later, or the supervisor's end."""
         name = f"worker process {child.process.pid}"
         is_configured = Notice.CONFIGURED in child.notices
         is_recycled = is_configured and status == 0

@@ -27,7 +27,10 @@ EXPORTED_COLUMNS: Final = tuple(field.attname for field in AuditEntry._meta.fiel
 
 
 class ActorKindFilter(admin.SimpleListFilter):
-    """Most entries come from credentials. Those of users and commands are rare, so an index finds them quickly."""
+    """Filters entries by the kind of their actor.
+
+    Most entries come from credentials. Those of users and commands are rare, so an index finds them quickly.
+    """
 
     title = _("actor type")
     parameter_name = "actor_kind__exact"
@@ -89,7 +92,10 @@ class AuditEntryAdmin(OrbitModelAdmin):
         return _with_caption(entry.actor_link or clipped(entry.actor), entry.get_actor_kind_display())
 
     def indexed_conditions(self, request: HttpRequest, term: str) -> list[Q]:
-        """Entries of users and commands have their own index, so a search finds them however old they are."""
+        """Adds a search by actor or action among the entries of users and commands.
+
+        Entries of users and commands have their own index, so a search finds them however old they are.
+        """
         by_people = Q(actor_kind__in=[ActorKind.USER, ActorKind.COMMAND]) & (actor_named(term) | Q(action=term))
         return [*super().indexed_conditions(request, term), by_people]
 

@@ -1,7 +1,7 @@
 """The base class of Orbit's model admins. Its pages are read-only and never count the rows of a large table.
 
 Django's add, change and delete views are disabled. Every change is an `AdminAction`, which has its own
-page that checks the permission, shows the effect, and acts only on POST (see `actions.py`).
+page that checks the permission, shows the effect, and acts only on POST (see `forms/actions.py`).
 """
 
 import base64
@@ -61,6 +61,12 @@ def _as_download(request: HttpRequest, document: Mapping[str, Any]) -> str:
 
 
 class OrbitModelAdmin(SearchMixin, ModelAdmin):
+    """A read-only model admin that shows only the rows of the user's tenants.
+
+    An object's page has a *panel*, which is a summary above its raw fields, and a button for each of the
+    `object_actions` that applies. Subclasses add pages of their own in `routes`.
+    """
+
     list_per_page = 50
     show_full_result_count = False
     paginator = KeysetPaginator
@@ -101,7 +107,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
                 setattr(row, column, with_member_hidden(getattr(row, column), member))
         return row
 
-    # -- Lists, paged by primary key (see `paging.py`)
+    # -- Lists, paged by primary key (see `lists/paging.py`)
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
         titled = {"title": capfirst(self.opts.verbose_name_plural), **(extra_context or {})}
@@ -109,12 +115,13 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return super().changelist_view(request, titled)
 
     def _drop_blank_filters(self, request: HttpRequest) -> None:
-        """Without scripts, the filter form also sends its empty fields."""
-        names = {getattr(one, "parameter_name", None) for one in self.list_filter}
-        relations = tuple(f"{one[0]}__" for one in self.list_filter if isinstance(one, tuple))
+        """Removes empty filters from the query string. Without scripts, the filter form also sends those."""
+        names = {getattr(spec, "parameter_name", None) for spec in self.list_filter}
+        relations = tuple(f"{spec[0]}__" for spec in self.list_filter if isinstance(spec, tuple))
         query = request.GET.copy()
         for name, values in request.GET.lists():
-            if not any(values) and (name in names or (name.startswith(relations) and name.endswith("_id__exact"))):
+            is_filter = name in names or (name.startswith(relations) and name.endswith("_id__exact"))
+            if is_filter and not any(values):
                 del query[name]
         request.GET = query  # type: ignore[assignment]
 
@@ -180,7 +187,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return [field.name for field in self.model._meta.fields if field.name not in hidden]
 
     def get_fieldsets(self, request: HttpRequest, obj: models.Model | None = None) -> Any:
-        """A panel summarizes the object, so the raw fields below it start collapsed."""
+        """Groups the fields. If a panel summarizes the object, all of them start collapsed."""
         fields = self.get_fields(request, obj)
         if self.panel_template:
             return [(_("All fields"), {"fields": fields, "classes": ["collapse"]})]
@@ -210,15 +217,13 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         target = self.get_object(request, unquote(object_id))
         if target is not None and self.has_view_permission(request, target):
             operator = operator_of_request(request)
-            buttons = [
-                (
-                    action,
-                    self.action_address(target, action),
-                    self._fresh_form(request, action, target) if action.is_at_once else None,
-                )
-                for action in self.object_actions
-                if action.is_allowed_for(operator) and action.applies_to(target)
-            ]
+            buttons = []
+            for action in self.object_actions:
+                if action.is_allowed_for(operator) and action.applies_to(target):
+                    address = self.action_address(target, action)
+                    # A button without a confirmation page posts the action's form itself.
+                    form = self._fresh_form(request, action, target) if action.is_at_once else None
+                    buttons.append((action, address, form))
             extra_context = {
                 "target": target,
                 "is_live": True,  # a panel sets this to False if the object can no longer change
@@ -237,9 +242,11 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return [*own, *super().get_urls()]
 
     def routes(self) -> list[Route]:
+        """Returns the additional pages of this admin. Their paths are relative to that of its list."""
         return []
 
     def address(self, view: str, *args: Any) -> str:
+        """Returns the URL of one of this model's views, such as "changelist" or "change"."""
         return reverse(f"admin:{self.opts.app_label}_{self.opts.model_name}_{view}", args=args)
 
     def action_address(self, target: models.Model, action: AdminAction) -> str:
@@ -264,7 +271,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
 
     def action_view(self, request: HttpRequest, object_id: str, action: str) -> HttpResponse:
         """GET shows the confirmation form, and POST performs the action."""
-        chosen = next((one for one in self.object_actions if one.name == action), None)
+        chosen = next((offered for offered in self.object_actions if offered.name == action), None)
         if chosen is None:
             raise Http404
         self.authorize(request, chosen.right)
@@ -287,11 +294,13 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return action.form(**arguments)
 
     def _fresh_form(self, request: HttpRequest, action: AdminAction, target: Any) -> ActionForm:
+        """Returns an unbound form whose hidden fields record the target as it is now."""
         form = self.build_form(request, action, initial={"seen": action.seen(target)}, target=target)
         form.initial["shown"] = stale_forms.shown_values(form)
         return form
 
     def _act(self, request: HttpRequest, action: AdminAction, form: ActionForm) -> HttpResponse:
+        """Runs the action with a valid form. Shows the form again if the target has changed or the domain refuses."""
         target = form.target
         if form.cleaned_data["seen"] != action.seen(target):
             return self._stale_page(request, action, form, target)

@@ -37,7 +37,7 @@ class CreatingAdmin(OrbitModelAdmin):
 
     def create_view(self, request: HttpRequest, action: str) -> HttpResponse:
         """GET shows the form, with initial values from the query string. POST creates, unless it asks for a preview."""
-        chosen = next((one for one in self.create_actions if one.name == action), None)
+        chosen = next((offered for offered in self.create_actions if offered.name == action), None)
         if chosen is None:
             raise Http404
         self.authorize(request)

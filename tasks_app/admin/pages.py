@@ -92,12 +92,12 @@ class NodeAdmin(OrbitModelAdmin):
         return filters.annotate_now(super().get_queryset(request))
 
     def get_fields(self, request: HttpRequest, obj: Any = None) -> list[str]:
-        """The stored state of a node that has crashed is out of date, so its page shows the status instead."""
+        """Replaces `state` with `status`, because the stored state of a server that has crashed is out of date."""
         return ["status" if name == "state" else name for name in super().get_fields(request, obj)]
 
     @admin.display(description=_("Status"))
     def status(self, node: Any) -> str:
-        """A node that has crashed cannot update its state, so an overdue heartbeat overrides it."""
+        """Renders the server's state. An overdue heartbeat overrides it, because a crash leaves it unchanged."""
         is_overdue = node.now_us - from_datetime(node.heartbeat_at) > SILENT_NODE_SECONDS * US_PER_SECOND
         if is_overdue and node.state != models.NodeState.STOPPED:
             return columns.badge("danger", _("Unresponsive"))

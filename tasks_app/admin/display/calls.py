@@ -1,7 +1,9 @@
 """Shows a task in a list as a call, such as `send_receipt(order=4711)`.
 
-Lists read only the start of each payload. That need not be valid JSON, so it is split into tokens instead of parsed.
-A Celery message is read whole if its call must come from its headers.
+Lists read only the start of each payload. That need not be valid JSON, so it is split into tokens instead of parsed. A
+Celery message is read whole if its call must come from its headers.
+
+A parameter named `start` is that part of a payload, as `payload_start` selects it.
 """
 
 import json
@@ -61,14 +63,17 @@ def with_calls(tasks: Iterable[Any]) -> list[tuple[Task, SafeString]]:
 
 
 def call(handler: str, start: str) -> SafeString:
-    """Renders only the handler if the payload is hidden, because `()` would claim that there are no arguments."""
+    """Renders `handler(arguments)`.
+
+    If the payload is hidden, it renders only the handler, because `()` would claim that there are no arguments.
+    """
     if not start:
         return format_html("{}", handler)
     return format_html('{}<span class="orbit-arguments">({})</span>', handler, arguments_text(start))
 
 
 def arguments_text(start: str) -> str:
-    """Returns plain text, with an ellipsis wherever something is left out."""
+    """Returns the arguments of a call as plain text, with an ellipsis wherever something is left out."""
     celery = celery_call(start)
     if celery is not None and (celery.is_hidden or not celery.has_json):
         described = [*_described(celery.argsrepr, ("()", "[]")), *_described(celery.kwargsrepr, ("{}",))]
@@ -93,7 +98,10 @@ def chosen_key(key: str | None) -> str | None:
 
 
 def celery_id(handler: Handler, key: str | None, payload: str) -> str | None:
-    """A replay has no key, and an erased task no payload."""
+    """Returns the ID that Celery gave a task, or None if it is not a Celery task.
+
+    It reads the payload, or else the idempotency key, because a replay has no key and an erased task no payload.
+    """
     if handler.handler_version != VERSION:
         return None
     celery = celery_call(payload)
@@ -103,11 +111,14 @@ def celery_id(handler: Handler, key: str | None, payload: str) -> str | None:
 def _described(text: str, brackets: tuple[str, ...]) -> Iterator[str]:
     """Splits Celery's `argsrepr` or `kwargsrepr` into arguments. A caller can set them to any text."""
     is_split = text[:1] + text[-1:] in brackets
-    for item in _items(_REPR_TOKEN.findall(text[:READ_CHARACTERS_MAX])) if is_split else [[text]]:
+    items = _items(_REPR_TOKEN.findall(text[:READ_CHARACTERS_MAX])) if is_split else [[text]]
+    characters_max = VALUE_CHARACTERS_MAX if is_split else SHOWN_CHARACTERS_MAX
+    for item in items:
         argument = "".join(item).strip()
-        name, value = (f"{named[1]}=", named[2]) if (named := _REPR_MEMBER.match(argument)) else ("", argument)
+        named = _REPR_MEMBER.match(argument)
+        name, value = (f"{named[1]}=", named[2]) if named else ("", argument)
         if value:
-            yield name + shortened(_visible(value), VALUE_CHARACTERS_MAX if is_split else SHOWN_CHARACTERS_MAX)
+            yield name + shortened(_visible(value), characters_max)
 
 
 def _arguments(members: dict[str, list[str]], *, is_cut: bool) -> tuple[list[str], bool]:
@@ -116,6 +127,7 @@ def _arguments(members: dict[str, list[str]], *, is_cut: bool) -> tuple[list[str
     has_both = len(found) == len(_CALL_BRACKETS)
     positional: list[str] = []
     if has_both or (found and is_cut):
+        # No argument is missing if the cut comes after both `args` and `kwargs`.
         is_cut = is_cut and (not has_both or list(members)[-1] in found)
         positional = [_value(item) for item in _items(members.get("args", []))]
         members = _members(members.get("kwargs", []))
@@ -123,6 +135,7 @@ def _arguments(members: dict[str, list[str]], *, is_cut: bool) -> tuple[list[str
 
 
 def _members(tokens: list[str]) -> dict[str, list[str]]:
+    """Maps the name of each member of an object to the tokens of its value."""
     return {_readable(item[0][1:-1]): item[2:] for item in _items(tokens) if item[2:]}
 
 
@@ -153,9 +166,12 @@ def _readable(text: str) -> str:
 
 
 def _visible(text: str) -> str:
-    return text if text.isprintable() else "".join(one if one.isprintable() else ascii(one)[1:-1] for one in text)
+    if text.isprintable():
+        return text
+    return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)
 
 
 def _decoded(match: re.Match[str]) -> str:
+    """Decodes a run of Unicode escapes. An escape of two characters, such as that of a line break, is kept."""
     escape = match.group()
     return json.dumps(json.loads(f'"{escape}"'), ensure_ascii=False)[1:-1] if escape[2:] else escape

@@ -63,7 +63,10 @@ _TASK_TABS: Final = {
 
 
 def explanation(model: type[Model], filters: Sequence[str]) -> str:
-    """`filters` are "name=value" pairs. Returns "" if they are more than a tab, because they may hide rows."""
+    """Returns the text for an empty list. `filters` are its "name=value" pairs.
+
+    Returns "" for filters other than a tab of the task list, because they may hide rows.
+    """
     if not filters:
         return str(_LISTS.get(model._meta.label_lower) or _LISTS.get(model._meta.app_label) or "")
     return str(_TASK_TABS.get("&".join(filters), "")) if model is Task else ""

@@ -70,5 +70,10 @@ def _colored(match: re.Match[str]) -> str:
     piece = match.group()
     if piece in "{}[],:":
         return piece
-    kind = "key" if match.string.startswith(": ", match.end()) else "string" if piece.startswith('"') else "word"
+    if match.string.startswith(": ", match.end()):
+        kind = "key"
+    elif piece.startswith('"'):
+        kind = "string"
+    else:
+        kind = "word"
     return format_html('<span class="orbit-json-{}">{}</span>', kind, piece)

@@ -160,13 +160,17 @@ def _object_name(row: models.Model) -> str:
 
 
 def _label(declared: object, replacement: str | None) -> Any:
+    """Returns a lazily translated `replacement`, or else the declared name with "id" in capitals."""
     if isinstance(declared, Promise) and replacement is None:
         return declared
     return _translate_lazy(declared, replacement or re.sub(r"\bid(s?)$", r"ID\1", str(declared)))
 
 
 def _translate(declared: object, label: str) -> str:
-    """Migration commands run without an active language. They get the declared name, and so detect no change."""
+    """Translates the label, or returns the declared name if no language is active.
+
+    Migration commands run without an active language. They get the declared name, and so detect no change.
+    """
     return str(declared) if get_language() is None else gettext(label)
 
 

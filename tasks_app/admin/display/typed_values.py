@@ -1,6 +1,9 @@
 """Replaces the marks that Celery and Orbit put on values that JSON lacks, such as UUIDs, with the values themselves.
 
 It works on tokens, because the end of the document may be missing. The result is for display, and need not be JSON.
+
+A *mark* is a wrapper such as `{"$orbit.typed": value}` or `{"__type__": "uuid", "__value__": value}`, or the special
+exponent of a decimal. `calls.py` removes them from the arguments that lists show.
 """
 
 import re
@@ -13,9 +16,9 @@ _TEXT_TYPES: Final = frozenset({"uuid", "datetime", "date", "time", "decimal"})
 
 
 def unmarked(tokens: list[str]) -> list[str]:
-    """Rewrites each object when it ends, so the values inside it are done first."""
+    """Returns the tokens without marks. Each object is rewritten when it ends, so those inside it are done first."""
     shown: list[str] = []
-    starts: list[int] = []
+    starts: list[int] = []  # where in `shown` each open object begins
     for piece in tokens:
         if piece == "{":
             starts.append(len(shown))
@@ -25,13 +28,13 @@ def unmarked(tokens: list[str]) -> list[str]:
         else:
             decimal = _MARKED_DECIMAL.fullmatch(piece)
             shown.append("".join(decimal.groups("")) if decimal else piece)
-    for start in reversed(starts):
+    for start in reversed(starts):  # The document was cut off inside these objects.
         shown[start:] = _value_in(shown[start:]) or shown[start:]
     return shown
 
 
 def _value_in(tokens: list[str]) -> list[str] | None:
-    """Takes an object without its closing brace. Returns None unless it is only a mark."""
+    """Returns the value that a mark wraps, or None if the object is not a mark. `tokens` lack the closing brace."""
     match tokens:
         case ["{", '"$orbit.typed"', ":", *value] if _is_one_value(value):
             return value
@@ -41,7 +44,10 @@ def _value_in(tokens: list[str]) -> list[str] | None:
 
 
 def _celery_value(kind: str, value: list[str]) -> list[str]:
-    """Celery's own types look as they do in a Django task's call. One that a project has registered keeps its name."""
+    """Returns the tokens to show for a value that Celery has marked as being of the type `kind`.
+
+    Celery's own types look as they do in a Django task's call. One that a project has registered keeps its name.
+    """
     match value:
         case ["{", '"hex"', ":", digits, "}"] if kind == "uuid" and _UUID_DIGITS.fullmatch(digits):
             return [f'"{UUID(digits[1:-1])}"']

@@ -39,6 +39,8 @@ def operator_of_request(request: HttpRequest) -> Operator:
 
 
 class ActionForm(forms.Form):
+    """The base class of an action's form. `target` is the object to act on, or None if the action creates one."""
+
     prefilled: ClassVar[tuple[str, ...]] = ()  # fields whose initial value is the target's
     domain_fields: ClassVar[Mapping[str, str]] = {}  # field of a domain error -> form field, where the names differ
     side_by_side: ClassVar[tuple[tuple[str, ...], ...]] = ()  # groups of fields that share a row
@@ -61,10 +63,10 @@ class ActionForm(forms.Form):
         """Adapts fields and initial values to `self.target`."""
 
     def rows(self) -> list[list[forms.BoundField]]:
-        return self._in_rows([one for one in self.visible_fields() if one.name not in self.advanced])
+        return self._in_rows([bound for bound in self.visible_fields() if bound.name not in self.advanced])
 
     def advanced_rows(self) -> list[list[forms.BoundField]]:
-        return self._in_rows([one for one in self.visible_fields() if one.name in self.advanced])
+        return self._in_rows([bound for bound in self.visible_fields() if bound.name in self.advanced])
 
     def has_advanced_errors(self) -> bool:
         return any(name in self.errors for name in self.advanced)
@@ -72,8 +74,8 @@ class ActionForm(forms.Form):
     def _in_rows(self, shown: list[forms.BoundField]) -> list[list[forms.BoundField]]:
         row_of = {name: group[0] for group in self.side_by_side for name in group}
         rows: dict[str, list[forms.BoundField]] = {}
-        for one in shown:
-            rows.setdefault(row_of.get(one.name, one.name), []).append(one)
+        for bound in shown:
+            rows.setdefault(row_of.get(bound.name, bound.name), []).append(bound)
         return list(rows.values())
 
     def add_domain_error(self, error: OrbitError) -> None:
@@ -108,7 +110,12 @@ Run = Callable[[Operator, Any, FormData], Outcome]
 
 @dataclass(frozen=True)
 class AdminAction:
-    """`run(operator, target, cleaned data)` calls the domain. `seen(target)` is the guarded state, as text."""
+    """Something that an operator can do to an object, with a button and usually a confirmation page.
+
+    `effect` is the text that explains it, and `applies_to(target)` says whether to offer it. `run(operator, target,
+    cleaned data)` calls the domain. `seen(target)` returns, as text, the state that must not change while the form is
+    open.
+    """
 
     name: str
     title: StrOrPromise

@@ -120,7 +120,10 @@ def reason(*, rows: int) -> forms.CharField:
 
 
 def queues_of(namespace_id: str, *, selected: Collection[str] = ()) -> Checkboxes:
-    """A deleted queue is offered only if it is `selected`. Dropping it could leave none, which means all queues."""
+    """Returns checkboxes for the queues of a namespace.
+
+    A deleted queue is offered only if it is `selected`. Dropping it could leave none, which means all queues.
+    """
     offered = Queue.objects.filter(Q(deleted_at=None) | Q(pk__in=selected), namespace_id=namespace_id)
     queues = offered.order_by("name").values_list("queue_id", "name")
     help_text = _("Select none to include all current and future queues of the namespace.")
@@ -157,6 +160,6 @@ class RowChoice(forms.ModelChoiceField):
 
 
 def _one_of(label: Any, rows: QuerySet[Any]) -> "RowChoice":
-    """If there is only one row, it is preselected."""
+    """Returns a choice among `rows`. If there is only one, it is preselected."""
     first_ids = list(rows.values_list("pk", flat=True)[:2])
     return RowChoice(rows, label=label, initial=first_ids[0] if len(first_ids) == 1 else None)

@@ -2,6 +2,9 @@
 
 The hidden field `shown` has a digest of each value that the form was rendered with. A submitted value with another
 digest is the operator's edit, and a current value with another digest is the other person's change.
+
+`OrbitModelAdmin` works with three forms: `stale` is the one that was submitted, `current` has the object's present
+values, and `merged` has those with the operator's edits on top.
 """
 
 import hashlib
@@ -46,6 +49,7 @@ def mark_conflicts(merged: ActionForm, *, stale: ActionForm, current: ActionForm
 
 
 def _differing_from_shown(form: ActionForm, stale: ActionForm) -> set[str]:
+    """Returns the names of the fields of `form` whose value is not the one that `stale` was rendered with."""
     shown = stale.cleaned_data["shown"].split()
     return {field.name for field in form.visible_fields() if _digest(field) not in shown}
 
@@ -55,10 +59,13 @@ def _digest(field: forms.BoundField) -> str:
 
 
 def _texts(field: forms.BoundField) -> list[str]:
-    """A browser submits every value as text, and changes its line endings."""
+    """Returns a field's values in a form that is the same before and after a browser has submitted them.
+
+    A browser submits every value as text, and changes its line endings.
+    """
     value: Any = field.value()
     values = value if isinstance(value, list | tuple) else [value]
-    return sorted(str(one).replace("\r\n", "\n") for one in values if one is not None and one is not False)
+    return sorted(str(item).replace("\r\n", "\n") for item in values if item is not None and item is not False)
 
 
 def _value_text(field: forms.BoundField) -> str:

@@ -26,6 +26,7 @@ _UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _CONSTANTS: Final = {"true": "true", "false": "false", "null": "null", "none": "null"}
 _STRING: Final = r'"[^"\\]*(?:\\.[^"\\]*)*"'
 _PLAIN: Final = r'[^"\[\]\{\}]*'
+# The start of the object in which Orbit or Celery wraps a value that JSON lacks, such as a UUID.
 _TYPE_MARK: Final = r'\{\s*(?:"\$orbit\.typed"|"__type__"\s*:\s*"[^"]*"\s*,\s*"__value__")\s*:\s*'
 
 
@@ -33,16 +34,19 @@ def has_argument(term: str) -> Q:
     """Matches the tasks with this argument. The members of a payload that is not a call count as keyword arguments."""
     named = _NAMED.fullmatch(term)
     literals = _literals(named[2] if named else term)
-    value, others = _value_pattern(literals), _balanced(_DEPTH_MAX)
+    value = _value_pattern(literals)
+    others = _balanced(_DEPTH_MAX)  # skips the arguments before the one that matches
     name = _any_of(_strings(named[1])) if named else _STRING
     member = rf"\{{{others}{name}\s*:\s*{value}[,\}}]"
-    in_call, in_other = rf'"kwargs"\s*:\s*{member}', member
+    # A call is a payload with `args` and `kwargs`. Any other payload has a pattern of its own.
+    in_call = rf'"kwargs"\s*:\s*{member}'
+    in_other = member
     if not named:
         in_call += rf'|"args"\s*:\s*\[(?:{others},)?\s*{value}[,\]\}}]'
         in_other += rf"|{value}$"
     is_call = Q(payload__contains='"args"') & Q(payload__contains='"kwargs"')
     # This cheaper condition spares most payloads the patterns.
-    has_text = Q(*(("payload__contains", one) for one in literals), _connector=Q.OR)
+    has_text = Q(*(("payload__contains", literal) for literal in literals), _connector=Q.OR)
     matches = _starts_with(rf"\{{{_balanced(_DEPTH_MAX + 1)}(?:{in_call})") | (~is_call & _starts_with(in_other))
     return has_text & HAS_SHOWN_PAYLOAD & matches
 
@@ -72,7 +76,7 @@ def _literals(typed: str) -> list[str]:
 
 
 def _value_pattern(literals: list[str]) -> str:
-    """Returns a pattern for a literal, also after the start of a mark that `typed_values.py` removes."""
+    """Returns a pattern for a literal, also after the start of a mark that `display/typed_values.py` removes."""
     return rf'(?:{_TYPE_MARK}(?:\{{\s*"hex"\s*:\s*)?)?{_any_of(literals)}(?:E-0)?\s*'
 
 
@@ -83,7 +87,7 @@ def _balanced(depth: int) -> str:
 
 
 def _strings(text: str) -> list[str]:
-    return [f'"{one}"' for one in spellings_of(text)]
+    return [f'"{spelling}"' for spelling in spellings_of(text)]
 
 
 def _any_of(texts: list[str]) -> str:

@@ -43,7 +43,7 @@ def _csv_lines(rows: Iterable[Row], columns: Sequence[str]) -> Iterator[str]:
 
 
 def _cell(value: Any) -> Any:
-    """Puts an apostrophe before text that a spreadsheet would run as a formula."""
+    """Formats a CSV cell. Text that a spreadsheet would run as a formula gets an apostrophe before it."""
     if isinstance(value, datetime):
         return value.isoformat()
     if not isinstance(value, str):

@@ -1,6 +1,8 @@
 """Base classes of list filters, and the filters that several lists share.
 
 Every filter is a URL parameter, so a filtered list can be shared.
+
+A filter can also tell the list how to find its rows, through the request's `Scan` (see `paging.py`).
 """
 
 from abc import abstractmethod
@@ -131,6 +133,7 @@ def register_session_lookup(lookup: Callable[[str, list[str]], list[str]]) -> No
 
 
 def sessions_named(request: HttpRequest, worker_name: str) -> list[str]:
+    """Returns the session IDs of the workers with this name, in the namespaces that the user may see."""
     return [] if _sessions_of is None else _sessions_of(worker_name, namespace_ids(request))
 
 

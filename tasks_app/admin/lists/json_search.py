@@ -13,7 +13,7 @@ from tasks_app.shared.celery_calls import MESSAGE_MARK, SHOWN_MARK
 _PUNCTUATION: Final = re.compile(r"[{}\[\],:]")
 _WHITESPACE: Final = re.compile(r"[ \t\r\n]")
 _PHRASES_MAX: Final = 50  # SQLite limits the size of a condition.
-# Matching any other task's payload would reveal it piece by piece.
+# Matches the tasks whose payload pages may show. A search in any other payload would reveal it piece by piece.
 HAS_SHOWN_PAYLOAD: Final = Q(is_sensitive=None) & (~Q(payload__contains=MESSAGE_MARK) | Q(payload__contains=SHOWN_MARK))
 
 
@@ -29,6 +29,8 @@ class _CeleryHeaders(Transform):
 
 
 class _Unspaced(Transform):
+    """The text without spaces, tabs and line breaks."""
+
     lookup_name = "unspaced"
     template = "REPLACE(REPLACE(REPLACE(REPLACE(%(expressions)s, ' ', ''), '\t', ''), '\r', ''), '\n', '')"
 
@@ -51,21 +53,28 @@ def json_contains(field: str, text: str, lookup: str = "contains") -> Q:
 
 
 def payload_contains(text: str) -> Q:
-    """Matches tasks. If a Celery message may hide arguments, only its headers count."""
+    """Matches the tasks whose payload contains `text`. In a Celery message that may hide arguments, only the headers
+    count.
+    """
     # In release 1.6.0, the headers of `chord_unlock` quote the arguments of the chord's body.
     in_headers = json_contains("payload__celery_headers", text) & ~Q(payload__contains='"task":"celery.chord_unlock"')
     return json_contains("payload", text) & (HAS_SHOWN_PAYLOAD | Q(in_headers, is_sensitive=None))
 
 
 def json_contains_in_any_case(field: str, text: str) -> Q:
-    """`icontains` alone is case-sensitive on MariaDB and MySQL, because Orbit's columns have a binary collation."""
+    """Matches JSON that contains `text` in upper or lower case.
+
+    `icontains` alone is case-sensitive on MariaDB and MySQL, because Orbit's columns have a binary collation.
+    """
     # Lowering a column leaves its escapes unchanged, and on SQLite all letters outside ASCII.
     spellings = {text.lower()} if text.isascii() else {text, text.lower()}
-    return Q(*(json_contains(f"{field}__lower", one, "icontains") for one in sorted(spellings)), _connector=Q.OR)
+    return Q(
+        *(json_contains(f"{field}__lower", spelling, "icontains") for spelling in sorted(spellings)), _connector=Q.OR
+    )
 
 
 def _in_any_spelling(lookup: str, text: str) -> Q:
-    return Q(*((lookup, one) for one in spellings_of(text)), _connector=Q.OR)
+    return Q(*((lookup, spelling) for spelling in spellings_of(text)), _connector=Q.OR)
 
 
 def spellings_of(text: str) -> list[str]:
@@ -76,4 +85,4 @@ def spellings_of(text: str) -> list[str]:
         upper_case_hex = re.sub(r"(?<=\\u)[0-9a-f]{4}", lambda digits: digits[0].upper(), escaped)
         spellings |= {plain, escaped, upper_case_hex, escaped.replace("/", "\\/")}
     # JSON never contains a raw NUL, and SQLite would cut the pattern there.
-    return [one for one in sorted(spellings) if "\0" not in one]
+    return [spelling for spelling in sorted(spellings) if "\0" not in spelling]

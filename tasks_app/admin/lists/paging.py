@@ -2,6 +2,11 @@
 
 Primary keys are time-ordered, so a page is a range of them: its URL can be shared, and new rows do not shift it. If no
 index answers a filter, a page scans the next `SCANNED_ROWS_MAX` rows, says so, and links to the rest.
+
+`KeysetChangeList` replaces Django's change list in every `OrbitModelAdmin`. While it builds its queryset, the filters
+and the search record in the request's `Scan` how their rows are best found. It then reads one *window* of rows, which
+lies between two keys: the *cursor*, where the previous page ended, and the *boundary*, where the limit of the scan is
+reached.
 """
 
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -46,7 +51,10 @@ RangeCondition = Callable[[Any, Any], Q]  # (lowest key or None, highest key or 
 
 
 class Candidates(Protocol):
-    """The keys of rows that include every match of a list."""
+    """A source of primary keys that include every match of a list, such as those of the tasks with one tag.
+
+    A list that has one applies its filters to those rows, instead of scanning the table.
+    """
 
     def after(self, cursor: Any, ascending: bool, count: int) -> list[Any]:
         """Returns the next keys in that order. Without a cursor, it returns the first ones."""
@@ -83,6 +91,7 @@ class Scan:
 
 
 def scan_of(request: HttpRequest) -> Scan:
+    """Returns the `Scan` that the filters, the search and the change list of this request share."""
     scan: Scan = vars(request).setdefault("orbit_scan", Scan())
     return scan
 
@@ -97,7 +106,11 @@ class KeysetPaginator(InfinitePaginator):
 
 
 class KeysetChangeList(ChangeList):
-    """Each `…_address` is a query string or None. `scanned_rows` is set only for an incomplete page."""
+    """A change list that pages by key.
+
+    Each `…_address` is the query string of a link, or None if the page has no such link. A page is *incomplete* if its
+    scan reached the limit before the page was full. Only then is `scanned_rows` set.
+    """
 
     first_address: str | None = None
     next_address: str | None = None
@@ -186,26 +199,34 @@ class KeysetChangeList(ChangeList):
         return {}
 
     def get_results(self, request: HttpRequest) -> None:
+        """Loads the rows of the requested page, and sets the attributes that Django's and Orbit's templates read."""
         size, key = self.list_per_page, self.model_admin.keyset
-        before, after = self._key(request, BEFORE), self._key(request, AFTER)
+        before, after = self._cursor(request, BEFORE), self._cursor(request, AFTER)
         self.had_invalid_filter = ERROR_FLAG in request.GET  # Django has redirected to the unfiltered list.
         _remove_parameters(request, AFTER, BEFORE, ERROR_FLAG)
         backwards = before is not None
         cursor = before if backwards else after
+        ascending = self.is_oldest_first != backwards
         # Usually all candidates match, so the first try takes only one more than a page.
-        for candidates in (size + 1, CANDIDATES_MAX) if self.scan.candidates else (0,):
-            found, boundary = self._window(request, cursor, candidates, ascending=self.is_oldest_first != backwards)
+        candidate_counts = (size + 1, CANDIDATES_MAX) if self.scan.candidates else (0,)
+        for candidates in candidate_counts:
+            found, boundary = self._window(request, cursor, candidates, ascending=ascending)
             rows = list(self.model_admin.page_rows(request, found)[: size + 1])
-            if boundary is None or len(rows) > size:
+            has_more_rows = len(rows) > size
+            if boundary is None or has_more_rows:
                 break
-        is_incomplete = boundary is not None and len(rows) <= size
-        resume_at = getattr(rows[size - 1], key) if len(rows) > size else boundary
+        is_incomplete = boundary is not None and not has_more_rows
+        resume_at = getattr(rows[size - 1], key) if has_more_rows else boundary
         rows = rows[:size]
+
+        # `following` and `preceding` are the cursors of the next and the previous page.
         if backwards:
             rows.reverse()
-            following, preceding = getattr(rows[-1], key) if rows else None, resume_at
+            following = getattr(rows[-1], key) if rows else None
+            preceding = resume_at
         else:
-            following, preceding = resume_at, getattr(rows[0], key) if rows and cursor is not None else None
+            following = resume_at
+            preceding = getattr(rows[0], key) if rows and cursor is not None else None
         self.scanned_rows = (candidates or SCANNED_ROWS_MAX) if is_incomplete else None
         self.next_address = None if following is None else self.get_query_string({AFTER: following})
         self.previous_address = None if preceding is None else self.get_query_string({BEFORE: preceding})
@@ -217,7 +238,7 @@ class KeysetChangeList(ChangeList):
         for row in rows:
             keep_last_day_in_utc(row)
             row.shows_namespace = not has_one_namespace(request)
-            row.listed_at_us = now_us  # Relative times use the database's clock (see `columns.py`).
+            row.listed_at_us = now_us  # Relative times use the database's clock (see `display/columns.py`).
         self.model_admin.complete(rows)
         self.result_list = rows
         self.result_count = self.full_result_count = len(rows)  # If they differ, the theme offers to show all rows.
@@ -267,10 +288,8 @@ class KeysetChangeList(ChangeList):
             if not scan.is_indexed:
                 index, scope = scanned.index, scanned.scope
         elif scan.narrowed is not None:
-            boundary, index = (
-                _scan_boundary(scan.narrowed, window & scan.key_range, key, ascending=ascending),
-                scan.narrowed.index,
-            )
+            boundary = _scan_boundary(scan.narrowed, window & scan.key_range, key, ascending=ascending)
+            index = scan.narrowed.index
         if boundary is not None:
             window &= Q((within, boundary))
         found = self.queryset
@@ -279,7 +298,8 @@ class KeysetChangeList(ChangeList):
             found = scan.unsearched.filter(scan.search_in_range(lowest, highest))
         return using_index(found.filter(scope, window).order_by(order), index), boundary
 
-    def _key(self, request: HttpRequest, name: str) -> Any | None:
+    def _cursor(self, request: HttpRequest, name: str) -> Any | None:
+        """Returns the key in the URL parameter `name`, if any. Raises IncorrectLookupParameters if it is invalid."""
         text = request.GET.get(name)
         if not text:
             return None
@@ -325,7 +345,10 @@ def _creation_time(key: Any, now_us: int) -> str | None:
 
 
 def _remove_parameters(request: HttpRequest, *names: str) -> None:
-    """The theme copies the query string into the filter form. With a cursor, a new filter would skip earlier rows."""
+    """Removes parameters from the request's query string.
+
+    The theme copies the query string into the filter form. With a cursor, a new filter would skip earlier rows.
+    """
     query = request.GET.copy()
     for name in names:
         query.pop(name, None)
@@ -333,6 +356,7 @@ def _remove_parameters(request: HttpRequest, *names: str) -> None:
 
 
 def _choice_labels(spec: Any) -> dict[str, Any]:
+    """Maps each value that a list filter offers to its label. It is empty for a filter without choices."""
     choices = getattr(getattr(spec, "field", None), "flatchoices", None) or getattr(spec, "lookup_choices", ())
     return {str(choice[0]): choice[1] for choice in choices or () if isinstance(choice, tuple | list)}
 

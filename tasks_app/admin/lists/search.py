@@ -42,7 +42,10 @@ class SearchMode:
 
 
 class SearchMixin:
-    """Uses the first search mode that finds something. The page names that mode and links to the others."""
+    """Replaces Django's search in `OrbitModelAdmin`.
+
+    It uses the first search mode that finds something. The page names that mode and links to the others.
+    """
 
     model: Any
     get_queryset: Callable[[HttpRequest], QuerySet[Any]]
@@ -94,7 +97,7 @@ class SearchMixin:
 
     def _field_names(self, search_fields: Sequence[str]) -> str:
         fields = (get_fields_from_path(self.model, name[1:])[-1] for name in search_fields)
-        return " / ".join(str(capfirst(one.verbose_name)) for one in fields)
+        return " / ".join(str(capfirst(column.verbose_name)) for column in fields)
 
     def _conditions(self, search_fields: Sequence[str], term: str) -> list[Q]:
         conditions = []
@@ -111,7 +114,7 @@ class SearchMixin:
 
 
 def actor_named(name: str) -> Q:
-    """Also finds a project's user, who is stored as `alice (shop/42)`, by their username alone."""
+    """Matches an actor by name. A project's user, who is stored as `alice (shop/42)`, also matches `alice`."""
     return Q(actor=name) | Q(actor__startswith=f"{name} (")
 
 
@@ -119,7 +122,7 @@ def match_any(visible: QuerySet[Any], conditions: Sequence[Q]) -> Match | None:
     """Finds the `visible` rows that meet any of the conditions, with one index lookup for each."""
     model = visible.model
     keys: list[Any] = []
-    broad: list[Q] = []
+    broad: list[Q] = []  # the conditions that match too many rows to list their keys
     for condition in conditions:
         found = few_values(model._default_manager.filter(condition), "pk")
         if found is None:

@@ -28,7 +28,8 @@ def cancellation(task: Task, children: Children) -> Cancellation | None:
         return None
     events = Event.objects.filter(task_id=task.task_id, type__in=[EventType.CANCEL_REQUESTED, EventType.CANCELED])
     newest_first = events.order_by("-revision").values_list("data", flat=True)
-    reason = next(filter(None, (json.loads(data or "{}").get("reason") for data in newest_first)), None)
+    reasons = (json.loads(data or "{}").get("reason") for data in newest_first)
+    reason = next(filter(None, reasons), None)
     if not children.counts.keys() <= FINAL_STATES:
         return Cancellation(reason, True)
     return Cancellation(reason, children.total > 0 and count_unfinished(task.task_id).cancelable > 0)

@@ -27,7 +27,8 @@ def inquiry_notice(task_id: str, *, may_read: bool) -> InquiryNotice | None:
     inquiry = current.filter(pk=task_id).first()
     if inquiry is None:
         return None
-    if is_active := is_being_checked(task_id):
+    is_active = is_being_checked(task_id)
+    if is_active:
         status = _("Orbit is asking a worker whether the work was done. No action is needed yet.")
     elif inquiry.due_at is None:
         status = _("Orbit has stopped checking this task and will not restart it automatically.")

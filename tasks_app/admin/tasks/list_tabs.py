@@ -22,7 +22,7 @@ _TABS: Final[tuple[tuple[Any, dict[str, str]], ...]] = (
     (_("Scheduled or waiting"), {"state__exact": TaskState.SCHEDULED}),
     (_("Retrying"), {"question": "retrying"}),
     (_("Ready"), {"state__exact": TaskState.READY}),
-    (_("Running"), {"question": "held"}),
+    (_("Running"), {"question": "held"}),  # running or reserved
     (_("Succeeded"), {"state__exact": TaskState.SUCCEEDED}),
     (_("Failed"), {"state__exact": TaskState.FAILED}),
     (_("Canceled"), {"state__exact": TaskState.CANCELED}),
@@ -43,7 +43,8 @@ def tabs(request: HttpRequest, change_list: KeysetChangeList) -> list[Tab]:
     current = {name: request.GET[name] for name in _TAB_PARAMETERS if request.GET.get(name)}
     cleared = dict.fromkeys([*_TAB_PARAMETERS, IncidentFilter.parameter_name])
     kept = change_list.get_filters_params().keys() - cleared.keys()
-    queues = _listed_queues(request) if not change_list.query and kept <= _OWNER_FILTERS.keys() else {}
+    can_count = not change_list.query and kept <= _OWNER_FILTERS.keys()
+    queues = _listed_queues(request) if can_count else {}
     found = []
     for label, params in _TABS:
         # The index of dead letters does not have the queue.
@@ -61,6 +62,7 @@ def _listed_queues(request: HttpRequest) -> dict[str, str]:
 
 
 def _count(params: dict[str, str], queues: dict[str, str]) -> int:
+    """Counts the tasks of the tab with these URL parameters, up to one more than `COUNTED_MAX`."""
     index, column, entries = "task_in_state", "state", Q(queue_id__in=list(queues))
     match params:
         case {"question": "retrying"}:

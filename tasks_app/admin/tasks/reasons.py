@@ -93,13 +93,16 @@ def _queue_position(detail: Mapping[str, Any]) -> str:
 
 
 def _phrase(task: Task, wait: Wait | None, *, is_snoozed: bool) -> str:
+    """Says in a few words what a SCHEDULED task waits for. `wait` may be left from an earlier attempt."""
     if is_behind(task):
         return _("Waiting for earlier tasks of its sequence")
     due = {"time": exact_time(task.available_at)}
     if is_snoozed:
         return _("Snoozed until %(time)s") % due
-    if wait is None or wait.attempt != task.attempts or task.lane == Lane.BACK_OFF:
-        return (_("Retry at %(time)s") if task.lane == Lane.BACK_OFF else _("Starts at %(time)s")) % due
+    if task.lane == Lane.BACK_OFF:
+        return _("Retry at %(time)s") % due
+    if wait is None or wait.attempt != task.attempts:
+        return _("Starts at %(time)s") % due
     if signals := json.loads(wait.signals):
         return _("Waiting for signal %(names)s") % {"names": _quoted(signals)}
     if wait.child_id is not None:
@@ -108,6 +111,7 @@ def _phrase(task: Task, wait: Wait | None, *, is_snoozed: bool) -> str:
 
 
 def _suspension(detail: Mapping[str, Any]) -> str:
+    """Says which signals, child tasks or time a suspended task waits for."""
     sentences = []
     if detail.get("signals"):
         sentences.append(_("Waiting for signal %(names)s.") % {"names": _quoted(detail["signals"])})

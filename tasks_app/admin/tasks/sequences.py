@@ -1,4 +1,8 @@
-"""Serves the page of halted sequences, and builds what a task's page shows of its sequence."""
+"""Serves the page of halted sequences, and builds what a task's page shows of its sequence.
+
+The *head* of a sequence is its first task. If the head fails, the sequence is *halted* until an operator replays or
+dismisses it.
+"""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
@@ -56,7 +60,10 @@ class HaltedSequencePages(OrbitModelAdmin):
 
 
 def places(namespace_ids: Sequence[str], key: str) -> QuerySet[SequencePlace]:
-    return SequencePlace.objects.filter(sequence_id__in=[sequence_id(one, key) for one in namespace_ids])
+    """Returns the rows that give tasks their positions in the sequences with this key."""
+    return SequencePlace.objects.filter(
+        sequence_id__in=[sequence_id(namespace_id, key) for namespace_id in namespace_ids]
+    )
 
 
 def halt_by(task: Task) -> halts.Halt | None:
@@ -68,6 +75,7 @@ def halt_by(task: Task) -> halts.Halt | None:
 
 
 def sequence_tab(namespace_id: str, key: str, query: Mapping[str, Any], *, may_read: bool) -> dict[str, Any]:
+    """Returns one page of a sequence's tasks, in order, for the Sequence tab of a task's page."""
     in_order = places([namespace_id], key).order_by("position").values_list("task_id", flat=True)
     page = Paginator(in_order, ROWS_PER_PAGE).get_page(query.get("page"))
     rows = _rows(list(page), may_read=may_read)
@@ -76,6 +84,7 @@ def sequence_tab(namespace_id: str, key: str, query: Mapping[str, Any], *, may_r
 
 
 def _rows(task_ids: Sequence[str], *, may_read: bool) -> dict[str, dict[str, Any]]:
+    """Maps each task's ID to the cells of its table row."""
     selected = with_ids(Task, task_ids).prefetch_related("handler", "namespace__application")
     tasks = list(calls.with_payload_start(selected, may_read=may_read))
     suspended = suspended_ids(tasks)

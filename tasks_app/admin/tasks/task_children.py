@@ -36,6 +36,8 @@ def child_caption(child: Any) -> str:
 
 
 class Children:
+    """The direct children of one task. Their counts are read once, when they are first needed."""
+
     def __init__(self, parent: Task, now: datetime, *, may_read: bool) -> None:
         self.parent, self.now, self._may_read = parent, now, may_read
 
@@ -61,7 +63,7 @@ class Children:
 
     def page(self, number: object, state: str | None) -> tuple[Any, list[Task]]:
         """Returns a page and its tasks, optionally of one state. Each task has `child_count` set."""
-        counts = {one: count for one, count in self.counts.items() if state in (None, one)}
+        counts = {listed: count for listed, count in self.counts.items() if state in (None, listed)}
         page = Paginator(range(sum(counts.values())), CHILDREN_PER_PAGE).get_page(str(number))
         tasks = self._read(counts, (page.number - 1) * CHILDREN_PER_PAGE, CHILDREN_PER_PAGE)
         links = Child.objects.filter(parent_id__in=[task.task_id for task in tasks])
@@ -72,6 +74,7 @@ class Children:
 
     @cached_property
     def _groups(self) -> list[tuple[str, bool, int]]:
+        """The children as (state, is handled, count). A child is handled if it needs no operator's attention."""
         columns = "t.state, t.attention IS NULL, COUNT(*)"
         return [(state, bool(handled), int(count)) for state, handled, count in self._select(columns, "GROUP BY 1, 2")]
 
@@ -89,6 +92,7 @@ class Children:
         return [found[task_id] for task_id in dict.fromkeys(task_ids) if task_id in found]
 
     def _select(self, columns: str, rest: str, *params: object) -> Any:
+        """Queries the children's tasks `t` and their links `c`. `rest` is the SQL after the parent's condition."""
         with reading() as tx:
             join = tx.dialect.ordered_join  # Start from the parent's index, not from all tasks.
             tables = f"orbit_child c {join} orbit_task t ON t.task_id = c.child_id"

@@ -88,6 +88,7 @@ def _audited(request: HttpRequest, search_mode: str | None) -> dict[str, str]:
 
 
 def _rows(batches: Iterable[list[dict[str, Any]]]) -> Iterator[export.Row]:
+    """Yields a row for each task, with the names of its related objects and without a hidden payload."""
     for tasks in batches:
         keys = idempotency_keys([task["pk"] for task in tasks])
         queues = _by_pk(Queue, tasks, "queue_id", "namespace__application__name", "namespace__name", "name")
@@ -110,5 +111,6 @@ def _rows(batches: Iterable[list[dict[str, Any]]]) -> Iterator[export.Row]:
 
 
 def _by_pk(model: Any, tasks: list[dict[str, Any]], reference: str, *columns: str) -> dict[Any, list[Any]]:
+    """Returns `columns`, by primary key, of the rows of `model` that the tasks' column `reference` points to."""
     rows = model.objects.filter(pk__in={task[reference] for task in tasks} - {None})
     return {pk: values for pk, *values in rows.values_list("pk", *columns)}

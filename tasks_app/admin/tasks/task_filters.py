@@ -1,4 +1,9 @@
-"""Defines the filters of the task list."""
+"""Defines the filters of the task list.
+
+The table can be very large, so a list reads a limited number of rows for each page (see `lists/paging.py`). Besides
+returning its condition, a filter therefore tells the list where to look, if it can: `_in_index` names a part of an
+index, and `within_keys` a range of task IDs.
+"""
 
 from abc import abstractmethod
 from collections.abc import Callable, Iterator
@@ -52,7 +57,7 @@ def listed_namespace_ids(request: HttpRequest) -> list[str] | None:
         queues = Queue.objects.filter(queue_id__in=list(filter(is_id, request.GET.getlist("queue__queue_id__exact"))))
         chosen = list(queues.values_list("namespace_id", flat=True))
     if chosen:
-        return [one for one in namespace_ids(request) if one in chosen]
+        return [namespace_id for namespace_id in namespace_ids(request) if namespace_id in chosen]
     return None if application_ids(request) is None else namespace_ids(request)
 
 
@@ -74,11 +79,14 @@ def _in_index(request: HttpRequest, index: str, scope: Q) -> Q:
 
 
 def _has_many_entries(index: str, scope: Q) -> bool:
+    """Returns whether more than `INLINE_MAX` entries of the index meet `scope`."""
     entries = using_index(Task.objects.filter(scope), index).order_by()
     return entries[: search.INLINE_MAX + 1].count() > search.INLINE_MAX
 
 
 def _in_state(state: TaskState) -> Callable[[HttpRequest], Q]:
+    """Returns a function that builds the condition for one state. If few tasks have it, an index finds them."""
+
     def condition(request: HttpRequest) -> Q:
         in_state = Q(queue_id__in=_queue_ids(request), state=state)
         if _has_many_entries("task_in_state", in_state):
@@ -134,7 +142,8 @@ def _retrying(request: HttpRequest) -> Q:
     # Without this order, PostgreSQL may choose `task_in_state`, in which it would also read every delayed task.
     in_order = tasks.order_by("queue_id", "handler_id", "tier", "dispatch_at").values_list("pk", flat=True)
     # A planner may prefer the primary key for its order. The IDs, or their range, keep it from reading every task.
-    if len(task_ids := list(in_order[: search.INLINE_MAX + 1])) <= search.INLINE_MAX:
+    task_ids = list(in_order[: search.INLINE_MAX + 1])
+    if len(task_ids) <= search.INLINE_MAX:
         mark_indexed(request)
         return Q(retrying, pk__in=task_ids)
     if span := search.span_of(tasks):
@@ -153,6 +162,8 @@ def _stopping(request: HttpRequest) -> Q:
 
 
 class SituationFilter(ConditionFilter):
+    """Offers common questions about tasks that the state alone does not answer."""
+
     title = _("Condition")
     parameter_name = "question"
     options = {
@@ -178,6 +189,8 @@ class PriorityFilter(ConditionFilter):
 
 
 class OwnerFilter(PlainLabel, TenantRelatedFilter):
+    """Filters by namespace or by queue."""
+
     def has_output(self) -> bool:
         return True  # Django ignores the URL parameter of a filter that it hides for having only one choice.
 
@@ -224,6 +237,8 @@ class ErrorCodeFilter(NameFilter):
 
 
 class _TimeFilter(NameFilter):
+    """A field for a date and time, which subclasses turn into one end of a range."""
+
     def choices(self, changelist: Any) -> Iterator[dict[str, Any]]:
         for choice in super().choices(changelist):
             field: forms.Field = choice["form"].fields[self.parameter_name]

@@ -31,7 +31,7 @@ from tasks_app.shared import celery_calls
 from tasks_app.states import LEASED, REPLAYABLE, UNFINISHED, Lane, TaskState
 
 _TOOLTIP_CHARACTERS_MAX: Final = 500
-_LEASED_CONDITIONS: Final = ("held", "slow", "stopping")
+_LEASED_CONDITIONS: Final = ("held", "slow", "stopping")  # values of `SituationFilter` that imply a leased task
 # The URL name of each bulk action, its label and permission, and the states that it applies to.
 _BULK_ACTIONS: Final = (
     ("resolve", _("Resolve all that match"), Right.RECONCILE, {TaskState.UNKNOWN}),
@@ -81,7 +81,7 @@ class TaskList(OrbitModelAdmin):
         namespaces = task_filters.listed_namespace_ids(request)
         if namespaces is None:
             return Scanned(rows, PRIMARY)
-        parts = [Q(namespace_id=one) for one in namespaces] if len(namespaces) > 1 else []
+        parts = [Q(namespace_id=namespace_id) for namespace_id in namespaces] if len(namespaces) > 1 else []
         return Scanned(rows, "task_in_namespace", Q(namespace_id__in=namespaces), parts)
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
@@ -110,7 +110,8 @@ class TaskList(OrbitModelAdmin):
         """
         states = _possible_states(request)
         may_read = operator_of_request(request).may(Right.READ_PAYLOAD)
-        details, time = "details_with_message" if may_read else "details", "created"
+        details = "details_with_message" if may_read else "details"
+        time = "created"
         error = "error_with_message" if may_read else "error_without_message"
         queue = "queue_name" if has_one_namespace(request) else "queue_and_owner"
         action = ("row_action",) if operator_of_request(request).may(Right.RUN_NOW) else ()
@@ -140,6 +141,7 @@ class TaskList(OrbitModelAdmin):
         return run_times.with_run_time(calls.with_payload_start(rows, may_read=may_read))
 
     def complete(self, rows: list[Any]) -> None:
+        """Sets the attributes that the columns need from other tables: each task's key, and what it waits for."""
         keys = idempotency_keys([task.task_id for task in rows])
         waits = reasons.waiting_for(rows)
         suspended = reasons.suspended_ids(rows)
@@ -221,7 +223,8 @@ class TaskList(OrbitModelAdmin):
 def _details(task: Any, *, message: str) -> SafeString:
     """Shows what a task is waiting for, and its last error."""
     is_reserved = task.state == TaskState.RESERVED
-    if reason := str(_("Offered to a worker, not started yet")) if is_reserved else task.waiting_for:
+    reason = str(_("Offered to a worker, not started yet")) if is_reserved else task.waiting_for
+    if reason:
         return columns.two_lines(reason, ": ".join(filter(None, (task.error_code, message))))
     return columns.two_lines(task.error_code, message)
 
@@ -283,6 +286,7 @@ def _usable_actions(request: HttpRequest, change_list: KeysetChangeList) -> set[
 
 
 def _is_exempt(task: Any, action: str) -> bool:
+    """Returns whether a bulk action would skip the task, although it applies to the task's state."""
     if action == "run-now":
         return bool(task.is_suspended) or is_placeholder(task) or is_behind(task)
     return bool(task.replayed_as or task.superseded_by or (action == "dismiss" and task.dismissed_at))

@@ -100,8 +100,10 @@ class TaskPage(OrbitModelAdmin):
 
     def panel(self, target: Task, operator: Operator) -> dict[str, Any]:
         """Returns the template context that the task's page shares with the pages of its actions."""
-        why, may_read = wait_reasons.explain(target.task_id), operator.may(Right.READ_PAYLOAD)
-        is_unknown, has_ended = target.state == TaskState.UNKNOWN, target.state in FINAL_STATES
+        why = wait_reasons.explain(target.task_id)
+        may_read = operator.may(Right.READ_PAYLOAD)
+        is_unknown = target.state == TaskState.UNKNOWN
+        has_ended = target.state in FINAL_STATES
         now = to_datetime(database_now_us())
         children = Children(target, now, may_read=may_read)
         unresolved_step = open_step(target) if is_unknown else None
@@ -160,12 +162,14 @@ class TaskPage(OrbitModelAdmin):
     def document_view(self, request: HttpRequest, object_id: str, name: str) -> HttpResponse:
         """Returns a whole payload, result or error exactly as it is stored. Pages shorten long ones."""
         self.authorize(request, Right.READ_PAYLOAD)
-        task, row_id, text = self.get_object(request, object_id), request.GET.get("id", ""), None
-        if task is not None and _is_hidden(task, name):
+        task = self.get_object(request, object_id)
+        if task is None or _is_hidden(task, name):
             raise Http404
-        if task is not None and name in _DOCUMENTS:
+        row_id = request.GET.get("id", "")
+        text = None
+        if name in _DOCUMENTS:
             text = _document(task, name)
-        elif task is not None and name in _RELATED_DOCUMENTS and is_id(row_id):
+        elif name in _RELATED_DOCUMENTS and is_id(row_id):
             model, column = _RELATED_DOCUMENTS[name]
             text = model.objects.filter(pk=row_id, task_id=task.task_id).values_list(column, flat=True).first()
         if text is None:
@@ -212,7 +216,9 @@ def _tabs(task: Task, panel: Mapping[str, Any], query: Mapping[str, Any]) -> dic
 
 def _contents(task: Task, unresolved_step: str | None) -> dict[str, Any]:
     """Returns the part of the panel that needs the permission to read payloads."""
-    step = unresolved_step or next(iter(answered_steps(task) if is_dead_letter(task) else ()), None)
+    step = unresolved_step  # the step whose result an operator may enter or correct
+    if not step and is_dead_letter(task):
+        step = next(iter(answered_steps(task)), None)
     example = example_result(task, step) if step else None
     latest = Attempt.objects.filter(task_id=task.task_id, number=task.attempts).first() if unresolved_step else None
     form_shows_payload = bool(unresolved_step) and not task.is_sensitive and not hides_arguments(task.payload)
@@ -225,7 +231,7 @@ def _contents(task: Task, unresolved_step: str | None) -> dict[str, Any]:
         "error": _error(task.error),
         "documents": documents,
         "hides_arguments": not task.is_sensitive and hides_arguments(task.payload),
-        # The form that resolves a step shows these.
+        # The form that resolves a step shows the payload (`given`), the attempt's error (`said`) and an example result.
         "form_shows_whole_payload": form_shows_payload and len(task.payload) <= HINT_CHARACTERS_MAX,
         "given": highlighted(shortened(task.payload, HINT_CHARACTERS_MAX)) if form_shows_payload else None,
         "said": None if latest is None else error_message(latest.error),
@@ -268,6 +274,7 @@ def _object(value: object) -> dict[str, Any]:
 
 
 def _calls(task: Task) -> list[tuple[str, Any, str]]:
+    """Returns the name, label and code of each way to submit the task again. Empty for a hidden or long payload."""
     if task.is_sensitive or len(task.payload) > SHOWN_CHARACTERS_MAX or hides_arguments(task.payload):
         return []
     return [("curl", "curl", as_curl(task)), ("python", "Python", as_python(task))]
@@ -287,5 +294,5 @@ def _related(task: Task) -> list[tuple[Any, str, Task | None]]:
         (_("Superseded by"), task.superseded_by),
     )
     present = [(label, task_id) for label, task_id in links if task_id]
-    found = {one.task_id: one for one in _tasks([task_id for _label, task_id in present])}
+    found = {related.task_id: related for related in _tasks([task_id for _label, task_id in present])}
     return [(label, task_id, found.get(task_id)) for label, task_id in present]

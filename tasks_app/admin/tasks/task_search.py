@@ -1,4 +1,8 @@
-"""Searches tasks by ID, idempotency key, resource key, sequence key, tag, handler, argument, payload or error."""
+"""Searches tasks by ID, idempotency key, resource key, sequence key, tag, handler, argument, payload or error.
+
+Each `_by_…` function is a search mode (see `lists/search.py`). It gets the filtered rows and the term, and returns a
+`Match`, or None to let the next mode try. An operator can also choose a mode in the URL.
+"""
 
 import re
 from typing import Final
@@ -44,15 +48,15 @@ _AFTER_EVERY_KEY: Final = "\x7f"  # keys are printable ASCII
 def search_modes(request: HttpRequest) -> list[SearchMode]:
     """Returns the search modes that the operator may use, in the order in which they are tried."""
     may_read = _may_read_errors(request)
-    return [
-        SearchMode("exact", _("ID, key or tag"), _by_id_or_key),
-        SearchMode("handler", _("Handler"), _by_handler),
-        *([SearchMode(_ARGUMENT_MODE, _("Argument"), _by_argument)] if may_read else []),
-        SearchMode(_PREFIX_MODE, _("Key prefix"), _by_key_prefix),
-        *([SearchMode(JSON_MODE, "JSON", _by_json)] if may_read else []),
-        *([SearchMode(_TEXT_MODE, _("Argument, key or error"), _by_argument_key_or_error)] if may_read else []),
-        SearchMode(ERROR_MODE, _("Error") if may_read else _("Error code"), _by_error),
-    ]
+    modes = [SearchMode("exact", _("ID, key or tag"), _by_id_or_key), SearchMode("handler", _("Handler"), _by_handler)]
+    if may_read:
+        modes.append(SearchMode(_ARGUMENT_MODE, _("Argument"), _by_argument))
+    modes.append(SearchMode(_PREFIX_MODE, _("Key prefix"), _by_key_prefix))
+    if may_read:
+        modes.append(SearchMode(JSON_MODE, "JSON", _by_json))
+        modes.append(SearchMode(_TEXT_MODE, _("Argument, key or error"), _by_argument_key_or_error))
+    modes.append(SearchMode(ERROR_MODE, _("Error") if may_read else _("Error code"), _by_error))
+    return modes
 
 
 def empty_search_notes(request: HttpRequest, listing: KeysetChangeList) -> list[str]:
@@ -61,7 +65,7 @@ def empty_search_notes(request: HttpRequest, listing: KeysetChangeList) -> list[
     if listing.result_list or scan.errors or not (listing.query or request.GET.get(PayloadFilter.parameter_name)):
         return []
     if not listing.scanned_rows and not scan.notes:
-        if any(request.GET.get(one.parameter_name) for one in _TIME_FILTERS):
+        if any(request.GET.get(time_filter.parameter_name) for time_filter in _TIME_FILTERS):
             notes.append(gettext("The search covered only the period that the filters above show."))
         else:
             notes.append(gettext("The search covered the whole period for which tasks are retained."))
@@ -84,6 +88,7 @@ def _search_link(listing: KeysetChangeList, text: str, term: str, mode: str) -> 
 
 
 def _by_id_or_key(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
+    """Matches a whole idempotency key, resource key, sequence key or tag, or the ID of a task, attempt or result."""
     namespaces = namespace_ids(request)
     records = _records(request).filter(operation__in=Operation.values, idempotency_key=term, task_id__isnull=False)
     resources = ResourceKey.objects.filter(namespace_id__in=namespaces, resource_key=term)
@@ -104,6 +109,7 @@ def _by_id_or_key(request: HttpRequest, rows: QuerySet[Task], term: str) -> Matc
 
 
 def _with_large_tag(tagged: TaggedTasks, by_key: Match | None) -> Match:
+    """Matches the tasks of a tag that has too many to list, and those that `by_key` has found."""
     if by_key is None:
         return Match(tagged.condition, candidates=tagged)
     either = tagged.condition | by_key.condition
@@ -155,6 +161,11 @@ def _by_key_prefix(request: HttpRequest, rows: QuerySet[Task], term: str) -> Mat
 
 
 def _match_key_prefix(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
+    """Matches the tasks whose idempotency key starts with the term.
+
+    If few keys do, it lists their tasks. If the filters leave few tasks, it checks their keys. Otherwise the list
+    scans, and looks only at the records from about the time of the tasks that it reads.
+    """
     records = _records_with_prefix(request, term)
     task_ids = few_values(records, "task_id")
     if task_ids is not None:
@@ -184,6 +195,7 @@ def _around(lowest: str | None, highest: str | None) -> Q:
 
 
 def _by_json(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
+    """Matches text in a payload, result or error, if this mode was chosen or the term starts like `"name":`."""
     if request.GET.get(SEARCH_MODE) != JSON_MODE and not _JSON_MEMBER.match(term):
         return None
     contains = payload_contains(term) | json_contains("result", term) | json_contains("error", term)

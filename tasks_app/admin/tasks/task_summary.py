@@ -50,10 +50,13 @@ def document_address(task_id: str, name: str, row_id: str | None = None) -> str:
 
 def error_summary(task: Task) -> str:
     message = error_message(task.error)
-    return shortened(f"{task.error_code or ''}: {message}", ERROR_SHOWN_MAX) if message else task.error_code or "–"
+    if not message:
+        return task.error_code or "–"
+    return shortened(f"{task.error_code or ''}: {message}", ERROR_SHOWN_MAX)
 
 
 def error_message(error: str | None) -> str:
+    """Returns the message in a stored JSON error, or "" if it has none."""
     try:
         members = json.loads(error or "{}")
         if members.get("code") == WORKER_LOST:  # The worker's own report says how.

@@ -62,7 +62,7 @@ def children_tab(children: Children, query: Mapping[str, Any], *, may_read: bool
         }
         for task in tasks
     ]
-    filters = [(one.value, state_label(one), count) for one, count in children.counts.items()]
+    filters = [(listed.value, state_label(listed), count) for listed, count in children.counts.items()]
     return {"page": page, "rows": rows, "filters": filters, "state": state}
 
 
@@ -75,7 +75,7 @@ def logged_attempts(task: Task) -> QuerySet[Attempt]:
 def logs_tab(task: Task, query: Mapping[str, Any]) -> dict[str, Any]:
     page = Paginator(logged_attempts(task), LOGS_PER_PAGE).get_page(query.get("page", 1))
     logs = TaskLog.objects.in_bulk([attempt.attempt_id for attempt in page])
-    rows = [(one.number, logs[one.attempt_id]) for one in page if one.attempt_id in logs]
+    rows = [(attempt.number, logs[attempt.attempt_id]) for attempt in page if attempt.attempt_id in logs]
     return {"page": page, "rows": rows, "is_celery": task.handler.handler_version == celery_calls.VERSION}
 
 
@@ -97,11 +97,16 @@ def events_tab(task: Task, query: Mapping[str, Any], *, may_read: bool) -> dict[
 
 
 def _describe(event: Event, waits: Mapping[str, Entry], *, may_read: bool) -> tuple[str, str]:
-    """Returns the label and the details of an event. `waits` has the entry of each of the SDK's own records."""
+    """Returns the label and the details of an event.
+
+    The SDK stores sleeps, signal waits, gathers and caught exceptions as steps (see `step_records`). `waits` maps the
+    name of each such step to its entry, so that the event can say what really happened.
+    """
     data = json.loads(event.data or "{}")
     step = data.get("step")
     if step in waits and waits[step].kind is Kind.EXCEPTION:
-        return _("Exception caught") if step == waits[step].first.name else _("Failed"), waits[step].name
+        label = _("Exception caught") if step == waits[step].first.name else _("Failed")
+        return label, waits[step].name
     if step in waits:
         return _wait_label(waits[step], step), waits[step].name
     if step is not None and step_records.is_result_marker(step):

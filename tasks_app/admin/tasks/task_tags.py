@@ -36,6 +36,8 @@ _IMPLIED_STATES: Final[dict[str, dict[str, Collection[TaskState]]]] = {
 
 
 class TagFilter(NameFilter):
+    """Filters by a tag. The IDs of a few tasks go into the query, and many are read page by page."""
+
     title = _("Tag")
     parameter_name = "tag"
 
@@ -49,7 +51,11 @@ class TagFilter(NameFilter):
 
 
 class TaggedTasks:
-    """The candidates of a list for a tag with many tasks, narrowed by the list's states, handler and times."""
+    """Supplies the task list with the IDs of a tag that has many tasks, one page at a time.
+
+    It implements `Candidates` of `lists/paging.py`. The IDs come from the table of tags, narrowed by the list's states,
+    handler and times.
+    """
 
     def __init__(self, request: HttpRequest, tag: str) -> None:
         self._request, self._tag = request, tag
@@ -61,6 +67,7 @@ class TaggedTasks:
     def after(
         self, cursor: str | None, ascending: bool, count: int, states: Collection[TaskState] = frozenset(TaskState)
     ) -> list[str]:
+        """Returns the next `count` task IDs beyond the cursor, or the first ones if it is None."""
         beyond, direction = (">", "ASC") if ascending else ("<", "DESC")
         id_range = _comparisons(scan_of(self._request).key_range)
         found = set(self.other_ids)
@@ -70,17 +77,20 @@ class TaggedTasks:
         handler = self._request.GET.get(task_filters.HandlerFilter.parameter_name, "").strip()
         handler_refs = handlers_named(self._request, handler) if handler else []
         wanted = _filtered_states(self._request).intersection(states)
-        if wanted and (handler_refs or not handler):
+        is_unknown_handler = bool(handler) and not handler_refs
+        if wanted and not is_unknown_handler:
             for namespace_id in self._namespace_ids():
                 seeks = tags.seeks(namespace_id, self._tag, () if wanted == set(TaskState) else wanted, handler_refs)
                 found.update(tags.task_ids(seeks, id_range, direction, count))
         return sorted(found, reverse=not ascending)[:count]
 
     def in_states(self, states: Collection[TaskState]) -> Q:
+        """Returns a condition that lists the candidates in these states, or an empty one if there are too many."""
         task_ids = self.after(None, True, search.INLINE_MAX + 1, states)
         return Q(pk__in=task_ids) if len(task_ids) <= search.INLINE_MAX else Q()
 
     def _namespace_ids(self) -> list[str]:
+        """Returns the listed namespaces in which some task has the tag."""
         listed = task_filters.listed_namespace_ids(self._request)
         namespaces = Namespace._base_manager.filter(pk__in=namespace_ids(self._request) if listed is None else listed)
         rows = TaskTag.objects.filter(namespace_id=OuterRef("pk"), tag=self._tag).order_by("task_id")

@@ -1,4 +1,9 @@
-"""Builds the timeline of a task: its attempts, steps, waits and child tasks as rows on one time axis."""
+"""Builds the timeline of a task: its attempts, steps, waits and child tasks as rows on one time axis.
+
+An *entry* is one thing that the handler did: a step, a sleep, a signal wait, a caught exception, or a *gather*, which
+submits child tasks and waits for them. `step_records` decodes entries from the task's step rows, its *records*.
+`entry.first` is the record that began it, and `entry.last` the one that ended it, if there is one.
+"""
 
 import json
 from collections.abc import Iterator, Sequence
@@ -103,12 +108,15 @@ class Timeline:
 
     @cached_property
     def rows(self) -> list[Row]:
+        """The rows of this page, with their bars. The last page also shows what the task is doing now."""
         rows = []
         unplaced = {child.task_id: child for child in self.shown_children}
         for number, _place, entry in self.page:
             if entry is not None:
                 rows.append(self._entry_row(entry))
-                rows += [self._child_row(unplaced.pop(one)) for one in entry.child_ids if one in unplaced]
+                rows += [
+                    self._child_row(unplaced.pop(child_id)) for child_id in entry.child_ids if child_id in unplaced
+                ]
             elif number in self._attempts:
                 rows += self._run_now_rows(number)
                 rows.append(self._attempt_row(self._attempts[number]))
@@ -231,6 +239,7 @@ class Timeline:
         row.result = excerpt(report.get("result") or report.get("error"), RESULT_SHOWN_MAX, address)
 
     def _entry_row(self, entry: Entry) -> Row:
+        """Returns an entry's row. What a replay has inherited from its original is cut off at the replay's start."""
         builders = {
             Kind.STEP: self._step_row,
             Kind.SLEEP: self._sleep_row,
@@ -325,7 +334,9 @@ class Timeline:
         """
         if entry.last is not None:
             return entry.last.done_at
-        is_latest = not any(one.kind is Kind.GATHER and one.first.number > entry.first.number for one in self._entries)
+        is_latest = not any(
+            other.kind is Kind.GATHER and other.first.number > entry.first.number for other in self._entries
+        )
         if is_latest and self._is_suspended and self._wait is not None and self._wait.child_id is not None:
             return None
         children = Task.objects.filter(task_id__in=entry.child_ids, namespace_id=self.task.namespace_id)
@@ -345,7 +356,7 @@ class Timeline:
         wait = self._wait
         if wait is None or not (self._is_suspended or self.has_ended):
             return
-        not_timed_out = (one for one in self._entries if one.last is None or one.last.state == StepState.SIGNAL)
+        not_timed_out = (entry for entry in self._entries if entry.last is None or entry.last.state == StepState.SIGNAL)
         recorded_signals = {name for entry in not_timed_out for name in entry.signals}
         kinds = {entry.kind for entry in self._entries}
         for name in self._awaited_signals:
@@ -387,6 +398,7 @@ class Timeline:
 
 
 def is_retry(attempt: Attempt) -> bool:
+    """Returns whether the attempt ended by asking for a retry, which is stored as a wait with an error."""
     return attempt.state == AttemptState.WAITING and attempt.error is not None
 
 

@@ -1,4 +1,8 @@
-"""Serves the page that groups UNKNOWN tasks by incident and handler, and describes incidents in the task list."""
+"""Serves the page that groups UNKNOWN tasks by incident and handler, and describes incidents in the task list.
+
+An *incident* is a group of UNKNOWN tasks with one cause, such as a lost worker. `domain/tasks/unknown/incidents.py`
+finds them.
+"""
 
 from collections.abc import Container, Sequence
 from itertools import islice
@@ -41,6 +45,8 @@ _CAUSES: Final = {
 
 
 class _LossText(NamedTuple):
+    """The words for one way of losing an attempt: an incident's heading, and a task's detail in the list."""
+
     heading: Promise
     detail: Promise
 
@@ -55,6 +61,8 @@ _LOSSES: Final[dict[str | None, _LossText]] = {  # by the code that the worker r
 
 
 class _Group(NamedTuple):
+    """The tasks of one handler in an incident. `automatic` counts those that need no operator yet."""
+
     handler: str
     query: str  # selects the group in the task list
     error_codes: list[str]
@@ -94,11 +102,13 @@ class UnknownOutcomePages(ResolveSelectionPage):
 
 
 def _cards(request: HttpRequest, shown: Sequence[Incident]) -> list[dict[str, object]]:
+    """Returns the template context of each incident's card."""
     now_us = database_now_us()
     may_read = operator_of_request(request).may(Right.READ_PAYLOAD)
-    namespaces = Namespace.objects.select_related("application").in_bulk({one.namespace_id for one in shown})
+    namespaces = Namespace.objects.select_related("application").in_bulk({incident.namespace_id for incident in shown})
     names = {name for incident in shown for name in incident.workers.values()}
-    kept = {one for name in names for one in sessions_named(request, name)}  # A task can outlive its worker's page.
+    # A task can outlive its worker's session, so only the sessions that are still kept get a link.
+    kept = {session_id for name in names for session_id in sessions_named(request, name)}
     running = reporting_workers([task.task_id for incident in shown for task in incident.tasks])
     return [
         {
@@ -107,7 +117,9 @@ def _cards(request: HttpRequest, shown: Sequence[Incident]) -> list[dict[str, ob
             "losses": sorted({task.loss_message for task in incident.tasks if may_read and task.loss_message}),
             "namespace": namespaces.get(incident.namespace_id),
             "since": relative_time(to_datetime(incident.first_at), now_us),
-            "workers": [(name, one if one in kept else None) for one, name in incident.workers.items()],
+            "workers": [
+                (name, session_id if session_id in kept else None) for session_id, name in incident.workers.items()
+            ],
             "query": _query(incident),
             "groups": [_group(incident, handler, tasks, running) for handler, tasks in incident.by_handler.items()],
         }
@@ -116,6 +128,7 @@ def _cards(request: HttpRequest, shown: Sequence[Incident]) -> list[dict[str, ob
 
 
 def _heading(incident: Incident) -> Promise:
+    """Says how the tasks were lost if all were lost in the same known way, and otherwise names the general cause."""
     code, *others = {task.loss_code for task in incident.tasks}
     return _LOSSES[code].heading if code in _LOSSES and not others else _CAUSES[incident.cause]
 

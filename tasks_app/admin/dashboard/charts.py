@@ -104,15 +104,17 @@ def _wait_chart(found: Overview) -> dict[str, Any]:
     for percent, label in ((50, _("Median (p50)")), (95, _("95th percentile (p95)"))):
         values = [figures.waited_ms(percent) for _at, figures in found.points]
         series.append(Series(f"p{percent}", str(label), "line", values, [wait_text(value) for value in values]))
-    ticks = _ticks_around([value for one in series for value in one.values if value is not None])
+    ticks = _ticks_around([value for line in series for value in line.values if value is not None])
     return _chart("wait", _("Queue wait"), _("Time from due to started, estimated"), found, series, logTicks=ticks)
 
 
 def _ticks_around(waits: list[int]) -> tuple[tuple[int, str], ...]:
     """Returns the part of the scale that contains all the waits."""
     shortest, longest = min(waits, default=0), max(waits, default=0)
-    first = max(0, sum(value < shortest for value, _label in _WAIT_TICKS) - 1)
-    end = max(_WAIT_TICKS_MIN, 1 + sum(value < longest for value, _label in _WAIT_TICKS))
+    ticks_below_shortest = sum(value < shortest for value, _label in _WAIT_TICKS)
+    ticks_below_longest = sum(value < longest for value, _label in _WAIT_TICKS)
+    first = max(0, ticks_below_shortest - 1)
+    end = max(_WAIT_TICKS_MIN, ticks_below_longest + 1)
     return _WAIT_TICKS[min(first, end - _WAIT_TICKS_MIN) : end]
 
 
@@ -123,7 +125,7 @@ def _chart(
         "times": [_wall_clock_ms(at) for at, _figures in found.points],
         "zone": timezone.get_current_timezone_name(),
         "intervalMs": found.period.span_seconds * 1000,
-        "series": [asdict(one) for one in series],
+        "series": [asdict(plotted) for plotted in series],
         **options,
     }
     return {"name": name, "title": title, "subtitle": subtitle, "series": series, "json": json.dumps(data)}

@@ -70,6 +70,7 @@ def _steps_of(operator: Operator) -> list[Step]:
     has_credential = credentials.exists()
 
     def form(right: Right, model: str, action: str, **initial: Model | str | None) -> str | None:
+        """Returns the URL of a prefilled form that creates an object, or None if the operator may not use it."""
         if not operator.may(right) or (right is Right.CREATE_TENANTS and own is not None):
             return None
         values = {name: str(getattr(value, "pk", value)) for name, value in initial.items() if value is not None}
@@ -134,7 +135,10 @@ def _steps_of(operator: Operator) -> list[Step]:
 
 
 def _belongs_to_project(namespace: Namespace) -> bool:
-    """A Django project's workers lack the example's handler, and the form cannot submit its Celery tasks."""
+    """Returns whether a Django or Celery project uses the namespace, and so needs other instructions.
+
+    Its workers lack the example's handler, and the form cannot submit its Celery tasks.
+    """
     celery_handlers = Handler.objects.filter(namespace=namespace, handler_version=celery_calls.VERSION)
     return derived_credentials(namespace.pk).exists() or celery_handlers.exists()
 

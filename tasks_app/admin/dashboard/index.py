@@ -82,8 +82,9 @@ add_tile("nodes", _("Unresponsive nodes"), attention.silent_nodes, "tasks_app.no
 add_tile("snapshots", _("Old database snapshots"), snapshots.old_snapshots, _QUEUE, url="tasks_app_queue_backlog")
 add_tile("cleanup", _("Overdue cleanup"), space.overdue_cleanup, "tasks_app.application", "#orbit-space", url="index")
 
-_TASK_ERRORS: Final = ("unknown", "halted", "dead")
-_NEVER_PASSED: Final = ("snapshots", "cleanup")  # these are not checked on every engine, or for every user
+_TASK_ERRORS: Final = ("unknown", "halted", "dead")  # these tiles are shown as errors, and the others as warnings
+# These tiles are never listed as passed checks, because they are not checked on every engine, or for every user.
+_NEVER_PASSED: Final = ("snapshots", "cleanup")
 _EXPLANATIONS: Final = {
     "unknown": _("These tasks were interrupted and may or may not have taken effect. Check each one and resolve it."),
     "halted": _("The first task of each of these sequences failed, so the later ones cannot start."),
@@ -121,6 +122,8 @@ def dashboard(request: HttpRequest, context: dict[str, Any]) -> dict[str, Any]:
 
 
 def _shown(tile: Tile, need: AttentionSummary, now_us: int) -> dict[str, Any]:
+    """Returns the template context of a tile. `need` is what its `find` has returned."""
+
     def age(at_us: int | None) -> str:
         return "" if at_us is None else relative_time(to_datetime(at_us), now_us)
 
@@ -168,6 +171,10 @@ def tile_result(name: str, request: HttpRequest) -> AttentionSummary:
 
 
 def cached_for_tenants(name: str, find: Callable[[Tenants], T], request: HttpRequest) -> T:
+    """Returns `find(tenants)` for the user's applications, and caches it under `name` for `CACHE_SECONDS`.
+
+    All results share one cache entry, so that `clear_attention_cache` can remove them together.
+    """
     tenants = application_ids(request)
     cached: dict[tuple[str, Tenants], tuple[float, T | None]] = cache.get(_CACHE_KEY) or {}
     found_at, need = cached.get((name, tenants), (0.0, None))

@@ -80,7 +80,7 @@ def overview(request: HttpRequest) -> dict[str, Any]:
 
 def _selection(request: HttpRequest) -> Selection:
     query = request.GET
-    period = next((one for one in throughput.PERIODS if one.name == query.get("period")), throughput.PERIODS[0])
+    period = next((known for known in throughput.PERIODS if known.name == query.get("period")), throughput.PERIODS[0])
     by = query["by"] if query.get("by") in GROUPS else "application"
     rows: QuerySet[Any] = Queue.objects.all() if query.get("queue") else Application.objects.all()
     scope_id = query.get("queue") or query.get("application")
@@ -100,7 +100,10 @@ def _current_stats(request: HttpRequest, selection: Selection) -> list[Stat]:
     retrying = queue_waits.count_retrying(list(queues.filter(unfinished__gt=0).values_list("pk", flat=True)))
 
     def address(question: str) -> str:
-        """The task list has no application filter, and would show more tasks than an application's figure counts."""
+        """Links to the tasks that a figure counts, or returns "" if one application is selected.
+
+        The task list has no application filter, and would show more tasks than the figure counts.
+        """
         return "" if selection.application_id else _tasks_address(selection, question=question)
 
     return [
@@ -139,7 +142,10 @@ def failure_rate(figures: Figures) -> str:
 
 
 def _change(line: ReportLine, event: EventType) -> str:
-    """Compares with the same period a week earlier, or returns "". That period is in whole hours, so use rates."""
+    """Formats the change since the same period a week earlier, or returns "" if that had no such events.
+
+    The earlier period is counted in whole hours, so this compares rates instead of counts.
+    """
     if line.before is None or not line.before.count_of(event):
         return ""
     ratio = line.now.per_minute[event.lower()] / line.before.per_minute[event.lower()]

@@ -26,16 +26,19 @@ _log = logging.getLogger("orbit.admin")
 @dataclass(frozen=True, slots=True)
 class Report:
     size: Size | None  # None if it could not be read
-    kinds_behind: int
+    kinds_behind: int  # how many kinds of data have rows that are overdue for deletion
 
     def is_maintained(self) -> bool:
-        """This is not cached, so that the advice to start a server ends when one has started."""
+        """Returns whether a server has run maintenance recently.
+
+        This is not cached, so that the advice to start a server ends when one has started.
+        """
         observed = observation.latest()
         return observed is not None and observed.taken_at > seconds_ago(UNMAINTAINED_SECONDS)
 
 
 def report(tenants: Tenants) -> Report | None:
-    """Returns None unless the user may see every tenant, because the tables hold the rows of all."""
+    """Returns the report, or None unless the user may see every tenant, because the tables hold the rows of all."""
     if not covers_every_tenant(tenants):
         return None
     found: Report | None = cache.get_or_set(_CACHE_KEY, _measure, CACHE_SECONDS)

@@ -81,4 +81,6 @@ def _direction(now: Figures, before: Figures, unknown: tuple[Count, Count]) -> t
         reasons.append(_("Failures and unknown outcomes rose from %(before)s to %(now)s.") % counts)
     if reasons:
         return "worse", reasons
-    return "better" if errors_changed or is_faster else "stable", []
+    if errors_changed or is_faster:
+        return "better", []
+    return "stable", []

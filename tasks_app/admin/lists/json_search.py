@@ -53,8 +53,9 @@ def json_contains(field: str, text: str, lookup: str = "contains") -> Q:
 
 
 def payload_contains(text: str) -> Q:
-    """Matches the tasks whose payload contains `text`. In a Celery message that may hide arguments, only the headers
-    count.
+    """Matches the tasks whose payload contains `text`.
+
+    If a Celery message may hide arguments, only its headers count.
     """
     # In release 1.6.0, the headers of `chord_unlock` quote the arguments of the chord's body.
     in_headers = json_contains("payload__celery_headers", text) & ~Q(payload__contains='"task":"celery.chord_unlock"')

@@ -20,7 +20,7 @@ _MONTH_NAMES: Final = ("JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "
 
 
 def in_words(expression: str) -> str:
-    """`expression` must be valid."""
+    """Describes a valid expression, such as "at 03:00, every day"."""
     minute, hour, day, month, weekday = standard_form(expression).split()
     minute, hour = _uneven_step_as_list(minute, 60), _uneven_step_as_list(hour, 24)
     hour = _expand_hours(hour) if minute.isdecimal() else hour
@@ -46,8 +46,9 @@ def in_words(expression: str) -> str:
 
 
 def _time(minute: str, hour: str) -> str:
+    """Describes the minute and hour fields."""
     if _are_times(minute, hour):
-        times = [f"{int(one):02}:{int(minute):02}" for one in hour.split(",")]
+        times = [f"{int(listed):02}:{int(minute):02}" for listed in hour.split(",")]
         return _("at %(times)s") % {"times": _(", ").join(times)}
     if hour == "*":
         if minute == "*":
@@ -65,7 +66,10 @@ def _time(minute: str, hour: str) -> str:
 
 
 def _uneven_step_as_list(field: str, size: int) -> str:
-    """`*/45` matches minutes 0 and 45, and `*/90` only minute 0, so neither may be described as an interval."""
+    """Rewrites a step that does not divide `size` as the list of its values.
+
+    `*/45` matches minutes 0 and 45, and `*/90` only minute 0, so neither may be described as an interval.
+    """
     base, _slash, step = field.partition("/")
     if base != "*" or not step.isdecimal() or size % int(step) == 0:
         return field
@@ -86,14 +90,21 @@ def _expand_hours(hour: str) -> str:
 
 
 def _are_times(minute: str, hour: str) -> bool:
-    return minute.isdecimal() and all(one.isdecimal() for one in hour.split(","))
+    """Returns whether the fields name times of day: one minute, and one or more single hours."""
+    return minute.isdecimal() and all(listed.isdecimal() for listed in hour.split(","))
 
 
 def _named(field: str, codes: Sequence[str], names: Sequence[object], *, first: int = 0) -> str:
     """Replaces numbers and codes in lists and ranges with names. Any other syntax is returned unchanged."""
 
     def name(code: str) -> str | None:
-        index = codes.index(code) if code in codes else int(code) - first if code.isdecimal() else -1
+        if code in codes:
+            index = codes.index(code)
+        elif code.isdecimal():
+            index = int(code) - first
+        else:
+            return None
+        # The index can wrap around, because Sunday is both 0 and 7.
         return str(names[index % len(names)]) if 0 <= index <= len(names) else None
 
     found: list[str] = []
@@ -110,5 +121,6 @@ def _joined(field: str) -> str:
 
 
 def _step(field: str) -> int | None:
+    """Returns the N of a field `*/N`, or None for any other field."""
     base, slash, step = field.partition("/")
     return int(step) if base == "*" and slash and step.isdecimal() else None

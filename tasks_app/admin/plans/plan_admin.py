@@ -228,7 +228,7 @@ class PlanAdmin(CreatingAdmin):
 
 
 def _schedule_of(definition: PlanDefinition | None) -> Schedule | None:
-    """None if the definition is unreadable, or names a time zone that this node does not know."""
+    """Returns the schedule, or None if the definition is unreadable or names a time zone that this server lacks."""
     try:
         return None if definition is None else definition.timing().schedule
     except BadSchedule:

@@ -49,6 +49,8 @@ _PAYLOAD_FIELDS: Final = ("queue", "handler", "handler_version", "payload", "pay
 
 
 class PlanForm(ScheduleForm, ActionForm):
+    """The fields that adding and editing a plan share: its schedule, its task and its rules."""
+
     request: HttpRequest
     edited_together = (tuple(ScheduleForm.base_fields), ("misfire", "catch_up_limit"))
     domain_fields: ClassVar[Mapping[str, str]] = {
@@ -141,7 +143,7 @@ class PlanForm(ScheduleForm, ActionForm):
             check_priority(data.get("priority"), queue.namespace)
 
     def _check_celery_message(self) -> None:
-        """An existing plan stays editable as long as it keeps its call."""
+        """Refuses a Celery handler without a Celery message, unless an existing plan keeps its call unchanged."""
         data = self.cleaned_data
         if "payload" not in data or not lacks_celery_message(data.get("handler_version"), data["payload"]):
             return
@@ -177,8 +179,10 @@ class PlanForm(ScheduleForm, ActionForm):
         return [self[name] for name in names if name in self.fields]
 
     def shows_optional_fields(self) -> bool:
-        """Whether one of them has an error or differs from its default."""
-        return any(one.errors or one.value() not in (None, "", one.field.initial) for one in self.optional_fields())
+        """Returns whether an optional field has an error or differs from its default."""
+        return any(
+            bound.errors or bound.value() not in (None, "", bound.field.initial) for bound in self.optional_fields()
+        )
 
     def preview(self) -> dict[str, Any]:
         return preview({name: self[name].value() for name in ScheduleForm.base_fields}, self.target)
@@ -192,6 +196,8 @@ class AddPlanForm(PlanForm, CreateForm):
 
 
 class EditPlanForm(PlanForm):
+    """Starts with the active definition. Without the right to read payloads, it leaves out `_PAYLOAD_FIELDS`."""
+
     def __init__(self, *args: Any, request: HttpRequest, **kwargs: Any) -> None:
         self.request = request
         super().__init__(*args, **kwargs)
@@ -239,6 +245,15 @@ def definition_of(data: FormData, current: PlanDefinition | None = None) -> Plan
             return current
         if data["unique_key"] == before["unique_key"]:
             data = {**data, "unique_key": unique_key_after_edit(data["unique_key"], before["payload"], data["payload"])}
+    task = _task_of(data, current)
+    schedule = {name: data[name] for name in ("cron", "timezone", "interval_ms") if data[name] is not None}
+    rules = {name: data[name] for name in ("misfire", "catch_up_limit", "overlap")}
+    text = _json_object({"schedule": schedule, **rules}, task=_json_object(task, payload=data["payload"]))
+    return read_definition(parse_document(text))
+
+
+def _task_of(data: FormData, current: PlanDefinition | None) -> dict[str, Any]:
+    """Returns the members of the plan's task, except its payload. Backoff, tags and sequence come from `current`."""
     retry = None
     if data["max_attempts"] is not None:
         backoff = {} if current is None else _backoff_of(current)
@@ -250,10 +265,7 @@ def definition_of(data: FormData, current: PlanDefinition | None = None) -> Plan
         task["tags"] = current.task.tags
     if current is not None and current.task.sequence_key is not None:
         task |= {"sequence_key": current.task.sequence_key, "sequence_on_failure": current.task.sequence_on_failure}
-    schedule = {name: data[name] for name in ("cron", "timezone", "interval_ms") if data[name] is not None}
-    rules = {name: data[name] for name in ("misfire", "catch_up_limit", "overlap")}
-    text = _json_object({"schedule": schedule, **rules}, task=_json_object(task, payload=data["payload"]))
-    return read_definition(parse_document(text))
+    return task
 
 
 def _backoff_of(definition: PlanDefinition) -> dict[str, int]:

@@ -1,4 +1,8 @@
-"""The list of bulk operations, and the page on which an operator follows, stops and resumes one."""
+"""The list of bulk operations, and the page on which an operator follows, stops and resumes one.
+
+`bulk_selection.py` and `resolve_selection.py` store operations, and the servers run them. A large operation is stored
+in several rows, its *parts* (see `domain/operators/bulk.py`). The first part stands for it on these pages.
+"""
 
 from typing import Any, Final
 
@@ -25,7 +29,7 @@ from tasks_app.ids import is_id
 from tasks_app.instants import US_PER_SECOND, to_datetime
 from tasks_app.models import BulkOperation, BulkVerb
 
-UNATTENDED_SECONDS: Final = 30  # without a step for this long, the page says that no node is running the operation
+UNATTENDED_SECONDS: Final = 30  # without a step for this long, the page says that no server runs the operation
 RESULTS_PER_PAGE: Final = 50
 TITLES: Final = {
     BulkVerb.REPLAY: _("Replay tasks"),
@@ -85,6 +89,7 @@ class BulkOperationAdmin(OrbitModelAdmin):
         return int(operation.progress.refused)
 
     def complete(self, rows: list[Any]) -> None:
+        """Sets the `progress` of each operation, which is the total of its parts."""
         for operation in rows:
             has_one_part = operation.selected < bulk.PART_MAX
             operation.progress = bulk.Progress([operation]) if has_one_part else bulk.progress_of(operation.form_key)
@@ -150,11 +155,14 @@ def _status(progress: bulk.Progress) -> str:
     elif progress.remaining:
         tone, label = "warning", _("Stopped")
     else:
-        tone, label = "warning" if progress.refused or progress.operation.left_out else "success", _("Completed")
+        has_missed_tasks = progress.refused or progress.operation.left_out
+        tone = "warning" if has_missed_tasks else "success"
+        label = _("Completed")
     return columns.badge(tone, label)
 
 
 def _is_unattended(progress: bulk.Progress) -> bool:
+    """Returns whether the operation's next batch is overdue, which suggests that no server is running it."""
     run_at = progress.next_step_at
     if run_at is None or not progress.remaining:
         return False
@@ -162,6 +170,7 @@ def _is_unattended(progress: bulk.Progress) -> bool:
 
 
 def _results_page(request: HttpRequest, progress: bulk.Progress) -> dict[str, Any]:
+    """Returns the context for one page of the results of single tasks, optionally only the skipped ones."""
     only_refused = request.GET.get("show") == "skipped" and progress.refused > 0
     total = progress.refused if only_refused else progress.selected
     page = Paginator(range(total), RESULTS_PER_PAGE).get_page(request.GET.get("page"))
@@ -175,7 +184,7 @@ def _results_page(request: HttpRequest, progress: bulk.Progress) -> dict[str, An
 
 
 def _translated(result: bulk.Result | None) -> bulk.Result | None:
-    """Refusals are stored in English."""
+    """Translates the reason why a task was skipped, which is stored in English."""
     if result is None or result.is_done:
         return result
     return bulk.Result(False, error_messages.translate(result.text))

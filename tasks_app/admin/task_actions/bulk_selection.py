@@ -1,7 +1,7 @@
 """The confirmation page for replaying, dismissing, canceling or running all tasks that match the task list's filters.
 
 Its form carries the selection, signed. A small selection is the list of task IDs. A large one is the filter and the
-time at which the page was rendered. The POST stores a bulk operation, which the nodes then run.
+time at which the page was rendered. The POST stores a bulk operation, which the servers then run.
 """
 
 import uuid
@@ -56,7 +56,7 @@ FORM_SECONDS_MAX: Final = 3600  # an older confirmation page is rendered again
 SALT: Final = "orbit.admin.bulk"
 SAMPLES_SHOWN: Final = 25
 GROUPS_SHOWN_MAX: Final = 20
-_RISK_COLUMNS: Final = ("steps", "retry_mode", "attempts")
+_RISK_COLUMNS: Final = ("steps", "retry_mode", "attempts")  # these tell whether a replay could repeat a side effect
 _VERBS: Final = {
     "replay": BulkVerb.REPLAY,
     "dismiss": BulkVerb.DISMISS,
@@ -68,19 +68,21 @@ _CONFIRMATION: Final = "tasks_app_bulk"  # the name of its URL
 
 
 class Selection(NamedTuple):
-    """What a confirmation page showed. A large selection has no `revisions`; the fields after it describe it."""
+    """What a confirmation page showed. A small selection has `revisions`, and a large one has `query` instead."""
 
     user: str
     verb: str
-    key: str
-    revisions: list[tuple[str, int]]
-    query: str | None = None
+    key: str  # makes a form that is sent twice store one operation
+    revisions: list[tuple[str, int]]  # task ID, revision
+    query: str | None = None  # the query string of a large selection
     rendered_at_us: int = 0
-    search_mode: str | None = None
+    search_mode: str | None = None  # how the search term of a large selection was interpreted
     listed_by: str | None = None  # the query string of a small selection
 
 
 class BulkForm(forms.Form):
+    """Asks for the reason of a bulk action, and for the options that its verb has."""
+
     drawn = forms.CharField(widget=forms.HiddenInput)  # the signed Selection
     children = forms.BooleanField(
         label=_("Also cancel their children"),
@@ -184,21 +186,24 @@ class BulkSelectionPages(OrbitModelAdmin):
         return self._confirmation(request, listing, form, selection)
 
     def _select(self, request: HttpRequest, listing: KeysetChangeList, verb: BulkVerb) -> HttpResponse:
-        user, key, now_us = operator_of_request(request).name, str(uuid.uuid4()), database_now_us()
-        revisions = list(
-            self._eligible(request, listing, verb).values_list("task_id", "revision")[: FORM_TASKS_MAX + 1]
-        )
+        """Selects the tasks that match now, and shows the confirmation page with a new form."""
+        user = operator_of_request(request).name
+        key = str(uuid.uuid4())
+        now_us = database_now_us()
+        query = request.GET.urlencode()
+        eligible = self._eligible(request, listing, verb)
+        revisions = list(eligible.values_list("task_id", "revision")[: FORM_TASKS_MAX + 1])
         if len(revisions) <= FORM_TASKS_MAX:
-            selection = Selection(
-                user, verb.value, key, sorted(revisions), None, now_us, listed_by=request.GET.urlencode()
-            )
+            selection = Selection(user, verb.value, key, sorted(revisions), rendered_at_us=now_us, listed_by=query)
         else:
-            selection = Selection(user, verb.value, key, [], request.GET.urlencode(), now_us, listing.scan.search_mode)
+            selection = Selection(
+                user, verb.value, key, [], query=query, rendered_at_us=now_us, search_mode=listing.scan.search_mode
+            )
         form = BulkForm(initial={"drawn": signing.dumps(selection, salt=_salt(request), compress=True)}, verb=verb)
         return self._confirmation(request, listing, form, selection)
 
     def _eligible(self, request: HttpRequest, listing: KeysetChangeList, verb: BulkVerb) -> QuerySet[Task]:
-        """The listed tasks that the action applies to. Each branch names the first columns of an index."""
+        """Returns the listed tasks that the action applies to. Each branch names the first columns of an index."""
         states = {BulkVerb.CANCEL: CANCELABLE, BulkVerb.RUN_NOW: [TaskState.SCHEDULED]}.get(verb, REPLAYABLE)
         narrowed = listing.scan.candidates.in_states(states) if listing.scan.candidates else Q()
         listed = listing.queryset.filter(narrowed).order_by()
@@ -210,11 +215,14 @@ class BulkSelectionPages(OrbitModelAdmin):
         queue_ids = _queue_ids(request)
         if verb is BulkVerb.CANCEL:
             return listed.filter(queue_id__in=queue_ids, state__in=sorted(CANCELABLE))
-        # Replaying superseded tasks would run a whole debounced burst.
+        # Replaying superseded tasks would run every call of a debounce group.
         return listed.filter(queue_id__in=queue_ids, state__in=sorted(REPLAYABLE), replayed_as=None, superseded_by=None)
 
     def _large_selection(self, request: HttpRequest, listing: KeysetChangeList, selection: Selection) -> QuerySet[Task]:
-        """Excludes tasks that were submitted, or that ran, finished or were dismissed, after the page was rendered."""
+        """Returns the tasks of a selection that is stored as a filter.
+
+        It excludes those that were submitted, or that ran, finished or were dismissed, after the page was rendered.
+        """
         verb, rendered_at = BulkVerb(selection.verb), to_datetime(selection.rendered_at_us)
         column = {BulkVerb.CANCEL: "created_at", BulkVerb.RUN_NOW: "updated_at"}.get(verb, "finished_at")
         tasks = self._eligible(request, listing, verb).filter(**{f"{column}__lte": rendered_at})
@@ -226,7 +234,7 @@ class BulkSelectionPages(OrbitModelAdmin):
     def _store(
         self, request: HttpRequest, listing: KeysetChangeList, selection: Selection, form: BulkForm
     ) -> str | None:
-        """Returns the ID of the new operation, or None if a repeated cancel has nothing to do."""
+        """Stores the confirmed operation and returns its ID, or None if a repeated cancel has nothing to do."""
         revisions, left_out = selection.revisions, 0
         if selection.query is not None:
             tasks = self._large_selection(request, listing, selection)
@@ -242,9 +250,12 @@ class BulkSelectionPages(OrbitModelAdmin):
     def _confirmation(
         self, request: HttpRequest, listing: KeysetChangeList, form: BulkForm, selection: Selection
     ) -> HttpResponse:
+        """Renders the form, with the selected tasks counted by queue, handler and state, and a few samples."""
         is_cancel = form.verb is BulkVerb.CANCEL
         have_ended = form.verb in (BulkVerb.REPLAY, BulkVerb.DISMISS)
-        columns = ("queue_id", "handler_id", "state", *(("error_code", *_RISK_COLUMNS) if have_ended else ()))
+        columns = ["queue_id", "handler_id", "state"]
+        if have_ended:
+            columns += ["error_code", *_RISK_COLUMNS]
         task_ids = [task_id for task_id, _revision in selection.revisions]
         rows, samples = read_selected(request, task_ids, *columns)
         if selection.query is None:
@@ -296,12 +307,17 @@ def _store_operation(
 def _store_cancel_by_filter(
     request: HttpRequest, selection: Selection, form: BulkForm, revisions: dict[str, int], left_out: int
 ) -> str | None:
-    """Also covers the matching calls in outboxes, and spares the tasks that the same cancel has caused before."""
+    """Stores a cancel of the selected tasks, and a standing cancel for the matching calls that are still in outboxes.
+
+    It spares the tasks that the same cancel has caused before. If that leaves none, it stores no operation and returns
+    None.
+    """
     actor, reason = operator_of_request(request).actor, form.cleaned_data["reason"]
     namespaces, order = arrival_order(request, before=selection.rendered_at_us, actor=actor, reason=reason)
     spared = caused_by_cancel(namespaces, order.criteria, list(revisions))
     remaining = {task_id: revision for task_id, revision in revisions.items() if task_id not in spared}
-    bulk_id = None if spared and not remaining else _store_operation(request, selection, form, remaining, left_out)
+    are_all_spared = bool(spared) and not remaining
+    bulk_id = None if are_all_spared else _store_operation(request, selection, form, remaining, left_out)
     standing_cancels.store(namespaces, order)
     if spared:
         message = ngettext(
@@ -332,11 +348,15 @@ def read_selected(
 
 
 def _salt(request: HttpRequest) -> str:
-    """Keeps a form that left delayed tasks out from confirming them."""
+    """Returns the salt for signing a selection.
+
+    It differs on the page that includes delayed tasks, so that a form that left them out cannot confirm them.
+    """
     return f"{SALT}.delayed" if includes_delayed(request) else SALT
 
 
 def _scheduled(request: HttpRequest, listing: KeysetChangeList) -> QuerySet[Task]:
+    """Returns the listed SCHEDULED tasks, without placeholders and those that wait for their sequence."""
     listed: QuerySet[Task] = listing.queryset.order_by()
     return listed.filter(queue_id__in=_queue_ids(request), state=TaskState.SCHEDULED).exclude(
         IS_PLACEHOLDER | IS_BEHIND
@@ -390,7 +410,9 @@ def _count_other_children(task_ids: list[str]) -> int:
 
 
 def to_confirmation(request: HttpRequest, action: str, chosen: QuerySet[Task]) -> HttpResponse:
+    """Redirects from the task list's menu to the confirmation page, for the checked rows or for all that match."""
     address = reverse("admin:tasks_app_bulk", args=[action])
     if request.POST.get("select_across") == "1":
         return redirect(f"{address}?{request.GET.urlencode()}")
-    return redirect(f"{address}?task_id__in={','.join(chosen.order_by('task_id').values_list('task_id', flat=True))}")
+    task_ids = chosen.order_by("task_id").values_list("task_id", flat=True)
+    return redirect(f"{address}?task_id__in={','.join(task_ids)}")

@@ -23,14 +23,17 @@ def _is_cancelable(task: Task) -> bool:
 
 
 def _may_have_children(found: Unfinished) -> bool:
+    """Returns whether there are descendants to cancel, or too many to rule that out."""
     return found.cancelable > 0 or not found.is_complete
 
 
 def _is_submitting_children(task: Task) -> bool:
+    """Returns whether the task is running and has children, so that it may submit more."""
     return task.state == TaskState.RUNNING and Child.objects.filter(parent_id=task.pk).exists()
 
 
 def _describe(found: Unfinished) -> str:
+    """Says how many descendants are unfinished."""
     count = found.cancelable + found.unknown
     if not found.is_complete:
         text = gettext("This task has too many descendants to count here. At least %(count)s are unfinished.")
@@ -62,6 +65,8 @@ def _children_canceled(count: int) -> str:
 
 
 class CancelForm(ReasonForm):
+    """Asks whether to cancel the children too, if the task may have any. A flow's parts are always canceled."""
+
     field_order = ("children", "reason")
 
     children = fields.Radios(
@@ -88,6 +93,7 @@ class CancelForm(ReasonForm):
     applies_to=_is_cancelable,
 )
 def _cancel(operator: Operator, task: Task, data: FormData) -> Outcome:
+    """Cancels the task, and warns about the descendants that stay unfinished."""
     principal = allowed(operator, Right.CANCEL, task)
     scope = Scope.TREE if data.get("children") == CANCEL_CHILDREN else Scope.TASK
     count = cancel_task(principal, task.pk, Cancel(reason=data["reason"], scope=scope, **guarded(operator, data)))

@@ -1,4 +1,8 @@
-"""Extends "Cancel all that match" to the tasks that are still in an outbox."""
+"""Extends "Cancel all that match" to the tasks that are still in an outbox.
+
+Orbit cannot search an outbox, so `bulk_selection.py` also stores the list's filters as a *standing cancel*, which
+applies to each such task when it arrives (see `domain/tasks/cancels/standing_cancels.py`).
+"""
 
 from typing import Final
 
@@ -12,12 +16,13 @@ from tasks_app.domain.tasks.cancels.standing_cancels import Criteria, Order
 from tasks_app.instants import US_PER_SECOND
 
 _NOT_FILTERS: Final = set(IGNORED_PARAMS) - {SEARCH_VAR}
+# The URL parameters of the filters that can be checked when a task arrives.
 _ARRIVAL_FILTERS: Final = {
     "namespace__namespace_id__exact",
     "queue__queue_id__exact",
     "state__exact",
-    "urgency",
-    "made",
+    "urgency",  # the priority
+    "made",  # a period, such as the last hour
     "created_from",
     "created_before",
     "handler_name",
@@ -27,12 +32,15 @@ _ARRIVAL_FILTERS: Final = {
 
 
 def covers_outboxes(request: HttpRequest) -> bool:
-    """False if one of the task list's filters, such as a search, applies only to accepted tasks."""
+    """Returns whether a standing cancel can apply all of the list's filters. A search, for example, rules it out."""
     return _filters(request).keys() <= _ARRIVAL_FILTERS
 
 
 def arrival_order(request: HttpRequest, *, before: int, actor: Actor, reason: str) -> tuple[list[str], Order]:
-    """Returns the namespaces and the standing cancel for the task list's filters, which must cover outboxes."""
+    """Returns the namespaces and the standing cancel for the task list's filters, which must cover outboxes.
+
+    The cancel covers the tasks that were enqueued before the time `before`.
+    """
     given = _filters(request)
     chosen_namespaces = given.pop("namespace__namespace_id__exact", None)
     queue_ids = given.pop("queue__queue_id__exact", None)
@@ -40,7 +48,8 @@ def arrival_order(request: HttpRequest, *, before: int, actor: Actor, reason: st
     filters = {name: request.GET.get(name, "").strip() or None for name in given}
     start, end = (parse_time(filters.pop(name, None) or "") for name in ("created_from", "created_before"))
     if periods is not None:
-        start = max(start or 0, before - max(CREATED_WITHIN_SECONDS[period] for period in periods) * US_PER_SECOND)
+        longest_seconds = max(CREATED_WITHIN_SECONDS[period] for period in periods)
+        start = max(start or 0, before - longest_seconds * US_PER_SECOND)
     criteria = Criteria(
         queue_ids=queue_ids,
         states=states,
@@ -50,7 +59,9 @@ def arrival_order(request: HttpRequest, *, before: int, actor: Actor, reason: st
         enqueued_from=start,
         tag=filters.pop("tag", None),
     )
-    namespaces = [one for one in namespace_ids(request) if chosen_namespaces is None or one in chosen_namespaces]
+    namespaces = namespace_ids(request)
+    if chosen_namespaces is not None:
+        namespaces = [namespace_id for namespace_id in namespaces if namespace_id in chosen_namespaces]
     return namespaces, Order(before if end is None else min(before, end), criteria, actor, reason)
 
 

@@ -59,16 +59,17 @@ def _side_effect_warning(task: Task) -> str | None:
 
 def _repeated_by_starting_over(records: Records) -> str:
     """Names the work that must not run twice. It is empty if starting over needs no confirmation."""
-    once_only = records.once_only()
-    steps = (
-        _("Starting over repeats these once-only steps: %(names)s.") % {"names": _names(once_only)}
-        if once_only
-        else None
-    )
-    return sentences(steps, _("Starting over submits the child tasks again.") if records.has_children() else None)
+    warnings: list[StrOrPromise] = []
+    if once_only := records.once_only():
+        warnings.append(_("Starting over repeats these once-only steps: %(names)s.") % {"names": _names(once_only)})
+    if records.has_children():
+        warnings.append(_("Starting over submits the child tasks again."))
+    return sentences(*warnings)
 
 
 class ReplayForm(ReasonForm):
+    """Asks for the new task's priority and, if the task has recorded steps, which of them to keep."""
+
     field_order = ("payload", "other_format", "steps", "checked", "priority", "reason")
     preselects_steps: ClassVar[bool] = True
 
@@ -130,6 +131,8 @@ def _call_format(payload: str) -> dict[str, str] | None:
 
 
 class EditAndReplayForm(ReplayForm):
+    """Adds an editable payload. If its format no longer matches the original call's, the operator must confirm that."""
+
     prefilled = ("payload",)
     preselects_steps = False  # Only the operator knows whether the recorded results are valid for the new payload.
 
@@ -172,6 +175,8 @@ class EditAndReplayForm(ReplayForm):
 
 
 class CorrectSignalForm(ReasonForm):
+    """Asks which signal to correct, and whether to replace its payload or to wait for it again."""
+
     field_order = ("signal", "correction", "payload", "steps", "reason")
 
     signal = fields.Select(label=_("Signal"))

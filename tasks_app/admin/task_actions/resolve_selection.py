@@ -56,6 +56,8 @@ class _Group(NamedTuple):
 
 
 class ResolveManyForm(forms.Form):
+    """Asks for one outcome for all selected tasks. If all have an open step, it does not offer success."""
+
     drawn = forms.CharField(widget=forms.HiddenInput)  # the signed Selection
     decision = fields.Radios(
         label=_("Outcome"),
@@ -129,6 +131,7 @@ class ResolveSelectionPage(OrbitModelAdmin):
 
 
 def _new_form(request: HttpRequest, listing: KeysetChangeList) -> ResolveManyForm:
+    """Selects the listed UNKNOWN tasks and returns their form. If not all fit, those that need an operator go first."""
     unknown = listing.queryset.filter(namespace_id__in=namespace_ids(request), attention="UNKNOWN")
     revisions = unknown.order_by("task_id").values_list("task_id", "revision")
     is_waiting = needs_person(database_now_us())
@@ -143,7 +146,7 @@ def _new_form(request: HttpRequest, listing: KeysetChangeList) -> ResolveManyFor
 
 
 def _sent_form(request: HttpRequest) -> ResolveManyForm | None:
-    """Returns None if the page has expired."""
+    """Returns the submitted form after checking its signature, or None if the page has expired."""
     try:
         selection = Selection(*signing.loads(request.POST.get("drawn", ""), salt=SALT, max_age=FORM_SECONDS_MAX))
     except signing.SignatureExpired:

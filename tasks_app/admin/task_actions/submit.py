@@ -168,6 +168,7 @@ class SubmitForm(CreateForm):
             self.add_error("unique_key", _("A debounced task cannot also have a unique key."))
 
     def _choose_version(self, data: dict[str, Any]) -> None:
+        """Fills in the handler's version if it has only one, and otherwise asks for it."""
         versions = handler_versions(data["queue"], data["handler"]) or [DEFAULT_VERSION]
         if len(versions) == 1:
             data["handler_version"] = versions[0]

@@ -62,7 +62,10 @@ def check_priority(priority: int | None, namespace: Namespace) -> None:
 
 
 def lacks_celery_message(handler_version: str | None, payload: str | None) -> bool:
-    """Whether a Celery worker would fail the task with INVALID_PAYLOAD. It does run a copy of a task's message."""
+    """Returns whether the handler is a Celery task and the payload is not a Celery message.
+
+    A Celery worker would fail such a task with INVALID_PAYLOAD. It does run a copy of another task's message.
+    """
     if handler_version != celery_calls.VERSION:
         return False
     match json.loads(payload or "null", parse_int=float):  # Python limits the digits of an integer.
@@ -79,14 +82,19 @@ def listed(names: Sequence[str]) -> str:
 
 
 def sentences(*parts: StrOrPromise | None) -> str:
+    """Joins the parts with spaces, and leaves out the empty ones."""
     return " ".join(str(part) for part in parts if part)
 
 
 def seen_state(task: Task) -> str:
-    """The state that the operator saw. An action is refused if it has changed since."""
+    """Returns the state that an action's form records, such as "FAILED · corrected 1 · 7".
+
+    The last number is the revision. An action is refused if this text has changed since the form was rendered.
+    """
     is_correctable = task.state == TaskState.FAILED and task.steps >= Steps.RECORDED
     corrections = count_corrections(task.task_id) if is_correctable else 0
-    return f"{task.state}{f' · corrected {corrections}' if corrections else ''} · {task.revision}"
+    corrected = f" · corrected {corrections}" if corrections else ""
+    return f"{task.state}{corrected} · {task.revision}"
 
 
 def seen_corrections(data: FormData) -> int:
@@ -105,6 +113,7 @@ def is_dead_letter(task: Task) -> bool:
 
 
 def open_step(task: Task) -> str | None:
+    """Returns the name of the step that has begun and not ended, if any."""
     if task.steps != Steps.OPEN:
         return None
     return Step.objects.filter(task_id=task.task_id, state=StepState.OPEN).values_list("name", flat=True).first()

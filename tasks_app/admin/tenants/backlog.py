@@ -1,4 +1,7 @@
-"""The backlog and fairness pages."""
+"""Serves two reports: the backlog of each queue, and each application's share of the work.
+
+A `Tier` is the backlog of one priority in one queue. The second page also shows retention and the database's health.
+"""
 
 from typing import Final
 
@@ -38,6 +41,7 @@ _RETAINED: Final = {
 
 
 def _retention_rows(*, shows_cleanup: bool) -> list[tuple[object, int, bool]]:
+    """Returns each kind of data with its retention in days, and whether its cleanup is behind."""
     rows: list[tuple[object, int, bool]] = []
     for kind in retention.kinds():
         is_behind = shows_cleanup and retention.is_behind(kind)
@@ -89,7 +93,9 @@ class FairnessPage(OrbitModelAdmin):
         shows_cleanup = covers_every_tenant(application_ids(request))
         context = {
             "shows_cleanup": shows_cleanup,
-            "shares": [(one, wait_text(one.hour.waited_ms(50)), wait_text(one.hour.waited_ms(95))) for one in shares],
+            "shares": [
+                (share, wait_text(share.hour.waited_ms(50)), wait_text(share.hour.waited_ms(95))) for share in shares
+            ],
             "check": checks.last_run(),
             "database_retries": telemetry.database_retries(),
             "retention": _retention_rows(shows_cleanup=shows_cleanup),

@@ -126,12 +126,19 @@ class RotateForm(ActionForm):
 
 
 def _shown_once(message: StrOrPromise, name: str, issued: IssuedCredential) -> Outcome:
+    """Returns an outcome with the new token and its credentials file, which only this response shows."""
     file = file_members(*scope_of(issued.credential_id), issued)
     return Outcome(message % {"name": name}, issued.token, file)
 
 
 def _seen(credential: Credential) -> str:
-    state = "revoked" if credential.revoked_at else "rotated" if credential.rotated_to else "valid"
+    """Returns the state that must not change while an action's form is open."""
+    if credential.revoked_at:
+        state = "revoked"
+    elif credential.rotated_to:
+        state = "rotated"
+    else:
+        state = "valid"
     return f"{credential.token_prefix} · {state}"
 
 
@@ -168,7 +175,7 @@ def _create(operator: Operator, _target: None, data: FormData) -> Outcome:
     _("Rotate"),
     _("Creates a new token with the same permissions. The old token expires after the overlap."),
     form=RotateForm,
-    applies_to=lambda one: one.revoked_at is None and one.rotated_to is None and not is_derived(one),
+    applies_to=lambda old: old.revoked_at is None and old.rotated_to is None and not is_derived(old),
 )
 def _rotate(operator: Operator, credential: Credential, data: FormData) -> Outcome:
     expiry = Expiry.KEPT if data["expires_in_days"] is None else data["expires_in_days"] * DAY_SECONDS

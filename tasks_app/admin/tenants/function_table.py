@@ -1,4 +1,4 @@
-"""The table of task functions: its period, filters, order and links."""
+"""Builds the table of task functions for `handlers.py`: the counts and run times of each over a period."""
 
 from collections.abc import Callable
 from typing import Final, NamedTuple
@@ -52,12 +52,12 @@ def context(request: HttpRequest) -> dict[str, object]:
     sort = sort if sort in COLUMNS or sort == "name" else "count"
     search, only_paused = request.GET.get("q", "").strip(), request.GET.get("paused") == "1"
     report = functions.report(period, application_ids(request))
-    found = [one for one in report.functions if search.casefold() in one.name.casefold()]
+    found = [function for function in report.functions if search.casefold() in function.name.casefold()]
     if only_paused:
-        found = [one for one in found if one.is_paused]
-    found.sort(key=lambda one: (one.name, one.handler_ref))
+        found = [function for function in found if function.is_paused]
+    found.sort(key=lambda function: (function.name, function.handler_ref))
     if sort in COLUMNS:
-        found.sort(key=lambda one: COLUMNS[sort].value(one) or 0, reverse=True)
+        found.sort(key=lambda function: COLUMNS[sort].value(function) or 0, reverse=True)
     page = Paginator(found, ROWS_PER_PAGE).get_page(request.GET.get("page"))
     return {
         "periods": PERIODS,
@@ -68,7 +68,7 @@ def context(request: HttpRequest) -> dict[str, object]:
         "search": search,
         "only_paused": only_paused,
         "page": page,
-        "rows": [(one, _cells(one, period)) for one in page],
+        "rows": [(function, _cells(function, period)) for function in page],
     }
 
 
@@ -78,7 +78,10 @@ def tasks_address(namespace_id: str, name: str) -> str:
 
 
 def _cells(function: Function, period: throughput.Period) -> list[Cell]:
-    """A task may fail long after it was created, so only the first link is limited to the period."""
+    """Returns a function's cells. Each count links to its tasks.
+
+    A task may fail long after it was created, so only the first link is limited to the period.
+    """
     tasks = tasks_address(function.namespace.pk, function.name)
     return [
         Cell(COLUMNS["count"].title, f"{function.accepted:,}", f"{tasks}&made={_CREATED_WITHIN[period.seconds]}"),

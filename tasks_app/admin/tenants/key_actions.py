@@ -45,7 +45,7 @@ class KeySettingsForm(ActionForm):
 
 
 def _seen_limits(key: FairnessKey) -> str:
-    """A key has no revision, so the form guards the values that it replaces."""
+    """Returns the settings that must not change while the form is open. A key has no revision to compare."""
     rate = None if key.start_rate is None else "{} / {} ms".format(*key.start_rate)
     return " · ".join("–" if value is None else str(value) for value in (key.weight, key.max_running, rate))
 

@@ -37,7 +37,10 @@ class PausedFilter(filters.OnlyFilter):
 
 @admin.register(FairnessKey)
 class FairnessKeyAdmin(OrbitModelAdmin):
-    """A key has a page whether or not it has a row. The `pk` of a shown key is therefore its `key_links.object_id`."""
+    """Serves the pages of fairness keys.
+
+    A key has a page whether or not it has a row. The `pk` of a shown key is therefore its `key_links.object_id`.
+    """
 
     tenant_path = "queue__namespace_id"
     list_display = ("name", "shown_queue", "status", "weight", "concurrency_limit", "rate")
@@ -108,7 +111,7 @@ class FairnessKeyAdmin(OrbitModelAdmin):
         return super().get_queryset(request).filter(key_summary.HAS_SETTINGS | Q(held_until__gt=process_now_us()))
 
     def indexed_conditions(self, request: HttpRequest, term: str) -> list[Q]:
-        """The index of keys starts with the queue."""
+        """Finds a key by its name. The condition lists every queue, because the index of keys starts with the queue."""
         return [Q(queue_id__in=list(Queue.objects.values_list("pk", flat=True)), fairness_key=term)]
 
     def complete(self, rows: list[Any]) -> None:
@@ -134,6 +137,7 @@ class FairnessKeyAdmin(OrbitModelAdmin):
     # -- One key
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> FairnessKey | None:
+        """Returns the key that an `object_id` names. If it has no row, this is an unsaved one with the defaults."""
         if (parsed := key_links.parse_object_id(object_id)) is None:
             return None
         queue_id, name = parsed

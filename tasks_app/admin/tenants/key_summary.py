@@ -49,7 +49,10 @@ class Summary:
 
 
 def of_queue(queue: Queue, *, may_wait: bool = False) -> Summary:
-    """Counting the keys of a long queue can take seconds, so it is left out unless the caller `may_wait`."""
+    """Returns a queue's busiest keys, and how many of its keys have settings or are paused.
+
+    Counting the keys of a long queue can take seconds, so it is left out unless the caller `may_wait`.
+    """
     busiest = keys.busiest(queue, SHOWN_MAX) if may_wait else keys.busiest_if_quick(queue, SHOWN_MAX)
     counts = FairnessKey.objects.filter(HAS_SETTINGS, queue=queue).aggregate(
         all_keys=Count("pk"), paused_keys=Count("pk", filter=Q(paused=True))
@@ -64,7 +67,8 @@ def of_key(queue: Queue, key: str, *, may_wait: bool = False) -> KeyRow | None:
     A key that floods its queue is usually among the busiest ones, whose counts are cached.
     """
     ready = Task.objects.filter(queue=queue, state=TaskState.READY, fairness_key=key)
-    if using_index(ready, "task_of_fairness_key")[statistics.LONG_QUEUE :].exists():
+    has_long_backlog = using_index(ready, "task_of_fairness_key")[statistics.LONG_QUEUE :].exists()
+    if has_long_backlog:
         cached = keys.busiest(queue, SHOWN_MAX) if may_wait else keys.busiest_if_quick(queue, SHOWN_MAX)
         if cached is not None and (reports := [report for report in cached.keys if report.key == key]):
             return _rows(queue, reports)[0]

@@ -48,6 +48,8 @@ _KEY_RATE_FIELDS: Final = ("key_starts", "key_period", "key_period_unit")
 
 
 class SettingsForm(LimitsForm):
+    """Edits a queue's limits, the default limits of its fairness keys, and the settings of the Strict policy."""
+
     submit_label: ClassVar[StrOrPromise | None] = _("Save")
     side_by_side = (*LimitsForm.side_by_side, _KEY_RATE_FIELDS)
 
@@ -105,9 +107,8 @@ class AddQueueForm(CreateForm, SettingsForm):
     def prepare(self) -> None:
         super().prepare()
         self.fields["namespace"] = fields.namespace(self.request)
-        if not filter_by_tenant(
-            self.request, Namespace.objects.filter(policy=Policy.STRICT), "application_id"
-        ).exists():
+        strict_namespaces = Namespace.objects.filter(policy=Policy.STRICT)
+        if not filter_by_tenant(self.request, strict_namespaces, "application_id").exists():
             for name in _STRICT_DEFAULTS:
                 self.fields[name].widget = forms.HiddenInput()
 

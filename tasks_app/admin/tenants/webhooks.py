@@ -54,7 +54,8 @@ class WebhookForm(ActionForm):
     def prepare(self) -> None:
         selected = self.target.queue_ids.split() if isinstance(self.target, Webhook) else []
         self.fields["queues"] = fields.queues_of(self.target.namespace_id, selected=selected)
-        if isinstance(hook := self.target, Webhook):
+        if isinstance(self.target, Webhook):
+            hook = self.target
             chosen = {"states": hook.states.split(), "queues": selected}
             self.initial = {"name": hook.name, "url": hook.url, **chosen, **self.initial}
         else:
@@ -189,7 +190,7 @@ class WebhookAdmin(OrbitModelAdmin):
         return format_html('<span class="orbit-badge orbit-badge-{}">{}</span>', tone, label)
 
     def panel(self, target: Webhook, operator: Operator) -> dict[str, Any]:
-        recent = [Delivery(**one) for one in json.loads(target.recent)]
+        recent = [Delivery(**stored) for stored in json.loads(target.recent)]
         return {
             "heading": target.name,
             "deliveries_kept": RECENT_MAX,
@@ -197,5 +198,5 @@ class WebhookAdmin(OrbitModelAdmin):
             "host": self.host(target),
             "ends": self.ends(target),
             "queues": Queue.objects.filter(queue_id__in=target.queue_ids.split()).order_by("name"),
-            "deliveries": [(to_datetime(one.at), one, _response_text(one)) for one in recent],
+            "deliveries": [(to_datetime(delivery.at), delivery, _response_text(delivery)) for delivery in recent],
         }

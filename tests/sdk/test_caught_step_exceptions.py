@@ -12,6 +12,8 @@ import pytest
 from orbit_sdk import App, Retry
 from orbit_sdk.testing import run_handler
 from orbit_sdk.worker.outcomes import Died
+from orbit_sdk.worker.reporting.masking.exceptions import masked_exc_info
+from orbit_sdk.worker.workflows.exception_records import rebuilt, record_of
 
 
 class Declined(Exception):
@@ -250,6 +252,13 @@ def test_a_later_attempt_gets_a_copy_of_the_exception(error, read):
 
     assert (second.error, second.result) == (None, first.result)
     assert "secret" not in repr(first.steps)
+
+
+@pytest.mark.parametrize("error", [KeyError("card"), ExceptionGroup("both", [KeyError(1), ValueError(2)])])
+def test_a_masked_log_of_an_exception_does_not_change_the_class_of_its_copy(error):
+    masked_exc_info(error, lambda text: "***")
+
+    assert type(rebuilt(record_of(error))) is type(error)
 
 
 def test_a_task_that_needs_more_than_the_copy_fails_and_keeps_its_branch():

@@ -58,7 +58,9 @@ def _copy(error: BaseException, members: list[BaseException], mask: Mask) -> Bas
 def _class_named(module: str, name: str, *, is_group: bool) -> type[BaseException]:
     """The real class may need other arguments, and may build its message from its attributes."""
     base = ExceptionGroup if is_group else Exception
-    return type(name.rpartition(".")[2], (base,), {"__module__": module, "__qualname__": name})
+    # The mark keeps `exception_records.rebuilt` from taking this class for the real one, which has the same name.
+    attributes = {"__module__": module, "__qualname__": name, "_orbit_stand_in": True}
+    return type(name.rpartition(".")[2], (base,), attributes)
 
 
 def _without_variables(frames: TracebackType | None) -> TracebackType | None:

@@ -1,1 +1,1 @@
-"""The worker protocol as a state machine without I/O."""
+"""The worker protocol as a state machine without I/O. Start with `protocol.py`."""

@@ -9,6 +9,8 @@ from orbit_sdk.worker.session.attempts import Attempt
 
 
 class Event(NamedTuple):
+    """The name and the fields of a log event."""
+
     name: str
     fields: dict[str, Any]
 
@@ -22,25 +24,31 @@ def result_event(attempt: Attempt, task_state: str, now: float) -> Event:
         "state": task_state,
         "seconds": f"{now - attempt.started_at:.3f}",
     }
+    if report is None:
+        return Event("task_ended", fields)
     runs_again = task_state in ("SCHEDULED", "READY")
-    if report is not None and (report.outcome == "FAILED" or (report.wait and report.code and runs_again)):
+    waits_to_retry = report.wait and report.code and runs_again  # A wait with an error, such as a step's backoff.
+    if report.outcome == "FAILED" or waits_to_retry:
         fields |= {"code": report.code, "message": report.message}
         return Event("task_failed", fields | {"attempt": attempt.task.get("attempt"), "will_retry": runs_again})
-    if report is not None and report.wait is not None and runs_again:
-        wait = json.loads(report.wait)
-        signals, children = wait.get("signals", ()), wait.get("children", False)
-        # The reported time has a UTC offset that encodes the kind of wait.
-        until = format_instant(parse_instant(wait["until"])) if "until" in wait else None
-        fields["waits_for"] = describe_wait(signals, children=children, until=until)
-    if report is not None and report.snooze_ms is not None and runs_again:
+    if report.wait is not None and runs_again:
+        fields["waits_for"] = _wait_description(json.loads(report.wait))
+    if report.snooze_ms is not None and runs_again:
         hold = "" if report.hold is None else f", hold={report.hold}"
         fields["waits_for"] = f"{report.snooze_ms / 1000:g} s (snoozed{hold})"
     return Event("task_ended", fields)
 
 
+def _wait_description(wait: dict[str, Any]) -> str:
+    # The reported time has a UTC offset that encodes the kind of wait, so it is formatted again.
+    until = format_instant(parse_instant(wait["until"])) if "until" in wait else None
+    return describe_wait(wait.get("signals", ()), children=wait.get("children", False), until=until)
+
+
 def lost_lease_fields(attempt: Attempt) -> dict[str, Any]:
-    """The fields of an event about a lost lease. They include the attempt's timeout if that ended the lease."""
+    """Return the fields of an event about a lost lease, with the attempt's timeout if that ended the lease."""
     fields = {"attempt_id": attempt.attempt_id, **attempt.task_ids}
-    if attempt.has_timed_out and (timeout_ms := attempt.task.get("attempt_timeout_ms")) is not None:
+    timeout_ms = attempt.task.get("attempt_timeout_ms")
+    if attempt.has_timed_out and timeout_ms is not None:
         fields["timeout"] = f"{timeout_ms / 1000:g}"
     return fields

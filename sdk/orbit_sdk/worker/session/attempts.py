@@ -1,4 +1,4 @@
-"""Holds the worker's state of one attempt."""
+"""Defines what a worker knows about one attempt, from its offer until the server has acknowledged its result."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Phase(enum.Enum):
                         STARTED_AHEAD ── slot free ► RUNNING
                         STARTED_AHEAD ── not needed ► RELEASING ── released ► (removed)
 
-    An attempt is STARTED_AHEAD if the node started it with the offer, and it waits for a slot.
+    An attempt is STARTED_AHEAD if the server started it with the offer, and it waits for a slot.
     """
 
     OFFERED = "offered"
@@ -52,18 +52,18 @@ class Attempt:
     finish_awaits_progress: bool = False  # The server would reject the last progress after the `finish`.
     steps: Sequence[Mapping[str, Any]] = ()  # The steps that earlier attempts recorded.
     step_reports: list[StepReport] = field(default_factory=list)  # Not acknowledged yet.
-    log: LogBuffer | None = None
-    report: Report | None = None
+    log: LogBuffer | None = None  # The log lines that were not sent yet.
+    report: Report | None = None  # The outcome, once the handler has ended.
     report_rejected: bool = False  # The server has already replied INVALID to a report.
     successor: Attempt | None = None  # Takes over the slot. Its start is sent with this attempt's `finish`.
-    pending_cancel_reason: str | None = None
+    pending_cancel_reason: str | None = None  # Of a `cancel` that arrived before the reply to `start`.
     has_timed_out: bool = False  # It ran for longer than its timeout.
     expired: bool = False  # The lease expired by the worker's clock, and the handler was cancelled.
     lost: bool = False  # The lease is lost for certain, so the handler's result is a late one.
-    outlives_lease: bool = False  # See `Handler`.
-    is_awaited: bool = False  # Even without a lease, the server holds back the task's next run until this one ends.
+    outlives_lease: bool = False  # A lost lease neither kills its handler nor frees its slot.
+    is_awaited: bool = False  # Even without a lease, the server delays the task's next run until this one ends.
     must_stop: bool = False  # The server has refused a renewal, and has not let it continue.
-    open_step: str | None = None  # The latest once step that has begun.
+    open_step: str | None = None  # The latest step with `once=True` that has begun.
     has_reconciled_step: bool = False  # A step has declared a reconcile function.
 
     def __post_init__(self) -> None:
@@ -74,7 +74,10 @@ class Attempt:
 
     @property
     def reports_its_end(self) -> bool:
-        """Whether the server must hear of it until its handler ends, because a retry or a sequence waits for that."""
+        """Whether the worker renews it and reports its end even without a lease.
+
+        The task's retry, or the next task of its sequence, waits until this handler has ended.
+        """
         return self.is_awaited or "sequence_key" in self.task
 
     @property
@@ -90,7 +93,11 @@ class Attempt:
 
 
 class StepReport:
-    """The report of one step. `committed` is resolved once Orbit has committed it."""
+    """The report of one step. `committed` is resolved once Orbit has committed it.
+
+    `text` is JSON: the step's result if `event` is DONE, and the declaration of its reconcile function, if any, if
+    `event` is BEGUN.
+    """
 
     def __init__(self, attempt: Attempt, name: str, event: str, text: str | None) -> None:
         self.attempt = attempt
@@ -102,13 +109,13 @@ class StepReport:
         self.committed: Future[None] = Future()
 
     def item(self, *, node_inquires: bool) -> str:
-        """The item of a `step` message, as JSON text."""
+        """Return the item of a `step` message, as JSON text."""
         fields = f',"name":{encode_text(self.name)},"event":"{self.event}"'
         if self._result is not None:
             fields += f',"result":{self._result}'
         if self.reconcile is not None and node_inquires:
             fields += f',"reconcile":{self.reconcile}'
-        return f"{self.attempt.lease_item[:-1]}{fields}}}"
+        return f"{self.attempt.lease_item[:-1]}{fields}}}"  # The fields go before the item's closing brace.
 
     @property
     def is_pending(self) -> bool:

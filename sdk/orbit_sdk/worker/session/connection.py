@@ -1,4 +1,4 @@
-"""Holds the state that lasts as long as one connection to a node."""
+"""Defines the state that `WorkerProtocol` keeps for one connection to a server, and replaces when that ends."""
 
 import enum
 from dataclasses import dataclass
@@ -10,7 +10,7 @@ _DOUBLINGS_MAX = 32  # Without a cap, the backoff would overflow a float after 1
 
 
 class ConnectionState(enum.Enum):
-    """CLOSED ── hello sent ► CONNECTING ── welcome ► OPEN ── the node's drain ► NODE_DRAINING"""
+    """CLOSED ── hello sent ► CONNECTING ── welcome ► OPEN ── the server's drain ► NODE_DRAINING"""
 
     CLOSED = "closed"
     CONNECTING = "connecting"
@@ -29,13 +29,15 @@ class Connection:
     announced_capacity: int | None = None  # None after a failed `resize`.
     announced_reserve: int = 0
     accepts_logs: bool = False
-    starts_next: bool = False  # The node supports `next` in `finish`, `reserve` and the release of started offers.
-    inquires: bool = False  # The node supports inquiries and late results.
-    accepts_retry_requests: bool = False  # The node supports `retry_requested` in `finish`.
-    accepts_loss_reports: bool = False  # The node supports the outcome LOST.
-    accepts_wait_causes: bool = False  # The node supports `error` and `postponed` with the outcome WAITING.
+    starts_next: bool = False  # The server supports `next` in `finish`, `reserve` and the release of started offers.
+    inquires: bool = False  # The server supports inquiries and late results.
+    accepts_retry_requests: bool = False  # The server supports `retry_requested` in `finish`.
+    accepts_loss_reports: bool = False  # The server supports the outcome LOST.
+    accepts_wait_causes: bool = False  # The server supports `error` and `postponed` with the outcome WAITING.
     accepts_snoozes: bool = False
-    follows_drain: bool = False  # It only delivers late work. Another `drain` would make the node close it.
+    # It was opened after the worker had drained, only to report attempts that have lost their lease. Another `drain`
+    # would make the server close it.
+    follows_drain: bool = False
     consecutive_errors: int = 0
     retry_at: float = 0.0  # Until then, only renewals and heartbeats are sent.
 

@@ -31,6 +31,7 @@ class HandlerControl:
         self._get_profile = get_profile
 
     def run(self, attempt: Attempt, now: float) -> None:
+        """Start the handler of an attempt that has a lease, unless that lease has already ended."""
         if now >= attempt.lease_ends_at:
             # This process was frozen or suspended, and another worker may be running the task by now.
             self.discard(attempt, "left_to_its_lease")
@@ -42,6 +43,7 @@ class HandlerControl:
             self._host.cancel(attempt, attempt.pending_cancel_reason)
 
     def cancel_expired(self, now: float) -> None:
+        """Cancel each handler whose lease has expired by the worker's clock. It keeps its slot and its renewals."""
         for attempt in self._slots:
             if attempt.phase is Phase.RUNNING and now >= attempt.lease_ends_at and not attempt.expired:
                 attempt.expired = True
@@ -49,6 +51,10 @@ class HandlerControl:
                 self._cancel_without_lease(attempt)
 
     def lose_lease(self, attempt: Attempt) -> None:
+        """Give up an attempt whose lease is lost for certain, and cancel its handler.
+
+        The worker continues to renew it if the server must know that the handler still runs.
+        """
         self._slots.lease_lost(attempt)
         handler = attempt.task.get("handler"), attempt.task.get("handler_version")
         is_reconciled = attempt.has_reconciled_step or handler in self._get_profile().reconcilers
@@ -63,6 +69,7 @@ class HandlerControl:
         self._host.cancel(attempt, "LEASE_LOST")
 
     def discard(self, attempt: Attempt, event: str) -> None:
+        """Forget an attempt, and log `event` about it."""
         self._slots.remove(attempt)
         self.log_attempt(event, attempt)
 

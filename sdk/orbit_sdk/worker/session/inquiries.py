@@ -1,4 +1,8 @@
-"""Takes inquiries from the node and sends their answers. An inquiry asks whether an UNKNOWN task took effect."""
+"""Takes inquiries from the server and sends their answers, for `WorkerProtocol`.
+
+An *inquiry* asks whether an UNKNOWN task took effect. The server announces that some are due, the worker fetches them
+one at a time with `inquire`, calls the reconcile function for each, and sends an `answer`.
+"""
 
 from collections import deque
 from collections.abc import Callable, Mapping
@@ -8,12 +12,14 @@ from typing import Any
 from orbit_sdk.worker.session.messages import Request, Requests
 from orbit_sdk.worker.workflows.reconciling import Answer
 
-CALLS_MAX = 4  # Calls run beside the worker's slots, so that busy slots do not delay them.
-SLOW_SECONDS = 5.0  # After this long, a call holds up neither other inquiries nor a shutdown.
+CALLS_MAX = 4  # Calls of reconcile functions run beside the worker's slots, so that busy slots do not delay them.
+SLOW_SECONDS = 5.0  # After this long, a call delays neither other inquiries nor a shutdown.
 
 
 @dataclass(frozen=True, eq=False)
 class Inquiry:
+    """One question from the server about a task, one of its steps, or its completion record."""
+
     inquiry_id: str
     kind: str  # TASK, STEP or ATOMIC
     task: Mapping[str, Any]
@@ -30,20 +36,24 @@ class Inquiries:
         self._log_event = log_event
         self.are_due = False
         self.taken: deque[Inquiry] = deque()
-        self._is_asking = False
-        self._slow_at: dict[Inquiry, float] = {}  # Until the answer is acknowledged or the time has passed.
+        self._is_asking = False  # An `inquire` waits for its reply.
+        # When each call counts as slow. An entry stays until then, or until its answer is acknowledged.
+        self._slow_at: dict[Inquiry, float] = {}
         self._answers: dict[Inquiry, Answer] = {}  # Not acknowledged yet.
         self._unsent: deque[Inquiry] = deque()
 
     @property
     def idle(self) -> bool:
+        """Whether a shutdown has no inquiry to wait for."""
         return not self._is_asking and not self._slow_at
 
     def disconnected(self) -> None:
+        """Queue the unacknowledged answers again, for the next connection."""
         self.are_due = self._is_asking = False
         self._unsent = deque(self._answers)
 
     def expire(self, now: float) -> None:
+        """Stop counting the calls that have run for SLOW_SECONDS. Their answers are still sent."""
         self._slow_at = {inquiry: slow_at for inquiry, slow_at in self._slow_at.items() if now < slow_at}
 
     def answer(self, inquiry: Inquiry, answer: Answer) -> None:
@@ -51,6 +61,7 @@ class Inquiries:
         self._unsent.append(inquiry)
 
     def frames(self, *, may_take: bool) -> list[str]:
+        """Return the unsent answers, and an `inquire` if inquiries are due and the worker can take another."""
         frames = []
         while self._unsent and self._requests.has_room_for("answer"):
             inquiry = self._unsent.popleft()
@@ -63,22 +74,25 @@ class Inquiries:
         return frames
 
     def on_inquired(self, message: Mapping[str, Any], now: float) -> None:
+        """Take the inquiry in a reply to `inquire`. A reply without one means that no more are due."""
         self._is_asking = False
-        if (given := message.get("inquiry")) is None:
+        fields = message.get("inquiry")
+        if fields is None:
             self.are_due = False
             return
         inquiry = Inquiry(
-            inquiry_id=given["inquiry_id"],
-            kind=given["kind"],
-            task=given["task"],
-            fencing_token=given["fencing_token"],
-            attempt_id=given.get("attempt_id", ""),
-            call=given.get("call"),
+            inquiry_id=fields["inquiry_id"],
+            kind=fields["kind"],
+            task=fields["task"],
+            fencing_token=fields["fencing_token"],
+            attempt_id=fields.get("attempt_id", ""),
+            call=fields.get("call"),
         )
         self._slow_at[inquiry] = now + SLOW_SECONDS
         self.taken.append(inquiry)
 
     def on_answered(self, inquiry: Inquiry, message: Mapping[str, Any]) -> None:
+        """Forget an answer that the server has acknowledged, and log its effect."""
         answer = self._answers.pop(inquiry)
         self._slow_at.pop(inquiry, None)
         task = {"handler": inquiry.task["handler"], "task_id": inquiry.task["task_id"]}
@@ -88,6 +102,7 @@ class Inquiries:
             self._log_event("answer_refused", **task, code=message["code"], message=message["message"])
 
     def on_request_failed(self, request: Request) -> None:
+        """Let `frames` repeat an `inquire` or an `answer` that the server could not process."""
         if request.kind == "inquire":
             self._is_asking = False
         else:

@@ -43,7 +43,8 @@ class ItemReplies:
 
     def receive(self, kind: str, request: Request, message: Mapping[str, Any], now: float) -> None:
         """Handle a reply whose kind is in ITEM_HANDLERS. Raises ProtocolViolation if it does not match the request."""
-        items, handle = message["items"], ITEM_HANDLERS[kind]
+        items = message["items"]
+        handle = ITEM_HANDLERS[kind]
         if len(items) != len(request.subjects):
             raise ProtocolViolation(f"the reply has {len(items)} items, expected {len(request.subjects)}")
         for subject, item in zip(request.subjects, items, strict=True):
@@ -52,6 +53,7 @@ class ItemReplies:
             handle(self, subject, item, request.sent_at, now)
 
     def _on_started(self, attempt: Attempt, item: Mapping[str, Any], sent_at: float, now: float) -> None:
+        """Run the handler, or drop the attempt if the server has refused its start."""
         self._slots.start_acknowledged()
         if item["status"] == "STARTED":
             attempt.steps = item.get("steps", ())
@@ -65,6 +67,7 @@ class ItemReplies:
             self._slots.remove(attempt)
 
     def _on_renewed(self, attempt: Attempt, item: Mapping[str, Any], sent_at: float, now: float) -> None:
+        """Extend the lease by the worker's clock, or give up the attempt if the server says that it is lost."""
         finish_after_progress(attempt, self._outgoing)
         if item["status"] == "RENEWED":
             attempt.lease_ends_at = max(attempt.lease_ends_at, self._leases.end_if_requested_at(attempt, sent_at))
@@ -81,6 +84,7 @@ class ItemReplies:
         # LOST is ignored in the REPORTING phase, because the attempt's `finish` may have committed first.
 
     def _on_stepped(self, report: StepReport, item: Mapping[str, Any], sent_at: float, now: float) -> None:
+        """Wake the handler that waits for a step report. It gets an exception if the step was not recorded."""
         self._late.steps.discard(report)
         if not report.is_pending:
             return
@@ -97,13 +101,10 @@ class ItemReplies:
             attempt.fail_pending_steps()
 
     def _on_finished(self, attempt: Attempt, item: Mapping[str, Any], sent_at: float, now: float) -> None:
+        """Forget an attempt whose result was committed or came too late, and start the successor in its slot."""
         status = item["status"]
         if attempt in self._late.finishes:
-            self._late.finishes.remove(attempt)
-            if self._late.are_results_accepted:
-                is_loss = attempt.report is not None and attempt.report.outcome == "LOST"
-                has_resolved = status in ("COMMITTED", "ALREADY") and not is_loss
-                self._control.log_attempt("late_result" if has_resolved else "result_discarded", attempt)
+            self._on_late_finished(attempt, status)
             return
         if attempt.successor is not None and "next" in item:
             successor, attempt.successor = attempt.successor, None
@@ -119,15 +120,21 @@ class ItemReplies:
         else:
             self._on_report_rejected(attempt, item)
         if attempt.successor is not None and attempt.attempt_id not in self._slots:
-            # The report was rejected permanently, or it was resent to a node that does not support `next`.
+            # The report was rejected permanently, or it was resent to a server that does not support `next`.
             self._outgoing.starts.append(attempt.successor)
 
+    def _on_late_finished(self, attempt: Attempt, status: str) -> None:
+        """Log whether the result of an attempt that had lost its lease has resolved its task."""
+        self._late.finishes.remove(attempt)
+        if self._late.are_results_accepted:
+            has_resolved = status in ("COMMITTED", "ALREADY") and not _reports_loss(attempt)
+            self._control.log_attempt("late_result" if has_resolved else "result_discarded", attempt)
+
     def _on_report_rejected(self, attempt: Attempt, item: Mapping[str, Any]) -> None:
-        """Replace an invalid report with a failure, once."""
-        # The worker cancelled this handler although the server still held the lease. That is not a task failure.
+        """Replace a report that the server found invalid with a failure, once."""
+        # The worker cancelled this handler although the server had not ended the lease. That is not a task failure.
         was_cancelled_locally = attempt.expired and attempt.report == Report("CANCELED")
-        is_loss = attempt.report is not None and attempt.report.outcome == "LOST"
-        if attempt.report_rejected or was_cancelled_locally or is_loss:
+        if attempt.report_rejected or was_cancelled_locally or _reports_loss(attempt):
             self._control.discard(attempt, "left_to_its_lease")
             return
         code, reason = item["code"], item["message"]
@@ -136,6 +143,10 @@ class ItemReplies:
         message = f"the report was refused: {code}: {reason}"[:4096]
         attempt.report = Report("FAILED", code="REPORT_REFUSED", message=message, retryable=False)
         self._outgoing.finishes.append(attempt)
+
+
+def _reports_loss(attempt: Attempt) -> bool:
+    return attempt.report is not None and attempt.report.outcome == "LOST"
 
 
 # For each reply that has items, the method that handles one item.

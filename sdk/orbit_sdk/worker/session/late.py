@@ -1,4 +1,8 @@
-"""Holds what a worker still has to tell the server about attempts that have lost their lease."""
+"""Keeps what a worker still has to tell the server about attempts that have lost their lease.
+
+A *late result* is the outcome of such an attempt, or of one of its steps. It can resolve a task that became UNKNOWN
+when the lease expired. `WorkerProtocol` and its parts fill and empty these sets.
+"""
 
 from dataclasses import dataclass, field
 
@@ -7,11 +11,14 @@ from orbit_sdk.worker.session.attempts import Attempt, StepReport
 
 @dataclass(slots=True)
 class LateWork:
-    are_results_accepted: bool = False  # The worker asked for that, and the latest node supports it.
-    # Their handlers still run. They are renewed in vain, which holds back their retries and sequences.
+    """The handlers and reports of one session that have outlasted their leases."""
+
+    are_results_accepted: bool = False  # The worker asked for that, and the latest server supports it.
+    # The attempts whose handlers still run. The server refuses their renewals, but learns from them that the task's
+    # retry, or the next task of its sequence, must wait.
     running: set[Attempt] = field(default_factory=set)
     finishes: set[Attempt] = field(default_factory=set)  # Not acknowledged yet.
-    # The unacknowledged results of once steps. They are sent even if the lease is lost in the meantime.
+    # The unacknowledged results of steps with `once=True`. They are sent even if the lease is lost in the meantime.
     steps: set[StepReport] = field(default_factory=set)
 
     @property

@@ -33,25 +33,26 @@ class LeaseClock:
         self._server_offset = parse_instant(message["server_time"]).timestamp() - requested_at
 
     def server_time(self, now: float) -> float:
-        """The server's time at `now`, in seconds since the epoch."""
+        """Return the server's time at `now`, in seconds since the epoch."""
         return now + self._server_offset
 
     def begin(self, attempt: Attempt, now: float) -> None:
         """Set the latest possible end of the attempt's leases, and the time of its first renewal."""
-        if (timeout_ms := attempt.task.get("attempt_timeout_ms")) is not None:
+        timeout_ms = attempt.task.get("attempt_timeout_ms")
+        if timeout_ms is not None:
             attempt.hard_deadline = now + timeout_ms / 1000 + FINISH_GRACE_SECONDS
         attempt.renew_at = now + self.lease_seconds / 3
 
     def time_limit(self, attempt: Attempt) -> float:
-        """When the attempt times out or its task expires. The server ends its lease soon afterwards."""
+        """Return when the attempt times out or its task expires. The server ends its lease soon afterwards."""
         deadline = attempt.task.get("deadline_at")
         expires_at = math.inf if deadline is None else parse_instant(deadline).timestamp() - self._server_offset
         return min(expires_at, attempt.hard_deadline - FINISH_GRACE_SECONDS)
 
     def end_if_requested_at(self, attempt: Attempt, sent_at: float) -> float:
-        """The end of a lease that was requested at `sent_at`."""
+        """Return the end of a lease that was requested at `sent_at`."""
         return min(sent_at + self.lease_seconds, attempt.hard_deadline)
 
     def end_if_offered(self, attempt: Attempt, lease_until: str) -> float:
-        """The end of a lease that came with the offer, converted from the server's clock."""
+        """Return the end of a lease that came with the offer, converted from the server's clock."""
         return min(parse_instant(lease_until).timestamp() - self._server_offset, attempt.hard_deadline)

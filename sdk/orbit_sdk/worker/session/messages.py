@@ -1,6 +1,7 @@
 """Encodes the messages that a worker sends, and tracks the requests that wait for a reply.
 
-`protocol.py` decides when each message is sent.
+`protocol.py` decides when each message is sent. A *frame* is the JSON text of one message, and an *item* is the part of
+a batch that concerns one attempt or step. Most are put together as text, from parts that are already encoded.
 """
 
 import enum
@@ -24,7 +25,7 @@ _IN_FLIGHT_MAX = INBOUND_FRAMES_IN_FLIGHT_MAX - 16
 # size of a batch, and the unanswered bytes of each kind of request. With one limit for all, logs could starve results.
 WINDOW_BYTES = 256 * 1024
 _ENVELOPE_BYTES = 64  # {"type":"finish","seq":…,"items":[…]} around the items
-_OLD_HANDLERS_MAX, _OLD_QUEUES_MAX = 256, 64  # The limits of older nodes.
+_OLD_HANDLERS_MAX, _OLD_QUEUES_MAX = 256, 64  # The limits of older servers.
 _REPLY_TYPES = {
     "start": "started",
     "renew": "renewed",
@@ -47,7 +48,7 @@ class ProtocolViolation(Exception):
 
 
 class Dialect(enum.IntEnum):
-    """Which fields a `hello` has. A node refuses fields that it does not know, so the worker tries these in turn."""
+    """Which fields a `hello` has. A server refuses unknown fields, so the worker tries these in turn."""
 
     CURRENT = 0
     WITHOUT_INQUIRIES = 1
@@ -59,35 +60,27 @@ class Profile:
     """What a worker announces in `hello`."""
 
     worker_name: str
-    concurrency: int
-    capacity: int
+    concurrency: int  # The number of slots.
+    capacity: int  # The most attempts that it takes at once, running or waiting for a slot.
     queue_ids: Sequence[str]
-    handlers: Sequence[tuple[str, str]]
+    handlers: Sequence[tuple[str, str]]  # The name and the version of each.
     resource_keys: bool = True
     normal_reserved_slots: int = 0
     steps: bool = False  # A handler records steps, so the server must support them.
     max_starts: int | None = None  # The worker starts no more attempts than this.
-    replaces_children: bool = False  # A slot is then regularly unavailable.
-    keeps_reserve: bool = False  # The worker may hold a few tasks beyond `capacity` while its tasks are short.
+    replaces_children: bool = False  # Child processes are recycled, so a slot is regularly unavailable.
+    keeps_reserve: bool = False  # The worker may take a few tasks beyond `capacity` while its tasks are short.
     app_version: str | None = None  # The release of the program, for display on the admin site.
     late_results: bool = True
     reconcilers: Mapping[tuple[str, str], Reconciler] = field(default_factory=dict)  # By the items of `handlers`.
 
     def hello(self, capacity: int, session_id: str | None, dialect: Dialect, *, may_start: bool = True) -> str:
-        """The first message on a connection."""
-        is_current, for_old_server = dialect is Dialect.CURRENT, dialect is Dialect.OLDEST
-        declared = {handler: one.declaration for handler, one in self.reconcilers.items() if is_current}
-        handlers = list(self.handlers)
-        if for_old_server and (len(handlers) > _OLD_HANDLERS_MAX or len(self.queue_ids) > _OLD_QUEUES_MAX):
-            logger.error(
-                "The node refused a worker with %d handlers and %d queues. Older nodes accept at most %d handlers and "
-                "%d queues: upgrade the node, or divide the tasks among several workers.",
-                *(len(handlers), len(self.queue_ids), _OLD_HANDLERS_MAX, _OLD_QUEUES_MAX),
-            )
-        # Every worker that supports steps runs the chains, groups and chords of its queues.
-        if not for_old_server and len(handlers) < HELLO_HANDLERS_MAX and (FLOW_HANDLER, FLOW_VERSION) not in handlers:
-            handlers.append((FLOW_HANDLER, FLOW_VERSION))
-        # The application's version is part of `sdk`, because nodes refuse members that they do not know.
+        """Return the first message on a connection. With `may_start`, the server may start tasks with their offers."""
+        is_current = dialect is Dialect.CURRENT
+        for_old_server = dialect is Dialect.OLDEST
+        if for_old_server:
+            self._log_if_above_old_limits()
+        # The application's version is part of `sdk`, because servers refuse members that they do not know.
         application = "" if self.app_version is None else f" app/{self.app_version}"
         message = {
             "type": "hello",
@@ -95,10 +88,7 @@ class Profile:
             "worker_name": self.worker_name,
             "capacity": capacity,
             "queues": list(self.queue_ids),
-            "handlers": [
-                {"handler": name, "handler_version": version, **declared.get((name, version), {})}
-                for name, version in handlers
-            ],
+            "handlers": self._handler_items(dialect),
             "resource_keys": self.resource_keys,
             "normal_reserved_slots": min(self.normal_reserved_slots, capacity - 1),
             "sdk": f"orbit-sdk/{VERSION} python{application}",
@@ -115,6 +105,32 @@ class Profile:
             "late_results": self.late_results and is_current,
         }
         return encode_text(message | {name: value for name, value in optional.items() if value})
+
+    def _handler_items(self, dialect: Dialect) -> list[dict[str, Any]]:
+        """Return the member `handlers` of `hello`."""
+        handlers = list(self.handlers)
+        # Every worker that supports steps runs the chains, groups and chords of its queues.
+        flow_handler = (FLOW_HANDLER, FLOW_VERSION)
+        if dialect is not Dialect.OLDEST and len(handlers) < HELLO_HANDLERS_MAX and flow_handler not in handlers:
+            handlers.append(flow_handler)
+        items = []
+        for name, version in handlers:
+            item: dict[str, Any] = {"handler": name, "handler_version": version}
+            if dialect is Dialect.CURRENT and (name, version) in self.reconcilers:
+                item |= self.reconcilers[name, version].declaration
+            items.append(item)
+        return items
+
+    def _log_if_above_old_limits(self) -> None:
+        if len(self.handlers) > _OLD_HANDLERS_MAX or len(self.queue_ids) > _OLD_QUEUES_MAX:
+            logger.error(
+                "The node refused a worker with %d handlers and %d queues. Older nodes accept at most %d handlers and "
+                "%d queues: upgrade the node, or divide the tasks among several workers.",
+                len(self.handlers),
+                len(self.queue_ids),
+                _OLD_HANDLERS_MAX,
+                _OLD_QUEUES_MAX,
+            )
 
 
 @dataclass(slots=True)
@@ -146,11 +162,15 @@ class Requests:
         return self.has_room and self.has_bytes_left_for(kind)
 
     def has_bytes_left_for(self, kind: str) -> bool:
+        """Whether the unanswered requests of this kind have fewer than WINDOW_BYTES."""
         return self._bytes_in_flight[kind] < WINDOW_BYTES
 
     @property
     def has_room_for_progress(self) -> bool:
-        """Progress uses only part of the in-flight limit, because a server may delay replies to frequent renewals."""
+        """Whether another renewal may be sent just for its progress.
+
+        Progress uses only part of the in-flight limit, because a server may delay replies to frequent renewals.
+        """
         renewals = sum(request.kind == "renew" for request in self._in_flight.values())
         return self.has_room_for("renew") and renewals < _IN_FLIGHT_MAX // 3
 
@@ -194,6 +214,7 @@ class Requests:
         return self.frame(kind, reported, items, sent_at=sent_at)
 
     def resize(self, capacity: int, reserve: int) -> str:
+        """Register a request that changes the worker's capacity, and return its frame."""
         reserve_field = f',"reserve":{reserve}' if reserve else ""
         return self.register(Request("resize", ()), f',"capacity":{capacity}{reserve_field}')
 
@@ -207,6 +228,7 @@ class Requests:
 
 
 def byte_length(text: str) -> int:
+    """Return the text's length in UTF-8, without encoding it if it is ASCII."""
     return len(text) if text.isascii() else len(text.encode())
 
 
@@ -227,6 +249,7 @@ def finish_and_next_item(attempt: Attempt, *, with_retry_request: bool, with_wai
 
 
 def release_item(attempt: Attempt) -> str:
+    """Return an item of `release`. If the server has started the attempt, it says that the handler never ran."""
     if attempt.phase is Phase.RELEASING:
         return f'{attempt.lease_item[:-1]},"unstarted":true}}'
     return attempt.lease_item

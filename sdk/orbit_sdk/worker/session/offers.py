@@ -1,10 +1,10 @@
-"""Assigns each offer to a slot, or releases it to the node.
+"""Assigns each offer to a slot, or releases it to the server, for `WorkerProtocol`.
 
-An offer gets a slot in one of three ways:
+An *offer* is a task that the server has sent to this worker. It gets a slot in one of three ways:
 
-- If the node started it with the offer, it runs as soon as a slot is free.
-- Otherwise its start is sent as `next` in the `finish` that frees the slot, and the node commits both together.
-- If there is no such `finish`, or the node does not support `next`, it is sent in a `start`.
+- If the server started it with the offer, it runs as soon as a slot is free.
+- Otherwise its start is sent as `next` in the `finish` that frees the slot, and the server commits both together.
+- If there is no such `finish`, or the server does not support `next`, it is sent in a `start`.
 """
 
 import math
@@ -27,8 +27,9 @@ class Offers:
         self._outgoing = outgoing
         self._leases = leases
         self._run = run
-        self.reserve: Reserve | None = None  # None unless the worker, the node and the namespace all allow one.
-        self._holding: list[Attempt] = []  # They have reported a hold, which the node may not have committed yet.
+        self.reserve: Reserve | None = None  # None unless the worker, the server and the namespace all allow one.
+        # The attempts that have snoozed with a `hold`, which the server may not have committed yet.
+        self._holding: list[Attempt] = []
 
     @property
     def reserve_size(self) -> int:
@@ -48,14 +49,17 @@ class Offers:
             if offer.phase is Phase.STARTED_AHEAD:
                 slots.take_offer()
                 self._run(offer, now)
-            elif (predecessor := next(predecessors, None)) is not None:
+                continue
+            predecessor = next(predecessors, None)
+            if predecessor is not None:
                 slots.hand_over(predecessor, self._begin_start(now))
             elif slots.has_settled_slot or not node_starts_next:
                 self._outgoing.starts.append(self._begin_start(now))
             else:
-                return  # The reply to a `finish` will settle a slot.
+                return  # The server still counts each free slot as occupied, until it has committed a `finish`.
 
     def _begin_start(self, now: float) -> Attempt:
+        """Take the next offer, occupy a slot with it, and begin to time the lease that its start requests."""
         attempt = self._slots.take_offer()
         self._slots.start_requested(attempt)
         self._leases.begin(attempt, now)
@@ -71,7 +75,7 @@ class Offers:
             self.release(waiting)
 
     def release(self, offers: Iterable[Attempt]) -> None:
-        """Return offers to the node. One that was started ahead is kept until the node confirms, as it has a lease."""
+        """Return offers to the server. One that it has started has a lease, so it is kept until the reply."""
         for attempt in offers:
             if attempt.phase is Phase.STARTED_AHEAD:
                 attempt.phase = Phase.RELEASING
@@ -80,12 +84,15 @@ class Offers:
             self._outgoing.releases.append(attempt)
 
     def hold_queue_of(self, attempt: Attempt) -> None:
-        """Release the offers from the queue of an attempt that reports a hold. Offers do not name a fairness key."""
+        """Release the offers from the queue of an attempt that reports a hold.
+
+        This also applies to the hold of a single fairness key, because offers do not name their key.
+        """
         self._holding.append(attempt)
         self.release([offer for offer in self._slots.offers() if self.is_held(offer)])
 
     def is_held(self, offer: Attempt) -> bool:
-        """Whether the node made this offer without knowing of a hold that may apply to it."""
+        """Whether the server made this offer without knowing of a hold that may apply to it."""
         if not self._holding:
             return False
         self._holding = [attempt for attempt in self._holding if attempt.attempt_id in self._slots]
@@ -96,7 +103,7 @@ class Offers:
         self.release([attempt for attempt in self._slots if attempt.phase is Phase.STARTED_AHEAD])
 
     def drop_all(self) -> None:
-        """Give up all offers, before a message that makes the node release the reservations."""
+        """Give up all offers, before a message that makes the server release the reservations."""
         self.release_started()
         for attempt in self._slots.offers():
             self._slots.remove(attempt)

@@ -1,4 +1,8 @@
-"""Queues what a worker has to send, and packs it into frames."""
+"""Queues what a worker has to send, and packs it into frames.
+
+`WorkerProtocol.frames` calls the `…_frames` methods. Each returns as many frames as the limits on unanswered requests
+allow, and leaves the rest queued.
+"""
 
 from collections import deque
 from collections.abc import Iterator
@@ -36,7 +40,7 @@ class Outgoing:
         self.logs: dict[str, Attempt] = {}  # The attempts with unsent log lines, by id.
         self.is_drain_due = False
         self._next_logs_at = 0.0
-        self._due_logs: deque[str] = deque()  # The ids whose turn has come.
+        self._due_logs: deque[str] = deque()  # The ids in `logs` whose lines are due.
 
     def start_frames(self) -> list[str]:
         frames = []
@@ -47,25 +51,28 @@ class Outgoing:
     def step_frames(self, *, node_inquires: bool) -> list[str]:
         frames = []
         while self.steps and self._requests.has_room_for("step"):
-            frames.append(self._requests.batch("step", self.steps, lambda one: one.item(node_inquires=node_inquires)))
+            frame = self._requests.batch("step", self.steps, lambda report: report.item(node_inquires=node_inquires))
+            frames.append(frame)
         return frames
 
     def finish_frames(
         self, now: float, *, node_starts_next: bool, with_retry_request: bool, with_wait_cause: bool
     ) -> list[str]:
+        """Return the queued results in their order, up to the first attempt that still has unsent log lines."""
         encode = finish_and_next_item if node_starts_next else finish_item
         item_of = partial(encode, with_retry_request=with_retry_request, with_wait_cause=with_wait_cause)
         frames = []
         ready = deque(takewhile(lambda attempt: attempt.attempt_id not in self.logs, self.finishes))
-        count = len(ready)
+        ready_count = len(ready)
         while ready and self._requests.has_room_for("finish"):
             frames.append(self._requests.batch("finish", ready, item_of, sent_at=now))
-        for _ in range(count - len(ready)):
+        sent_count = ready_count - len(ready)
+        for _ in range(sent_count):
             self.finishes.popleft()
         return frames
 
     def next_finishes(self) -> Iterator[Attempt]:
-        """Yield the attempts whose `finish` does not have to wait for bulk data to cross the link."""
+        """Yield the attempts whose `finish` can be sent soon, because few bytes of results are ahead of it."""
         if not self._requests.has_room_for("finish"):
             return
         size = 0
@@ -89,7 +96,10 @@ class Outgoing:
         return [self._requests.frame("drain")]
 
     def log_frames(self, now: float, *, server_accepts_logs: bool) -> list[str]:
-        """Send log lines once a second, and before their attempt's `finish`. They are never sent twice."""
+        """Return the log lines that are due: once a second, and before their attempt's `finish`.
+
+        They are never sent twice, and they are dropped if the server does not accept logs.
+        """
         if now >= self._next_logs_at and not self._due_logs:
             self._next_logs_at = now + LOG_SECONDS
             self._due_logs.extend(self.logs)
@@ -104,7 +114,7 @@ class Outgoing:
         return frames
 
     def _take_due_logs(self) -> Iterator[Attempt]:
-        """Remove and yield the attempts whose lines are due, beginning with those that hold back a `finish`."""
+        """Remove and yield the attempts whose lines are due, beginning with those that delay a `finish`."""
         for attempt in self.finishes:
             if attempt.attempt_id in self.logs:
                 yield self.logs.pop(attempt.attempt_id)

@@ -3,9 +3,10 @@
 The worker passes in connection events (`connected`, `receive`, `disconnected`) and handler events (`report`,
 `progress`, `step`), then calls `frames` to get the messages to send. The protocol calls the runtime through `Host`.
 
-The state has these parts: `Connection` (one connection), `Slots` (the attempts), `Offers` (how offers get slots),
-`Outgoing` (what waits to be sent), `Requests` (what waits for a reply), `LateWork` (attempts without a lease) and
-`Inquiries` (questions about UNKNOWN tasks).
+An *offer* is the message that sends a task to the worker. The state has these parts: `Connection` (one connection),
+`Slots` (the attempts), `Offers` (how offers get slots), `Outgoing` (what waits to be sent), `Requests` (what waits for
+a reply), `LateWork` (attempts without a lease) and `Inquiries` (questions about UNKNOWN tasks). `Renewals`,
+`ItemReplies`, `Resumption` and `HandlerControl` each do one job on those parts.
 
 - A handler runs only after the server has started its attempt. `start` and `finish` are idempotent, so both are resent
   after a reconnect. A worker with a slot for every offer lets the server start retryable tasks with the offer.
@@ -69,7 +70,7 @@ class WorkerProtocol:
         self.session_id: str | None = None
         self.node_id = ""
         self._dialect = Dialect.CURRENT
-        self._accepted_loss_reports = False  # The latest node did, even if the connection has ended.
+        self._accepted_loss_reports = False  # Whether the latest server did. It outlasts the connection.
         self._greatest_offered_id = ""  # Attempt IDs grow, and offers arrive in their order.
 
         self.connection = Connection()
@@ -98,10 +99,14 @@ class WorkerProtocol:
 
     @property
     def is_drained(self) -> bool:
-        """Orbit also sends `drained` when a lease expires. The worker may then still have something to tell it."""
+        """Whether the server has confirmed the drain, and the worker has nothing left to tell it.
+
+        The server also sends `drained` when a lease expires, and the worker may then still have a result.
+        """
         if self.state is not State.DRAINED or self.slots.unreported:
             return False
-        return self.idle or not (self._late.are_results_accepted or self._late.running)
+        has_use_for_connection = self._late.are_results_accepted or bool(self._late.running)
+        return self.idle or not has_use_for_connection
 
     # -- Connecting and disconnecting
 
@@ -122,7 +127,7 @@ class WorkerProtocol:
     def disconnected(self) -> None:
         """End the connection. Attempts are kept, and reconciled with the server after the next `welcome`."""
         if self.connection.is_established and self._dialect is Dialect.WITHOUT_INQUIRIES:
-            self._dialect = Dialect.CURRENT  # The node may be restarting for an upgrade.
+            self._dialect = Dialect.CURRENT  # The server may be restarting for an upgrade.
         self.connection = Connection()
         self._requests.clear()
         self.inquiries.disconnected()
@@ -137,7 +142,7 @@ class WorkerProtocol:
         if not connection.is_established:
             return []
         if not connection.accepts_loss_reports:
-            self._leave_losses_to_their_leases()
+            self._drop_loss_reports()
         if not connection.accepts_snoozes:
             self._refuse_snoozes()
         frames = self._renewals.lease_frames(now)
@@ -159,16 +164,20 @@ class WorkerProtocol:
         frames += outgoing.release_frames()
         frames += outgoing.start_frames()
         if connection.inquires:
-            is_open = connection.state is ConnectionState.OPEN
-            frames += self.inquiries.frames(may_take=is_open and not self.draining and not self.paused)
+            takes_work = connection.state is ConnectionState.OPEN and not self.draining and not self.paused
+            frames += self.inquiries.frames(may_take=takes_work)
         frames += outgoing.drain_frames()
         frames += self._resize_frames()
         return frames
 
-    def _leave_losses_to_their_leases(self) -> None:
-        """This is decided just before sending, because a report may be resent to an older node."""
+    def _drop_loss_reports(self) -> None:
+        """Drop the queued LOST reports, which this server does not support. Their leases expire instead.
+
+        This is decided just before sending, because a report may be resent to an older server.
+        """
         finishes = self._outgoing.finishes
-        for attempt in [one for one in finishes if one.report is not None and one.report.outcome == "LOST"]:
+        losses = [attempt for attempt in finishes if attempt.report is not None and attempt.report.outcome == "LOST"]
+        for attempt in losses:
             finishes.remove(attempt)
             self._late.finishes.discard(attempt)
             self._control.discard(attempt, "left_to_its_lease")
@@ -176,6 +185,7 @@ class WorkerProtocol:
                 self._outgoing.starts.append(attempt.successor)
 
     def _refuse_snoozes(self) -> None:
+        """Replace each queued snooze with a retryable failure, because this server does not support snoozes."""
         for attempt in self._outgoing.finishes:
             if attempt.report is not None and attempt.report.snooze_ms is not None:
                 attempt.report = refused_snooze(attempt.report.snooze_ms)
@@ -187,6 +197,7 @@ class WorkerProtocol:
         return [self._requests.frame("heartbeat", sent_at=now)]
 
     def _resize_frames(self) -> list[str]:
+        """Return a `resize` if the capacity or the reserve differs from what the server was last told."""
         connection = self.connection
         reserve = 0 if self._wants_no_offers else self.offers.reserve_size
         capacity = self._capacity() + reserve
@@ -224,10 +235,12 @@ class WorkerProtocol:
             raise ProtocolViolation(f"invalid orbit.worker.v1 message: {error!r}") from error
 
     def _on_offer(self, message: Mapping[str, Any], now: float) -> None:
+        """Take an offer. It is a reservation that the worker must start, unless the server has `started` it."""
         attempt = Attempt(message["attempt_id"], message["fencing_token"], message["task"], offered_at=now)
         self._greatest_offered_id = max(self._greatest_offered_id, attempt.attempt_id)
-        if (reserve := self.offers.reserve) is not None:
-            reserve.task_offered(now, is_limited="resource_key" in attempt.task or message.get("limited", False))
+        if self.offers.reserve is not None:
+            is_limited = "resource_key" in attempt.task or message.get("limited", False)
+            self.offers.reserve.task_offered(now, is_limited=is_limited)
         is_draining = self.draining or self.connection.state is ConnectionState.NODE_DRAINING
         if "started" in message:
             self.leases.begin(attempt, now)
@@ -239,10 +252,14 @@ class WorkerProtocol:
             self.slots.queue_offer(attempt)
 
     def _on_started_offer(self, attempt: Attempt, now: float, *, may_wait: bool) -> None:
-        """The attempt already has a lease, so it takes a free slot even during a drain."""
+        """Run an attempt that the server started with its offer, queue it for a slot, or release it.
+
+        The attempt already has a lease, so it takes a free slot even during a drain.
+        """
         is_first_in_queue = self.slots.free > 0 and self.slots.next_offer() is None
         is_held = self.offers.is_held(attempt)
-        if not is_held and (is_first_in_queue or self.offers.reserve is None):
+        runs_at_once = is_first_in_queue or self.offers.reserve is None
+        if runs_at_once and not is_held:
             self.slots.add(attempt)
             self._control.run(attempt, now)
             return
@@ -252,6 +269,7 @@ class WorkerProtocol:
             self.offers.release([attempt])
 
     def _on_notification(self, kind: str, message: Mapping[str, Any], now: float) -> None:
+        """Handle a message that is neither an offer nor a reply."""
         if kind == "cancel":
             self._on_cancel(message)
         elif kind == "revoke":
@@ -270,6 +288,7 @@ class WorkerProtocol:
             self._host.log_event("unknown_message", kind=kind)  # A newer server sent it, and expects no reply.
 
     def _on_cancel(self, message: Mapping[str, Any]) -> None:
+        """Cancel an attempt's handler, now or as soon as it starts. An attempt that waits for a slot is released."""
         attempt = self.slots.get(message["attempt_id"])
         if attempt is None:
             return
@@ -282,6 +301,7 @@ class WorkerProtocol:
             attempt.pending_cancel_reason = str(message["reason"])  # It arrived before the reply to `start`.
 
     def _on_revoke(self, message: Mapping[str, Any]) -> None:
+        """Drop an offer that the server has taken back."""
         attempt = self.slots.get(message["attempt_id"])
         # If `start` was already sent, its reply says whether the start or the revocation committed first.
         if attempt is not None and attempt.phase is Phase.OFFERED:
@@ -289,36 +309,34 @@ class WorkerProtocol:
             self._host.log_event("revoked", attempt_id=attempt.attempt_id, reason=message["reason"])
 
     def _on_node_drain(self) -> None:
-        # A node that starts to drain during the handshake sends `drain` again after `welcome`.
+        """Release the waiting offers, because the server is shutting down. Running attempts continue."""
+        # A server that starts to drain during the handshake sends `drain` again after `welcome`.
         if self.connection.is_established:
             self.connection.state = ConnectionState.NODE_DRAINING
         self.offers.release(self.slots.offers())
         self._host.log_event("node_drains", node=self.node_id, running=self.slots.running)
 
     def _on_welcome(self, message: Mapping[str, Any], now: float) -> None:
+        """Apply the server's settings, open the connection, and queue whatever the session must resend."""
         self.leases.synchronize(message, self.connection.hello_sent_at)
         self.session_id = str(message["session_id"])
         self.node_id = str(message["node_id"])
         self.leases.lease_seconds = message["lease_ms"] / 1000
         self.slots.policy = Policy(message["namespace_policy"])
         self._requests.frame_bytes_max = min(FRAME_BYTES_MAX, int(message["max_message_bytes"]))
-        self.connection.accepts_logs = "log_bytes_max" in message
-        self.connection.starts_next = message.get("start_next", False)
-        self.connection.inquires = message.get("inquiries", False)
-        self.connection.accepts_retry_requests = message.get("retry_requests", False)
-        self.connection.accepts_loss_reports = message.get("loss_reports", False)
-        self._accepted_loss_reports = self.connection.accepts_loss_reports
-        self.connection.accepts_wait_causes = message.get("wait_causes", False)
-        self.connection.accepts_snoozes = message.get("snoozes", False)
-        self._late.are_results_accepted = self.profile.late_results and self.connection.inquires
+        self._note_server_features(message)
         if self.profile.reconcilers:
             self._warn_if_node_is_too_old([name for name, _ in self.profile.reconcilers])
         if self.profile.keeps_reserve and self.connection.starts_next and self.slots.policy is Policy.AGED:
             self.offers.reserve = Reserve(self.profile.concurrency)
         self.connection.state = ConnectionState.OPEN
-        held = {item["attempt_id"]: item for item in message["held"]}
+        server_attempts = {item["attempt_id"]: item for item in message["held"]}
         self._host.log_event(
-            "connected", node=self.node_id, session=self.session_id, resumed=message["resumed"], held=len(held)
+            "connected",
+            node=self.node_id,
+            session=self.session_id,
+            resumed=message["resumed"],
+            held=len(server_attempts),
         )
         if "api_refusal" in message:
             self._host.log_event("api_refused", reason=message["api_refusal"])
@@ -330,13 +348,26 @@ class WorkerProtocol:
             is_draining=self.draining,
             node_starts_next=self.connection.starts_next,
         )
-        resumption.reconcile(held, self._greatest_offered_id, now)
+        resumption.resume(server_attempts, self._greatest_offered_id, now)
         self._renewals.next_scan_at = now
         self._outgoing.is_drain_due = self.draining and not self.connection.follows_drain
+
+    def _note_server_features(self, welcome: Mapping[str, Any]) -> None:
+        """Record which optional parts of the protocol the server supports. An older server omits their members."""
+        self.connection.accepts_logs = "log_bytes_max" in welcome
+        self.connection.starts_next = welcome.get("start_next", False)
+        self.connection.inquires = welcome.get("inquiries", False)
+        self.connection.accepts_retry_requests = welcome.get("retry_requests", False)
+        self.connection.accepts_loss_reports = welcome.get("loss_reports", False)
+        self.connection.accepts_wait_causes = welcome.get("wait_causes", False)
+        self.connection.accepts_snoozes = welcome.get("snoozes", False)
+        self._accepted_loss_reports = self.connection.accepts_loss_reports
+        self._late.are_results_accepted = self.profile.late_results and self.connection.inquires
 
     # -- Receiving replies
 
     def _on_reply(self, kind: str, message: Mapping[str, Any], now: float) -> None:
+        """Match a reply with its request, and pass it to the part that sent the request."""
         request = self._requests.acknowledge(kind, message["re"])
         if kind == "error":
             self._on_request_failed(request, message, now)
@@ -362,7 +393,7 @@ class WorkerProtocol:
         elif request.kind == "release":
             self._outgoing.releases.extend(request.subjects)
         elif request.kind == "step":
-            self._outgoing.steps.extend(one for one in request.subjects if one.is_pending or one in self._late.steps)
+            self._outgoing.steps.extend(report for report in request.subjects if self._is_worth_sending(report))
         elif request.kind == "finish":
             self._outgoing.finishes.extend(request.subjects)
         elif request.kind == "renew":
@@ -376,7 +407,7 @@ class WorkerProtocol:
         elif request.kind in ("inquire", "answer"):
             self.inquiries.on_request_failed(request)
 
-    # -- Expired and lost leases
+    # -- Timers
 
     def expire(self, now: float) -> None:
         """Cancel handlers whose lease has expired by the worker's clock. Call it regularly, connected or not.
@@ -391,7 +422,8 @@ class WorkerProtocol:
     def report(self, attempt: Attempt, report: Report | None) -> None:
         """Queue a handler's result. Without a `report`, the lease is left to expire."""
         self.slots.handler_ended(attempt)
-        if attempt.reports_its_end and (attempt.lost or (attempt.expired and report is None)):
+        has_given_up_lease = attempt.lost or (attempt.expired and report is None)
+        if attempt.reports_its_end and has_given_up_lease:
             self.slots.remove(attempt)
             self.report_late(attempt, report)
         elif report is None or (attempt.lost and report.outcome == "LOST"):
@@ -400,15 +432,19 @@ class WorkerProtocol:
         elif attempt.lost:
             self.report_late(attempt, report)
         else:
-            self.slots.result_queued(attempt)
-            attempt.report = report
-            if report.hold is not None and self.connection.accepts_snoozes:
-                self.offers.hold_queue_of(attempt)
-            if attempt.progress is None:
-                self._outgoing.finishes.append(attempt)
-            else:
-                attempt.finish_awaits_progress = True
-                self._outgoing.progress.append(attempt)
+            self._queue_finish(attempt, report)
+
+    def _queue_finish(self, attempt: Attempt, report: Report) -> None:
+        """Queue the `finish` of an attempt that has its lease. Any unsent progress is sent first."""
+        self.slots.result_queued(attempt)
+        attempt.report = report
+        if report.hold is not None and self.connection.accepts_snoozes:
+            self.offers.hold_queue_of(attempt)
+        if attempt.progress is None:
+            self._outgoing.finishes.append(attempt)
+        else:
+            attempt.finish_awaits_progress = True
+            self._outgoing.progress.append(attempt)
 
     def report_late(self, attempt: Attempt, report: Report | None) -> None:
         """Send the outcome of a handler that ended after it had lost its lease.
@@ -422,7 +458,8 @@ class WorkerProtocol:
             attempt.report = report if has_outcome else lost("LEASE_LOST", "it ended after it had lost its lease")
             self._late.finishes.add(attempt)
             self._outgoing.finishes.append(attempt)
-        if not self._late.are_results_accepted or attempt not in self._late.finishes:  # Otherwise the reply tells.
+        is_logged_on_reply = self._late.are_results_accepted and attempt in self._late.finishes
+        if not is_logged_on_reply:
             self._control.log_attempt("result_discarded", attempt)
 
     def abandon(self, attempt: Attempt) -> None:
@@ -434,7 +471,7 @@ class WorkerProtocol:
 
     def progress(self, attempt: Attempt, progress: Progress) -> None:
         """Send an attempt's first progress immediately, and after that the latest one every PROGRESS_SECONDS."""
-        if attempt.phase is Phase.REPORTING:  # A thread that outlives its handler must not hold back the result.
+        if attempt.phase is Phase.REPORTING:  # A thread that outlives its handler must not delay the result.
             return
         attempt.progress = progress
         if not attempt.had_progress:
@@ -455,8 +492,12 @@ class WorkerProtocol:
             self._late.steps.add(report)
         if attempt.expired or attempt.attempt_id not in self.slots:
             attempt.fail_pending_steps()
-        if report.is_pending or report in self._late.steps:
+        if self._is_worth_sending(report):
             self._outgoing.steps.append(report)
+
+    def _is_worth_sending(self, report: StepReport) -> bool:
+        """Whether a handler waits for the step report, or the server would accept it as a late result."""
+        return report.is_pending or report in self._late.steps
 
     def write_log(self, attempt: Attempt, text: str) -> None:
         """Queue a handler's log lines."""
@@ -486,9 +527,12 @@ class WorkerProtocol:
         report = lost("DRAIN_EXPIRED", "the task was still running when its worker shut down")
         requests = Requests()
         messages = [self.profile.hello(1, self.session_id, self._dialect, may_start=False), requests.frame("drain")]
+
+        def item_of(attempt: Attempt) -> str:
+            return report.item(attempt.attempt_id, attempt.fencing_token)
+
         while running:
-            batch = requests.batch("finish", running, lambda held: report.item(held.attempt_id, held.fencing_token))
-            messages.append(batch)
+            messages.append(requests.batch("finish", running, item_of))
         return messages
 
     def pause(self, paused: bool) -> None:
@@ -500,5 +544,6 @@ class WorkerProtocol:
     # -- Logging
 
     def _warn_if_node_is_too_old(self, subjects: list[str]) -> None:
+        """Log a warning if the server cannot call the reconcile functions of `subjects` (handlers or steps)."""
         if not self.connection.inquires:
             self._host.log_event("node_too_old", node=self.node_id, subjects=subjects)

@@ -30,17 +30,20 @@ class Renewals:
         self._next_progress_at = 0.0
 
     def lease_frames(self, now: float) -> list[str]:
+        """Return the renewals that are due. A lease is renewed after a third of its length."""
         if now < self.next_scan_at:
             return []
         # With many short attempts, a scan on every call would add its cost to every message.
         self.next_scan_at = now + self._leases.lease_seconds / 15
-        due = deque(attempt for attempt in (*self._slots.leased, *self._late.running) if attempt.renew_at <= now)
+        renewable = (*self._slots.leased, *self._late.running)
+        due = deque(attempt for attempt in renewable if attempt.renew_at <= now)
         frames = []
         while due:
             frames.append(self._renew_frame(take_batch(due), now))
         return frames
 
     def progress_frames(self, now: float) -> list[str]:
+        """Return the renewals that carry progress: an attempt's first and last at once, and others periodically."""
         due = self._outgoing.progress
         if now >= self._next_progress_at:
             self._next_progress_at = now + PROGRESS_SECONDS
@@ -48,20 +51,23 @@ class Renewals:
             due.extend(attempt for attempt in self._slots if attempt.progress is not None and attempt not in queued)
         frames = []
         while due and self._requests.has_room_for_progress:
-            batch = dict.fromkeys(take_batch(due))
+            batch = dict.fromkeys(take_batch(due))  # This removes duplicates and keeps the order.
             attempts = [attempt for attempt in batch if attempt.progress and attempt.attempt_id in self._slots]
             if attempts:
                 frames.append(self._renew_frame(attempts, now))
         return frames
 
     def _renew_frame(self, attempts: list[Attempt], now: float) -> str:
+        """Return one `renew` for these attempts, and schedule their next renewals."""
         for attempt in attempts:
-            is_polling = attempt.lost and attempt.is_awaited  # Only the reply tells it to stop.
+            # Only the reply tells such a handler to stop, so it is renewed at every scan.
+            is_polling = attempt.lost and attempt.is_awaited
             attempt.renew_at = now if is_polling else now + self._leases.lease_seconds / 3
         return self._requests.frame("renew", attempts, map(renewal_item, attempts), sent_at=now)
 
 
 def finish_after_progress(attempt: Attempt, outgoing: Outgoing) -> None:
+    """Queue a `finish` that was waiting for the attempt's last progress, if that has been sent."""
     if attempt.finish_awaits_progress and attempt.progress is None:
         attempt.finish_awaits_progress = False
         outgoing.finishes.append(attempt)

@@ -1,8 +1,12 @@
-"""Decides how many tasks a worker holds beyond its slots. Pure code: the caller passes in the time.
+"""Decides the size of a worker's *reserve*: the tasks that it takes beyond its slots.
 
 A task from the reserve takes over a slot without waiting for a claim. It is also unavailable to other workers, so the
-reserve holds only what this worker will start soon, judging by its recent finishes. Every period grows with the
-measured time of a refill, because a slow node confirms finishes and sends offers in bursts that are further apart.
+reserve has only what this worker will start soon, judging by its recent finishes.
+
+A *refill* is the time from a finish until the offer that replaces it. Every period below grows with that time, because
+a slow server confirms finishes and sends offers in batches that are further apart.
+
+This code does no I/O, and its callers (`Offers` and `WorkerProtocol`) pass in the time.
 """
 
 import math
@@ -18,7 +22,7 @@ STALL_SECONDS_MAX = 0.07  # Plus one refill, if no task has finished meanwhile.
 WAIT_SECONDS_MAX = 0.2  # Plus two refills, although others have finished. That is twice the expected wait.
 REFILL_SECONDS_MAX = 0.2  # A slow database must not make a worker hoard tasks.
 REVIEW_SECONDS = 0.02
-SUSPENSION_SECONDS = 1.0
+SUSPENSION_SECONDS = 1.0  # How long the reserve stays empty after the offer of a limited task.
 TASKS_PER_SLOT_MAX = 6
 
 
@@ -34,13 +38,17 @@ class Reserve:
         self._suspended_until = -math.inf
 
     def task_finished(self, now: float, reply_seconds: float) -> None:
-        """Note a committed finish. A refill follows a finish, and its claim takes about as long as that reply."""
+        """Note a committed finish, whose reply took `reply_seconds`.
+
+        A refill is estimated at twice that, because the claim that follows a finish takes about as long again.
+        """
         self._finished_at.append(now)
-        self._refill_seconds += (min(2 * reply_seconds, REFILL_SECONDS_MAX) - self._refill_seconds) / 16
+        latest_refill_seconds = min(2 * reply_seconds, REFILL_SECONDS_MAX)
+        self._refill_seconds += (latest_refill_seconds - self._refill_seconds) / 16
         self._review_if_empty(now)
 
     def task_offered(self, now: float, *, is_limited: bool) -> None:
-        """Note an offer. `is_limited`: it holds a resource key, or counts against a limit that other tasks wait for.
+        """Note an offer. `is_limited`: it has a resource key, or counts against a limit that other tasks wait for.
 
         Such a task must not wait for a slot, so the worker keeps no reserve while it receives them.
         """
@@ -50,7 +58,7 @@ class Reserve:
         self._review_if_empty(now)
 
     def _review_if_empty(self, now: float) -> None:
-        """An empty reserve has no timer. The worker is awake now, so this review costs no wake-up."""
+        """Make a review due if the reserve is empty. It then has no timer, and the worker is awake now anyway."""
         if self.size == 0:
             self.review_at = now
 
@@ -74,12 +82,16 @@ class Reserve:
         return must_release
 
     def _release_at(self, waiting_since: float) -> float:
+        """Return when the waiting tasks must be released, if the oldest was offered at `waiting_since`."""
         stalled_since = max(waiting_since, self._finished_at[-1]) if self._finished_at else waiting_since
         stalled_at = stalled_since + STALL_SECONDS_MAX + self._refill_seconds
         overdue_at = waiting_since + WAIT_SECONDS_MAX + 2 * self._refill_seconds
         return min(stalled_at, overdue_at)
 
     def _resize(self, wanted: int) -> None:
-        """Ignore small changes: each one costs a message, and a smaller reserve makes the node revoke tasks."""
+        """Set the size, unless the change is small.
+
+        Each change costs a message, and a smaller reserve makes the server revoke tasks.
+        """
         if wanted > self.size * 1.25 or wanted <= self.size // 2:
             self.size = min(wanted, self._size_max)

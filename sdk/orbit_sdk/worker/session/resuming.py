@@ -27,44 +27,63 @@ class Resumption:
         self._is_draining = is_draining
         self._node_starts_next = node_starts_next
 
-    def reconcile(self, held: Mapping[str, Mapping[str, Any]], greatest_offered_id: str, now: float) -> None:
-        """Compare the worker's attempts with the server's list, `held`, and queue what must be resent."""
+    def resume(self, server_attempts: Mapping[str, Mapping[str, Any]], greatest_offered_id: str, now: float) -> None:
+        """Compare the worker's attempts with the server's, and queue what must be resent.
+
+        `server_attempts` are the items of `held`, by attempt id. `greatest_offered_id` is that of the latest offer that
+        the worker has received.
+        """
         outgoing = self._outgoing
         for queue in (outgoing.starts, outgoing.steps, outgoing.finishes, outgoing.releases):
             queue.clear()
-        outgoing.finishes.extend(self._late.finishes)
-        outgoing.steps.extend(report for report in self._late.steps if not report.is_pending)
-        for attempt in self._late.running:
-            attempt.renew_at = now
+        self._resend_late_work(now)
         successors = {attempt.successor for attempt in self._slots}  # Their start is resent with a `finish`.
         for attempt in list(self._slots):
             if attempt.phase is Phase.OFFERED:
-                if attempt.attempt_id not in held or self._is_draining:
+                if attempt.attempt_id not in server_attempts or self._is_draining:
                     self._slots.remove(attempt)
             elif attempt.phase is Phase.STARTING:
                 if attempt not in successors:
                     outgoing.starts.append(attempt)
             elif attempt.phase is Phase.RELEASING:
-                if self._node_starts_next:
-                    outgoing.releases.append(attempt)
-                else:  # This node cannot release it, and the previous node may have done so already.
-                    self._slots.remove(attempt)
+                self._resend_release(attempt)
             else:
-                attempt.renew_at = now
-                outgoing.steps.extend(attempt.step_reports)
-                if attempt.phase is Phase.REPORTING:
-                    attempt.finish_awaits_progress = False
-                    outgoing.finishes.append(attempt)
-        for attempt_id, item in held.items():
-            if attempt_id in self._slots:
-                continue
-            if item["state"] == "RESERVED":
-                outgoing.releases.append(Attempt(attempt_id, item["fencing_token"], {}))
-            elif attempt_id > greatest_offered_id and self._node_starts_next:
-                # Its started offer was lost with the connection. An expired lease would use one of its attempts.
-                undelivered = Attempt(attempt_id, item["fencing_token"], {}, phase=Phase.RELEASING)
-                self._slots.add(undelivered)
-                outgoing.releases.append(undelivered)
-            else:
-                # This session started the attempt, and it may still be running. Its lease is left to expire.
-                self._host.log_event("left_to_its_lease", attempt_id=attempt_id, task_id=item["task_id"])
+                self._resend_reports(attempt, now)
+        for attempt_id, item in server_attempts.items():
+            if attempt_id not in self._slots:
+                self._give_up_unknown_attempt(item, was_never_received=attempt_id > greatest_offered_id)
+
+    def _resend_late_work(self, now: float) -> None:
+        self._outgoing.finishes.extend(self._late.finishes)
+        # A report for which a handler still waits is resent with its attempt.
+        self._outgoing.steps.extend(report for report in self._late.steps if not report.is_pending)
+        for attempt in self._late.running:
+            attempt.renew_at = now
+
+    def _resend_release(self, attempt: Attempt) -> None:
+        if self._node_starts_next:
+            self._outgoing.releases.append(attempt)
+        else:  # This server cannot release a started attempt, and the previous one may have done so already.
+            self._slots.remove(attempt)
+
+    def _resend_reports(self, attempt: Attempt, now: float) -> None:
+        """Renew a started attempt at once, and resend its unacknowledged steps and its `finish`."""
+        attempt.renew_at = now
+        self._outgoing.steps.extend(attempt.step_reports)
+        if attempt.phase is Phase.REPORTING:
+            attempt.finish_awaits_progress = False
+            self._outgoing.finishes.append(attempt)
+
+    def _give_up_unknown_attempt(self, item: Mapping[str, Any], *, was_never_received: bool) -> None:
+        """Release an attempt that only the server lists, unless its handler may have run."""
+        attempt_id = item["attempt_id"]
+        if item["state"] == "RESERVED":
+            self._outgoing.releases.append(Attempt(attempt_id, item["fencing_token"], {}))
+        elif was_never_received and self._node_starts_next:
+            # Its started offer was lost with the connection. An expired lease would use one of the task's attempts.
+            undelivered = Attempt(attempt_id, item["fencing_token"], {}, phase=Phase.RELEASING)
+            self._slots.add(undelivered)
+            self._outgoing.releases.append(undelivered)
+        else:
+            # This session started the attempt, and it may still be running. Its lease is left to expire.
+            self._host.log_event("left_to_its_lease", attempt_id=attempt_id, task_id=item["task_id"])

@@ -1,4 +1,7 @@
-"""Tracks the attempts that a worker holds and the slots they occupy, and chooses which offers to start."""
+"""Tracks a worker's attempts and the slots that they occupy, and chooses which offer starts next.
+
+`WorkerProtocol` and its parts keep this table up to date. A *slot* is the room for one running handler.
+"""
 
 import heapq
 from collections.abc import Iterator
@@ -22,7 +25,7 @@ class Slots:
     An attempt occupies a slot from when its `start` is sent until its handler returns. It stays in the table until the
     server acknowledges its result or its lease is lost.
 
-    The node counts an attempt as running until it has committed the `finish`. Until then the slot is free but not
+    The server counts an attempt as running until it has committed the `finish`. Until then the slot is free but not
     *settled*: if another start were committed first, a crash could leave more UNKNOWN tasks than there are slots.
     """
 
@@ -34,7 +37,7 @@ class Slots:
         self.starting = 0  # Attempts whose `start` is not acknowledged yet.
         self.running = 0  # Running handlers, including those that lost their lease.
         self.running_without_lease = 0
-        self.unready = 0  # Slots whose child is being replaced. That time must not count as a task's.
+        self.unready = 0  # Slots whose child process is being replaced. That time must not count as a task's.
         self._attempts: dict[str, Attempt] = {}
         self._offers: list[_QueuedOffer] = []
         self._offer_count = 0
@@ -46,6 +49,7 @@ class Slots:
 
     @property
     def has_settled_slot(self) -> bool:
+        """Whether a slot is free by the server's count too."""
         return self.free > len(self._unsettled)
 
     @property
@@ -92,26 +96,29 @@ class Slots:
         heapq.heappush(self._offers, _QueuedOffer(-priority, self._offer_count, attempt))
 
     def next_offer(self) -> Attempt | None:
-        """The offer whose turn it is, if a slot is free and `max_starts` allows another start."""
+        """Return the offer that gets the next slot, if a slot is free and `max_starts` allows another start."""
         while self._offers and not self._is_waiting(self._offers[0].attempt):
             heapq.heappop(self._offers)
-        may_start = self.max_starts is None or self.started + self.starting < self.max_starts
-        return self._offers[0].attempt if self._offers and self.free > 0 and may_start else None
+        if not self._offers or self.free <= 0:
+            return None
+        if self.max_starts is not None and self.started + self.starting >= self.max_starts:
+            return None
+        return self._offers[0].attempt
 
     def take_offer(self) -> Attempt:
         """Remove the offer that `next_offer` returned from the queue."""
         return heapq.heappop(self._offers).attempt
 
     def offers(self) -> list[Attempt]:
-        """The offers that wait, in the order in which they get slots."""
+        """Return the offers that wait, in the order in which they get slots."""
         return [offer.attempt for offer in sorted(self._offers) if self._is_waiting(offer.attempt)]
 
     def offers_without_slot(self) -> list[Attempt]:
-        """The offers that must wait until a handler ends."""
+        """Return the offers that must wait until a handler ends."""
         return self.offers()[max(0, self.free) :]
 
     def _is_waiting(self, attempt: Attempt) -> bool:
-        """An offer that was revoked or released stays in the heap."""
+        """Whether an entry of the heap still waits for a slot. A revoked or released offer stays in the heap."""
         is_current = self._attempts.get(attempt.attempt_id) is attempt
         return is_current and attempt.phase in (Phase.OFFERED, Phase.STARTED_AHEAD)
 
@@ -126,6 +133,7 @@ class Slots:
         return finishing in self._unsettled and self.free >= len(self._unsettled)
 
     def hand_over(self, finishing: Attempt, successor: Attempt) -> None:
+        """Give a finishing attempt's slot to a successor, whose start is sent with that `finish`."""
         finishing.successor = successor
         self._unsettled.remove(finishing)
 

@@ -102,7 +102,7 @@ class Suspended(BaseException):
 
     def __init__(self, wait: Mapping[str, Any], *, retry_of: Fail | None = None, is_postponed: bool = False) -> None:
         self.wait = wait
-        self.retry_of = retry_of
+        self.retry_of = retry_of  # The failure that is retried after this wait, if any.
         self.is_postponed = is_postponed  # The task has not asked for this wait, so it is still due.
         super().__init__(f"waits for {dict(wait)}")
 
@@ -129,8 +129,12 @@ class Snooze(PicklableException, Suspended):
 
 def prevailing_snooze(raised: Sequence[BaseException]) -> Snooze | None:
     """Choose among the exceptions of concurrent branches: the snooze with the widest hold, and then the longest."""
-    snoozes = (one for one in raised if isinstance(one, Snooze))
-    return max(snoozes, key=lambda one: (one.hold == "queue", one.hold is not None, one.after_ms), default=None)
+
+    def rank(snooze: Snooze) -> tuple[bool, bool, int]:
+        return snooze.hold == "queue", snooze.hold is not None, snooze.after_ms
+
+    snoozes = (error for error in raised if isinstance(error, Snooze))
+    return max(snoozes, key=rank, default=None)
 
 
 class Died(BaseException):
@@ -167,14 +171,18 @@ class Report:
     wait: str | None = None
     retry_requested: bool = False
     is_postponed: bool = False
-    # An older worker drops these from its child's report. Orbit refuses what is left, and the task fails.
+    # An older worker drops these from the report of its child process.
+    # Orbit refuses what is left, and the task fails.
     snooze_ms: int | None = None
     hold: str | None = None
 
     def item(
         self, attempt_id: str, fencing_token: str, *, with_retry_request: bool = False, with_wait_cause: bool = False
     ) -> str:
-        """The item of a `finish` message, as JSON text. Older nodes refuse `retry_requested` and a wait's cause."""
+        """Return the item of a `finish` message, as JSON text.
+
+        Older servers refuse `retry_requested` and the cause of a wait, so the two options say whether to include them.
+        """
         text = f'{{"attempt_id":"{attempt_id}","fencing_token":"{fencing_token}","outcome":"{self.outcome}"'
         if self.result is not None:
             text += f',"result":{self.result}'
@@ -208,26 +216,34 @@ _SUCCEEDED_WITHOUT_RESULT = Report("SUCCEEDED")
 
 
 def report_of_result(result: Any) -> Report:
-    """SUCCEEDED with `result`; FAILED, not retryable, if the result cannot be sent (the work itself is done)."""
+    """Return SUCCEEDED with `result`, or FAILED if the result cannot be sent.
+
+    That failure is not retryable, because the work itself is done.
+    """
     if result is None:
         return _SUCCEEDED_WITHOUT_RESULT
     try:
         text = encode_text(result, level=_RESULT_LEVEL)
     except InvalidJson as error:
         place = invalid_value_path(result)
-        message = f"the result cannot be sent: {place + ': ' if place else ''}{error}"
+        prefix = f"{place}: " if place else ""
+        message = f"the result cannot be sent: {prefix}{error}"
         return failure("INVALID_RESULT", message, retryable=False)
     except Exception as error:  # raised by the result's own methods, such as `items`
         message = f"the result cannot be sent: {type(error).__name__}: {text_of(error)}"
         return failure("INVALID_RESULT", message, retryable=False)
-    if (size := len(text) if text.isascii() else len(text.encode())) > limits.RESULT_BYTES_MAX:
+    size = len(text) if text.isascii() else len(text.encode())
+    if size > limits.RESULT_BYTES_MAX:
         message = f"the result has {size} bytes; at most {limits.RESULT_BYTES_MAX} are allowed"
         return failure("RESULT_TOO_LARGE", message, retryable=False)
     return Report("SUCCEEDED", result=text)
 
 
 def report_of_exception(error: BaseException, *, asked_to_stop: bool, with_traceback: bool) -> Report:
-    """The report of a handler that raised. CANCELED is allowed only if Orbit has `asked_to_stop`. Never raises."""
+    """Return the report of a handler that raised. CANCELED is allowed only if Orbit has `asked_to_stop`.
+
+    This never raises, however broken the exception is.
+    """
     try:
         return _report_of_exception(error, asked_to_stop=asked_to_stop, with_traceback=with_traceback)
     except BaseException as fault:  # such as a subclass of Fail that did not call `super().__init__`
@@ -250,13 +266,7 @@ def _report_of_exception(error: BaseException, *, asked_to_stop: bool, with_trac
     if isinstance(error, Suspended):
         return _report_of_wait(error)
     if isinstance(error, Unknown):
-        known: dict[str, Any] = {} if error.step is None else {"step": error.step}
-        if isinstance(error.__cause__, Fail) and (details_of_cause := _details(error.__cause__.details)) is not None:
-            known["details"] = decode(details_of_cause, numbers=Numbers.LITERAL)
-        if with_traceback and error.__cause__ is not None:
-            known["traceback"] = truncated_traceback(error.__cause__)
-        code, message = _clean_code(error.code), clean_message(error.message)
-        return Report("UNKNOWN", code=code, message=message, details=_details(known or None))
+        return _report_of_unknown(error, with_traceback=with_traceback)
     if isinstance(error, Retry):
         code, message = _clean_code(error.code), clean_message(_retry_message(error))
         after_ms = None if error.after_ms is None else int(error.after_ms)
@@ -266,10 +276,26 @@ def _report_of_exception(error: BaseException, *, asked_to_stop: bool, with_trac
     code = type(error).__name__
     details = {"traceback": truncated_traceback(error)} if with_traceback else None
     # A failed child and a time-out are recorded as steps: a retry would fail in the same way.
-    return failure(code, text_of(error), details=details, retryable=not isinstance(error, ChildFailed | WaitTimeout))
+    would_recur = isinstance(error, ChildFailed | WaitTimeout)
+    return failure(code, text_of(error), details=details, retryable=not would_recur)
+
+
+def _report_of_unknown(error: Unknown, *, with_traceback: bool) -> Report:
+    """Return an UNKNOWN report whose details have the step, and what is known about the exception's cause."""
+    cause = error.__cause__
+    details: dict[str, Any] = {} if error.step is None else {"step": error.step}
+    if isinstance(cause, Fail):
+        details_of_cause = _details(cause.details)
+        if details_of_cause is not None:
+            details["details"] = decode(details_of_cause, numbers=Numbers.LITERAL)
+    if with_traceback and cause is not None:
+        details["traceback"] = truncated_traceback(cause)
+    code, message = _clean_code(error.code), clean_message(error.message)
+    return Report("UNKNOWN", code=code, message=message, details=_details(details or None))
 
 
 def _report_of_wait(suspended: Suspended) -> Report:
+    """Return a WAITING report. If the wait is the backoff before a retry, the report has that error too."""
     wait, cause = encode_text(suspended.wait), suspended.retry_of
     if cause is None:
         return Report("WAITING", wait=wait, is_postponed=suspended.is_postponed)
@@ -278,7 +304,10 @@ def _report_of_wait(suspended: Suspended) -> Report:
 
 
 def _retry_message(retry: Retry) -> str:
-    """Without a message of its own, a Retry names the exception that it handles, which would otherwise be lost."""
+    """Return the message of a Retry. If it was given none, name the exception that it handles.
+
+    That exception would otherwise be lost.
+    """
     cause = retry.__cause__ if retry.__suppress_context__ else retry.__context__
     if cause is None or retry.message != _RETRY_REQUESTED:
         return retry.message
@@ -286,30 +315,31 @@ def _retry_message(retry: Retry) -> str:
 
 
 def failure(code: str, message: str, *, retryable: bool, details: Any = None) -> Report:
-    """A FAILED report whose message and details are within Orbit's limits."""
+    """Return a FAILED report whose message and details are within Orbit's limits."""
     code, message = _clean_code(code), clean_message(message)
     return Report("FAILED", code=code, message=message, details=_details(details), retryable=bool(retryable))
 
 
 def refused_snooze(after_ms: int) -> Report:
-    """The report that replaces a snooze if the server does not support it."""
+    """Return the report that replaces a snooze if the server does not support it."""
     refusal = failure("SERVER_TOO_OLD", "Snooze needs a newer version of the Orbit server", retryable=True)
     return replace(refusal, retry_after_ms=after_ms, retry_requested=True)
 
 
 def lost(code: str, message: str) -> Report:
-    """The report of an attempt whose process has ended without an outcome. Orbit treats it as an expired lease."""
+    """Return the report of an attempt whose process ended without an outcome. Orbit treats it as an expired lease."""
     return Report("LOST", code=code, message=clean_message(message))
 
 
 def _clean_code(code: object) -> str:
-    """`code` as a valid error code. A plain str, since the report may have to be pickled."""
+    """Return `code` as a valid error code. It is a plain str, because the report may have to be pickled."""
     characters = code if isinstance(code, str) else text_of(code)  # the value of an enum member, not its name
     text = "".join(character if character.isprintable() else "?" for character in characters)
     return text[: limits.ERROR_CODE_LENGTH_MAX].strip(" ") or "ERROR"
 
 
 def _details(details: Any) -> str | None:
+    """Return an error's details as JSON text, or a note if they are too large or cannot be encoded."""
     if details is None:
         return None
     try:
@@ -318,12 +348,14 @@ def _details(details: Any) -> str | None:
         return encode_text({"left_out": masked(f"the details {error}")})
     except Exception as error:  # raised by the value's own methods
         return encode_text({"left_out": clean_message(f"the details cannot be read: {text_of(error)}")})
-    if (size := len(text.encode())) > limits.ERROR_DETAILS_BYTES_MAX:
+    size = len(text.encode())
+    if size > limits.ERROR_DETAILS_BYTES_MAX:
         return encode_text({"left_out": f"the details have {size} bytes"})
     return text
 
 
 def _masked_details(text: str) -> str:
+    """Hide the arguments of a sensitive task in the JSON text of an error's details."""
     if attempt_scope.current().mask is None:
         return text
     details = decode(text, numbers=Numbers.LITERAL)
@@ -336,14 +368,17 @@ def _masked_details(text: str) -> str:
 def clean_message(message: object) -> str:
     """Make `message` valid for Orbit: at most 4096 characters, no U+0000, no lone surrogates."""
     text = printable(masked(message if isinstance(message, str) else text_of(message)))
-    return text if len(text) <= limits.ERROR_MESSAGE_LENGTH_MAX else text[: limits.ERROR_MESSAGE_LENGTH_MAX - 1] + "…"
+    if len(text) <= limits.ERROR_MESSAGE_LENGTH_MAX:
+        return text
+    return text[: limits.ERROR_MESSAGE_LENGTH_MAX - 1] + "…"
 
 
 def truncated_traceback(error: BaseException) -> str:
-    """The traceback, without the SDK's own frames at its start, cut to its last 16 KiB."""
+    """Return the traceback, without the worker's own frames at its start, cut to its last 16 KiB."""
     frames = error.__traceback__
     while frames is not None and frames.tb_next is not None and frames.tb_frame.f_code.co_filename.startswith(_PACKAGE):
         frames = frames.tb_next
-    text = printable(masked("".join(traceback.format_exception(type(error), error, frames))))
+    lines = traceback.format_exception(type(error), error, frames)
+    text = printable(masked("".join(lines)))
     end = text.encode()[-_TRACEBACK_BYTES_MAX:].decode("utf-8", "ignore")
     return text if end == text else f"[…]\n{end}"

@@ -3,8 +3,9 @@
 The loop never runs a handler or waits for one, so a slow handler cannot delay lease renewals unless it holds the
 GIL. Handlers queue their reports, and one wake-up of the loop collects all that are ready.
 
-`Runtime` connects the parts and runs their timers. An attempt passes through `ContextFactory`, `ActiveAttempts`,
-`Runners` and `Inbox`. `Intake` pauses the worker, `Shutdown` ends it, and `BlockageMonitor` uses both to recover.
+`Worker` creates a `Runtime` for each run. It connects the parts, and runs their timers in a periodic *tick*.
+An attempt passes through `ContextFactory`, `ActiveAttempts`, `Runners` and `Inbox`. `Intake` pauses the worker,
+`Shutdown` ends it, and `BlockageMonitor` uses both to recover from blocked handlers.
 """
 
 import asyncio
@@ -49,6 +50,8 @@ KEY_HOLDING_SHARE = 0.5  # The part of the drain timeout in which a task with a 
 
 @dataclass(frozen=True)
 class RuntimeSettings:
+    """The options of a worker that it does not announce to the server."""
+
     drain_timeout: float
     with_traceback: bool
     decimals: bool
@@ -152,7 +155,7 @@ class Runtime:
             for attempt in unfinished:
                 attempt.fail_pending_steps()
             self._runners.stop(join_threads=not unfinished and not self._attempts.stuck)
-            if not unfinished and not self.has_stuck_handlers:  # Otherwise their subprocesses end with this process.
+            if not unfinished and not self.has_stuck_handlers:  # Otherwise it kills their subprocesses at exit.
                 orphan_guard.close()
             self._publisher.close()
             self.log_event("stopped", left=len(unfinished))
@@ -162,6 +165,7 @@ class Runtime:
         return len(unfinished)
 
     async def _prepare(self) -> None:
+        """Wait until the pools' child processes have started, and then call `before_connecting`. A drain ends this."""
         starting = [child for pool in self._pools for child in pool.fill()]
         while not all(child.done() for child in starting):
             if self.protocol.draining:
@@ -172,7 +176,7 @@ class Runtime:
 
     @property
     def has_stuck_handlers(self) -> bool:
-        """Whether a handler was cancelled and has not stopped, or its observers have not."""
+        """Whether a cancelled handler still runs, or the logging or cleanup of a finished one is blocked."""
         return self._attempts.stuck.watching or bool(self._attempts.lingering)
 
     def child_pids(self) -> list[int]:
@@ -185,7 +189,7 @@ class Runtime:
         self.shutdown.stop()
 
     def drain(self) -> None:
-        """Like the first `stop`, however often it is called."""
+        """Drain and exit. Unlike `stop`, a second call does not cut the drain short."""
         self.shutdown.drain()
 
     @property
@@ -217,7 +221,8 @@ class Runtime:
         while True:
             self._blockages.report_stall()
             now = elapsed()
-            tick = min(TICK_SECONDS, self.protocol.leases.lease_seconds / 15)
+            longest_pause = self.protocol.leases.lease_seconds / 15  # Often enough to renew leases in time.
+            tick = min(TICK_SECONDS, longest_pause)
             self.protocol.expire(now + tick)  # Cancelling one tick early is safer than one tick late.
             self._pulse.tick(
                 is_connected=self.protocol.connection.is_established,
@@ -235,21 +240,22 @@ class Runtime:
             if self.protocol.draining:
                 self._settings.while_draining()
             if self._is_idle():
-                await self._rest_for(
-                    max(tick, min(self._pulse.seconds_until_due, self.protocol.leases.lease_seconds / 15))
-                )
+                idle_pause = min(self._pulse.seconds_until_due, longest_pause)
+                await self._rest_for(max(tick, idle_pause))
             else:
                 await asyncio.sleep(tick)
 
     def _is_idle(self) -> bool:
-        """Whether only the pulse, the heartbeats and the idle children need timers."""
+        """Whether the tick may slow down, because only health checks, heartbeats and idle child processes need it."""
         protocol, connection = self.protocol, self.protocol.connection
-        if self._attempts or any(protocol.slots) or not protocol.idle or connection.announced_reserve:
+        has_work = self._attempts or any(protocol.slots) or not protocol.idle
+        if has_work or connection.announced_reserve:
             return False
         is_recovering = not connection.is_established or elapsed() < connection.retry_at or self.intake.is_loop_blocked
         return not (is_recovering or protocol.draining)
 
     async def _rest_for(self, seconds: float) -> None:
+        """Sleep for `seconds`, or until `wake` is called."""
         self._rest = asyncio.Event()
         timer = self.loop.call_later(seconds, self.wake)
         try:
@@ -259,6 +265,7 @@ class Runtime:
             self._rest = None
 
     def _collect(self) -> None:
+        """Pass on everything that handlers have put into the inbox, and then wake the link to send it."""
         self._blockages.report_stall()  # While the handler that caused it still counts as running.
         self._inbox.forward_updates()
         self._attempts.report_ended()
@@ -267,24 +274,33 @@ class Runtime:
         self._link.wake_writer()
 
     def _exit_if_crashed(self, task: asyncio.Task[None]) -> None:
-        """Without its timers or its writer, the worker would stay connected and do nothing."""
-        if not task.cancelled() and (error := task.exception()) is not None:
+        """End the run if the tick or the link's writer has raised an exception.
+
+        Without them, the worker would stay connected and do nothing.
+        """
+        if task.cancelled():
+            return
+        error = task.exception()
+        if error is not None:
             self._stopping.crash(error)
             self._link.exit()
 
     # -- Called by the connector and the link
 
     def _on_credentials(self, credentials: Credentials) -> None:
+        """Pass a new URL or token to everything that submits child tasks."""
         self._publisher.use(credentials)
         for pool in self._pools:
             pool.credentials = credentials
 
     def _on_frame(self) -> None:
+        """Start any inquiry that a frame has brought, and end an idle pause if there is work now."""
         self._inquiry_threads.start_taken()
         if self._rest is not None and not self._is_idle():
-            self.loop.call_soon(self.wake)  # The writer goes first.
+            self.loop.call_soon(self.wake)  # This lets the link send its frames before the tick runs.
 
     def _on_welcome(self) -> None:
+        """Log the worker's start on its first connection, and a reconnection on each later one."""
         if self._was_connected:
             self.log_event("reconnected", node=self.protocol.node_id, running=self.protocol.slots.running)
             return
@@ -303,6 +319,7 @@ class Runtime:
     # -- Called by the protocol
 
     def execute(self, attempt: Attempt) -> None:
+        """Start the attempt's handler, or fail the attempt if the worker has none for it."""
         name, version = attempt.task["handler"], attempt.task["handler_version"]
         handler = self._handlers.get(name, version) or built_in_handler(name, version)
         if handler is None:

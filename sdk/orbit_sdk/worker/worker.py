@@ -97,7 +97,7 @@ class Worker:
             raise ConfigError("normal_reserved_slots has no meaning in an AGED namespace")
         self.name = checked_name(name or _default_name(), "the worker's name")
         self._app_version = _app_version()
-        self.credentials = _with_names_of(credentials, queues)
+        self.credentials = _knowing_queues(credentials, queues)
         self.queue_ids = [self.credentials.queue_id(queue) for queue in queues]
         if len(set(self.queue_ids)) != len(self.queue_ids):
             raise ConfigError("queues must not list a queue twice")
@@ -110,7 +110,7 @@ class Worker:
         self._settings = RuntimeSettings(drain_timeout, tracebacks, decimals)
         self.handlers = Handlers()
         self.background: list[Job] = []  # Each runs in a thread while the worker runs.
-        # Lists the URLs to try after a lost connection, if nodes can move. It may block, and raise ConnectionLost.
+        # Lists the URLs to try after a lost connection, if servers can move. It may block, and raise ConnectionLost.
         self.find_nodes: Callable[[], Sequence[str]] | None = None
         if isinstance(self.credentials, DiscoveredCredentials):
             self.find_nodes = self.credentials.nodes.urls
@@ -204,7 +204,8 @@ class Worker:
         Does nothing in a child process that imports this program for a `process=True` handler.
         """
         try:
-            with use_json_output() if json and not quiet else nullcontext(), collecting_zombies():
+            output_format = use_json_output() if json and not quiet else nullcontext()
+            with output_format, collecting_zombies():
                 return asyncio.run(self._work(EventLog(quiet, json), signals=signals))
         except WorkerStuck:
             limit_exit_time()
@@ -215,6 +216,10 @@ class Worker:
         return await self._work(EventLog(quiet, json), signals=False)
 
     async def _work(self, log: EventLog, *, signals: bool, ready: Callable[[], None] = lambda: None) -> int:
+        """Run one `Runtime` with the background jobs, and return the number of attempts left unfinished.
+
+        `ready` is called as soon as `stop` and the other controls have a runtime to act on.
+        """
         if is_spawned_child():
             return 0
         if self._runtime is not None:
@@ -329,17 +334,25 @@ class Worker:
         self.close()
 
     def _call_soon(self, action: Callable[[Runtime], None]) -> None:
+        """Call `action` in the worker's event loop, from any thread. Does nothing unless the worker is running."""
         runtime = self._runtime
         if runtime is not None:
             with suppress(RuntimeError):  # The loop has just been closed.
                 runtime.loop.call_soon_threadsafe(action, runtime)
 
     def _normal_reserved_capacity(self) -> int:
-        """Orbit limits the urgent tasks that a worker holds. Prefetched ones would take the reserved slots too."""
+        """Return the `normal_reserved_slots` to announce, which include the capacity for prefetched tasks.
+
+        Orbit limits the urgent tasks that a worker has, not those that it runs. Otherwise, prefetched urgent tasks
+        would take the reserved slots too.
+        """
         reserved = self.normal_reserved_slots
-        return reserved + self.prefetch - self.concurrency if 0 < reserved < self.concurrency else reserved
+        if 0 < reserved < self.concurrency:
+            return reserved + self.prefetch - self.concurrency
+        return reserved
 
     def _profile(self) -> Profile:
+        """Return what the worker announces to the server. Raises ConfigError if it cannot run its handlers."""
         if not len(self.handlers):
             raise ConfigError("a worker needs a handler: use @worker.handler(…)")
         for handler in self.handlers:
@@ -348,6 +361,9 @@ class Worker:
                     pickle.dumps(handler)
                 except (pickle.PicklingError, AttributeError, TypeError) as error:
                     raise ConfigError(f"{handler.label} cannot run in a separate process: {error}") from None
+        reconcilers = {
+            (handler.name, handler.version): handler.reconciler for handler in self.handlers if handler.reconciler
+        }
         return Profile(
             worker_name=self.name,
             concurrency=self.concurrency,
@@ -362,7 +378,7 @@ class Worker:
             keeps_reserve=self._keeps_reserve and self.prefetch == self.concurrency,
             app_version=self._app_version,
             late_results=self._late_results,
-            reconcilers={(one.name, one.version): one.reconciler for one in self.handlers if one.reconciler},
+            reconcilers=reconcilers,
         )
 
 
@@ -372,29 +388,32 @@ def _app_version() -> str | None:
 
 
 def _default_name() -> str:
+    """Return the host's name and the process id. If that is too long, its end is kept."""
     name = f"{socket.gethostname()}-{os.getpid()}"
-    return "".join(character if character.isprintable() else "?" for character in name)[-NAME_LENGTH_MAX:].strip()
+    printable = "".join(character if character.isprintable() else "?" for character in name)
+    return printable[-NAME_LENGTH_MAX:].strip()
 
 
-def _with_names_of(credentials: Credentials, queues: Sequence[str]) -> Credentials:
+def _knowing_queues(credentials: Credentials, queues: Sequence[str]) -> Credentials:
     """Return credentials that know these queues. Names that they lack are looked up in Orbit. Raises ConfigError."""
     if isinstance(queues, str) or not 1 <= len(queues) <= HELLO_QUEUES_MAX:
         raise ConfigError(f"queues must be a list of 1 to {HELLO_QUEUES_MAX} names or ids")
     try:
         for queue in queues:
-            credentials = _with_name_of(credentials, queue)
+            credentials = _knowing_queue(credentials, queue)
     except InvalidRequest as error:
         raise ConfigError(str(error)) from None
     return credentials
 
 
-def _with_name_of(credentials: Credentials, queue: str) -> Credentials:
+def _knowing_queue(credentials: Credentials, queue: str) -> Credentials:
+    """Return the credentials, with the queue's id added from Orbit if they do not list its name."""
     with suppress(UnknownQueue):
-        _look_up(credentials, queue)
+        _queue_id_with_retries(credentials, queue)
         return credentials
     with_lookup = with_queue_lookup(credentials)
     try:
-        _look_up(with_lookup, queue)
+        _queue_id_with_retries(with_lookup, queue)
     except InvalidRequest:
         raise
     except OrbitError as error:
@@ -404,7 +423,8 @@ def _with_name_of(credentials: Credentials, queue: str) -> Credentials:
     return credentials.with_queues(with_lookup.queues)
 
 
-def _look_up(credentials: Credentials, queue: str) -> str:
+def _queue_id_with_retries(credentials: Credentials, queue: str) -> str:
+    """Return a queue's id. While a proxy answers in Orbit's place, retry for PROXY_OUTAGE_SECONDS."""
     backoff = RetryBackoff(PROXY_OUTAGE_SECONDS)
     while True:
         try:
@@ -414,6 +434,7 @@ def _look_up(credentials: Credentials, queue: str) -> str:
 
 
 def _check_libraries() -> None:
+    """Check that Python and the libraries in use have the private names on which the worker relies."""
     warn(python.untested_version())
     expect(python.WORKER_NAMES)
     expect(optional.names_in_use())
@@ -451,11 +472,11 @@ class ExtensibleWorker(Worker):
         self._settings = replace(self._settings, pools={**self._settings.pools, version: options})
 
     def before_connecting(self, callback: Callable[[], None]) -> None:
-        """Take no task until the children are ready and `callback` has returned."""
+        """Take no task until the child processes are ready and `callback` has returned."""
         self._settings = replace(self._settings, before_connecting=callback)
 
     def while_draining(self, callback: Callable[[], None]) -> None:
-        """The event loop calls `callback` several times a second during a drain."""
+        """Make the event loop call `callback` several times a second during a drain."""
         self._settings = replace(self._settings, while_draining=callback)
 
     def drain_within(self, seconds: float) -> None:

@@ -30,17 +30,24 @@ def new_task(
     default_priority: int,
     now: datetime,
 ) -> TaskRow:
+    """Return the row for a submission. Raises Refused if the task would expire before it is available.
+
+    `replaced` is the waiting task of the same debounce group, and `in_outbox` is how long the call waited in an outbox.
+    """
     began_at = now - _time_waited(submission, in_outbox)
-    burst_started_at = began_at if replaced is None else replaced.burst_started_at
-    not_before = now if replaced is None else min(now, replaced.available_at)  # an overdue burst keeps its place
-    available_at = max(not_before, _due_at(submission, began_at, burst_started_at))
+    debounce_started_at = began_at if replaced is None else replaced.debounce_started_at
+    # An overdue debounce group keeps its place in the queue.
+    not_before = now if replaced is None else min(now, replaced.available_at)
+    available_at = max(not_before, _due_at(submission, began_at, debounce_started_at))
     expires_in_ms = submission["expires_in_ms"]
     called_at = now - in_outbox
     deadline_at = None if expires_in_ms is None else called_at + timedelta(milliseconds=expires_in_ms)
-    if deadline_at is not None and deadline_at <= _due_at(submission, called_at, burst_started_at):
+    if deadline_at is not None and deadline_at <= _due_at(submission, called_at, debounce_started_at):
         raise invalid("expires_in_ms", "must end after the task is available")
-    inherited = None if parent is None else parent.priority
-    priorities = submission["priority"], inherited, queue.default_priority, default_priority
+    # A cancel of scheduled tasks covers a delayed one even if its delay has passed. Maintenance then makes it ready.
+    is_scheduled = available_at > now or submission["delay_ms"]
+    parent_priority = None if parent is None else parent.priority
+    priorities = submission["priority"], parent_priority, queue.default_priority, default_priority
     return TaskRow(
         task_id=f"{next(_TASK_NUMBERS):08x}{secrets.token_hex(12)}",  # IDs increase, as on a server.
         queue_id=queue.queue_id,
@@ -53,10 +60,9 @@ def new_task(
         deadline_at=deadline_at,
         max_attempts=submission["retry"]["max_attempts"],
         parent_task_id=None if parent is None else parent.task_id,
-        # A cancel of scheduled tasks covers it even if its delay has passed. Maintenance then makes it ready.
-        state=TaskState.SCHEDULED if available_at > now or submission["delay_ms"] else TaskState.READY,
+        state=TaskState.SCHEDULED if is_scheduled else TaskState.READY,
         fairness_key=document.get("fairness_key", None if parent is None else parent.fairness_key),
-        burst_started_at=burst_started_at,
+        debounce_started_at=debounce_started_at,
         sensitive=document.get("sensitive") or (None if parent is None else parent.sensitive),
         tags=tags_of_child(() if parent is None else parent.tags, submission["tags"]),
         sequence_key=document.get("sequence_key"),
@@ -65,27 +71,31 @@ def new_task(
 
 
 def _time_waited(submission: dict[str, Any], in_outbox: timedelta) -> timedelta:
-    """How much of its time in an outbox counts towards a task's delay or debounce."""
+    """Return how much of its time in an outbox counts towards a task's delay or debounce."""
     if submission["debounce"] is None:
         return in_outbox
-    wait_ms, outbox_ms = submission["debounce"]["wait_ms"], in_outbox // timedelta(milliseconds=1)
+    wait_ms = submission["debounce"]["wait_ms"]
+    outbox_ms = in_outbox // timedelta(milliseconds=1)
     left_ms = remaining_wait_ms(wait_ms, outbox_ms=outbox_ms, expires_in_ms=submission["expires_in_ms"])
     return timedelta(milliseconds=wait_ms - left_ms)
 
 
-def _due_at(submission: dict[str, Any], began_at: datetime, burst_started_at: datetime) -> datetime:
-    if (debounce := submission["debounce"]) is None:
+def _due_at(submission: dict[str, Any], began_at: datetime, debounce_started_at: datetime) -> datetime:
+    """Return when a task is due, if its delay or its debounce began at `began_at`."""
+    debounce = submission["debounce"]
+    if debounce is None:
         return submission["available_at"] or began_at + timedelta(milliseconds=submission["delay_ms"])
     due_at = began_at + timedelta(milliseconds=debounce["wait_ms"])
     if debounce["max_wait_ms"] is None:
         return due_at
-    return min(due_at, burst_started_at + timedelta(milliseconds=debounce["max_wait_ms"]))
+    return min(due_at, debounce_started_at + timedelta(milliseconds=debounce["max_wait_ms"]))
 
 
 def resubmission_of(source: TaskRow) -> dict[str, Any]:
-    """The submission of a replay. An operator's RETRY may have removed the deadline, or added attempts."""
+    """Return the document that replays a task. An operator's RETRY may have removed its deadline, or added attempts."""
     left_out = {"available_at", "delay_ms", "debounce", "parent_task_id", "parent_fencing_token", "tags"}
-    if source.deadline_at is None or is_placeholder_submission(source.document):  # A placeholder's is not the caller's.
+    # The deadline of a placeholder was not chosen by the caller.
+    if source.deadline_at is None or is_placeholder_submission(source.document):
         left_out.add("expires_in_ms")
     document = {name: value for name, value in source.document.items() if name not in left_out}
     if source.retry["mode"] != "NEVER":
@@ -95,11 +105,13 @@ def resubmission_of(source: TaskRow) -> dict[str, Any]:
 
 
 def debounce_group_of(document: dict[str, Any]) -> tuple[str, str, str] | None:
+    """Return what the calls of one debounce group share: queue, handler and key. None without a debounce."""
     debounce = document.get("debounce")
     return None if debounce is None else (document["queue_id"], document["handler"], debounce["key"])
 
 
 def unique_scope_of(document: dict[str, Any]) -> tuple[str, str, str] | None:
+    """Return what no two unfinished tasks may share: queue, handler and unique key. None without a unique key."""
     if "unique_key" not in document or is_placeholder_submission(document):
         return None
     return document["queue_id"], document["handler"], document["unique_key"]

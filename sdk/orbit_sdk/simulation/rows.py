@@ -16,9 +16,10 @@ from orbit_sdk.states import ENDS, TaskState
 
 
 def as_json(row: object, model: type[Model]) -> dict[str, Any]:
-    """A row as the API shows it. Fields that a task's row lacks are taken from its submission."""
+    """Return a row as the API shows it. Fields that a task's row lacks are taken from its submission."""
     submitted = getattr(row, "document", {})
-    members = {one.name: getattr(row, one.name, submitted.get(one.name)) for one in fields(model)}  # type: ignore[arg-type]
+    names = [model_field.name for model_field in fields(model)]  # type: ignore[arg-type]
+    members = {name: getattr(row, name, submitted.get(name)) for name in names}
     if members.get("sensitive"):
         members["payload"] = None
     members["tags"] = list(members.get("tags") or ()) or None
@@ -28,6 +29,8 @@ def as_json(row: object, model: type[Model]) -> dict[str, Any]:
 
 @dataclass
 class QueueRow:
+    """A queue, with its settings and the state of its fairness keys."""
+
     queue_id: str
     name: str
     created_at: datetime
@@ -48,6 +51,7 @@ class QueueRow:
     held_until: datetime | None = None
 
     def hold(self, scope: str, key: str | None, until: datetime) -> None:
+        """Start no task of the queue, or of one fairness key, before `until`. A longer hold is not shortened."""
         if scope == "queue":
             self.held_until = max(until, self.held_until or until)
         elif key is not None:
@@ -65,6 +69,8 @@ class QueueRow:
 
 @dataclass
 class TaskRow:
+    """A task, with its attempts and steps."""
+
     task_id: str
     queue_id: str
     document: dict[str, Any]  # as it was submitted
@@ -78,11 +84,11 @@ class TaskRow:
     parent_task_id: str | None
     state: TaskState
     fairness_key: str | None
-    burst_started_at: datetime  # when the first task of its debounce burst began to wait
+    debounce_started_at: datetime  # when the first task of its debounce group began to wait
     revision: int = 1
     attempts: int = 0
-    losses: int = 0  # since its last wait
-    waits: int = 0  # Each has added one to `max_attempts`.
+    losses: int = 0  # attempts whose worker was lost, since its last wait
+    waits: int = 0  # The attempts that ended in a wait. Each has added one to `max_attempts`.
     finished_at: datetime | None = None
     result: Any = None
     error: dict[str, Any] | None = None
@@ -96,7 +102,7 @@ class TaskRow:
     tags: tuple[str, ...] = ()
     erased_at: datetime | None = None
     reconciled_at: datetime | None = None  # if a reconciliation ended it
-    is_watched: bool = False  # Its handler was watched when it ended, and no worker has confirmed that end.
+    is_watched: bool = False  # Workers watched its handler's failures when it ended. None has confirmed that end yet.
     steps: dict[str, Any] = field(default_factory=dict)  # results, by step
     open_step: str | None = None
     step_reconcile: str | None = None  # what the open step declared, as JSON text
@@ -112,6 +118,7 @@ class TaskRow:
 
     @property
     def is_behind_head(self) -> bool:
+        """Whether it waits for an earlier task of its sequence."""
         return self.state is TaskState.SCHEDULED and self.due_at_turn is not None
 
     @property
@@ -120,6 +127,7 @@ class TaskRow:
 
     @property
     def has_unconfirmed_failure(self) -> bool:
+        """Whether it ended without success while its handler was watched, and no worker has confirmed that."""
         has_failed = self.state in ENDS and self.state is not TaskState.SUCCEEDED
         return self.is_watched and has_failed and self.superseded_by is None
 
@@ -131,13 +139,13 @@ class TaskRow:
         return self.deadline_at is not None and self.deadline_at <= at
 
     def stopped_state(self, now: datetime) -> TaskState | None:
-        """The state in which it ends instead of running again, after a cancel request or its deadline."""
+        """Return the state in which it ends instead of running again, after a cancel request or its deadline."""
         if self.cancel_requested:
             return TaskState.CANCELED
         return TaskState.EXPIRED if self.is_past_deadline(now) else None
 
 
 def is_placeholder_submission(document: dict[str, Any]) -> bool:
-    """Whether a relay submitted it only to take the idempotency key of a canceled call."""
+    """Whether it is a *placeholder*, which a relay submits only to take the idempotency key of a canceled call."""
     times = (int(document.get("delay_ms") or 0), int(document.get("expires_in_ms") or 0))
     return times == (PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS)

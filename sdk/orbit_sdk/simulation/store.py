@@ -1,4 +1,8 @@
-"""Stores the queues, tasks, idempotency records and events of the in-memory Orbit, and changes their states."""
+"""Stores the queues, tasks, idempotency records and events of the in-memory Orbit, and changes their states.
+
+The in-memory Orbit stands in for a server in tests. `orbit.py` turns each API request into calls of `Store`, which
+follows the server's rules. A *document* is a request as the client sent it. `rows.py` defines what is stored.
+"""
 
 import secrets
 import threading
@@ -34,6 +38,7 @@ _NOT_STARTED = (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED)
 
 
 def error_of(report: Report) -> dict[str, Any] | None:
+    """Return the error in a handler's report as the API shows it, if there is one."""
     if report.code is None:
         return None
     details = {} if report.details is None else {"details": decode(report.details, numbers=Numbers.LITERAL)}
@@ -41,12 +46,13 @@ def error_of(report: Report) -> dict[str, Any] | None:
 
 
 def _step_unknown(step: str, *, cause: dict[str, Any] | None = None) -> dict[str, Any]:
+    """Return the error of a task whose attempt ended during a step with `once=True`."""
     message = "a step was started, but its outcome is unknown"
     return without_none({"code": "STEP_UNKNOWN", "message": message, "details": {"step": step}, "cause": cause})
 
 
 def _retry_delay(task: TaskRow, report: Report) -> timedelta | None:
-    """None if the task's policy allows no retry of this failure."""
+    """Return how long a failed task waits for its retry, or None if its policy allows none."""
     retry = task.retry
     may_repeat = retry["mode"] == "SAFE" or (retry["mode"] == "ON_REQUEST" and report.retry_requested)
     if not may_repeat or not report.retryable or task.attempts >= task.max_attempts:
@@ -66,11 +72,14 @@ class Store:
         self.lock = threading.RLock()
         self.queues: dict[str, QueueRow] = {}
         self.tasks: dict[str, TaskRow] = {}  # in the order of acceptance
-        self.records: dict[tuple[str, str], tuple[bytes, dict[str, Any]]] = {}  # operation, key: digest, receipt
-        self._call_digests: dict[tuple[str, str], str | None] = {}  # of the records
+        # The idempotency records. By operation and key: the request's digest, and its receipt.
+        self.records: dict[tuple[str, str], tuple[bytes, dict[str, Any]]] = {}
+        self._call_digests: dict[tuple[str, str], str | None] = {}  # to say which options of a reused key differ
         self.events: list[dict[str, Any]] = []
-        self.standing_cancels: list[Callable[[TaskRow, str, datetime], bool]] = []  # given a key and enqueue time
-        self.watched_handlers: set[str] = set()
+        # Bulk cancels also apply to calls that were still in an outbox. Each of these functions says whether one of
+        # them covers a new task, given its idempotency key and when it was enqueued.
+        self.standing_cancels: list[Callable[[TaskRow, str, datetime], bool]] = []
+        self.watched_handlers: set[str] = set()  # Workers ask for the failures of these (`failures.py`).
         self.clock_offset = timedelta(0)
         self._advances: list[tuple[datetime, timedelta]] = []  # with the real time of each
 
@@ -78,16 +87,19 @@ class Store:
         return datetime.now(UTC) + self.clock_offset
 
     def advance(self, period: timedelta) -> None:
+        """Move the store's clock forward."""
         self.clock_offset += period
         self._advances.append((datetime.now(UTC), period))
 
     def _time_since(self, real_time: datetime) -> timedelta:
+        """Return the time that has passed on the store's clock since a moment on the real one."""
         skipped = (period for advanced_at, period in self._advances if advanced_at > real_time)
         return sum(skipped, max(datetime.now(UTC) - real_time, timedelta(0)))
 
     # -- Queues
 
     def add_queue(self, name: str, **settings: Any) -> QueueRow:
+        """Create a queue. A deleted queue with that name is created again, with its old id."""
         for queue in self.queues.values():
             if queue.name == name and queue.deleted_at is not None:
                 again = QueueRow(queue.queue_id, name, queue.created_at, self.now(), queue.revision + 1, **settings)
@@ -138,9 +150,13 @@ class Store:
         place: int = 0,
         parent_id: str | None = None,
     ) -> dict[str, Any]:
-        """Returns the receipt. A replay that takes the `place` of a halting task needs no room in its queue.
+        """Accept a task, once for each operation and idempotency key, and return its receipt.
 
-        `parent_id` is the parent of the task that is replayed.
+        `enqueued_at` is when the call entered an outbox. Its delay and its deadline count from then, unless
+        `from_acceptance` is set.
+
+        The other options are for replays. `parent_id` is the parent of the original. If the original halts its
+        sequence, the replay takes over its `place` there, and needs no room in its queue.
         """
         queue = self.queue(document["queue_id"])
         submission = read_submission(document, self.policy)
@@ -152,9 +168,9 @@ class Store:
             return {**receipt, "deduplicated": True}
         self._call_digests[operation, key] = call_digest
         self.require_not_deleted(queue.queue_id)
+
         holder = None if place else self._holder(document)
-        unfinished = sum(task.state not in ENDS for task in self.tasks.values() if task.queue_id == queue.queue_id)
-        unfinished -= waiting_for_ancestors(self.tasks, document.get("parent_task_id", parent_id), queue.queue_id)
+        is_full = self._is_full(queue, parent_id=document.get("parent_task_id", parent_id))
         replaced = self._replaced_by(submission)
         in_outbox = timedelta(0) if enqueued_at is None or from_acceptance else self._time_since(enqueued_at)
         task = new_task(
@@ -168,42 +184,65 @@ class Store:
             default_priority=self.default_priority,
         )
         check_ancestors(self.tasks, task)
+
         has_expired = task.is_past_deadline(task.created_at)
-        is_canceled = enqueued_at is not None and any(
-            covers(task, key, enqueued_at) for covers in self.standing_cancels
-        )
+        is_canceled = enqueued_at is not None and self._was_canceled_in_outbox(task, key, enqueued_at)
         if holder is not None and not is_canceled:
             receipt = {**as_json(holder, Receipt), "revision": "1", "deduplicated": True}
             self.records[operation, key] = digest_of(submission), receipt
             return receipt
-        is_full = queue.max_unfinished is not None and unfinished >= queue.max_unfinished
-        if is_full and replaced is None and not is_canceled and not has_expired and not place:
+        needs_room = replaced is None and not is_canceled and not has_expired and not place
+        if is_full and needs_room:
             message = "queue unfinished task limit reached; retry later using the original identity"
             raise Refused("QUEUE_FULL", message, field="queue_id")
+
+        self._insert(task, place)
+        receipt = {**as_json(task, Receipt), "deduplicated": False}
+        if is_canceled:
+            self.stop(task)
+        elif replaced is not None:
+            self._supersede(replaced, task)
+        self.records[operation, key] = digest_of(submission), receipt
+        return receipt
+
+    def _is_full(self, queue: QueueRow, *, parent_id: str | None) -> bool:
+        """Whether the queue has reached its `max_unfinished`.
+
+        Tasks that wait in the sequences of the new task's parent and its ancestors do not count.
+        """
+        unfinished = sum(task.state not in ENDS for task in self.tasks.values() if task.queue_id == queue.queue_id)
+        unfinished -= waiting_for_ancestors(self.tasks, parent_id, queue.queue_id)
+        return queue.max_unfinished is not None and unfinished >= queue.max_unfinished
+
+    def _was_canceled_in_outbox(self, task: TaskRow, key: str, enqueued_at: datetime) -> bool:
+        return any(covers(task, key, enqueued_at) for covers in self.standing_cancels)
+
+    def _insert(self, task: TaskRow, place: int) -> None:
+        """Store a new task. It is SCHEDULED if it must wait for its unique key or its sequence."""
         if self._follows_stopping_task(task):
             task.state = TaskState.SCHEDULED
         if task.sequence_key is not None and not task.is_placeholder:
             task.place = place or len(self.tasks) + 1
             if not place and task.sequence_key in heads(self.tasks):
-                task.state, task.due_at_turn, task.available_at = TaskState.SCHEDULED, task.available_at, _NEVER
+                task.state = TaskState.SCHEDULED
+                task.due_at_turn = task.available_at
+                task.available_at = _NEVER
         self.tasks[task.task_id] = task
         self.add_event(task, EventType.ACCEPTED)
-        receipt = {**as_json(task, Receipt), "deduplicated": False}
-        if is_canceled:
-            self.stop(task)
-        elif replaced is not None:
-            replaced.superseded_by = task.task_id
-            self.move(replaced, TaskState.CANCELED)
-            self.events[-1]["data"] = {"superseded_by": task.task_id}
-        self.records[operation, key] = digest_of(submission), receipt
-        return receipt
+
+    def _supersede(self, replaced: TaskRow, task: TaskRow) -> None:
+        """Cancel the waiting task of a debounce group in favor of a newer one."""
+        replaced.superseded_by = task.task_id
+        self.move(replaced, TaskState.CANCELED)
+        self.events[-1]["data"] = {"superseded_by": task.task_id}
 
     def _holder(self, document: dict[str, Any], *, may_borrow: bool = False) -> TaskRow | None:
-        """The unfinished task that has the submission's unique key, unless it is being canceled.
+        """Return the unfinished task that has the document's unique key, unless it is being canceled.
 
-        The replay of a halting task may borrow the key from a task that waits for its turn in a sequence.
+        The replay of a task that halts its sequence may borrow the key from a task that waits in a sequence.
         """
-        if (scope := unique_scope_of(document)) is None:
+        scope = unique_scope_of(document)
+        if scope is None:
             return None
         self.run_maintenance()
         unfinished = (task for task in self.tasks.values() if task.state not in ENDS and not task.cancel_requested)
@@ -213,11 +252,13 @@ class Store:
     def _follows_stopping_task(self, task: TaskRow) -> bool:
         """Whether a canceled task with the same unique key is still running."""
         scope = unique_scope_of(task.document)
-        stopping = (one for one in self.tasks.values() if one.state is TaskState.RUNNING and one.cancel_requested)
-        return scope is not None and any(unique_scope_of(one.document) == scope for one in stopping)
+        stopping = (
+            other for other in self.tasks.values() if other.state is TaskState.RUNNING and other.cancel_requested
+        )
+        return scope is not None and any(unique_scope_of(other.document) == scope for other in stopping)
 
     def _replaced_by(self, submission: dict[str, Any]) -> TaskRow | None:
-        """The task of the same debounce burst that has never started."""
+        """Return the task that a debounced submission replaces: the one of its group that has never started."""
         if submission["debounce"] is None:
             return None
         self.run_maintenance()
@@ -227,6 +268,7 @@ class Store:
         )
 
     def _parent(self, document: dict[str, Any]) -> TaskRow | None:
+        """Return the parent that a document names. Only its running attempt may submit children."""
         if "parent_task_id" not in document:
             return None
         parent = self.tasks.get(document["parent_task_id"])
@@ -238,6 +280,7 @@ class Store:
     # -- State transitions
 
     def task(self, task_id: str) -> TaskRow:
+        """Return a task, after applying the changes that are due by now."""
         self.run_maintenance()
         if task_id not in self.tasks:
             raise Refused("NOT_FOUND", "no such object")
@@ -247,7 +290,8 @@ class Store:
         """Change the state. The event has the name of the state unless it is given."""
         if task.state not in ENDS:
             task.is_watched = task.document["handler"] in self.watched_handlers
-        task.state, task.is_asked_about = state, False
+        task.state = state
+        task.is_asked_about = False
         task.revision += 1
         task.updated_at = self.now()
         task.finished_at = (task.finished_at or task.updated_at) if state in ENDS else None
@@ -272,7 +316,8 @@ class Store:
     def end_attempt(self, task: TaskRow, state: str, error: dict[str, Any] | None = None) -> None:
         """Record the end of the running attempt, if there is one."""
         if task.history and task.history[-1]["state"] == "RUNNING":
-            task.losses += state == "LOST"
+            if state == "LOST":
+                task.losses += 1
             task.history[-1] |= without_none(
                 {"state": state, "finished_at": format_instant(self.now()), "error": error}
             )
@@ -302,7 +347,9 @@ class Store:
             self._fail(task, report)
 
     def _suspend(self, task: TaskRow, report: Report) -> None:
-        now, wait = self.now(), decode(report.wait or "{}")
+        """End an attempt that waits or snoozes. It does not count against the task's attempts."""
+        now = self.now()
+        wait = decode(report.wait or "{}")
         until = parse_instant(wait["until"]) if "until" in wait else _NEVER
         if report.snooze_ms is not None:
             until = now + timedelta(milliseconds=report.snooze_ms)
@@ -310,7 +357,8 @@ class Store:
             if task.waits >= _IMMEDIATE_SNOOZES_MAX:
                 until = max(until, now + timedelta(milliseconds=100))
         is_over = until <= now or self._is_wait_over(task, wait)
-        task.available_at, task.wait = (now, None) if is_over else (until, wait)
+        task.available_at = now if is_over else until
+        task.wait = None if is_over else wait
         task.max_attempts += 1
         task.waits += 1
         task.losses = 0
@@ -319,6 +367,7 @@ class Store:
         self.move(task, TaskState.READY if is_over else TaskState.SCHEDULED, event)
 
     def _fail(self, task: TaskRow, report: Report) -> None:
+        """Fail a task or schedule its retry. If a reconcile function must decide first, make it UNKNOWN."""
         delay = _retry_delay(task, report)
         if delay is None or task.cancel_requested or task.is_past_deadline(self.now() + delay):
             self.move(task, TaskState.FAILED)
@@ -340,7 +389,9 @@ class Store:
         task.error = None if task.open_step is None else _step_unknown(task.open_step)
         if task.open_step is not None or task.retry["mode"] != "SAFE" or task.has_reconcile:
             self.move(task, TaskState.UNKNOWN)
-        elif (stopped := task.stopped_state(self.now())) is not None:
+            return
+        stopped = task.stopped_state(self.now())
+        if stopped is not None:
             self.move(task, stopped)
         elif task.attempts < task.max_attempts:
             task.error = _RETRIED_LOSS
@@ -350,10 +401,13 @@ class Store:
             self.move(task, TaskState.FAILED)
 
     def signal(self, key: str, task_id: str, name: str, payload: Any) -> TaskRow:
-        task, step = self.task(task_id), f"signal:{name}"
+        """Deliver a signal, once for each idempotency key. It is recorded as one of the task's steps."""
+        task = self.task(task_id)
+        step = f"signal:{name}"
         digest = canonical([task_id, name, payload])
-        if (record := self.records.get(("task.signal", key))) is not None:
-            if record[0] != digest:
+        if ("task.signal", key) in self.records:
+            earlier_digest, _receipt = self.records["task.signal", key]
+            if earlier_digest != digest:
                 raise Refused("IDEMPOTENCY_CONFLICT", _KEY_REUSED)
             return task
         if task.state in ENDS:
@@ -367,12 +421,13 @@ class Store:
         return task
 
     def _is_wait_over(self, task: TaskRow, wait: dict[str, Any]) -> bool:
+        """Whether an awaited signal has arrived, or all awaited children have ended."""
         if any(f"signal:{name}" in task.steps for name in wait.get("signals", ())):
             return True
         return "children" in wait and all(child.state in ENDS for child in self.children(task))
 
     def children(self, task: TaskRow) -> list[TaskRow]:
-        return [one for one in self.tasks.values() if one.parent_task_id == task.task_id]
+        return [child for child in self.tasks.values() if child.parent_task_id == task.task_id]
 
     def run_maintenance(self) -> None:
         """Make due tasks READY, and expire queued tasks whose deadline has passed, as the server does."""
@@ -424,6 +479,7 @@ class Store:
             self.move(task, TaskState.CANCELED)
 
     def reconcile(self, task_id: str, document: dict[str, Any], *, is_automatic: bool = False) -> TaskRow:
+        """Apply a decision about an UNKNOWN task. It is an operator's, or with `is_automatic` a worker's."""
         task = self.task(task_id)
         if task.state is not TaskState.UNKNOWN:
             raise Refused("FAILED_PRECONDITION", f"the task is {task.state}")
@@ -444,11 +500,16 @@ class Store:
         return task
 
     def _restart(self, task: TaskRow, *, is_automatic: bool) -> None:
-        """An operator overrides a passed deadline, and also a cancel request unless a step was open."""
-        now, had_open_step = self.now(), task.open_step is not None
+        """Queue an UNKNOWN task again, unless it was canceled or is past its deadline.
+
+        An operator overrides a passed deadline, and also a cancel request unless a step was open.
+        """
+        now = self.now()
+        had_open_step = task.open_step is not None
         task.open_step = task.error = None
         stopped = task.stopped_state(now)
-        if stopped is not None and (is_automatic or (had_open_step and task.cancel_requested)):
+        stays_stopped = is_automatic or (had_open_step and task.cancel_requested)
+        if stopped is not None and stays_stopped:
             self.move(task, stopped, "RECONCILED")
             return
         task.available_at, task.cancel_requested = now, False
@@ -469,45 +530,62 @@ class Store:
         return task
 
     def is_dead(self, task: TaskRow) -> bool:
+        """Whether the task is a dead letter: it has failed, and was neither replayed nor dismissed."""
         return task.state is TaskState.FAILED and task.replayed_as is None and not task.dismissed
 
     def replay(self, key: str, task_id: str, document: dict[str, Any]) -> dict[str, Any]:
+        """Submit an unsuccessful task again, with the changes in `document`, and return the new task's receipt."""
         source = self.task(task_id)
-        if ("task.replay", key) not in self.records:
-            if source.state not in (TaskState.FAILED, TaskState.EXPIRED, TaskState.CANCELED):
-                raise Refused("FAILED_PRECONDITION", f"the task is {source.state}")
-            if source.replayed_as is not None:
-                raise Refused("ALREADY_EXISTS", "it was replayed already", task_id=source.replayed_as)
-            if source.erased_at is not None:
-                raise Refused("FAILED_PRECONDITION", "the task's sensitive payload was erased", field="task_id")
-        elif source.erased_at is not None and self.records["task.replay", key][1]["task_id"] == source.replayed_as:
-            return {**self.records["task.replay", key][1], "deduplicated": True}  # Its request cannot be rebuilt.
+        record = self.records.get(("task.replay", key))
+        if record is None:
+            _check_replayable(source)
+        else:
+            _digest, earlier_receipt = record
+            if source.erased_at is not None and earlier_receipt["task_id"] == source.replayed_as:
+                return {**earlier_receipt, "deduplicated": True}  # Its request cannot be rebuilt.
         with_steps = document.pop("steps", True)
         resubmission = resubmission_of(source)
         place = source.place if halts(source) else 0
         holder = self._holder(resubmission, may_borrow=bool(place))
-        if ("task.replay", key) not in self.records and holder is not None:
+        if record is None and holder is not None:
             detail = {"field": "unique_key", "reason": "is held by an unfinished task", "task_id": holder.task_id}
             raise Refused("FAILED_PRECONDITION", "an unfinished task has the same unique key", **detail)
         receipt = self.accept("task.replay", key, resubmission | document, place=place, parent_id=source.parent_task_id)
         if not receipt["deduplicated"]:
-            task = self.tasks[receipt["task_id"]]
-            task.replayed_from, task.tags = source.task_id, source.tags
-            source.replayed_as = task.task_id
-            if with_steps:
-                submits = {
-                    one: got["task_id"] for (kind, one), (_, got) in self.records.items() if kind == "task.submit"
-                }
-                task.steps = source.steps | unrecorded_parts(task_id, submits, source.steps, source.steps.get)
-                task.inherits_children = any(not name.startswith(SIGNAL_PREFIX) for name in task.steps)
-            parent = self.tasks.get(source.parent_task_id or "")
-            if parent is not None and parent.state not in ENDS:
-                task.parent_task_id = parent.task_id
-            self.move(source, source.state, "REPLAYED")
+            self._link_replay(source, self.tasks[receipt["task_id"]], with_steps=with_steps)
         return receipt
+
+    def _link_replay(self, source: TaskRow, replay: TaskRow, *, with_steps: bool) -> None:
+        """Link a replay with its original, whose tags, steps and unfinished parent it takes over."""
+        replay.replayed_from = source.task_id
+        replay.tags = source.tags
+        source.replayed_as = replay.task_id
+        if with_steps:
+            task_ids_by_key = {
+                key: receipt["task_id"]
+                for (operation, key), (_digest, receipt) in self.records.items()
+                if operation == "task.submit"
+            }
+            unrecorded = unrecorded_parts(source.task_id, task_ids_by_key, source.steps, source.steps.get)
+            replay.steps = source.steps | unrecorded
+            replay.inherits_children = any(not name.startswith(SIGNAL_PREFIX) for name in replay.steps)
+        parent = self.tasks.get(source.parent_task_id or "")
+        if parent is not None and parent.state not in ENDS:
+            replay.parent_task_id = parent.task_id
+        self.move(source, source.state, "REPLAYED")
+
+
+def _check_replayable(source: TaskRow) -> None:
+    if source.state not in (TaskState.FAILED, TaskState.EXPIRED, TaskState.CANCELED):
+        raise Refused("FAILED_PRECONDITION", f"the task is {source.state}")
+    if source.replayed_as is not None:
+        raise Refused("ALREADY_EXISTS", "it was replayed already", task_id=source.replayed_as)
+    if source.erased_at is not None:
+        raise Refused("FAILED_PRECONDITION", "the task's sensitive payload was erased", field="task_id")
 
 
 def _conflict(receipt: dict[str, Any], options: list[str] | None) -> Refused:
+    """Return the refusal of a reused idempotency key. It names the `options` that differ, if they are known."""
     details = {"task_id": receipt["task_id"]}
     if options is not None:
         details.update(queue_id=receipt["queue_id"], created_at=receipt["created_at"], different_options=options)

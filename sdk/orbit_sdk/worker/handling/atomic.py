@@ -1,4 +1,8 @@
-"""Runs atomic tasks and steps through the completion records of a Django project, without importing Django."""
+"""Runs atomic tasks and steps through the completion records of a Django project, without importing Django.
+
+A *completion record* is a row with the result of a task or a step. It is committed in the same transaction as the
+function's own writes, so it proves whether they took effect. The Django integration implements `CompletionRecords`.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,9 @@ from orbit_sdk.worker.workflows.step_limits import require_room
 from orbit_sdk.worker.workflows.step_options import StepFunction
 from orbit_sdk.worker.workflows.steps import Steps, Store
 
-DUE_ATTEMPTS_MAX = 10  # Their pauses add up to about a minute, after which `--burst` leaves a task that cannot start.
+# A task that waits for its database still counts as due for this many attempts. Their pauses add up to about a minute,
+# after which `--burst` leaves a task that cannot start.
+DUE_ATTEMPTS_MAX = 10
 PAUSE_SECONDS_MAX = 30
 
 
@@ -57,7 +63,7 @@ _records: CompletionRecords | None = None
 
 
 def register_records(records: CompletionRecords) -> None:
-    """Called by the Django app, so that this package does not import it."""
+    """Set the implementation of the records. The Django app calls this, so that this package need not import it."""
     global _records
     _records = records
 
@@ -69,6 +75,7 @@ def require_records() -> CompletionRecords:
 
 
 def checked_database(value: object, name: str) -> bool | str:
+    """Return the value of an `atomic` option, which `name` describes in the error. Raises ConfigError."""
     if not isinstance(value, bool | str) or value == "":
         raise ConfigError(f"{name} must be True, False or the alias of a database, not {value!r}")
     return value
@@ -97,7 +104,8 @@ def run_atomic_task(
     except CommitUnknown as error:
         raise Unknown(error, code="COMMIT_UNKNOWN") from error
     except RecordUnavailable as error:
-        if has_begun and (cause := error.__cause__) is not None and not may_repeat():
+        cause = error.__cause__
+        if has_begun and cause is not None and not may_repeat():
             raise cause from cause.__cause__
         raise postponed(ctx, error) from error
     return decode(text, numbers=Numbers.LITERAL)
@@ -112,8 +120,9 @@ def find_completion(database: bool | str, ctx: Caller, payload: object) -> Done 
 def atomic_step(
     ctx: Caller, steps: Steps, name: str, function: StepFunction, database: object, *, once: bool, store: Store
 ) -> StepFunction:
-    """Wrap the function of a step with `atomic`. Raises ConfigError."""
-    work, records = AtomicWork(ctx, checked_database(database, f"step {name!r}: atomic"), name), require_records()
+    """Wrap a step's function so that its writes and its result commit together. Raises ConfigError."""
+    work = AtomicWork(ctx, checked_database(database, f"step {name!r}: atomic"), name)
+    records = require_records()
     if once:
         raise ConfigError(f"step {name!r}: atomic cannot be combined with once")
     if inspect.iscoroutinefunction(function):
@@ -121,8 +130,12 @@ def atomic_step(
     steps.atomic_names.add(name)
 
     def run(*args: object, **kwargs: object) -> object:
+        def call() -> str:
+            result = function(*args, **kwargs)
+            return _encoded_for_step(steps, name, store(result))
+
         try:
-            text = _run_step(records, work, lambda: _encoded_for_step(steps, name, store(function(*args, **kwargs))))
+            text = _run_step(records, work, call)
         except RecordUnavailable as error:
             raise steps.suspended_until(_postpone(ctx, error)) from error
         return decode(text, numbers=Numbers.LITERAL)
@@ -134,20 +147,23 @@ def atomic_step(
 
 
 def _run_step(records: CompletionRecords, work: AtomicWork, function: Callable[[], str]) -> str:
+    """Return a step's committed result. If its function raises, an earlier attempt's result still counts."""
     try:
         return records.run(work, function)
     except RecordUnavailable:
         raise
     except Exception:
+        if work.ctx.attempt <= 1:
+            raise
         # The task may catch the exception and continue. A frozen earlier attempt must not commit the step after that.
-        committed = records.settle(work, int(work.ctx.fencing_token) - 1) if work.ctx.attempt > 1 else None
+        committed = records.settle(work, int(work.ctx.fencing_token) - 1)
         if committed is None:
             raise
         return committed
 
 
 def postponed(ctx: Caller, reason: object) -> Suspended:
-    """The exception that makes a task wait for its database."""
+    """Return the exception that makes a task wait for its database."""
     return Suspended({"until": format_instant(_postpone(ctx, reason))}, is_postponed=ctx.attempt <= DUE_ATTEMPTS_MAX)
 
 
@@ -159,6 +175,7 @@ def _postpone(ctx: Caller, reason: object) -> datetime:
 
 
 def _encoded(result: object) -> str:
+    """Return a result as JSON text. Raises Fail if Orbit would not accept it."""
     report = report_of_result(result)
     if report.code is not None:
         raise Fail(report.code, report.message)
@@ -166,7 +183,10 @@ def _encoded(result: object) -> str:
 
 
 def _encoded_for_step(steps: Steps, name: str, result: object) -> str:
-    """Orbit would check the task's limits only after the commit."""
+    """Return a step's result as JSON text, after checking the task's limits on steps.
+
+    Orbit would check them only after the commit.
+    """
     text = _encoded(marked(result))
     require_room(steps.done, f"step {name!r}", size=len(text.encode()))
     return text

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
@@ -51,7 +51,7 @@ class CancellableParent(Parent, Protocol):
 
 
 def call_publisher(parent: CancellableParent, send: Callable[..., T], *args: Any) -> T:
-    """Calls the publisher. If Orbit stays unreachable for an attempt that was asked to stop, raises Cancelled.
+    """Return `send(*args)`. If Orbit stays unreachable for an attempt that was asked to stop, raise Cancelled.
 
     Orbit retries no failure after a cancel or a deadline, so the connection error would fail the task.
     """
@@ -73,20 +73,29 @@ def gather_children(
     strict: bool,
     return_exceptions: bool,
 ) -> Work:
+    """Submit the children of `ctx.gather`, wait for them, and return their results in order.
+
+    `name` is the step that records them. `site` identifies the call, so that a later attempt can tell whether it is the
+    same one. The other arguments are those of `Context.gather`.
+    """
     publisher = parent._require_publisher()
     items = [BatchItem(gather_key(parent.task.task_id, name, number), child) for number, child in enumerate(children)]
+
+    def submit(positions: Iterable[int]) -> Any:
+        return call_publisher(parent, publisher.publish_all, [items[position] for position in positions])
+
     gather = Gather(
         name=name,
         children=children,
         site=site,
-        submit=lambda positions: call_publisher(parent, publisher.publish_all, [items[one] for one in positions]),
+        submit=submit,
         read_tasks=partial(call_publisher, parent, publisher.tasks),
         read_outcomes=partial(call_publisher, parent, publisher.outcomes),
         warn=parent.log.warning,
         strict=strict,
     )
     stored = yield from steps.gather(gather)
-    outcomes = [with_restored_result(parent, *pair) for pair in zip(children, stored, strict=True)]
+    outcomes = [with_restored_result(parent, child, outcome) for child, outcome in zip(children, stored, strict=True)]
     if not return_exceptions and not all(outcome.succeeded for outcome in outcomes):
         raise ChildFailed(outcomes)
     return [outcome.result if outcome.succeeded else ChildFailed([outcome]) for outcome in outcomes]

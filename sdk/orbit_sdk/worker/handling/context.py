@@ -1,4 +1,9 @@
-"""Defines `ctx`, the first argument of a handler: progress, cancellation, steps and child tasks."""
+"""Defines `ctx`, the first argument of a handler: progress, cancellation, steps and child tasks.
+
+The worker creates a `Context` for each attempt, and sets some of its private members. The integrations use
+`AttemptState`. The logic of steps is in `workflows/`, as generators (`Work`) that yield whatever they must wait for.
+`drive` runs one in a thread and `adrive` in a coroutine, so that both kinds of handler share that code.
+"""
 
 from __future__ import annotations
 
@@ -72,19 +77,19 @@ class Context:
         self.args: list[Any] = []  # of a Django task or an App task; middleware can change them
         self.kwargs: dict[str, Any] = {}
         self._may_retry = True  # false after an exception that the task's `retry_on` does not list
-        self._retry_requested = False  # true after one that it lists, or after Retry
+        self._retry_requested = False  # true after an exception that `retry_on` lists, or after Retry
         self._publisher = publisher
         self._report_progress = on_progress
         self._write_log = on_log
         self._steps: Steps | None = None  # set only for a handler with steps
         self._adapt_step: Callable[[StepFunction], StepFunction] = lambda function: function
         self._step_values = StepValues
-        self._step_retry: RetryPolicy | None = None  # the task's option
-        self._retry_on: tuple[type[BaseException], ...] | None = None  # likewise
+        self._step_retry: RetryPolicy | None = None  # the task's default for the retries of its steps
+        self._retry_on: tuple[type[BaseException], ...] | None = None  # the task's option of that name
         self._coroutine_steps = CoroutineSteps()
         self._result_readers: dict[tuple[str, str], Callable[[Any], Any]] = {}  # by a child's handler and version
         self._cancel_reason: str | None = None
-        self._cancelled: threading.Event | None = None
+        self._cancelled: threading.Event | None = None  # created by the first `wait_cancelled`
         self._child_keys = ChildKeys()
         self._conflicts: list[IdempotencyConflict] = []  # of calls of `publish` without a key
         self._ungathered: str | None = None  # the handler of a `child` that no `gather` has followed
@@ -139,6 +144,7 @@ class Context:
         return self._cancelled.wait(timeout)
 
     def _cancel(self, reason: str) -> None:
+        """Ask the handler to stop. The first reason is kept, unless the lease is lost later."""
         with self._lock:
             if self._cancel_reason is None or reason == "LEASE_LOST":
                 self._cancel_reason = reason
@@ -250,6 +256,7 @@ class Context:
         return StepRunner(partial(self._step, StepOptions(once, refused, atomic, reconcile, reconcile_after, retry)))
 
     def _step(self, options: StepOptions, name: str, function: StepFunction, /, *args: Any, **kwargs: Any) -> Any:
+        """Check a step's function and options, and run the step. This implements `step` and `using(…).step`."""
         steps = self._require_steps()
         if isinstance(name, str) and name in steps.done:
             self._ungathered = None  # The skipped function may have gathered it.
@@ -257,12 +264,17 @@ class Context:
             raise _not_callable(name, function)
         if inspect.iscoroutinefunction(function) and not steps.in_coroutine:
             raise ConfigError(f"step {name!r} is a coroutine function: define the task with `async def` and await it")
-        once, reconcile = options.once, options.declaration(name, args, kwargs)
-        retry, values = self._retry_of_step(name, options.retry), self._step_values(name, function)
-        if is_atomic := options.atomic is not False:  # It converts its result before the commit.
+        once = options.once
+        reconcile = options.declaration(name, args, kwargs)
+        retry = self._retry_of_step(name, options.retry)
+        values = self._step_values(name, function)
+        is_atomic = options.atomic is not False
+        if is_atomic:
             function = atomic_step(self, steps, name, function, options.atomic, once=once, store=values.store)
+        # An atomic step has already converted its result, before its commit.
         store = (lambda value: value) if is_atomic else values.store
-        function, refused = self._adapt_step(function), exception_classes(options.refused)
+        function = self._adapt_step(function)
+        refused = exception_classes(options.refused)
 
         def work() -> Work:
             recorded = yield from steps.step(
@@ -273,13 +285,14 @@ class Context:
         return self._run(work())
 
     def _retry_of_step(self, name: str, given: object) -> StepRetry | None:
+        """Return how a step is retried: by its `given` option, or else by the task's default. None means never."""
         policy = self._step_retry if given is None else checked_retry(given, f"step {name!r}: retry")
         if policy is None:
             return None
         return StepRetry(self, policy, is_default=given is None, retry_on=self._retry_on, may_run_at=self._may_run_at)
 
     def _may_run_at(self, moment: datetime) -> bool:
-        """Whether the task would resume. If not, it gets the step's exception, so that it can undo its work."""
+        """Whether the task would resume at `moment`. If not, it gets the step's exception and can undo its work."""
         is_in_time = self.task.deadline_at is None or moment < self.task.deadline_at
         return is_in_time and self._may_retry and self._cancel_reason not in ("REQUESTED", "DEADLINE")
 
@@ -312,15 +325,19 @@ class Context:
     def _wait_for(
         self, names: Iterable[str], timeout: float | timedelta | None, default: Any, *, with_name: bool
     ) -> Work:
-        signals, seconds = checked_signals(names), None if timeout is None else float(seconds_of(timeout))
-        if (received := (yield from self._require_steps().wait_for(signals, seconds))) is not None:
-            return received if with_name else received[1]
+        signals = checked_signals(names)
+        seconds = None if timeout is None else float(seconds_of(timeout))
+        received = yield from self._require_steps().wait_for(signals, seconds)
+        if received is not None:
+            _name, payload = received
+            return received if with_name else payload
         if default is NO_DEFAULT:
             awaited = " or ".join(map(repr, signals))
             raise WaitTimeout(self.task.task_id, f"without the signal {awaited}", seconds or 0.0)
         return default
 
     def _run(self, work: Work) -> Any:
+        """Do the work of a step or a wait. For an async handler, return a coroutine that does it."""
         if not self._require_steps().in_coroutine:
             return drive(work, perform)
         return self._coroutine_steps.track(work)
@@ -331,19 +348,24 @@ class Context:
             result = await (handler if self._steps is None else self._steps.await_handler(handler))
         except BaseException as error:
             await self.steps_ended()
+            if self._steps is None:
+                raise
             # `asyncio.gather` raises only its first exception, which may be the wait of another branch.
-            unknown = None if self._steps is None else self._steps.open_step_error
+            unknown = self._steps.open_step_error
             if unknown is not None and isinstance(error, Suspended):
                 raise unknown from unknown.__cause__
-            # `_failure_of` would block the event loop to do this.
-            if self._steps is not None and (failure := await adrive(self._steps.fail(error), aperform)) is not error:
+            failure = await adrive(self._steps.fail(error), aperform)  # `_failure_of` would block the event loop.
+            if failure is not error:
                 raise failure from error
             raise
         were_awaited = await self.steps_ended()
-        if self._steps is not None and (ending := self._steps.snooze or self._steps.tries.backoff) is not None:
-            if self._steps.open_step_error is not None:
-                raise self._steps.open_step_error
-            raise await adrive(self._steps.fail(ending), aperform)
+        if self._steps is not None:
+            # A step's snooze or backoff ends the attempt even if its exception never reached the handler's end.
+            suspension = self._steps.snooze or self._steps.tries.backoff
+            if suspension is not None:
+                if self._steps.open_step_error is not None:
+                    raise self._steps.open_step_error
+                raise await adrive(self._steps.fail(suspension), aperform)
         self.require_no_wait()
         if not were_awaited:
             raise Fail("NOT_AWAITED", "the task returned without awaiting a step or a wait: add `await`")
@@ -415,6 +437,7 @@ class Context:
         return await asyncio.to_thread(self._publish, child_key, child, is_numbered=key is None)
 
     def _publish(self, key: str, child: SubmitTask, *, is_numbered: bool) -> Accepted:
+        """Submit a child. A conflict over a key that the SDK has numbered is remembered for `_failure_of`."""
         try:
             return call_publisher(self, self._require_publisher().publish, key, child)
         except IdempotencyConflict as conflict:
@@ -423,7 +446,10 @@ class Context:
             raise
 
     def _failure_of(self, error: BaseException) -> BaseException:
-        """The exception to report for one that the handler did not catch. Lets a retry repeat the failed step."""
+        """Return the exception to report for one that the handler did not catch.
+
+        This also prepares the task's steps, so that a retry repeats the one that failed.
+        """
         if self._steps is not None and self._steps.tries.is_final(error):
             self._may_retry = False
         if self._steps is not None and not self._steps.in_coroutine:
@@ -473,14 +499,15 @@ class Context:
     def _gather(
         self, children: list[SubmitTask], return_exceptions: bool, name: str | None, site: str, strict: bool
     ) -> Work:
+        """Choose the name of a gather's step, and gather the children. Raises ConfigError if a name is needed."""
         steps = self._require_steps()
         self._require_publisher()  # A context without a client is refused even if there are no children.
         default_name = steps.next_gather_name()
         if not children:
             return []
         if name is None:
-            enclosing = steps.current is not None
-            if steps.wait or self._coroutine_steps.running_count > 1 + enclosing:
+            own_count = 1 if steps.current is None else 2  # This gather, and the step that calls it.
+            if steps.wait or self._coroutine_steps.running_count > own_count:
                 raise ConfigError(
                     "concurrent calls of gather() need a name=, because their order can change between attempts"
                 )
@@ -498,6 +525,7 @@ class Context:
 
 
 def _not_callable(name: str, given: object) -> TypeError:
+    """Return the error for a step whose function is not callable, with a hint about the likely mistake."""
     if hasattr(given, "enqueue"):
         kind, hint = "a task", "pass its .enqueue to start it, or use gather([context.child(...)]) to wait for it"
     else:
@@ -517,12 +545,12 @@ class AttemptState:
 
     @property
     def steps(self) -> Steps:
-        """Raises ConfigError if the task has no steps."""
+        """The task's steps. Raises ConfigError if it has none."""
         return self._context._require_steps()
 
     @property
     def publisher(self) -> ChildPublisher:
-        """Raises InvalidRequest if the context has no client."""
+        """The object that submits child tasks. Raises InvalidRequest if the context has no client."""
         return self._context._require_publisher()
 
     @property
@@ -544,6 +572,7 @@ class AttemptState:
         self._context._adapt_step = adapt
 
     def convert_step_values(self, values: type[StepValues]) -> None:
+        """Use this class to convert the results of steps to and from JSON."""
         self._context._step_values = values
 
     def await_handler(self, handler: Awaitable[T]) -> Awaitable[T]:
@@ -551,5 +580,5 @@ class AttemptState:
         return self._context._await_handler(handler)
 
     def failure_of(self, error: BaseException) -> BaseException:
-        """The exception to report for one that the handler did not catch."""
+        """Return the exception to report for one that the handler did not catch."""
         return self._context._failure_of(error)

@@ -46,7 +46,9 @@ class CoroutineSteps:
         """Wait for the running coroutines, and close those that never started. Return whether all had started."""
         while self._running:
             await asyncio.wait(self._running)
-        never_awaited = [one for one in self._created if inspect.getcoroutinestate(one) == inspect.CORO_CREATED]
-        for one in never_awaited:
-            one.close()
+        never_awaited = [
+            coroutine for coroutine in self._created if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED
+        ]
+        for coroutine in never_awaited:
+            coroutine.close()
         return not never_awaited

@@ -3,6 +3,9 @@
 Its payload is `{"flow": part, "given": [...]}`. A part is a task (`{"handler", "handler_version", "queue", "args",
 "kwargs", …}`), or `{"chain": [part, …]}`, `{"group": [part, …]}`, `{"chord": [part, …], "then": part}`. `given` holds
 the result of the previous part, which is passed before the part's own arguments.
+
+A *stage* is the parts that run in parallel: each link of a chain, a whole group, or either half of a chord. A value is
+*wrapped* if it was converted to JSON, and is marked so that it can be converted back (`encoding/typed_marks.py`).
 """
 
 from collections.abc import Mapping, Sequence
@@ -28,6 +31,7 @@ _CANCEL_NOTICE_SECONDS: Final = 60.0
 
 
 def run_flow(ctx: Context, payload: Any) -> Any:
+    """Run a flow, and return its result. If one of its parts fails, the flow fails with that part's error."""
     try:
         return _with_decimals_marked(ctx, _run(ctx, expanded(payload["flow"]), payload.get("given", [])))
     except ChildFailed as failure:
@@ -44,6 +48,7 @@ def run_flow(ctx: Context, payload: Any) -> Any:
 
 
 def _run(ctx: Context, part: Mapping[str, Any], given: Sequence[Any]) -> Any:
+    """Run a chain, a group or a chord in stages, and return its result. Nested flows are children of their own."""
     if "chain" in part:
         for stage, following in enumerate(part["chain"], start=1):
             given = _run_stage(ctx, stage, [following], given)
@@ -51,7 +56,8 @@ def _run(ctx: Context, part: Mapping[str, Any], given: Sequence[Any]) -> Any:
     if "group" in part:
         results = _run_stage(ctx, 1, part["group"], given)
         if is_larger(_with_decimals_marked(ctx, results), RESULT_BYTES_MAX):
-            return short_result(GatherRecord.decode(ctx._require_steps().done[gather_name(1)]).task_ids)
+            record = GatherRecord.decode(ctx._require_steps().done[gather_name(1)])
+            return short_result(record.task_ids)
         return results
     if "chord" in part:
         results = _run_stage(ctx, 1, part["chord"], given)
@@ -63,14 +69,16 @@ def _run_stage(ctx: Context, stage: int, parts: Sequence[Mapping[str, Any]], giv
     """Run parts in parallel, with the flow's deadline, and return their results."""
     ctx.raise_if_cancelled()
     expires_in_ms = None
-    if (deadline := ctx.task.deadline_at) is not None:
+    deadline = ctx.task.deadline_at
+    if deadline is not None:
         # Recorded, because a later attempt must submit the same content under the same keys.
         left = deadline - max(datetime.now(UTC), ctx.task.available_at)
         expires_in_ms = ctx.step(f"time left {stage}", max, 1, left // timedelta(milliseconds=1))
     children = [_child(ctx, part, given) for part in parts]
     for child in children:  # Results stay wrapped, for the next part or the flow's handle to restore.
         ctx._result_readers[child.handler, child.handler_version] = lambda result: result
-    return ctx.gather([replace(one, expires_in_ms=_shortest(one.expires_in_ms, expires_in_ms)) for one in children])
+    children = [replace(child, expires_in_ms=_shortest(child.expires_in_ms, expires_in_ms)) for child in children]
+    return ctx.gather(children)
 
 
 def _shortest(*limits_ms: int | None) -> int | None:
@@ -78,14 +86,23 @@ def _shortest(*limits_ms: int | None) -> int | None:
 
 
 def _with_decimals_marked(ctx: Context, value: Any) -> Any:
-    """A worker with `decimals=True` reads floats as Decimals too, so it cannot tell which to mark."""
+    """Mark the Decimals in a value, so that its reader can restore them.
+
+    A worker with `decimals=True` reads floats as Decimals too. It cannot tell which to mark, so it marks none.
+    """
     return value if ctx._require_steps()._numbers is Numbers.DECIMAL else marked(value)
 
 
 def _child(ctx: Context, part: Mapping[str, Any], given: Sequence[Any]) -> SubmitTask:
+    """Return the child task that runs a part.
+
+    If the previous results do not fit into its payload, they are left out, unless a task would receive them. In that
+    case, this raises Fail.
+    """
     payload = _payload(ctx, part, given)
     if has_short_result(given) or is_larger(payload, PAYLOAD_BYTES_MAX):
-        if receiver := _receiver(part):
+        receiver = _receiver(part)
+        if receiver:
             rule = f"with the previous results, the arguments of {receiver} exceed {PAYLOAD_BYTES_MAX} bytes"
             raise Fail("PAYLOAD_TOO_LARGE", f"{rule}: store the data and return its ID, or use ctx.gather()")
         payload = _payload(ctx, part, [])
@@ -107,22 +124,30 @@ def _child(ctx: Context, part: Mapping[str, Any], given: Sequence[Any]) -> Submi
 
 
 def _payload(ctx: Context, part: Mapping[str, Any], given: Sequence[Any]) -> Any:
+    """Return the payload of a part's child: a nested flow, or the arguments of a task."""
     if "handler" not in part:
         return shortened(_with_decimals_marked(ctx, {"flow": part, "given": given}))
     args = part["args"] if part.get("immutable") else [*given, *part["args"]]
-    args = [wrapped(unwrapped(value)) if is_wrapped(value) else value for value in args]  # a group's results as one
+    # The results of a group are wrapped one by one. Wrapping them again makes one wrapped argument of them.
+    args = [wrapped(unwrapped(value)) if is_wrapped(value) else value for value in args]
     return _with_decimals_marked(ctx, payload_of(args, part["kwargs"]))
 
 
 def _receiver(part: Mapping[str, Any]) -> str | None:
-    """The name of the first task in this part that receives the previous result, if any does."""
+    """Return the name of the first task in this part that receives the previous result, if any does."""
     if "handler" in part:
         return None if part.get("immutable") else str(part["handler"])
     if "chain" in part:
         return _receiver(part["chain"][0]) if part["chain"] else "an empty chain"
-    return next(filter(None, map(_receiver, part["group"] if "group" in part else part["chord"])), None)
+    parallel_parts = part["group"] if "group" in part else part["chord"]
+    for member in parallel_parts:
+        receiver = _receiver(member)
+        if receiver:
+            return receiver
+    return None
 
 
 def built_in_handler(name: str, version: str) -> Handler | None:
+    """Return the handler of flows if that is the one named. Every worker has it without registering it."""
     is_flow = (name, version) == (FLOW_HANDLER, FLOW_VERSION)
     return Handler(name, version, run_flow, RunIn.THREAD, None, steps=True) if is_flow else None

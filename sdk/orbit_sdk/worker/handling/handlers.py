@@ -24,6 +24,8 @@ _DECLARATION_BYTES = len(',"reconcile_after_ms":86400000')
 
 
 class RunIn(enum.Enum):
+    """Where a handler runs."""
+
     THREAD = "thread"
     COROUTINE = "coroutine"
     PROCESS = "process"
@@ -59,17 +61,18 @@ class Handler:
     version: str
     function: Callable[..., Any]
     run_in: RunIn
-    reader: Reader | None  # of the payload
+    reader: Reader | None  # checks and converts the payload, if that is annotated
     steps: bool = False  # records steps
     reconciler: Reconciler | None = None
-    sensitive: bool = (
-        False  # applies even to a task that was submitted without the option, or that an older node offers
-    )
+    # This applies even to a task that was submitted without the option, or that an older server offers.
+    sensitive: bool = False
     outlives_lease: bool = False  # A lost lease neither kills it nor frees its slot, if its offer allows that.
-    on_kill: Callable[[Context, Report], None] | None = None  # runs in the worker, after an overseer's verdict
+    # The worker calls this after it has killed the handler's process at the request of an overseer
+    # (`running/overseers.py`), such as for a time limit.
+    on_kill: Callable[[Context, Report], None] | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """A reader cannot be pickled, so a child process makes its own."""
+        """Pickle the handler for a child process. A reader cannot be pickled, so the child makes its own."""
         return _handler, (self.name, self.version, self.function, self.run_in, self.steps, self.sensitive)
 
     @property
@@ -91,7 +94,7 @@ class Handlers:
 
     def __init__(self) -> None:
         self._handlers: dict[tuple[str, str], Handler] = {}
-        self._announced_bytes = 0
+        self._announced_bytes = 0  # The size of their list in the worker's first message, `hello`.
 
     def __len__(self) -> int:
         return len(self._handlers)
@@ -115,7 +118,10 @@ class Handlers:
         atomic: bool = False,
         sensitive: bool = False,
     ) -> Handler:
-        """Raises ConfigError for an invalid name, a wrong signature, or a name and version that are taken."""
+        """Register a handler and return it.
+
+        Raises ConfigError for an invalid name, a wrong signature, or a name and version that are taken.
+        """
         checked_name(name, "a handler's name")
         checked_name(version, "a handler's version")
         if (name, version) in self._handlers:
@@ -123,7 +129,8 @@ class Handlers:
         if len(self._handlers) >= HELLO_HANDLERS_MAX:
             raise ConfigError(f"a worker can have at most {HELLO_HANDLERS_MAX} handlers")
         size = len(encode_text({"handler": name, "handler_version": version}).encode()) + 1
-        size += 0 if reconcile is None else _DECLARATION_BYTES
+        if reconcile is not None:
+            size += _DECLARATION_BYTES
         if self._announced_bytes + size > _ANNOUNCED_BYTES_MAX:
             raise ConfigError(f"the names of a worker's handlers must fit into {_ANNOUNCED_BYTES_MAX} bytes of JSON")
         is_coroutine = inspect.iscoroutinefunction(function)
@@ -136,27 +143,38 @@ class Handlers:
         if reconcile is not None and not accepts(reconcile, (None, None), {}):
             raise ConfigError(f"{name}: reconcile must be a function that takes the context and the payload")
         reconciler = None if reconcile is None else Reconciler(reconcile, checked_after_ms(reconcile_after), atomic)
-        run_in = RunIn.PROCESS if process else RunIn.COROUTINE if is_coroutine else RunIn.THREAD
+        if process:
+            run_in = RunIn.PROCESS
+        elif is_coroutine:
+            run_in = RunIn.COROUTINE
+        else:
+            run_in = RunIn.THREAD
         handler = replace(_handler(name, version, function, run_in, steps, sensitive), reconciler=reconciler)
         self._handlers[name, version] = handler
         self._announced_bytes += size
         return handler
 
     def let_outlive_lease(self, name: str, version: str, on_kill: Callable[[Context, Report], None]) -> None:
+        """Let a registered handler continue after a lost lease, and give it an `on_kill` callback."""
         self._handlers[name, version] = replace(self._handlers[name, version], outlives_lease=True, on_kill=on_kill)
 
 
 def _handler(
     name: str, version: str, function: Callable[..., Any], run_in: RunIn, steps: bool, sensitive: bool = False
 ) -> Handler:
+    """Create a handler with the reader of its payload. Pickled handlers name this function."""
     return Handler(name, version, function, run_in, _payload_reader(function, name), steps, sensitive=sensitive)
 
 
 def _payload_reader(function: Callable[..., Any], name: str) -> Reader | None:
+    """Return the reader that checks a payload against the function's annotation, or None if it has none.
+
+    Raises ConfigError if the function cannot be called with a context and a payload.
+    """
     positional = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD, Parameter.VAR_POSITIONAL)
-    parameters = [one for one in signature_of(function).parameters.values() if one.kind in positional]
-    needed = [one for one in parameters if one.default is one.empty]
-    takes_any_number = any(one.kind is one.VAR_POSITIONAL for one in parameters)
+    parameters = [parameter for parameter in signature_of(function).parameters.values() if parameter.kind in positional]
+    needed = [parameter for parameter in parameters if parameter.default is parameter.empty]
+    takes_any_number = any(parameter.kind is parameter.VAR_POSITIONAL for parameter in parameters)
     if (len(parameters) < 2 and not takes_any_number) or len(needed) > 2:
         raise ConfigError(f"{name}: a handler must take two arguments, the context and the payload")
     if takes_any_number or parameters[1].annotation is parameters[1].empty:

@@ -1,7 +1,8 @@
 """Shortens the payload and the result of a flow that would exceed Orbit's size limits. Other flows are unchanged.
 
-A short flow is `{"templates": [task, …], "short": part}`. Each task in `part` is `[template's index, args, members]`,
-where the optional `members` differ from the template's. A worker that predates this form fails the flow.
+A *flow* is a chain, a group or a chord, whose ordinary form `flows.py` describes. A short flow is
+`{"templates": [task, …], "short": part}`. Each task in `part` is `[template's index, args, members]`, where the
+optional `members` differ from the template's. A worker that predates this form fails the flow.
 
 The short result of a group is `{"$orbit.results_of": ids}`. Its handle reads the results from those tasks.
 """
@@ -21,7 +22,10 @@ _RESULTS_OF: Final = "$orbit.results_of"
 
 
 class FlowTooLarge(PayloadTooLarge, InvalidRequest):
-    """A flow exceeds a limit. Programs catch the server's error for that, or the outbox's, so this is both."""
+    """A flow exceeds a limit.
+
+    Programs catch either the server's error for that or the outbox's, so this is a subclass of both.
+    """
 
     def __init__(self, field: str, reason: str) -> None:
         InvalidRequest.__init__(self, field, reason)
@@ -42,11 +46,14 @@ def shortened(payload: dict[str, Any]) -> dict[str, Any]:
     """Return the payload of a flow, in the short form if it is too large."""
     if not is_larger(payload, PAYLOAD_BYTES_MAX):
         return payload
+    # By a task's handler and the names of its members: the template's index, and the template.
     templates: dict[tuple[str, ...], tuple[int, dict[str, Any]]] = {}
 
     def shorten(task: Mapping[str, Any]) -> list[Any]:
-        first = len(templates), {**task, "args": [], "kwargs": {}}
-        index, template = templates.setdefault((task["handler"], *task), first)
+        shape = (task["handler"], *task)
+        if shape not in templates:
+            templates[shape] = len(templates), {**task, "args": [], "kwargs": {}}
+        index, template = templates[shape]
         members = {name: value for name, value in task.items() if name != "args" and value != template[name]}
         return [index, task["args"], members] if members else [index, task["args"]]
 
@@ -65,19 +72,26 @@ def expanded(flow: Mapping[str, Any]) -> Any:
 
 
 def _with_tasks(part: Any, convert: Callable[[Any], Any]) -> Any:
-    if isinstance(part, list) or "handler" in part:
+    """Return a copy of a part in which each task, short or ordinary, is replaced by `convert(task)`."""
+    is_task = isinstance(part, list) or "handler" in part
+    if is_task:
         return convert(part)
-    return {
-        name: _with_tasks(inner, convert) if name == "then" else [_with_tasks(one, convert) for one in inner]
-        for name, inner in part.items()
-    }
+    converted = {}
+    for name, inner in part.items():
+        if name == "then":
+            converted[name] = _with_tasks(inner, convert)
+        else:
+            converted[name] = [_with_tasks(member, convert) for member in inner]
+    return converted
 
 
 def short_result(task_ids: Sequence[str]) -> dict[str, str]:
+    """Return the result of a group that refers to its tasks instead of containing their results."""
     return {_RESULTS_OF: packed(task_ids)}
 
 
 def has_short_result(result: object) -> bool:
+    """Whether a result is a short one, or a list with one at any depth."""
     if isinstance(result, list):
         return any(map(has_short_result, result))
     return isinstance(result, dict) and result.keys() == {_RESULTS_OF}

@@ -16,14 +16,24 @@ from orbit_sdk.worker.reporting.masking.scopes import masked
 from orbit_sdk.worker.reporting.observers import errors_printed
 
 _OWN_LOGGER = "orbit_sdk.handler"
-writer: ContextVar[Callable[[str], None] | None] = ContextVar("orbit_task_log", default=None)  # of the running handler
+# The function that appends to the log of the running handler's task.
+writer: ContextVar[Callable[[str], None] | None] = ContextVar("orbit_task_log", default=None)
 
 
 def _line(level: int, message: str, error: BaseException | None = None) -> str:
+    """Format one entry of a task's log, with the arguments of a sensitive task masked."""
     if error is not None:
         message += "\n" + "".join(traceback.format_exception(error)).rstrip("\n")
-    text = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%f}"[:-3] + f"Z {logging.getLevelName(level)} {masked(message)}"
+    timestamp = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%f}"[:-3]  # in milliseconds
+    text = f"{timestamp}Z {logging.getLevelName(level)} {masked(message)}"
     return printable(text) + "\n"
+
+
+def _exception_of(exc_info: object) -> BaseException | None:
+    """Return the exception for the argument `exc_info` of a log call: that exception, or the one being handled."""
+    if isinstance(exc_info, BaseException):
+        return exc_info
+    return sys.exc_info()[1] if exc_info else None
 
 
 class ContextLog(logging.LoggerAdapter[logging.Logger]):
@@ -40,9 +50,9 @@ class ContextLog(logging.LoggerAdapter[logging.Logger]):
         self._masking = masking  # A thread that the task starts does not inherit the attempt's scope.
 
     def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
+        """Write a message of level INFO or higher to the task's log, and pass every message on to `logging`."""
         if level >= logging.INFO:
-            given = kwargs.get("exc_info")
-            error = given if isinstance(given, BaseException) else sys.exc_info()[1] if given else None
+            error = _exception_of(kwargs.get("exc_info"))
             with errors_printed("writing to the task's log"), self._masking():
                 try:
                     message = logging.LogRecord(_OWN_LOGGER, level, "", 0, msg, args, None).getMessage()
@@ -51,9 +61,11 @@ class ContextLog(logging.LoggerAdapter[logging.Logger]):
                 self._write(_line(level, message, error))
         with errors_printed("a log handler"), self._masking():
             # The caller is one frame further up than usual.
-            super().log(level, msg, *args, **{**kwargs, "stacklevel": kwargs.get("stacklevel", 1) + 1})
+            stacklevel = kwargs.get("stacklevel", 1) + 1
+            super().log(level, msg, *args, **{**kwargs, "stacklevel": stacklevel})
 
     def process(self, msg: Any, kwargs: MutableMapping[str, Any]) -> tuple[Any, MutableMapping[str, Any]]:
+        """Add the task's ids to a record for `logging`, as attributes and in front of its message."""
         extra = self.extra or {}
         kwargs["extra"] = {**extra, **(kwargs.get("extra") or {})}
         result = f" result {extra['result_id']}" if "result_id" in extra else ""
@@ -80,7 +92,7 @@ class LogBuffer:
     def __init__(self) -> None:
         self._lines: deque[str] = deque()
         self._size = 0
-        self.dropped = 0
+        self.dropped = 0  # The number of older lines that had to make room.
 
     def add(self, text: str) -> None:
         text = text[-LOG_BYTES_MAX // 4 :]  # a character takes at most four bytes

@@ -1,1 +1,1 @@
-"""Opens the WebSocket to a node (`handshake.py`), and keeps the worker connected (`link.py`)."""
+"""Opens the WebSocket to a server (`handshake.py`), and keeps the worker connected (`link.py`)."""

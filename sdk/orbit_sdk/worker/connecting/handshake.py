@@ -1,4 +1,7 @@
-"""Opens each connection: chooses the node, the token and the proxy, and decides whether a failure is worth a retry."""
+"""Opens each of a worker's connections for `Link`.
+
+It chooses the server, the token and the proxy, and decides whether a failure is worth a retry.
+"""
 
 import asyncio
 import http.client
@@ -28,9 +31,11 @@ OPEN_SECONDS = 10.0  # The timeout for the handshake, and again for `welcome`.
 CLOSE_SECONDS = 2.0
 LOOKUP_SECONDS = 5.0
 VIOLATIONS_MAX = 3  # The worker stops reconnecting after this many consecutive protocol errors.
-# HTTP statuses of the handshake, and close codes
-_CREDENTIAL_REFUSED, _FORBIDDEN = (401, 4401), (400, 403, 4403)
-PROTOCOL_ERROR, _SESSION_TAKEN_OVER = 4400, 4409
+# Codes with three digits are HTTP statuses of the handshake, and those with four are WebSocket close codes.
+_CREDENTIAL_REFUSED = (401, 4401)
+_FORBIDDEN = (400, 403, 4403)
+PROTOCOL_ERROR = 4400
+_SESSION_TAKEN_OVER = 4409
 
 SUBPROTOCOL = Subprotocol("orbit.worker.v1")
 
@@ -48,7 +53,7 @@ class ConnectionFailure(Exception):
 
 
 class Connector:
-    """Opens a worker's connections. It calls `on_credentials` when it changes to another node or token."""
+    """Opens a worker's connections. It calls `on_credentials` when it changes to another server or token."""
 
     def __init__(
         self,
@@ -65,30 +70,44 @@ class Connector:
         self._on_credentials = on_credentials
         self._log_event = log_event
         self._tried_urls: set[str] = set()  # Since the last `welcome`.
-        self._reachable = True
-        self._violations = 0
+        self._reachable = True  # False once an outage was logged, so that it is logged only once.
+        self._violations = 0  # Consecutive protocol errors.
 
     async def open(self) -> ClientConnection:
-        """Connect to the chosen node. Raises ConnectionFailure, or ConfigError for an unusable proxy."""
+        """Connect to the chosen server. Raises ConnectionFailure, or ConfigError for an unusable proxy."""
         self._tried_urls.add(self.credentials.url)
         try:
             return await open_websocket(self.credentials, open_seconds=OPEN_SECONDS, close_seconds=CLOSE_SECONDS)
         except InvalidStatus as refusal:
-            status, explanation = refusal.response.status_code, orbits_explanation(refusal)
+            status = refusal.response.status_code
+            explanation = orbits_explanation(refusal)
             if explanation is not None:
-                if status == http.client.NOT_FOUND and (mistake := explain_path(self.credentials.url)):
-                    explanation += f": {mistake}"
-                raise ConnectionFailure(f"HTTP {status}: {explanation}", status) from refusal
+                raise self._failure_from_orbit(status, explanation) from refusal
             if status in _CREDENTIAL_REFUSED:  # A proxy may have replaced the body of Orbit's response.
                 self._renew_credential()
-            headers = {name.lower(): value for name, value in refusal.response.headers.raw_items()}
-            if mistake := explain_response(self.credentials.url, status, headers):
-                raise ConnectionFailure(f"HTTP {status}: {mistake}") from refusal
-            raise ConnectionFailure(f"HTTP {status}, not from Orbit but probably from a proxy") from refusal
+            raise self._failure_from_elsewhere(refusal) from refusal
         except (OSError, EOFError, TimeoutError, InvalidHandshake) as error:
             raise ConnectionFailure(str(error) or type(error).__name__) from error
 
+    def _failure_from_orbit(self, status: int, explanation: str) -> ConnectionFailure:
+        """Describe a handshake that Orbit refused. For a 404, add any likely mistake in the URL."""
+        if status == http.client.NOT_FOUND:
+            mistake = explain_path(self.credentials.url)
+            if mistake:
+                explanation += f": {mistake}"
+        return ConnectionFailure(f"HTTP {status}: {explanation}", status)
+
+    def _failure_from_elsewhere(self, refusal: InvalidStatus) -> ConnectionFailure:
+        """Describe a refusal that is not Orbit's. It gets no code, so the worker keeps trying."""
+        status = refusal.response.status_code
+        headers = {name.lower(): value for name, value in refusal.response.headers.raw_items()}
+        mistake = explain_response(self.credentials.url, status, headers)
+        if mistake:
+            return ConnectionFailure(f"HTTP {status}: {mistake}")
+        return ConnectionFailure(f"HTTP {status}, not from Orbit but probably from a proxy")
+
     def on_welcome(self) -> None:
+        """Note that the server has accepted the worker."""
         self._reachable = True
         self._tried_urls.clear()
 
@@ -118,7 +137,10 @@ class Connector:
             self._log_event("unreachable", url=self.credentials.url, reason=failure.reason)
 
     async def choose_node(self) -> None:
-        """Try the listed nodes in turn, because a node that was killed stays listed for a while."""
+        """Switch to a server that has not been tried yet, if the worker can look servers up.
+
+        The listed servers are tried in turn, because one that was killed stays listed for a while.
+        """
         if self._find_nodes is None:
             return
         try:
@@ -149,13 +171,14 @@ class Connector:
         self._on_credentials(credentials)
 
     def _refused(self, failure: ConnectionFailure, reason: str) -> WorkerRefused:
+        """Log that the worker was refused, and return the exception to raise."""
         self._log_event("refused", reason=reason)
         detail = "" if reason == failure.reason else f" ({failure.reason})"
         return WorkerRefused(f"{self.credentials.url} refuses this worker: {reason}{detail}")
 
 
 async def open_websocket(credentials: Credentials, *, open_seconds: float, close_seconds: float) -> ClientConnection:
-    """Connect to the node. Raises OSError, TimeoutError, InvalidHandshake, or ConfigError for an unusable proxy."""
+    """Connect to the server. Raises OSError, TimeoutError, InvalidHandshake, or ConfigError for an unusable proxy."""
     find_route = partial(proxy_options, credentials.url, use_proxy=credentials.use_proxy, timeout=open_seconds)
     route = find_route() if SUPPORTS_PROXIES else await asyncio.to_thread(find_route)
     with proxy_errors(credentials.url), HiddenFrames():
@@ -177,7 +200,7 @@ async def open_websocket(credentials: Credentials, *, open_seconds: float, close
 
 
 def orbits_explanation(refusal: exceptions.InvalidStatus) -> str | None:
-    """Why Orbit refused a handshake. None if the response is not Orbit's, but for example a proxy's."""
+    """Return why Orbit refused a handshake, or None if the response is not Orbit's, but for example a proxy's."""
     try:
         envelope = json.loads(refusal.response.body or b"")
         return str(envelope["error"]["message"]) if is_id(envelope["request_id"]) else None
@@ -186,8 +209,13 @@ def orbits_explanation(refusal: exceptions.InvalidStatus) -> str | None:
 
 
 class _Connect(connect):
+    """The client of `websockets`, with Orbit's handling of redirects."""
+
     def process_redirect(self, exc: Exception) -> Exception | str:
-        """A redirect that cannot be followed, such as a proxy's to its login page, is an ordinary refusal."""
+        """Return the URL to follow, or `exc` to treat the redirect as an ordinary refusal.
+
+        That applies to a redirect that cannot be followed, such as a proxy's to its login page.
+        """
         try:
             target = super().process_redirect(exc)
         except (exceptions.InvalidURI, LookupError, ValueError):

@@ -1,4 +1,8 @@
-"""Keeps a worker connected, and carries frames between its protocol and the WebSocket."""
+"""Keeps a worker connected, and carries frames between its protocol and the WebSocket.
+
+`Runtime` runs a `Link`, which reads frames itself. The *writer* is a second asyncio task. Whenever it is woken, it asks
+the protocol for the frames that are due, and sends them.
+"""
 
 import asyncio
 import contextlib
@@ -25,7 +29,7 @@ SEND_SECONDS_MAX = 10.0  # If a send blocks for this long, the connection is pre
 RECONNECT_SECONDS_MIN, RECONNECT_SECONDS_MAX = 0.1, 10.0
 DRAINED_SECONDS = 1.0  # How long an idle worker waits for `drained`, which an abandoned lease can delay.
 HANDSHAKE_POLL_SECONDS = 0.2
-_NORMAL_CLOSES = (1000, 1001, 1012)
+_NORMAL_CLOSES = (1000, 1001, 1012)  # The close codes for a normal closure, going away, and a restart.
 
 
 class Link:
@@ -80,21 +84,25 @@ class Link:
         self._frames_due.set()
 
     def reconnect(self) -> None:
+        """Drop the connection, so that `run` opens another with a new `hello`."""
         if self._connection is None:  # A handshake with the previous `hello` may be in progress.
             self._loop.call_later(HANDSHAKE_POLL_SECONDS, self.reconnect)
         else:
             self._abort_connection()
 
     def exit(self) -> None:
+        """Make the writer close the connection, and `run` return."""
         self._exiting.set()
         self._frames_due.set()
         self._loop.call_later(CLOSE_SECONDS, self._abort_connection)  # In case the closing handshake hangs.
 
     def exit_if_nothing_to_drain(self) -> None:
+        """Exit if a draining worker is disconnected and has no result to deliver."""
         if self._protocol.draining and self._connection is None and self._protocol.idle:
             self.exit()
 
     def abort_if_dead(self, now: float) -> None:
+        """Drop the connection if a send is blocked, or if the server has been silent for too long."""
         cannot_send = self._sending_since is not None and now - self._sending_since > SEND_SECONDS_MAX
         if self._connection is not None and (cannot_send or self._protocol.connection.is_silent(now)):
             self._abort_connection()
@@ -123,11 +131,13 @@ class Link:
                 self._frames_due.set()
         except ConnectionClosed as closed:
             done = self._is_done()
-            if closed.rcvd is None and not done:
-                raise ConnectionFailure(str(closed.__cause__ or "closed without a close frame")) from closed
-            if closed.rcvd is not None and not (done and closed.rcvd.code in _NORMAL_CLOSES):
-                reason = f"{closed.rcvd.code} {closed.rcvd.reason}".strip()
-                raise ConnectionFailure(reason, closed.rcvd.code) from closed
+            close_frame = closed.rcvd
+            if close_frame is None:
+                if not done:
+                    raise ConnectionFailure(str(closed.__cause__ or "closed without a close frame")) from closed
+            elif not done or close_frame.code not in _NORMAL_CLOSES:
+                reason = f"{close_frame.code} {close_frame.reason}".strip()
+                raise ConnectionFailure(reason, close_frame.code) from closed
         except TimeoutError as error:
             raise ConnectionFailure("timed out waiting for welcome") from error
         except ProtocolViolation as violation:
@@ -171,6 +181,7 @@ class Link:
                     self._loop.call_later(DRAINED_SECONDS, self.exit)
 
     def _schedule_review(self) -> None:
+        """Wake the writer when the size of the worker's reserve of prefetched tasks must be reviewed."""
         review_at = max(self._protocol.offers.review_at, self._protocol.connection.retry_at)
         if self._review_timer is None and review_at < math.inf:
             self._review_timer = self._loop.call_later(review_at - elapsed(), self._on_review_due)

@@ -1,4 +1,9 @@
-"""Follows each attempt from the start of its handler until that handler and its observers have ended."""
+"""Follows each attempt from the start of its handler until that handler and its observers have ended.
+
+*Observers* are the code that runs in a handler's thread once its outcome is known: log handlers, signal receivers and
+cleanup. If they block, the outcome is reported without them, and the attempt *lingers*. A handler is *stuck* if it
+keeps running after its attempt has ended. Either way, another thread is started for the slot.
+"""
 
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handler, RunIn
@@ -15,7 +20,10 @@ from orbit_sdk.worker.session.protocol import WorkerProtocol
 
 
 class ActiveAttempts:
-    """Used in the connection's event loop only."""
+    """Starts and cancels handlers for `Runtime`, and passes their outcomes to the protocol.
+
+    It is used in the connection's event loop only.
+    """
 
     def __init__(
         self, protocol: WorkerProtocol, runners: Runners, inbox: Inbox, lingering: LingeringAttempts, pulse: Pulse
@@ -36,9 +44,11 @@ class ActiveAttempts:
         return self._run_in.get(attempt.attempt_id)
 
     def running_handlers(self) -> list[str]:
+        """Return the names of the handlers whose outcome is not reported yet."""
         return sorted({context.task.handler for context in self._contexts.values()})
 
     def start(self, attempt: Attempt, handler: Handler, context: Context) -> None:
+        """Run a handler in its thread, coroutine or child process."""
         self._contexts[attempt.attempt_id] = context
         self._run_in[attempt.attempt_id] = handler.run_in
         attempt.is_awaited = handler.outlives_lease and not context.task.repeatable
@@ -47,6 +57,7 @@ class ActiveAttempts:
         self._runners.submit(attempt, handler, context, busy=self._protocol.slots.running)
 
     def cancel(self, attempt: Attempt, reason: str) -> None:
+        """Ask a handler to stop, and watch whether it does."""
         context = self._contexts.get(attempt.attempt_id)
         if context is not None:
             context._cancel(reason)
@@ -55,9 +66,14 @@ class ActiveAttempts:
                 self.stuck.watch(attempt)
 
     def report_ended(self) -> None:
+        """Report the attempts that have ended. If an attempt's thread was replaced, retire the surplus thread."""
         for attempt, report in self._inbox.take_ended():
             run_in = self._run_in.pop(attempt.attempt_id, None)
-            was_replaced = self.lingering.ended(attempt) or self._report(attempt, report)
+            was_reported = self.lingering.ended(attempt)
+            was_stuck = False
+            if not was_reported:
+                was_stuck = self._report(attempt, report)
+            was_replaced = was_reported or was_stuck
             if was_replaced and run_in is not RunIn.COROUTINE:
                 self._runners.threads.retire_one()
 
@@ -83,5 +99,8 @@ class ActiveAttempts:
         self._contexts.pop(attempt.attempt_id, None)
         self._pulse.end(attempt.attempt_id)
         was_stuck = self.stuck.ended(attempt)
-        (self._protocol.report_late if was_stuck else self._protocol.report)(attempt, report)
+        if was_stuck:
+            self._protocol.report_late(attempt, report)
+        else:
+            self._protocol.report(attempt, report)
         return was_stuck

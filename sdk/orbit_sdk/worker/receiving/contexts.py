@@ -15,12 +15,17 @@ from orbit_sdk.worker.workflows.steps import Steps
 
 
 class HandBackRule(Protocol):
-    """Implemented by `Stopping`."""
+    """Decides whether a task with steps *hands back*: it ends its attempt early, to continue on another worker.
+
+    That happens between steps, when its worker is shutting down. `Stopping` implements this.
+    """
 
     def should_hand_back(self, now: float, *, has_resource_key: bool) -> bool: ...
 
 
 class ContextFactory:
+    """Creates the context of each attempt that `Runtime` starts."""
+
     def __init__(
         self, inbox: Inbox, publisher: ChildPublisher, leases: LeaseClock, stopping: HandBackRule, numbers: Numbers
     ) -> None:
@@ -54,11 +59,11 @@ class ContextFactory:
     # -- In the handlers' threads
 
     def _now(self) -> datetime:
-        """The current time by the server's clock."""
+        """Return the current time by the server's clock."""
         return datetime.fromtimestamp(self._leases.server_time(elapsed()), UTC)
 
     def _should_hand_back(self, context: Context) -> bool:
-        # A wait would end a canceled task that is still undoing its work.
+        # Handing back is reported as a wait, which would end a canceled task that is still undoing its work.
         if context.cancelled:
             return False
         return self._stopping.should_hand_back(elapsed(), has_resource_key=context.task.resource_key is not None)

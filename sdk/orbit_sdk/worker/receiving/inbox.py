@@ -16,7 +16,10 @@ QUEUED_LOG_LINES_MAX = 100_000  # Bounds memory when handlers log faster than th
 
 
 class Inbox:
-    """Calls `on_wake` in the event loop in which it is created, once for everything that has arrived by then."""
+    """Queues the outcomes, steps, progress and log lines of handlers.
+
+    It calls `on_wake` in the event loop in which it is created, once for everything that has arrived by then.
+    """
 
     def __init__(self, protocol: WorkerProtocol, on_wake: Callable[[], None]) -> None:
         self._protocol = protocol
@@ -31,10 +34,12 @@ class Inbox:
     # -- In any thread
 
     def end(self, attempt: Attempt, report: Report | None) -> None:
+        """Queue a handler's outcome. Without a `report`, the attempt's lease is left to expire."""
         self._ended.append((attempt, report))
         self.wake()
 
     def report_step(self, attempt: Attempt, name: str, event: str, result: str | None) -> Future[None]:
+        """Queue a step's report, and return a future that is resolved when Orbit has committed it."""
         report = StepReport(attempt, name, event, result)
         self._steps.append(report)
         self.wake()
@@ -79,7 +84,8 @@ class Inbox:
             self.forward_progress_of(attempt)
 
     def forward_progress_of(self, attempt: Attempt) -> None:
-        if (progress := self._progress.pop(attempt, None)) is not None:
+        progress = self._progress.pop(attempt, None)
+        if progress is not None:
             self._protocol.progress(attempt, progress)
 
     def take_ended(self) -> Iterator[tuple[Attempt, Report | None]]:

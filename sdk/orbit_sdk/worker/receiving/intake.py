@@ -34,6 +34,7 @@ class Intake:
         self.is_loop_blocked = False
 
     def pause(self, paused: bool) -> None:
+        """Pause or resume at the program's request."""
         if paused != self._is_pause_requested:
             self._is_pause_requested = paused
             self.update_pause()
@@ -44,7 +45,11 @@ class Intake:
             self._link.wake_writer()
 
     def update_pause(self) -> None:
-        """Each lingering attempt holds a thread and perhaps a database connection, so their number needs a limit."""
+        """Pause the worker if the program has asked for that, or if too many attempts linger. Otherwise, resume.
+
+        An attempt lingers if its outcome is reported, but its logging or cleanup is still blocked. Each one keeps a
+        thread and perhaps a database connection, so their number needs a limit.
+        """
         paused = self._is_pause_requested or len(self._lingering) > self._profile.concurrency
         if paused != self._protocol.paused:
             self._protocol.pause(paused)
@@ -52,17 +57,20 @@ class Intake:
                 self._log_event("observers_blocked", reason=OBSERVERS_BLOCKED)
 
     def announce(self, profile: Profile) -> None:
-        """Announce new queues or handlers. Only `hello` carries them, so the worker reconnects."""
+        """Announce new queues or handlers. Only a connection's `hello` carries them, so the worker reconnects."""
         self._profile = profile
         if self.is_loop_blocked:
-            blocked = {(one.name, one.version) for one in self._handlers if one.run_in is RunIn.COROUTINE}
+            blocked = {
+                (handler.name, handler.version) for handler in self._handlers if handler.run_in is RunIn.COROUTINE
+            }
             others = [handler for handler in profile.handlers if handler not in blocked]
+            # A `hello` needs at least one handler, and every worker has the one that runs flows.
             profile = replace(profile, handlers=others or [(FLOW_HANDLER, FLOW_VERSION)])
         self._protocol.profile = profile
         self._link.reconnect()
 
     def set_loop_blocked(self, is_blocked: bool) -> None:
-        """Coroutine handlers are not announced while their event loop is blocked."""
+        """Stop announcing the coroutine handlers while their event loop is blocked, or announce them again."""
         if is_blocked != self.is_loop_blocked:
             self.is_loop_blocked = is_blocked
             if is_blocked:

@@ -1,6 +1,7 @@
-"""Repeats the logging setup of a worker's command in the children of `process=True` tasks, which do not run it.
+"""Repeats the logging setup of a worker's command in the child processes of `process=True` tasks.
 
-The setup is passed in the environment, so that a child of a release without this module still starts.
+Those processes do not run the command. The setup is passed in the environment, so that a child of a release without
+this module still starts.
 """
 
 import json

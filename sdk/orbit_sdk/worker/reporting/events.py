@@ -1,4 +1,7 @@
-"""Lists the worker's log events, and logs or prints them."""
+"""Lists the worker's log events, and logs or prints them.
+
+The worker's parts name an event and pass its fields. The tables below give each event's level and text.
+"""
 
 import asyncio
 import contextvars
@@ -68,7 +71,7 @@ _PRINTED = {
     ),
     "stopped": (INFO, "stopped: {left} attempts left unfinished"),
 }
-# A quiet worker's program does not want a line for each task, so these events are logged at a lower level.
+# These events have a higher level when they are printed. A quiet worker's program does not want a line for each task.
 _LEVELS_WHEN_PRINTED = {"task_ended": INFO, "task_failed": WARNING}
 EVENTS = _PRINTED | {
     "connected": (INFO, "connected to node {node}, session {session}, {held} attempts held"),
@@ -121,6 +124,7 @@ class EventLog:
             self._emit(event, fields)
 
     def ignores(self, event: str) -> bool:
+        """Whether an event would be neither printed nor logged, so that it need not be queued."""
         return self.quiet and not logger.isEnabledFor(EVENTS[event][0])
 
     def _emit(self, event: str, fields: dict[str, Any]) -> None:
@@ -130,34 +134,40 @@ class EventLog:
             if fields.get(field_name):
                 template = variant
         if event in _PRINTED and not self.quiet and _has_stdout():
-            level = _LEVELS_WHEN_PRINTED.get(event, level)
-            # People and scripts wait for the first line, so only a level that was chosen for Orbit hides it.
-            threshold = _own_level() if event == "started" else configured_level()
-            if level < threshold or level <= logger.manager.disable:
-                return
-            if self.as_json:
-                if event in ("stalled", "process_silent"):  # The fields alone do not give the remedy.
-                    fields["message"] = _format(template, fields)
-                line = json.dumps({"event": event, "level": logging.getLevelName(level), **fields}, default=str)
-            else:
-                line = f"orbit: {_format(template, fields)}"
-            _print(line)
+            self._print_event(event, _LEVELS_WHEN_PRINTED.get(event, level), template, fields)
         elif logger.isEnabledFor(level):
             logger.log(level, _format(template, fields), extra={"orbit_event": event, "orbit_fields": fields})
 
+    def _print_event(self, event: str, level: int, template: str, fields: dict[str, Any]) -> None:
+        """Print an event as text or JSON, unless the program's logging setup hides its level."""
+        # People and scripts wait for the first line, so only a level that was chosen for Orbit hides it.
+        threshold = _own_level() if event == "started" else configured_level()
+        if level < threshold or level <= logger.manager.disable:
+            return
+        if self.as_json:
+            if event in ("stalled", "process_silent"):  # The fields alone do not give the remedy.
+                fields["message"] = _format(template, fields)
+            line = json.dumps({"event": event, "level": logging.getLevelName(level), **fields}, default=str)
+        else:
+            line = f"orbit: {_format(template, fields)}"
+        _print(line)
+
 
 def configured_level() -> int:
-    """The level that the program has chosen for the worker's logger, or NOTSET.
+    """Return the level that the program has chosen for the worker's logger, or NOTSET.
 
     The root logger starts at WARNING, so that level counts as a choice only if the root logger writes to the console.
     """
-    if level := _own_level():
-        return level
+    own_level = _own_level()
+    if own_level:
+        return own_level
     root = logging.getLogger()
-    return root.level if root.level != WARNING or any(map(is_console, root.handlers)) else logging.NOTSET
+    was_chosen = root.level != WARNING or any(map(is_console, root.handlers))
+    return root.level if was_chosen else logging.NOTSET
 
 
 def _own_level() -> int:
+    """Return the level that is set on Orbit's own loggers, or NOTSET."""
     return logger.level or logging.getLogger("orbit_sdk").level
 
 
@@ -177,6 +187,7 @@ def _print(line: str) -> None:
 
 
 def _format(template: str, fields: dict[str, Any]) -> str:
+    """Fill in an event's text, and escape it so that it stays one line."""
     values = {name: ", ".join(value) if isinstance(value, list) else value for name, value in fields.items()}
     result = f" (result {fields['result_id']})" if "result_id" in fields else ""
     return escape_line(template.format(**values) + result)  # Error messages often quote a task's payload.

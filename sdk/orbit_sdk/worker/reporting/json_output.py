@@ -14,7 +14,7 @@ from typing import TextIO
 
 from orbit_sdk.internals.python import all_loggers
 
-_VARIABLE = "_ORBIT_JSON_OUTPUT"  # tells the processes of `process=True` handlers
+_VARIABLE = "_ORBIT_JSON_OUTPUT"  # tells the processes of `process=True` handlers to write JSON too
 
 
 def inherit_json_output() -> None:
@@ -54,7 +54,8 @@ def is_console(handler: logging.Handler) -> bool:
     """Whether the handler writes to standard output or standard error."""
     if not isinstance(handler, logging.StreamHandler) or handler.stream is None:
         return False
-    return _unwrapped(handler.stream) in map(_unwrapped, (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__))
+    console_streams = (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__)
+    return _unwrapped(handler.stream) in map(_unwrapped, console_streams)
 
 
 def _unwrapped(stream: object) -> object:
@@ -69,6 +70,8 @@ def _handlers() -> Iterator[logging.Handler]:
 
 
 class _JsonFormatter(logging.Formatter):
+    """Formats each log record as one JSON object, in place of a console handler's own formatter."""
+
     def __init__(self, replaced: logging.Formatter | None) -> None:
         super().__init__()
         # A program's own class still produces the text, because it may write JSON or remove secrets.
@@ -79,7 +82,7 @@ class _JsonFormatter(logging.Formatter):
         message = record.getMessage() if self._custom is None else self._custom.format(record)
         if self._custom is not None and _is_json_line(message):
             return message
-        line = {
+        line: dict[str, object] = {
             "event": getattr(record, "orbit_event", "log"),
             "level": record.levelname,
             "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
@@ -87,13 +90,18 @@ class _JsonFormatter(logging.Formatter):
             "message": message,
         }
         if self._custom is None:
-            line |= getattr(record, "orbit_fields", {})
-            line |= {name: getattr(record, name) for name in ("task_id", "attempt_id") if hasattr(record, name)}
-            if record.exc_info or record.exc_text:
-                line["traceback"] = record.exc_text or self.formatException(record.exc_info or (None, None, None))
-            if record.stack_info:
-                line["stack"] = record.stack_info
+            line |= self._details_of(record)
         return json.dumps(line, default=str)
+
+    def _details_of(self, record: logging.LogRecord) -> dict[str, object]:
+        """Return a record's event fields, task ids, traceback and stack, as far as it has them."""
+        details: dict[str, object] = dict(getattr(record, "orbit_fields", {}))
+        details |= {name: getattr(record, name) for name in ("task_id", "attempt_id") if hasattr(record, name)}
+        if record.exc_info or record.exc_text:
+            details["traceback"] = record.exc_text or self.formatException(record.exc_info or (None, None, None))
+        if record.stack_info:
+            details["stack"] = record.stack_info
+        return details
 
 
 class _JsonLines:
@@ -144,6 +152,7 @@ def _is_json_line(text: str) -> bool:
 
 
 def _print_exception(kind: type[BaseException], error: BaseException | None, frames: TracebackType | None) -> None:
+    """Print an uncaught exception as JSON. This replaces `sys.excepthook`."""
     text = "".join(traceback.format_exception(kind, error, frames))
     line = {"event": "exception", "level": "ERROR", "thread": threading.current_thread().name, "traceback": text}
     sys.stderr.write(json.dumps(line) + "\n")

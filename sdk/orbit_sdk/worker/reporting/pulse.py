@@ -1,4 +1,8 @@
-"""Tells a supervisor or a health check that a worker's event loop is running."""
+"""Tells a supervisor or a health check that a worker's event loop is running.
+
+Each report is a *beat*. It also says when the running attempts will have timed out, so that a supervisor can tell a
+task that blocks the loop within its timeout from a process that hangs.
+"""
 
 import math
 import time
@@ -25,19 +29,20 @@ class Pulse:
         self._listener = listener
         self._deadlines: dict[str, float] = {}  # Keyed by attempt id.
         self._reported_deadline = self._reported_at = -math.inf
-        self._state = (False, 0, 0.0)
+        self._state = (False, 0, 0.0)  # The first three fields of a beat.
 
     @property
     def seconds_until_due(self) -> float:
         return self._reported_at + BEAT_SECONDS - time.monotonic()
 
     def tick(self, *, is_connected: bool, running: int, lease_seconds: float) -> None:
+        """Note the worker's state, and send a beat if one is due."""
         self._state = (is_connected, running, lease_seconds)
         if self.seconds_until_due <= 0:
             self._report()
 
     def begin(self, attempt_id: str, timeout_seconds: float) -> None:
-        """Call this before the handler starts, because it may not let the event loop run again."""
+        """Note an attempt's timeout. Call this before its handler starts, which may not let the loop run again."""
         self._deadlines[attempt_id] = time.monotonic() + timeout_seconds
         self._correct_deadline()
 
@@ -47,7 +52,10 @@ class Pulse:
             self._correct_deadline()
 
     def _correct_deadline(self) -> None:
-        """Too early a deadline would get the process killed. Too late a one would keep a hung process alive."""
+        """Send a beat at once if the deadline in the previous one is no longer about right.
+
+        Too early a deadline would get the process killed. Too late a one would keep a hung process alive.
+        """
         deadline = max(self._deadlines.values())
         if not deadline <= self._reported_deadline <= deadline + 2 * BEAT_SECONDS:
             self._report()

@@ -16,20 +16,21 @@ _ORIGINAL = "_orbit_original"
 
 
 def masked_exc_info(error: BaseException, mask: Mask) -> ExcInfo:
+    """Return the `exc_info` of a masked copy of the exception, linked to masked copies of its causes."""
     error = original_of(error)
     copies: dict[int, BaseException] = {}
 
-    def copy_of(one: BaseException) -> BaseException:
-        if id(one) not in copies:
-            members = one.exceptions if isinstance(one, BaseExceptionGroup) else ()
-            copies[id(one)] = _copy(one, [copy_of(member) for member in members], mask)
-        return copies[id(one)]
+    def copy_of(original: BaseException) -> BaseException:
+        if id(original) not in copies:
+            members = original.exceptions if isinstance(original, BaseExceptionGroup) else ()
+            copies[id(original)] = _copy(original, [copy_of(member) for member in members], mask)
+        return copies[id(original)]
 
-    for one in with_causes(error):
-        copy = copy_of(one)
-        copy.__cause__ = None if one.__cause__ is None else copy_of(one.__cause__)
-        copy.__context__ = None if one.__context__ is None else copy_of(one.__context__)
-        copy.__suppress_context__ = one.__suppress_context__
+    for original in with_causes(error):
+        copy = copy_of(original)
+        copy.__cause__ = None if original.__cause__ is None else copy_of(original.__cause__)
+        copy.__context__ = None if original.__context__ is None else copy_of(original.__context__)
+        copy.__suppress_context__ = original.__suppress_context__
     return exc_info_of(copy_of(error))
 
 
@@ -38,11 +39,13 @@ def exc_info_of(error: BaseException) -> ExcInfo:
 
 
 def original_of(error: BaseException) -> BaseException:
+    """Return the exception of which this is a masked copy, or the exception itself if it is not a copy."""
     original: BaseException = vars(error)[_ORIGINAL]() if _ORIGINAL in vars(error) else error
     return original
 
 
 def _copy(error: BaseException, members: list[BaseException], mask: Mask) -> BaseException:
+    """Return a masked copy of one exception. If it is a group, `members` are the copies of its exceptions."""
     names = (type(error).__module__, type(error).__qualname__)
     if isinstance(error, BaseExceptionGroup):
         copy = _class_named(*names, is_group=True)(mask(error.message), members)
@@ -56,7 +59,10 @@ def _copy(error: BaseException, members: list[BaseException], mask: Mask) -> Bas
 
 @lru_cache(maxsize=256)
 def _class_named(module: str, name: str, *, is_group: bool) -> type[BaseException]:
-    """The real class may need other arguments, and may build its message from its attributes."""
+    """Return a plain exception class with the name of a real one.
+
+    The real class may need other arguments, and may build its message from its attributes.
+    """
     base = ExceptionGroup if is_group else Exception
     # The mark keeps `exception_records.rebuilt` from taking this class for the real one, which has the same name.
     attributes = {"__module__": module, "__qualname__": name, "_orbit_stand_in": True}
@@ -64,9 +70,11 @@ def _class_named(module: str, name: str, *, is_group: bool) -> type[BaseExceptio
 
 
 def _without_variables(frames: TracebackType | None) -> TracebackType | None:
+    """Return a traceback with the same files, functions and lines, whose frames have no variables."""
     copied = None
     for frame, line in reversed(list(traceback.walk_tb(frames))):
-        real, line = frame.f_code, max(line or 0, 0)
+        real = frame.f_code
+        line = max(line or 0, 0)
         code = _empty.__code__.replace(
             co_filename=real.co_filename, co_name=real.co_name, co_qualname=real.co_qualname, co_firstlineno=line
         )
@@ -76,5 +84,8 @@ def _without_variables(frames: TracebackType | None) -> TracebackType | None:
 
 
 def _empty() -> Iterator[None]:
-    """Until a generator starts, its frame has no caller, through which a handler could reach variables."""
+    """Supply the code of the copied frames.
+
+    Until a generator starts, its frame has no caller, through which a log handler could reach variables.
+    """
     yield

@@ -1,4 +1,4 @@
-"""Masks the records of `logging` and the events of structlog, if the program has imported it."""
+"""Hides the arguments of sensitive tasks in the records of `logging`, and in structlog's events if it is imported."""
 
 import logging
 import sys
@@ -14,6 +14,7 @@ _STRUCTLOG_KEYS = ("event", "exc_info")
 
 
 def install() -> None:
+    """Install the hooks that mask log records, unless they are in place. `scopes.py` calls this for each block."""
     if not isinstance(logging.getLogRecordFactory(), _MaskedRecords):
         logging.setLogRecordFactory(_MaskedRecords())
     structlog = sys.modules.get("structlog")
@@ -22,7 +23,7 @@ def install() -> None:
 
 
 class _MaskedRecords:
-    """A factory of log records. Unlike a filter, it covers every logger and handler."""
+    """A factory of log records that masks them. Unlike a filter, it covers every logger and handler."""
 
     def __init__(self) -> None:
         self._create = logging.getLogRecordFactory()
@@ -30,7 +31,8 @@ class _MaskedRecords:
     def __call__(self, *args: Any, **kwargs: Any) -> logging.LogRecord:
         record = self._create(*args, **kwargs)
         error = _error_in(record.exc_info)
-        if (mask := mask_for(error)) is None:
+        mask = mask_for(error)
+        if mask is None:
             return record
         if isinstance(record.msg, dict):  # The formatters of structured logging need it to stay a dict.
             record.msg = _masked_values(_masked_exception(record.msg, mask), mask)
@@ -50,10 +52,14 @@ def _message_of(record: logging.LogRecord) -> str:
 
 
 def _wrap_processors(structlog: Any) -> None:
-    """Cached loggers share the list, and other threads may be reading it, so it keeps its identity and its length."""
+    """Add masking to the first and the last of structlog's processors.
+
+    Cached loggers share the list, and other threads may be reading it, so it keeps its identity and its length.
+    """
     processors = structlog.get_config()["processors"]
     if not isinstance(processors, list):
-        structlog.configure(processors=(processors := list(processors)))
+        processors = list(processors)
+        structlog.configure(processors=processors)
     if processors and not isinstance(processors[-1], _MaskedProcessor):
         processors[-1] = _MaskedProcessor(processors[-1], is_renderer=True)
     if processors and not isinstance(processors[0], _MaskedProcessor):
@@ -62,31 +68,41 @@ def _wrap_processors(structlog: Any) -> None:
 
 @dataclass(frozen=True)
 class _MaskedProcessor:
-    """Any processor may read the exception, so that is replaced first. Any may add values, so they are masked last."""
+    """Masks a structlog event before it calls the processor that it wraps.
+
+    Any processor may read the exception, so that is replaced first. Any may add values, so they are masked last, before
+    the renderer.
+    """
 
     process: Callable[[Any, str, Any], Any]
     is_renderer: bool
 
     def __call__(self, logger: Any, method: str, event: Any) -> Any:
-        if isinstance(event, dict) and (mask := mask_for(_error_in(event.get("exc_info")))) is not None:
+        mask = mask_for(_error_in(event.get("exc_info"))) if isinstance(event, dict) else None
+        if mask is not None:
             event = _masked_exception(event, mask)
-            event = _masked_values(event, mask) if self.is_renderer else event
+            if self.is_renderer:
+                event = _masked_values(event, mask)
         return self.process(logger, method, event)
 
 
 def _masked_exception(event: dict[Any, Any], mask: Mask) -> dict[Any, Any]:
+    """Return the event with a masked copy of its exception, if it has one."""
     error = _error_in(event.get("exc_info"))
     return event if error is None else {**event, "exc_info": masked_exc_info(error, mask)}
 
 
 def _masked_values(event: dict[Any, Any], mask: Mask) -> dict[Any, Any]:
-    return {
-        name if name in _STRUCTLOG_KEYS else mask.in_data(name): value if name == "exc_info" else mask.in_data(value)
-        for name, value in event.items()
-    }
+    """Return the event with its keys and values masked, apart from structlog's own keys and the exception."""
+    masked = {}
+    for name, value in event.items():
+        masked_name = name if name in _STRUCTLOG_KEYS else mask.in_data(name)
+        masked[masked_name] = value if name == "exc_info" else mask.in_data(value)
+    return masked
 
 
 def _error_in(exc_info: object) -> BaseException | None:
+    """Return the exception that an `exc_info` stands for. That is an exception, a tuple with one, or a flag."""
     match exc_info:
         case (BaseException() as error) | (_, BaseException() as error, _):
             return error

@@ -1,4 +1,9 @@
-"""Keeps the arguments of a sensitive task out of its errors, its progress messages, all log records and Sentry."""
+"""Keeps the arguments of a sensitive task out of its errors, its progress messages, all log records and Sentry.
+
+A *mask* (`values.py`) replaces those arguments with `***`. The context managers here store one in `attempt_scope`, a
+context variable, while a task runs. They also attach it to any exception that leaves their block, so that the reports
+about that exception are masked wherever it is caught.
+"""
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -9,17 +14,27 @@ from orbit_sdk.worker.reporting.masking.values import Mask, mask_for
 
 
 def masking(payload: object, *, when: bool) -> AbstractContextManager[None]:
-    """The context in which `masked`, logs and Sentry hide the values in `payload`. It includes `masking_errors`."""
+    """Return a context in which `masked`, logs and Sentry hide the values in `payload`, if `when` is true.
+
+    It includes the effect of `masking_errors`.
+    """
     return _applying(mask_for() or Mask(payload)) if when else nullcontext()
 
 
 def masking_errors(payload: object, *, when: bool) -> AbstractContextManager[None]:
-    """Mask only the reports about an exception that leaves the block. Until then, the payload's size costs nothing."""
+    """Return a context that masks only the reports about an exception that leaves it, if `when` is true.
+
+    Until there is such an exception, the payload's size costs nothing.
+    """
     return _masking_errors(payload) if when else nullcontext()
 
 
 def also_masking(values: set[str], *, in_logging: bool) -> AbstractContextManager[None]:
-    """For values that the payload does not show. A mask that already applies keeps them after the block."""
+    """Return a context that also hides these values, which the payload does not show.
+
+    A mask that already applies keeps them after the block. Without `in_logging`, a new mask applies only to `masked`
+    and `masked_json`.
+    """
     scope = attempt_scope.current()
     mask = scope.mask if isinstance(scope.mask, Mask) else Mask(None, in_logging=in_logging)
     mask.add(values)
@@ -27,21 +42,25 @@ def also_masking(values: set[str], *, in_logging: bool) -> AbstractContextManage
 
 
 def masks_logging() -> bool:
+    """Whether log records are masked at the moment."""
     return mask_for() is not None
 
 
 def masked(text: str) -> str:
+    """Return the text with the running task's sensitive arguments hidden."""
     mask = attempt_scope.current().mask
     return text if mask is None else mask(text)
 
 
 def masked_json(value: object) -> object:
+    """Return a JSON value with the running task's sensitive arguments hidden."""
     mask = attempt_scope.current().mask
     return mask.in_data(value) if isinstance(mask, Mask) else value
 
 
 @contextmanager
 def _applying(mask: Mask) -> Iterator[None]:
+    """Make `mask` the current one during the block, and attach it to an exception that leaves the block."""
     _install_hooks()
     try:
         with attempt_scope.entered(attempt_scope.current()._replace(mask=mask)):
@@ -62,6 +81,6 @@ def _masking_errors(payload: object) -> Iterator[None]:
 
 
 def _install_hooks() -> None:
-    """This is repeated, because a program can configure these libraries at any time."""
+    """Hook into logging and Sentry. This is repeated, because a program can configure them at any time."""
     log_records.install()
     sentry.install()

@@ -1,11 +1,11 @@
-"""Masks what Sentry sends, if the program has set it up.
+"""Hides the arguments of sensitive tasks in what Sentry sends, if the program has set it up.
 
 It uses the client's `before_…` options. An event processor would run too early: Sentry adds a Celery task's arguments
 and the current stack after it.
 """
 
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -29,17 +29,25 @@ _STRUCTURE = {
 
 
 def install() -> None:
+    """Mask everything that Sentry sends while a mask applies. `scopes.py` calls this for each block."""
     _wrap(*_EVENT_HOOKS, *_OTHER_HOOKS)
 
 
 def hide_payloads() -> None:
-    """For a process that may store or relay a sensitive task without running it."""
+    """Keep the variables of Orbit's frames and the parameters of its queries out of Sentry's events.
+
+    This is for a process that may store or relay a sensitive task without running it.
+    """
     _wrap(*_EVENT_HOOKS)
 
 
 def _wrap(*names: str) -> None:
+    """Replace these hooks of Sentry's client with a `_Hook`, if a client is active."""
     get_client = getattr(sys.modules.get("sentry_sdk"), "get_client", None)  # Version 1 lacks it.
-    if get_client is None or not (client := get_client()).is_active():
+    if get_client is None:
+        return
+    client = get_client()
+    if not client.is_active():
         return
     options = client.options
     for name in names:
@@ -50,7 +58,10 @@ def _wrap(*names: str) -> None:
 
 @dataclass(frozen=True)
 class _Hook:
-    """Calls the program's own hook first, because that may add something from the exception."""
+    """Masks an item before Sentry sends it.
+
+    It calls the program's `own` hook first, because that may add something from the exception.
+    """
 
     own: Callable[[Item, Item], Item | None] | None
     options: Mapping[str, Any] = field(repr=False, compare=False)
@@ -58,12 +69,13 @@ class _Hook:
 
     def __call__(self, given: Item, hint: Item) -> Item | None:
         error = hint["exc_info"][1] if hint and hint.get("exc_info") else None
-        if error is not None and error is not original_of(error):
+        if error is not None and error is not original_of(error):  # It is the masked copy from a log record.
             error = original_of(error)
             hint["exc_info"] = exc_info_of(error)  # Sentry passes the same hint to `error_sampler` afterwards.
             if self.is_for_errors and self._is_ignored(error):
                 return None
-        if (item := given if self.own is None else self.own(given, hint)) is None:
+        item = given if self.own is None else self.own(given, hint)
+        if item is None:
             return None
         mask = mask_for(error)
         _drop_variables(item, only_orbits=mask is None)
@@ -81,21 +93,37 @@ class _Hook:
 
 
 def _drop_variables(item: Item, *, only_orbits: bool) -> None:
-    """Orbit's own frames and queries can hold the payload of any task, so their values are never sent."""
-    holders = [item]
-    for group in filter(None, (item.get("exception"), item.get("threads"))):
-        holders += group.get("values") or () if isinstance(group, dict) else group
-    for holder in holders:
-        for frame in (holder.get("stacktrace") or {}).get("frames") or ():
-            if not only_orbits or str(frame.get("module")).startswith("orbit_sdk."):
-                frame.pop("vars", None)
+    """Remove local variables, SQL parameters and Celery's arguments from an item.
+
+    With `only_orbits`, this applies only to Orbit's own frames and queries. Those can contain the payload of any task,
+    so their values are never sent.
+    """
+    for frame in _frames_in(item):
+        if not only_orbits or str(frame.get("module")).startswith("orbit_sdk."):
+            frame.pop("vars", None)
     for query in (item, *(item.get("spans") or ())):
-        if isinstance(data := query.get("data"), dict) and "db.params" in data:
+        data = query.get("data")
+        if isinstance(data, dict) and "db.params" in data:
             sql = str(query.get("message") or query.get("description"))
             if not only_orbits or any(table in sql for table in _OWN_TABLES):
                 del data["db.params"]
-    if not only_orbits and isinstance(job := (item.get("extra") or {}).get("celery-job"), dict):
-        job.update(args=MASK, kwargs=MASK)
+    if not only_orbits:
+        job = (item.get("extra") or {}).get("celery-job")
+        if isinstance(job, dict):
+            job.update(args=MASK, kwargs=MASK)
+
+
+def _frames_in(item: Item) -> Iterator[Item]:
+    """Yield the stack frames of an item, and those of its exceptions and threads."""
+    with_stacks = [item]
+    for group in filter(None, (item.get("exception"), item.get("threads"))):
+        if isinstance(group, dict):
+            with_stacks += group.get("values") or ()
+        else:
+            with_stacks += group
+    for owner in with_stacks:
+        stacktrace = owner.get("stacktrace") or {}
+        yield from stacktrace.get("frames") or ()
 
 
 def _masked_item(item: Item, mask: Mask) -> Item:
@@ -103,14 +131,18 @@ def _masked_item(item: Item, mask: Mask) -> Item:
 
 
 def _masked_member(name: str, value: Any, mask: Mask) -> Any:
+    """Mask one member of an item, according to what its name says about its content."""
     if name in _STRUCTURE:
         return value
     if name in _DATA:
         return mask.in_data(value)
     if name == "contexts":
-        return {kind: _masked_member(kind if kind == "trace" else "data", one, mask) for kind, one in value.items()}
+        contexts = {}
+        for kind, context in value.items():  # The trace is Sentry's own, and the other contexts count as data.
+            contexts[kind] = _masked_member("trace" if kind == "trace" else "data", context, mask)
+        return contexts
     if isinstance(value, dict):
         return _masked_item(value, mask)
     if isinstance(value, list):
-        return [_masked_member(name, one, mask) for one in value]
+        return [_masked_member(name, element, mask) for element in value]
     return value if isinstance(value, int | float | None) else mask.in_data(value)

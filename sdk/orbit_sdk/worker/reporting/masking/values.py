@@ -21,6 +21,11 @@ _ATTACHED = "_orbit_mask"
 
 
 class Mask:
+    """Replaces the values of one task's arguments with `***` in any text with which it is called.
+
+    Without `in_logging`, it applies only where the SDK calls it, and not to log records or Sentry.
+    """
+
     def __init__(self, payload: object, *, in_logging: bool = True) -> None:
         self.in_logging = in_logging
         match payload:
@@ -32,7 +37,7 @@ class Mask:
 
     def add(self, values: set[str]) -> None:
         self._values = self._values | values
-        vars(self).pop("_forms", None)
+        vars(self).pop("_forms", None)  # The cached property is computed again.
 
     def __call__(self, text: str) -> str:
         for form in self._forms:
@@ -43,10 +48,14 @@ class Mask:
         return _CUT_TOKEN.sub(self._masked_part, text) if "..." in text else text
 
     def _masked_part(self, found: re.Match[str]) -> str:
+        """Mask a token that was cut short, if it is part of an argument."""
         return MASK if any(found[0] in form for form in self._forms) else found[0]
 
     def in_data(self, value: object, within: tuple[int, ...] = ()) -> object:
-        """A copy in which every key, and every other value whose text has an argument, is masked text."""
+        """Return a copy of nested data in which each key or value whose text has an argument is that text, masked.
+
+        `within` has the ids of the enclosing containers, because data can contain itself.
+        """
         if id(value) in within:
             return MASK
         within = (*within, id(value))
@@ -55,11 +64,14 @@ class Mask:
         if isinstance(value, list) or type(value) is tuple:
             items = [self.in_data(item, within) for item in value]
             return items if isinstance(value, list) else tuple(items)
-        text, with_repr = text_of(value), "" if isinstance(value, str) else text_of([value])
-        return value if (hidden := self(text)) == text and self(with_repr) == with_repr else hidden
+        text = text_of(value)
+        with_repr = "" if isinstance(value, str) else text_of([value])  # A list shows the `repr` of its items.
+        hidden = self(text)
+        is_harmless = hidden == text and self(with_repr) == with_repr
+        return value if is_harmless else hidden
 
     def attach_to(self, error: BaseException) -> None:
-        """Apply to the reports about `error`, wherever it is caught."""
+        """Apply this mask to the reports about `error`, wherever it is caught."""
         vars(error).setdefault(_ATTACHED, self)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -78,7 +90,7 @@ class Mask:
 
 
 def values_in(value: object, within: tuple[int, ...] = ()) -> Iterator[str]:
-    """The texts to mask. Celery's arguments can be any objects, and can contain themselves."""
+    """Yield the texts to mask in a value. Celery's arguments can be any objects, and can contain themselves."""
     if id(value) in within or isinstance(value, bool | None):
         return
     if isinstance(value, dict):
@@ -94,18 +106,27 @@ def values_in(value: object, within: tuple[int, ...] = ()) -> Iterator[str]:
 
 
 def mask_for(error: BaseException | None = None) -> Mask | None:
-    """The mask for a log record or an event: that of the running task, or else that of its exception."""
+    """Return the mask for a log record or an event: that of the running task, or else that of its exception."""
     current = attempt_scope.current().mask
     if isinstance(current, Mask) and current.in_logging:
         return current
-    return next(filter(None, (vars(one).get(_ATTACHED) for one in with_causes(error))), None)
+    for linked_error in with_causes(error):
+        attached: Mask | None = vars(linked_error).get(_ATTACHED)
+        if attached:  # Pickling turns a mask into False.
+            return attached
+    return None
 
 
 def with_causes(error: BaseException | None) -> Iterator[BaseException]:
-    unvisited, seen = [error], set()
+    """Yield an exception and, once each, all its causes, contexts and group members."""
+    unvisited = [error]
+    seen = set()
     while unvisited:
-        if isinstance(one := unvisited.pop(), BaseException) and id(one) not in seen:
-            seen.add(id(one))
-            yield one
-            unvisited += [one.__cause__, one.__context__]
-            unvisited += one.exceptions if isinstance(one, BaseExceptionGroup) else ()
+        current = unvisited.pop()
+        if not isinstance(current, BaseException) or id(current) in seen:
+            continue
+        seen.add(id(current))
+        yield current
+        unvisited += [current.__cause__, current.__context__]
+        if isinstance(current, BaseExceptionGroup):
+            unvisited += current.exceptions

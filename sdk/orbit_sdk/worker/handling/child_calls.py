@@ -13,10 +13,7 @@ from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.shared.gathers import gather_key
 from orbit_sdk.worker.outcomes import ChildFailed
-from orbit_sdk.worker.workflows.children import (
-    Parent,
-    with_restored_result,
-)
+from orbit_sdk.worker.workflows.children import Parent, with_restored_result
 from orbit_sdk.worker.workflows.fingerprints import digest
 from orbit_sdk.worker.workflows.gathering import Gather
 from orbit_sdk.worker.workflows.steps import Steps

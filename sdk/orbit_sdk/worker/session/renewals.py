@@ -67,7 +67,7 @@ class Renewals:
 
 
 def finish_after_progress(attempt: Attempt, outgoing: Outgoing) -> None:
-    """Queue a `finish` that was waiting for the attempt's last progress, if that has been sent."""
+    """Queue a `finish` that was waiting for the attempt's last progress, once that has been sent."""
     if attempt.finish_awaits_progress and attempt.progress is None:
         attempt.finish_awaits_progress = False
         outgoing.finishes.append(attempt)

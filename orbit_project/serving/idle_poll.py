@@ -24,7 +24,7 @@ class IdlePoll:
     """Asks about each loop once in the loop's own interval, because the database must plan every subquery."""
 
     def __init__(self, loops: Sequence[Loop]) -> None:
-        self._periods = {
+        self._periods = {  # the number of polls from one question about a loop to the next
             loop: 1 if loop.name in _ALWAYS_POLLED else ceil(loop.seconds / POLL_SECONDS) for loop in loops
         }
         self._steps = count()
@@ -46,7 +46,10 @@ def poll(loops: Sequence[Loop], *, with_sequences: bool = True) -> None:
 
 
 def idle_loops(among: Collection[str] | None = None, *, with_sequences: bool = True) -> set[str]:
-    """Returns the names of the loops that have nothing to do."""
+    """Returns the names of the loops that have nothing to do. `among` limits which loops are asked about.
+
+    The loop "resource keys" also rechecks sequences. Their table is read only `with_sequences`.
+    """
     with reading() as tx:
         asked = [(name, select) for name, select in _due_times(tx) if among is None or name in among]
         if recheck_expected.is_set():

@@ -1,4 +1,9 @@
-"""Receives and sends a server's notifications, in one thread (docs/internals/decisions/notifications.md)."""
+"""Receives and sends a server's PostgreSQL notifications, in one thread (docs/internals/decisions/notifications.md).
+
+A notification tells the other servers that this one has committed events, so that they need not poll while idle. Every
+few seconds the listener *probes*: it sends itself an *echo*, provided that every live server has a listener. Each echo
+that arrives lets `PollPace` rely on notifications until the next one is due.
+"""
 
 import asyncio
 import contextlib
@@ -31,7 +36,10 @@ _ECHO: Final = "echo"
 
 
 def should_listen(configuration: Configuration) -> bool:
-    """In a pool below the default size, the listener would take a connection that tasks need."""
+    """Whether this server runs a listener: notifications are enabled, and the database supports them.
+
+    In a pool below the default size, the listener would take a connection that tasks need.
+    """
     limit = configuration.database_connections
     has_room = limit is None or limit >= EMBEDDED_DATABASE_CONNECTIONS
     return configuration.database_notify and has_room and backend_of(connections[DATABASE]).channel is not None
@@ -47,13 +55,14 @@ class Listener:
     def __init__(self, incarnation: str, pace: PollPace) -> None:
         self._incarnation = incarnation
         self._pace = pace
-        self._is_alone = False
+        self._is_alone = False  # No other server listens, so there is nobody to notify.
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="orbit-listener", daemon=True)
         self._cleanup = contextlib.ExitStack()
 
     async def start(self) -> None:
         self._loop = asyncio.get_running_loop()
+        # Any thread writes a byte to `_requester` to make the listener's thread send a notification.
         self._requests, self._requester = map(self._cleanup.enter_context, socket.socketpair())
         self._requester.setblocking(False)
         self._cleanup.enter_context(announcer.sending_with(self._announce))
@@ -69,6 +78,7 @@ class Listener:
         self._cleanup.close()
 
     def _announce(self) -> None:
+        """Has the other servers notified of a commit in this process. Any thread may call it."""
         if not self._is_alone:
             self._request_notification()
         self._in_loop(self._pace.note_own_notification)
@@ -82,6 +92,7 @@ class Listener:
             self._loop.call_soon_threadsafe(action)
 
     def _run(self) -> None:
+        """Listens until the server stops, and reconnects after each failure."""
         borrow_for(LISTENER_KEY)
         channel = backend_of(connections[DATABASE]).channel
         while channel is not None and not self._stopping.is_set():
@@ -100,13 +111,15 @@ class Listener:
             self._stopping.wait(RECONNECT_SECONDS)
 
     def _serve(self, channel: Channel, subscription: Subscription) -> None:
+        """Sends the requested notifications, probes, and receives notifications, on one connection."""
         channel.notify(self._incarnation)  # A server that was alone must begin to notify.
         probe_at = 0.0
         with selectors.DefaultSelector() as selector:
             selector.register(subscription.fileno(), selectors.EVENT_READ)
             requests = selector.register(self._requests, selectors.EVENT_READ)
             while not self._stopping.is_set():
-                if requests in dict(selector.select(probe_at - time.monotonic())):
+                readable = [key for key, _events in selector.select(probe_at - time.monotonic())]
+                if requests in readable:
                     self._requests.recv(4096)
                     channel.notify(self._incarnation)
                 if time.monotonic() >= probe_at:
@@ -118,7 +131,9 @@ class Listener:
                 self._deliver(set(subscription.receive()))
 
     def _deliver(self, payloads: set[str]) -> None:
-        if payloads - {_ECHO, self._incarnation}:
+        """Tells `PollPace` about the notifications and the echo among the received payloads."""
+        from_other_processes = payloads - {_ECHO, self._incarnation}
+        if from_other_processes:
             self._is_alone = False
             self._in_loop(self._pace.note_notification)
         if _ECHO in payloads:

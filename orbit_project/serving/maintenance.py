@@ -42,6 +42,7 @@ FOLDING_STOP_SECONDS = 3.0
 
 
 def loops(load: Load = UNLOADED) -> list[Loop]:
+    """Returns the loops of the maintenance role. A loop's step returns True if more work remains."""
     parents = ParentWaker()
     jobs = [
         Loop("children", 1.0, parents.step, wake=parents.wakeup, load=load),
@@ -72,7 +73,10 @@ def counting(load: Load = UNLOADED) -> Loop:
 
 
 def folding(incarnation: str, load: Load = UNLOADED) -> Loop:
-    """The loop that keeps the parts of counts. Stop it after everything that changes tasks, because it closes them."""
+    """Returns the loop that maintains this process's count parts.
+
+    Stop it after everything that changes tasks, because it closes the parts when it stops.
+    """
     upkeep = count_parts.PartUpkeep(incarnation)
     seconds = count_parts.STEP_SECONDS
     return Loop("count parts", seconds, upkeep.step, load=load, runs_at_stop=True, last_work=upkeep.close_all)

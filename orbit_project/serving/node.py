@@ -140,10 +140,12 @@ class Node:
             await self._stop(started)
 
     def _signalled(self) -> None:
+        """Begins the drain at the first request to stop, and cuts it short at the second."""
         self._force_stop = self._stop_requested.is_set()
         self._stop_requested.set()
 
     async def _drain(self, seconds: float) -> None:
+        """Performs steps 1 to 3 of the module's docstring, within `seconds`."""
         telemetry.drain_begins(seconds=seconds)
         self._server.is_draining = True
         self._front.drain()
@@ -162,6 +164,7 @@ class Node:
         return not self._server.exchanges and all(part.is_drained for part in self.parts)
 
     async def _stop(self, parts: Sequence[Part]) -> None:
+        """Performs steps 4 and 5 of the module's docstring, and closes the thread pools."""
         self.relay.stop()
         for part in reversed(parts):
             try:
@@ -173,13 +176,13 @@ class Node:
         for pool in (self._api_pool, self._pages_pool):
             pool.close(wait_seconds=POOL_CLOSE_SECONDS)
 
-    async def _until(self, holds: Callable[[], bool], seconds: float) -> None:
+    async def _until(self, condition: Callable[[], bool], seconds: float) -> None:
         """Waits until the condition is true, `seconds` have passed, or a second signal arrives.
 
         Polling is enough here: the awaited work finishes in many places, and a node shuts down only once.
         """
         end = time.monotonic() + seconds
-        while not holds() and time.monotonic() < end and not self._force_stop:  # noqa: ASYNC110
+        while not condition() and time.monotonic() < end and not self._force_stop:  # noqa: ASYNC110
             await asyncio.sleep(DRAIN_POLL_SECONDS)
 
 

@@ -89,7 +89,7 @@ def parse_roles(text: str) -> tuple[str, ...]:
 
 
 def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
-    """The node that `settings.ORBIT` describes."""
+    """Builds the server that `settings.ORBIT` describes, with the parts and WebSocket paths of `roles`."""
     _keep_own_sources()
     configuration = settings.ORBIT
     load = Load()
@@ -108,7 +108,9 @@ def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
         load=load,
         count_workers=lambda: 0 if hub is None else hub.connection_count,
     )
-    metrics_loops = [counting(load), *([metrics.storing(load)] if settings.METRICS_ARE_SHARED else [])]
+    metrics_loops = [counting(load)]
+    if settings.METRICS_ARE_SHARED:
+        metrics_loops.append(metrics.storing(load))
     # Parts stop in reverse order, so the last stored counts include the work of all other parts.
     parts: list[Part] = [LoopsPart("figures", metrics_loops, stop_seconds=COUNTING_STOP_SECONDS), lifecycle]
     if should_listen(configuration):
@@ -156,6 +158,9 @@ def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
 
 @cache
 def _keep_own_sources() -> None:
-    """Django imports parts of the admin site on first use, which can be after an upgrade has replaced their files."""
+    """Makes later imports use the release with which this process started.
+
+    Django imports parts of the admin site on first use, which can be after an upgrade has replaced their files.
+    """
     for package in ("orbit_project", "tasks_app", "workers_app", "lifecycle_app"):
         keep_sources(package)

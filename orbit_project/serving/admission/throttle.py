@@ -5,7 +5,7 @@ for the GIL. Its work therefore waits here, before it starts. Every caller has t
 
 - There is no limit while the event loop is on time, or while no quiet tenant would benefit from one.
 - If the loop is repeatedly late, the share drops to half a processor and then recovers slowly.
-- If the loop is very late, or a flood is waiting, that half is divided equally among the tenants.
+- If the loop is very late, or many requests are waiting, that half is divided equally among the tenants.
 - A caller within its share never waits. Beyond it, work is delayed according to its recent cost.
 - A caller that overflows its queue is flooding. Its rejections count against its share, and `Load` lists it.
 
@@ -33,17 +33,17 @@ CHECK_SECONDS: Final = 0.05
 LATE_SECONDS: Final = 0.01
 VERY_LATE_SECONDS: Final = 0.04  # each multiple of this delay halves the share
 LATE_WINDOW_CHECKS: Final = 5  # an occasional stall is not an overload
-AVERAGE_SECONDS: Final = 2.5
+AVERAGE_SECONDS: Final = 2.5  # the time constant with which a caller's usage decays
 REST_SECONDS_MAX: Final = 2.5  # between two checks while no work arrives
 RETENTION_CHECKS: Final = 200  # counted in checks, not seconds, so that a node remembers its callers after a freeze
 
 # Shares are processor time in pool threads. The event loop spends about as much again on the same work.
-HALF: Final = 0.5
+HALF: Final = 0.5  # the largest share during an overload
 SHARE_MIN: Final = 0.05
 SHARE_OF_REFUSALS: Final = 0.04  # about what it costs the loop to read and refuse a flood; less than SHARE_MIN
 SHARE_REGAINED: Final = 0.002  # with each check that is on time
 FLOOD_WAITING: Final = 64  # requests waiting here or for a thread; a busy client with a connection pool has fewer
-BURST_SECONDS: Final = 2.0  # a caller can save up this much time of its share, unless it is far over the share
+CREDIT_SECONDS: Final = 2.0  # a caller can save up this much time of its share, unless it is far over the share
 COST_SECONDS_MIN: Final = 0.001
 PAUSE_SECONDS_MAX: Final = 5.0
 
@@ -65,32 +65,39 @@ class _Account:
 
     caller: str
     is_tenant: bool
-    seconds: float = 0.0
-    admitted: float = 0.0
-    done: float = 0.0  # jobs in threads
-    idle_checks: int = 0
+    seconds: float = 0.0  # processor time that its jobs have used
+    admitted: float = 0.0  # jobs that were allowed to start
+    done: float = 0.0  # jobs that have finished in threads
+    idle_checks: int = 0  # checks since its last job was admitted
     flooding_checks: int = 0  # it counts as flooding for this many more checks
-    next_at: float = -math.inf
+    next_at: float = -math.inf  # when its next job may start
     waiting: dict[Kind, dict[Work, int]] = field(default_factory=dict)  # with their bytes; the next kind first
-    timer: asyncio.TimerHandle | None = None
-    is_reported: bool = False
+    timer: asyncio.TimerHandle | None = None  # releases the next waiting job
+    is_reported: bool = False  # whether its throttling was logged during this overload
 
     def is_within(self, share: float) -> bool:
+        """Whether none of the caller's work is delayed, and its recent usage is below `share` of a processor."""
         return self.timer is None and self.seconds < share * AVERAGE_SECONDS
 
     def spend(self, share: float, now: float, load: Load) -> None:
-        """Charges the estimated cost in advance. Waiting for the real cost would let a flood in first."""
+        """Charges one job's estimated cost, by moving `next_at` later.
+
+        It is charged in advance, because waiting for the real cost would let a flood in first.
+        """
         if self.caller in load.flooding:
             share -= SHARE_OF_REFUSALS
         cost = max(COST_SECONDS_MIN, self.seconds / max(1.0, min(self.admitted, self.done)))
-        saved = BURST_SECONDS if self.seconds < 2 * share * AVERAGE_SECONDS else 0
-        self.next_at = max(self.next_at, now - saved) + min(cost / share, PAUSE_SECONDS_MAX)
+        is_far_over_share = self.seconds >= 2 * share * AVERAGE_SECONDS
+        credit = 0 if is_far_over_share else CREDIT_SECONDS
+        self.next_at = max(self.next_at, now - credit) + min(cost / share, PAUSE_SECONDS_MAX)
         self.admitted += 1
         self.idle_checks = 0
 
     def take_next(self) -> Work | None:
+        """Removes and returns the oldest waiting job of the kind whose turn it is, or None if no job waits."""
         for kind in list(self.waiting):
-            queue = self.waiting[kind] = self.waiting.pop(kind)
+            queue = self.waiting.pop(kind)
+            self.waiting[kind] = queue  # This moves the kind to the end.
             if queue:
                 work = next(iter(queue))
                 del queue[work]
@@ -116,17 +123,17 @@ class Throttle:
         Raises PoolSaturated if the caller already has too many requests or handshakes waiting.
         """
         self._work_arrived.set()
-        name = caller, Use.RUNNING_TASKS if kind is Kind.CLAIM else Use.REQUESTS
-        account = self._accounts.get(name) or self._accounts.setdefault(name, _Account(caller, is_tenant))
+        use = Use.RUNNING_TASKS if kind is Kind.CLAIM else Use.REQUESTS
+        account = self._accounts.get((caller, use))
+        if account is None:
+            account = self._accounts[caller, use] = _Account(caller, is_tenant)
         now = time.monotonic()
         if account.timer is None and account.next_at <= now:
             account.spend(self.share, now, self.load)
             work()
             return None
         queue = account.waiting.setdefault(kind, {})
-        if kind in (Kind.REQUEST, Kind.HANDSHAKE) and (
-            len(queue) >= server_limits.THROTTLED_MAX or sum(queue.values()) > server_limits.THROTTLED_BYTES_MAX
-        ):
+        if kind in (Kind.REQUEST, Kind.HANDSHAKE) and _is_full(queue):
             if self.load.is_heavy:
                 if not account.flooding_checks:
                     telemetry.flooding(caller)
@@ -146,6 +153,7 @@ class Throttle:
         account.timer = asyncio.get_running_loop().call_at(account.next_at, self._release, account)
 
     def _release(self, account: _Account) -> None:
+        """Runs the account's next waiting job, and sets the timer for the one after it."""
         account.timer = None
         work = account.take_next()
         if work is not None:
@@ -184,33 +192,40 @@ class Throttle:
         is_overloaded = is_late and self._checks_on_time < LATE_WINDOW_CHECKS
         self._checks_on_time = 0 if is_late else self._checks_on_time + 1
         tenants = {caller for (caller, _), account in self._accounts.items() if account.is_tenant}
-        equal = max(SHARE_MIN, HALF / max(1, len(tenants)))
+        equal_share = max(SHARE_MIN, HALF / max(1, len(tenants)))
         waiting = queued + sum(len(queue) for account in self._accounts.values() for queue in account.waiting.values())
         if not is_overloaded:
             share = self.share + SHARE_REGAINED
         elif waiting >= FLOOD_WAITING:
-            share = equal
+            share = equal_share
         else:
-            share = min(self.share, HALF) * 0.5 ** ((seconds - CHECK_SECONDS) // VERY_LATE_SECONDS)
-        busy = {caller for (caller, _), account in self._accounts.items() if not account.is_within(equal)}
-        throttling_helps = bool(tenants - busy) and len(tenants | busy) > 1
-        self.share = max(share, equal) if throttling_helps and share < 1 else math.inf
+            halvings = (seconds - CHECK_SECONDS) // VERY_LATE_SECONDS
+            share = min(self.share, HALF) * 0.5**halvings
+        busy = {caller for (caller, _), account in self._accounts.items() if not account.is_within(equal_share)}
+        quiet_tenants = tenants - busy
+        throttling_helps = bool(quiet_tenants) and len(tenants | busy) > 1
+        self.share = max(share, equal_share) if throttling_helps and share < 1 else math.inf
         self._publish()
 
     def _publish(self) -> None:
+        """Records in `load` whether the server is overloaded, and which callers are throttled or flooding."""
         self.load.is_heavy = self.share < HALF
-        accounts = [one for (_, use), one in self._accounts.items() if use is Use.REQUESTS and self.load.is_heavy]
+        accounts = []
+        if self.load.is_heavy:
+            accounts = [account for (_, use), account in self._accounts.items() if use is Use.REQUESTS]
         self.load.throttled = frozenset(account.caller for account in accounts if not account.is_within(self.share))
         self.load.flooding = frozenset(account.caller for account in accounts if account.flooding_checks)
 
     def _update_usage(self, *, decay: float, checks: int = 1) -> None:
+        """Ages all accounts, forgets the idle ones, and adds the processor times that the pools have measured."""
         for name, account in list(self._accounts.items()):
             account.seconds *= decay
             account.admitted *= decay
             account.done *= decay
             account.idle_checks += checks
             account.flooding_checks = max(0, account.flooding_checks - checks)
-            account.is_reported &= self.share < math.inf
+            if self.share == math.inf:
+                account.is_reported = False
             if account.idle_checks > RETENTION_CHECKS and account.timer is None:
                 del self._accounts[name]
         while self.load.processor_times:
@@ -218,3 +233,8 @@ class Throttle:
             if payer := self._accounts.get((caller, use)):
                 payer.seconds += seconds
                 payer.done += 1
+
+
+def _is_full(queue: dict[Work, int]) -> bool:
+    """Whether a caller's waiting jobs of one kind have reached the limit on their number or on their bodies' bytes."""
+    return len(queue) >= server_limits.THROTTLED_MAX or sum(queue.values()) > server_limits.THROTTLED_BYTES_MAX

@@ -12,11 +12,12 @@ IDS_PER_QUERY = 500
 
 def changed(waits: Sequence[Wait]) -> set[Key]:
     """Returns the keys of the waits whose revision or feed position has advanced. Runs in a thread; read-only."""
+    # Of several waits for one key, the one that has seen the least decides.
     seen: dict[Key, int] = {}
-    since: dict[Key, int] = {}
+    since: dict[Key, int] = {}  # the time before which a feed's events are skipped
     for wait in waits:
-        its_since = wait.document.get("since", 0)
-        since[wait.key] = min(its_since, since.get(wait.key, its_since))
+        wait_since = wait.document.get("since", 0)
+        since[wait.key] = min(wait_since, since.get(wait.key, wait_since))
         seen[wait.key] = min(wait.seen, seen.get(wait.key, wait.seen))
     found = {
         (kind, subject)

@@ -50,8 +50,8 @@ def parse_wait(text: str) -> Wait:
     """Parses the value of the `X-Orbit-Wait` header."""
     document = json.loads(text)
     kind = document["kind"]
-    subject, seen = {"task": ("task_id", "revision"), "events": ("namespace_id", "position")}[kind]
-    return Wait((kind, str(document[subject])), int(document[seen]), int(document["wait_ms"]), document)
+    id_field, seen_field = {"task": ("task_id", "revision"), "events": ("namespace_id", "position")}[kind]
+    return Wait((kind, str(document[id_field])), int(document[seen_field]), int(document["wait_ms"]), document)
 
 
 class LongPolls:
@@ -123,6 +123,7 @@ class LongPolls:
                 woken.set()
 
     async def _poll(self) -> None:
+        """Asks the database for changes and wakes the requests concerned, until no request is waiting."""
         await asyncio.sleep(POLL_SECONDS)
         while waits := [wait for waiters in self._waiters.values() for wait in waiters.values()]:
             error = None
@@ -130,8 +131,9 @@ class LongPolls:
                 self._wake(*await self._pool.run(partial(self._changed, waits)))
             except Exception as failure:  # wakes no request; each still has its own timeout
                 error = failure
-            if self._is_failing != (error is not None):
-                self._is_failing = error is not None
+            has_failed = error is not None
+            if has_failed != self._is_failing:
+                self._is_failing = has_failed
                 telemetry.change_detection_status(error)
             await asyncio.sleep(POLL_SECONDS * (5 if self._is_failing else 1))
             if self._pace.is_quiet and not self.polled_ids("task"):

@@ -1,4 +1,8 @@
-"""Routes a complete HTTP request: answered by the node itself, or by Django in a thread, perhaps after a long poll."""
+"""Routes a complete HTTP request: answered by the server itself, or by Django in a thread, perhaps after a long poll.
+
+`sockets/http_channel.py` calls `HttpFront` in the event loop. An *exchange* is one request together with the means to
+answer it.
+"""
 
 from __future__ import annotations
 
@@ -89,6 +93,7 @@ class HttpFront:
             self._start(exchange, key, self.pages_pool)
 
     def _serves(self, path: bytes) -> bool:
+        """Whether this server has a role that serves `path`."""
         if path.startswith(API_PREFIX):
             return "api" in self.roles
         if path.startswith(b"/static/"):
@@ -141,6 +146,7 @@ class HttpFront:
         future.add_done_callback(done)
 
     def _on_wsgi_done(self, exchange: OrbitRequest, key: str, future: Future[Response | None]) -> None:
+        """Sends Django's response, or begins a long poll if the view asked to wait."""
         if (error := future.exception()) is not None:
             exchange.fail(error)
             return
@@ -168,13 +174,15 @@ class HttpFront:
                 if is_final is None:
                     break
                 response = await self._rerun(exchange, key, {**wait.document, "final": is_final})
-                header, seconds_min = response.pop_header(long_polling.HEADER), RERUN_SECONDS_MIN
+                header = response.pop_header(long_polling.HEADER)
+                seconds_min = RERUN_SECONDS_MIN
         except Exception as error:
             exchange.fail(error)
         else:
             self._respond(exchange, key, response)
 
     async def _rerun(self, exchange: OrbitRequest, key: str, wait: dict[str, Any]) -> Response:
+        """Runs a long poll's view again, once the throttle and the API pool allow it."""
         admitted = asyncio.Event()
         self._admit(exchange, key, Kind.LONG_POLL, admitted.set)
         await admitted.wait()
@@ -190,7 +198,9 @@ class HttpFront:
     # -- Floods
 
     def _respond(self, exchange: OrbitRequest, key: str, response: Response) -> None:
-        if response.status == HTTPStatus.TOO_MANY_REQUESTS and key == exchange.head.caller.address:
+        """Sends the response. A 429 for a caller without a valid token is delayed, like other rejections."""
+        is_anonymous = key == exchange.head.caller.address
+        if response.status == HTTPStatus.TOO_MANY_REQUESTS and is_anonymous:
             self._respond_later(exchange, key, response)
         else:
             exchange.respond(response)

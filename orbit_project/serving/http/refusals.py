@@ -70,7 +70,7 @@ def upgrade_required() -> Refusal:
 
 
 def of_handshake(close_code: int | None, reason: str | None) -> Refusal:
-    """The response for a WebSocket application that closes before it has accepted."""
+    """Returns the HTTP response for a WebSocket that its application closed before accepting it."""
     if close_code == 4400:
         return bad_request(reason or "the handshake is not valid")
     if close_code == 4401:

@@ -1,4 +1,9 @@
-"""Delivers the cancels, signals and changes of schedules that a Django project stores next to its outbox."""
+"""Delivers the cancels, signals and changes of schedules that a Django project stores next to its outbox.
+
+`relay.py` calls it in each round. The rules are in `tasks_app.shared.outbox`, and this module supplies their calls to
+the domain. A *placeholder* is a task that cannot start. It takes the idempotency key of an entry that was canceled
+unsent, so that a late request with that entry is refused. The destination `""` is the project's main `TASKS` alias.
+"""
 
 import hashlib
 import json
@@ -66,7 +71,8 @@ class Commands:
 
     def deliver_due(self) -> bool:
         """Deliver some of what is due, and return whether there was anything."""
-        # NULL stands for erasures and changes of schedules. It saves a statement.
+        # One statement answers two questions. The row (1,) means that a cancel or signal is due, and (NULL,) that an
+        # erasure or a change of a schedule is.
         erasures = f"SELECT NULL FROM (SELECT 1 {DUE_ERASURES} LIMIT 1) erasures"
         first_command = f"SELECT 1 FROM {COMMAND_TABLE} WHERE {IS_DUE} ORDER BY next_attempt_at LIMIT 1"
         statement = f"SELECT * FROM ({first_command}) commands UNION ALL {erasures}"
@@ -80,6 +86,7 @@ class Commands:
         return bool(due)
 
     def _change_schedules(self, principal: Principal) -> None:
+        """Apply the due changes of schedules. One that fails for a temporary reason is tried again later."""
         for change in schedules.claim_due(self._project, ""):
             try:
                 apply_change(principal, change)
@@ -95,8 +102,13 @@ class Commands:
 
 
 class _Delivery(RoundDelivery[None]):
-    key_conflict, unacceptable, permission_denied = IdempotencyConflict, _INVALID, PermissionDenied
-    orbit_error, permanent_errors = OrbitError, _PERMANENT
+    """Delivers one round of cancels and signals by calling the domain. The base classes describe each method."""
+
+    key_conflict = IdempotencyConflict
+    unacceptable = _INVALID
+    permission_denied = PermissionDenied
+    orbit_error = OrbitError
+    permanent_errors = _PERMANENT
 
     def __init__(self, project: Project, principal: Principal) -> None:
         super().__init__(project, lambda: project.connection, destination="")
@@ -104,9 +116,12 @@ class _Delivery(RoundDelivery[None]):
         self._principal = principal
 
     def _submit_placeholders(self, requests: Mapping[str, str]) -> dict[str, str]:
-        principal, known = self._principal, queues_by_name(self._principal.namespace_id)
+        principal = self._principal
+        queue_ids = queues_by_name(principal.namespace_id)
         try:
-            submissions = [submission_of(principal, known, key, _placeholder(one)) for key, one in requests.items()]
+            submissions = [
+                submission_of(principal, queue_ids, key, _placeholder(request)) for key, request in requests.items()
+            ]
             outcomes = zip(requests, accept_some(principal, submissions), strict=False)
         except OrbitError as error:
             _log.debug("Placeholders are submitted one by one: %s", error.message)
@@ -156,8 +171,11 @@ class _Delivery(RoundDelivery[None]):
             raise AlreadyExists(f"the signal {name!r} was already sent to this task with another payload") from None
 
     def _cancel(self, task_id: str, payload: str) -> None:
-        reason, scope = (reason_in(payload), Scope.TREE) if is_tree(payload) else (json.loads(payload), Scope.TASK)
-        cancel_task(self._principal, task_id, Cancel(SYSTEM, reason, scope))
+        if is_tree(payload):
+            cancel = Cancel(SYSTEM, reason_in(payload), Scope.TREE)
+        else:
+            cancel = Cancel(SYSTEM, json.loads(payload), Scope.TASK)
+        cancel_task(self._principal, task_id, cancel)
 
     def _unknown_field(self, name: str) -> Exception:
         return InvalidArgument.field(name, too_old.UNKNOWN_FIELD)
@@ -176,7 +194,7 @@ def _accepted_id(outcome: Outcome) -> str:
 
 
 def _placeholder(request: str) -> str:
-    """The same task with a start window that no worker can meet."""
+    """Return the request for the same task, but with a start window that no worker can meet."""
     nodes = parse_document(request).members()
     members = {name: node.raw for name, node in nodes.items() if name not in ("available_at", "debounce")}
     members |= {"delay_ms": str(PLACEHOLDER_DELAY_MS), "expires_in_ms": str(PLACEHOLDER_EXPIRES_IN_MS)}
@@ -184,6 +202,9 @@ def _placeholder(request: str) -> str:
 
 
 def _has_ended(principal: Principal, task_id: str) -> bool:
-    """A missing task may have been lost in a restore, and `orbit_recover` then needs its entry."""
+    """Whether the task exists and is in a final state, so that its entry's arguments may be erased.
+
+    A missing task may have been lost in a restore, and `orbit_recover` then needs its entry.
+    """
     task = reads.find(principal, task_id)
     return task is not None and task.state in FINAL_STATES

@@ -1,4 +1,4 @@
-"""Reads the outbox entries that share a fairness key or a burst, for the rules in `tasks_app.shared.outbox`.
+"""Reads the outbox entries that share a fairness key or a debounce key, for the rules in `tasks_app.shared.outbox`.
 
 The table must have the columns and indexes of the SDK's migration 0006.
 """
@@ -18,18 +18,20 @@ KEY_INDEX: Final = "orbit_outbox_by_key"
 
 
 class Entry(NamedTuple):
+    """A row of the outbox. The fields with defaults are columns that older releases of the SDK lack."""
+
     id: int
-    key: str
-    request: str
+    key: str  # the idempotency key
+    request: str  # the submission, as JSON
     attempts: int
     created_at: datetime  # in UTC, but naive
-    burst: str | None = None
+    burst: str | None = None  # identifies its debounce group
     traceparent: str | None = None
     fairness_hash: int = 0
 
 
 class Database(Protocol):
-    """The project's database."""
+    """The project's database. `relay.Outbox` implements this."""
 
     @property
     def connection(self) -> BaseDatabaseWrapper: ...
@@ -47,7 +49,7 @@ class Database(Protocol):
 
 
 class EntryTable(Table[Entry]):
-    """The entries of the project's main `TASKS` alias."""
+    """The entries of the project's main `TASKS` alias, whose destination is `""`. `Table` describes each method."""
 
     def __init__(self, database: Database) -> None:
         self._database = database
@@ -55,10 +57,11 @@ class EntryTable(Table[Entry]):
     def still_pending(self, ids: Sequence[int]) -> list[Entry]:
         if not ids:
             return []
-        columns = ", ".join(map(self._database.quoted, self._database.entry_columns))
-        table, placeholders = self._database.by_index("PRIMARY"), ", ".join(["%s"] * len(ids))
-        rows = self._database.execute(f"SELECT state, {columns} FROM {table} WHERE id IN ({placeholders})", *ids)
         names = self._database.entry_columns
+        columns = ", ".join(map(self._database.quoted, names))
+        table = self._database.by_index("PRIMARY")
+        placeholders = ", ".join(["%s"] * len(ids))
+        rows = self._database.execute(f"SELECT state, {columns} FROM {table} WHERE id IN ({placeholders})", *ids)
         return [Entry(**dict(zip(names, row, strict=True))) for state, *row in rows if state == "PENDING"]
 
     def pending_by_key(self, after: int, limit: int) -> list[tuple[int, int, bool]]:

@@ -25,7 +25,10 @@ def equivalent_forms(request: str) -> list[str]:
         return []
     payload = {name: node.raw for name, node in nodes["payload"].members().items()}
     is_call = payload.keys() - {"typed"} == _PAYLOAD_MEMBERS
-    if not is_call or (priority := json.loads(payload["priority"])) not in DJANGO_PRIORITIES:
+    if not is_call:
+        return []
+    priority = json.loads(payload["priority"])
+    if priority not in DJANGO_PRIORITIES:
         return []
     members = {name: node.raw for name, node in nodes.items()}
     without_id = {name: raw for name, raw in payload.items() if name != "id"}
@@ -46,4 +49,5 @@ def same_call_of(conflict: OrbitError) -> Accepted | None:
 
 
 def _object(members: Mapping[str, str]) -> str:
+    """Return the JSON text of an object whose values are already JSON text."""
     return "{" + ",".join(f"{json.dumps(name)}:{raw}" for name, raw in members.items()) + "}"

@@ -4,7 +4,9 @@
 the same rules (docs/internals/decisions/two-relays.md). An entry stays PENDING until its outcome is known, and its
 idempotency key prevents duplicates when it is sent again.
 
-Only the entries of the project's main `TASKS` alias are sent. The project may use any release of the SDK.
+Only the entries of the project's main `TASKS` alias are sent. The project may use any release of the SDK, so
+the relay detects which of the SDK's migrations its database has (`Schema`). The table's column `destination` is empty
+for the main alias, and `burst` identifies an entry's debounce group.
 """
 
 import enum
@@ -68,7 +70,7 @@ from tasks_app.shared.outbox.table import ENTRY_TABLE as TABLE
 from tasks_app.states import NOT_STARTED
 from tasks_app.wire.trace_context import read_traceparent
 
-ENTRIES: Final = 32
+ENTRIES: Final = 32  # in one batch
 POLL_SECONDS: Final = 0.2
 ATTEMPTS_BEFORE_WARNING: Final = 3  # a queue that is full for a moment is not worth a warning
 WARNING_SECONDS: Final = 60.0  # between two warnings about postponed entries
@@ -97,8 +99,8 @@ class Schema(enum.IntEnum):
     FIRST = 1
     DESTINATION_COLUMNS = 2  # 0003 has added its columns, but not yet its index
     DESTINATIONS = 3
-    COMMANDS = 4
-    KEYS = 6
+    COMMANDS = 4  # the table of commands
+    KEYS = 6  # fairness keys and debounce groups
 
 
 def loops(load: Load = UNLOADED) -> list[Loop]:
@@ -108,7 +110,8 @@ def loops(load: Load = UNLOADED) -> list[Loop]:
 
 def loop_for(config: OutboxConfig, load: Load = UNLOADED) -> Loop:
     wake = WakeUp(address_of(config.database, base=_base_of(config)))
-    name, outbox = f"outbox {config.namespace}", Outbox(config)
+    name = f"outbox {config.namespace}"
+    outbox = Outbox(config)
     return Loop(name, POLL_SECONDS, lambda: outbox.send(was_woken=wake.was_woken), wake=wake, load=load)
 
 
@@ -165,7 +168,8 @@ class Outbox:
                 f" FROM {self.by_index('PRIMARY')} WHERE id > %s"
                 f" AND (state <> 'REFUSED' OR {too_old.ENTRY_AWAITS_UPGRADE})"
             )
-            destination_filter, last_id = "AND destination = ''" if self._has_destinations() else "", 0
+            destination_filter = "AND destination = ''" if self._has_destinations() else ""
+            last_id = 0
             while rows := self.execute(f"{statement} {destination_filter} ORDER BY id LIMIT {EXPORT_ENTRIES}", last_id):
                 for _, key, request, task_id, created_at, fairness_hash in rows:
                     enqueued_at = created_at.replace(tzinfo=UTC).isoformat()
@@ -175,6 +179,7 @@ class Outbox:
             self._databases.close_all()
 
     def _send(self, *, was_woken: bool) -> bool:
+        """Run one round: submit a batch of entries, deliver commands, and prune. Return whether there may be more."""
         self._detect_migrations()
         if self._schema >= Schema.COMMANDS and self._reopener.is_due:
             self._reopener.has_key_index = self._schema is Schema.KEYS
@@ -189,11 +194,14 @@ class Outbox:
         had_commands = self._schema >= Schema.COMMANDS and self._commands.deliver_due()
         has_more_to_prune = self._prune_if_due()
         sent_all = len(choice.entries) == len(entries) < ENTRIES and not unsent and not choice.waiting
-        return has_more_to_prune or had_commands or (bool(entries) and not (was_woken and sent_all))
+        can_wait_for_wakeup = was_woken and sent_all
+        may_have_more_entries = bool(entries) and not can_wait_for_wakeup
+        return has_more_to_prune or had_commands or may_have_more_entries
 
     def _due(self, destination_filter: str, order: str) -> list[Entry]:
         """Return the next batch. Its statement also reveals migration 0006, so waiting for that costs no query."""
-        database, knows_keys = self.connection, self._schema is Schema.KEYS
+        database = self.connection
+        knows_keys = self._schema is Schema.KEYS
         pending = f"WHERE state = 'PENDING' {destination_filter}"
         keys = f"FROM {self.by_index(KEY_INDEX)} {pending}"
         keys_differ = f"(SELECT MIN(fairness_hash) {keys}) < (SELECT MAX(fairness_hash) {keys})" if knows_keys else "0"
@@ -208,7 +216,8 @@ class Outbox:
             return self._due(destination_filter, order)
         self.entry_columns = [name for name in Entry._fields if name in columns and (knows_keys or name != "burst")]
         entries = [Entry(**{name: row[name] for name in self.entry_columns}) for row in rows]
-        return self._rotation.share(entries) if len(rows) == ENTRIES and rows[0]["keys_differ"] else entries
+        keys_compete = len(rows) == ENTRIES and rows[0]["keys_differ"]  # The batch is full, and several keys wait.
+        return self._rotation.share(entries) if keys_compete else entries
 
     def _table_for(self, order: str) -> str:
         """Return the table with index hints. With missing or stale statistics, the whole backlog would be sorted."""
@@ -218,7 +227,7 @@ class Outbox:
         return self.by_index(f"{DUE_INDEX}, {URGENT_INDEX}" if self._schema >= Schema.DESTINATIONS else DUE_INDEX)
 
     def _has_index(self, name: str) -> bool:
-        """On MySQL, a migration's columns are visible while it is still building its indexes."""
+        """Whether the index exists. On MySQL, a migration's columns are visible while it still builds its indexes."""
         database = self.connection
         with database.cursor() as cursor:
             return name in database.introspection.get_constraints(cursor, TABLE)
@@ -249,7 +258,8 @@ class Outbox:
 
     def _expire(self, age: timedelta) -> bool:
         """Delete some entries that were sent or superseded more than `age` ago. Return whether there may be more."""
-        cutoff, destination_filter = self.timestamp(seconds=-age.total_seconds()), self._destination_filter
+        cutoff = self.timestamp(seconds=-age.total_seconds())
+        destination_filter = self._destination_filter
         # `next_attempt_at` is in the index, and a sent entry's is not later than its `updated_at`.
         old = (
             f"{destination_filter} AND next_attempt_at < %s AND updated_at < %s ORDER BY {BY_AGE} LIMIT {PRUNE_ENTRIES}"
@@ -268,6 +278,7 @@ class Outbox:
         return len(expired) == PRUNE_ENTRIES
 
     def sent(self, age: timedelta, after: SentEntry | None, limit: int) -> list[SentEntry]:
+        """Return a page of the entries that were sent more than `age` ago, for the `Pruner`."""
         rest, values = sent_query(self.timestamp(seconds=-age.total_seconds()), after, limit)
         source = f"SELECT {', '.join(map(self.quoted, SentEntry._fields))} FROM {self.by_index(DUE_INDEX)}"
         rows = self.execute(f"{source} WHERE TRUE {self._destination_filter} AND {rest}", *values)
@@ -286,8 +297,8 @@ class Outbox:
         if not entries:
             return []
         principal = self._principal()
-        known = queues_by_name(principal.namespace_id)
-        valid = []
+        queue_ids = queues_by_name(principal.namespace_id)
+        valid = []  # the entries whose requests could be parsed
         changes: dict[int, Changes] = {}
         correction = clock_correction(from_datetime(datetime.now(UTC)))
         for entry_id, key, request, attempts, created_at, _, traceparent, fairness_hash in entries:
@@ -295,7 +306,7 @@ class Outbox:
                 continue
             enqueued_at = from_datetime(created_at.replace(tzinfo=UTC)) + correction
             try:
-                submission = submission_of(principal, known, key, request)
+                submission = submission_of(principal, queue_ids, key, request)
                 submission = replace(
                     submission,
                     traceparent=read_traceparent(traceparent),
@@ -308,29 +319,35 @@ class Outbox:
         if valid:
             outcomes = accept_some(principal, [submission for *_, submission in valid])
             for (entry_id, attempts, request, submission), outcome in zip(valid, outcomes, strict=False):
-                is_deleted = isinstance(outcome, NotFound) and any("deleted" in one for one in outcome.details)
-                if is_deleted and submission.request.queue_id in known.values():
+                is_deleted = isinstance(outcome, NotFound) and any("deleted" in detail for detail in outcome.details)
+                if is_deleted and submission.request.queue_id in queue_ids.values():
                     continue  # The queue was deleted during this round. The next round creates it again.
-                is_conflict = isinstance(outcome, IdempotencyConflict)
-                same_call = self._same_call(principal, known, submission.key, request) if is_conflict else None
-                changes[entry_id] = self._changes(entry_id, attempts, outcome if same_call is None else same_call)
+                resolved = self._resolve_conflict(outcome, principal, queue_ids, submission.key, request)
+                changes[entry_id] = self._changes(entry_id, attempts, resolved)
         too_old.record_outcomes(self.connection, changes)
         self._sequences.remove_sent(changes)
         return [entry.id for entry in entries if entry.id not in changes]
 
     def submit_one(self, principal: Principal, key: str, request: str, *, any_form: bool) -> Outcome:
         """Submit one request. With `any_form`, the same call in another form is no conflict. Raises OrbitError."""
-        known = queues_by_name(principal.namespace_id)
-        (outcome,) = accept_some(principal, [submission_of(principal, known, key, request)])
-        is_conflict = any_form and isinstance(outcome, IdempotencyConflict)
-        same_call = self._same_call(principal, known, key, request) if is_conflict else None
+        queue_ids = queues_by_name(principal.namespace_id)
+        (outcome,) = accept_some(principal, [submission_of(principal, queue_ids, key, request)])
+        return self._resolve_conflict(outcome, principal, queue_ids, key, request) if any_form else outcome
+
+    def _resolve_conflict(
+        self, outcome: Outcome, principal: Principal, queue_ids: dict[str, str], key: str, request: str
+    ) -> Outcome:
+        """Return `outcome`. If it is a key conflict with another form of the same call, return that call's."""
+        if not isinstance(outcome, IdempotencyConflict):
+            return outcome
+        same_call = self._same_call(principal, queue_ids, key, request)
         return outcome if same_call is None else same_call
 
-    def _same_call(self, principal: Principal, known: dict[str, str], key: str, request: str) -> Outcome | None:
+    def _same_call(self, principal: Principal, queue_ids: dict[str, str], key: str, request: str) -> Outcome | None:
         """After a key conflict, return the outcome if the key was used for the same call in another form, else None."""
         for form in equivalent_forms(request) or [request]:
             try:
-                submission = submission_of(principal, known, key, form)
+                submission = submission_of(principal, queue_ids, key, form)
             except InvalidArgument:  # a priority that this namespace does not have
                 continue
             for outcome in accept_some(principal, [submission]):
@@ -341,11 +358,13 @@ class Outbox:
         return None
 
     def _read_newer_task(self, _entry_id: int, task_id: str) -> NewerTask:
+        """Tell whether the task of a debounce group's newer entry may have started."""
         task = reads.find(self._principal(), task_id)
         has_yet_to_start = task is not None and task.state in NOT_STARTED and not task.attempts
         return NewerTask.NOT_STARTED if has_yet_to_start else NewerTask.MAY_HAVE_STARTED
 
     def _principal(self) -> Principal:
+        """Return the principal as which the relay acts: an operator of the outbox's namespace."""
         application, _, namespace = self._config.namespace.partition("/")
         found = Namespace.objects.filter(application__name=application, name=namespace).first()
         if found is None:
@@ -363,30 +382,35 @@ class Outbox:
             changes = {"state": "REFUSED", "error_code": outcome.code, "error_message": outcome.message}
         else:
             telemetry.outbox_entry("later")
-            self._sequences.stop_at(entry_id)
-            code, message = outcome.code, outcome.message
-            if too_old.is_too_old(code, message):
-                code, message = too_old.CODE, too_old.explanation(message)
-            if attempts + 1 >= ATTEMPTS_BEFORE_WARNING and time.monotonic() >= self._warn_at:
-                self._warn_at = time.monotonic() + WARNING_SECONDS
-                telemetry.outbox_entries_postponed(self._config.namespace, code, message)
-            backoff = min(2**attempts, LONGEST_DELAY_SECONDS)
-            later = self.timestamp(seconds=max(backoff, (outcome.retry_after_ms or 0) / 1000))
-            changes = {"attempts": attempts + 1, "next_attempt_at": later}
-            changes |= {"error_code": code, "error_message": message}
+            changes = self._postpone(entry_id, attempts, outcome)
         return changes | {"updated_at": self.timestamp()}
+
+    def _postpone(self, entry_id: int, attempts: int, error: OrbitError) -> Changes:
+        """Stop the entry's sequence, warn if the entry keeps failing, and return the values that schedule its retry."""
+        self._sequences.stop_at(entry_id)
+        code, message = error.code, error.message
+        if too_old.is_too_old(code, message):
+            code, message = too_old.CODE, too_old.explanation(message)
+        if attempts + 1 >= ATTEMPTS_BEFORE_WARNING and time.monotonic() >= self._warn_at:
+            self._warn_at = time.monotonic() + WARNING_SECONDS
+            telemetry.outbox_entries_postponed(self._config.namespace, code, message)
+        backoff = min(2**attempts, LONGEST_DELAY_SECONDS)
+        later = self.timestamp(seconds=max(backoff, (error.retry_after_ms or 0) / 1000))
+        return {"attempts": attempts + 1, "next_attempt_at": later, "error_code": code, "error_message": message}
 
     @property
     def connection(self) -> BaseDatabaseWrapper:
         return self._databases["default"]
 
     def by_index(self, name: str) -> str:
+        """Return the outbox table's name for a FROM clause, with a hint to use the index `name`."""
         return by_index(self.connection, name)
 
     def quoted(self, column: str) -> str:
         return self.connection.ops.quote_name(column)
 
     def timestamp(self, *, seconds: float = 0.0) -> Any:
+        """Return the time `seconds` from now, as a parameter for the project's database."""
         return self._adapted(datetime.now(UTC) + timedelta(seconds=seconds))
 
     def _adapted(self, moment: datetime) -> Any:

@@ -13,9 +13,13 @@ from tasks_app.wire.strict_json import parse_document
 
 
 def apply_change(principal: Principal, change: Change) -> None:
-    """Has the effect of the SDK's `ScheduleChange.send`. Raises OrbitError."""
+    """Create or replace the schedule if the change has a request, and delete the schedules that it lists.
+
+    This has the effect of the SDK's `ScheduleChange.send`. Raises OrbitError.
+    """
     if change.request is not None:
-        times, task = json.dumps(change.times, separators=(",", ":")), plan_task_of(principal, change.request)
+        times = json.dumps(change.times, separators=(",", ":"))
+        task = plan_task_of(principal, change.request)
         text = f'{{"schedule":{times},"misfire":"FIRE_ONCE","overlap":"ALLOW","task":{task}}}'
         editing.set_by_name(principal, change.name, read_definition(parse_document(text)), actor=SYSTEM)
     for name in change.deleted:

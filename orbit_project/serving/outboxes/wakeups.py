@@ -25,6 +25,10 @@ class WakeUp(threading.Event):
         self.was_woken = False  # whether a datagram ended the last wait
 
     def wait(self, timeout: float | None = None) -> bool:
+        """Wait for a datagram, the event or the timeout. Return False after a timeout.
+
+        Wake-ups are at least `GATHER_SECONDS` apart, so that entries in quick succession share a batch.
+        """
         self.was_woken = False
         if not self._listener.listen():
             return super().wait(timeout)

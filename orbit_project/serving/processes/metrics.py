@@ -35,7 +35,10 @@ def storing(load: Load = UNLOADED) -> Loop:
 
 
 def _shared(family: Metric) -> Counter | Gauge:
-    """Creates a metric outside the registry, which already has one of this name for this process only."""
+    """Creates the metric that all processes share for `family`.
+
+    It stays outside the registry, which already has one of this name for this process only.
+    """
     if family.type == "counter":
         return Counter(family.name, family.documentation, registry=None)
     mode: Final = "livemin" if family.name == "process_start_time_seconds" else "livesum"

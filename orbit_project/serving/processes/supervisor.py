@@ -32,9 +32,10 @@ RESTART_SECONDS_MAX = 30.0
 
 
 class Supervisor:
-    """`listener` is a bound socket, which starts listening when the first process is ready.
+    """Starts and restarts the server's processes, and distributes connections among them.
 
-    Each process runs `orbit_serve` with `arguments`. It is killed if it is still running `stop_seconds` after SIGTERM.
+    `listener` is a bound socket, which starts listening when the first process is ready. Each process runs
+    `orbit_serve` with `arguments`. It is killed if it is still running `stop_seconds` after SIGTERM.
     """
 
     def __init__(self, listener: socket.socket, *, arguments: Sequence[str], stop_seconds: float) -> None:
@@ -97,6 +98,7 @@ class Supervisor:
         return status, sender.is_ready
 
     async def _start(self, number: int, metrics: str) -> tuple[Sender, Process]:
+        """Starts process `number`, with a channel to it. `metrics` is the directory of the shared metrics."""
         environ = {
             **os.environ,
             "ORBIT_NODE_ID": f"{settings.ORBIT.node_id}/{number}",
@@ -119,6 +121,7 @@ class Supervisor:
         return Sender(ours), process
 
     def _reported(self, sender: Sender) -> None:
+        """Reads a process's reports. A report also resumes accepting, because that process can take connections."""
         if not sender.read_reports():
             asyncio.get_running_loop().remove_reader(sender.channel)
         elif not self._is_accepting:
@@ -129,7 +132,8 @@ class Supervisor:
         while True:
             await asyncio.sleep(CHECK_SECONDS)
             for sender, process in self._children.items():
-                sender.checks_since_report += sender.is_ready
+                if sender.is_ready:
+                    sender.checks_since_report += 1
                 if sender.checks_since_report > MISSED_CHECKS_MAX:
                     telemetry.process_hangs(pid=process.pid)
                     _signal(process, signal.SIGKILL)
@@ -173,14 +177,19 @@ class Supervisor:
         asyncio.get_running_loop().remove_reader(self._listener)
 
     def _dispatch(self, connection: socket.socket) -> None:
+        """Hands the connection to the least loaded process that takes it, or keeps it until one does."""
         ready = [sender for sender in self._children if sender.is_ready]
-        if not any(sender.hand_over(connection) for sender in sorted(ready, key=lambda sender: sender.load)):
-            self._waiting.append(connection)
+        for sender in sorted(ready, key=lambda sender: sender.load):
+            if sender.hand_over(connection):
+                return
+        self._waiting.append(connection)
 
 
 def restart_delay(previous: float, *, ran_seconds: float) -> float:
     """Returns the seconds to wait before a restart: 0 after a stable run, otherwise doubling each time."""
-    return 0.0 if ran_seconds >= STABLE_RUN_SECONDS else min(max(1.0, 2 * previous), RESTART_SECONDS_MAX)
+    if ran_seconds >= STABLE_RUN_SECONDS:
+        return 0.0
+    return min(max(1.0, 2 * previous), RESTART_SECONDS_MAX)
 
 
 def _signal(process: Process, number: signal.Signals) -> None:

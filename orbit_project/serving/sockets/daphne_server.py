@@ -52,8 +52,9 @@ class OrbitPort(tcp.Port):
         self._accept_only_with_spare()
 
     def _accept_only_with_spare(self) -> None:
-        """Without free descriptors, Twisted releases a spare one to turn clients away, and a thread may take it.
+        """Accepts connections only while Twisted has its spare file descriptor, and otherwise tries to replace it.
 
+        Without free descriptors, Twisted releases the spare one to turn clients away, and a thread may take it.
         Twisted would never replace it, and would call `accept` in a busy loop during this and every later shortage.
         """
         if tcp._reservedFD.available():
@@ -187,6 +188,7 @@ class OrbitServer(Server):
             websocket.serverClose(CLOSE_RESTART, "the node is shutting down")
 
     async def _tick(self) -> None:
+        """Runs the `each_tick` callbacks and checks the timeouts of all connections, every `TICK_SECONDS`."""
         while True:
             await asyncio.sleep(server_limits.TICK_SECONDS)
             now = time.monotonic()

@@ -26,21 +26,30 @@ class FairSelector(selectors.DefaultSelector):
 
     def select(self, timeout: float | None = None) -> list[Ready]:
         ready = super().select(timeout)
-        # Small batches send responses sooner, but with hundreds of sockets, selecting would take longer than reading.
-        count = OVERLOAD_SOCKETS_PER_TURN + len(ready) // 64 if self.load.is_heavy else SOCKETS_PER_TURN
+        if self.load.is_heavy:
+            # Small batches send responses sooner, but with hundreds of sockets, selecting would take longer than
+            # reading.
+            count = OVERLOAD_SOCKETS_PER_TURN + len(ready) // 64
+        else:
+            count = SOCKETS_PER_TURN
         if len(ready) > count:
             # A socket that is always ready must not starve its caller's other sockets.
-            ready.sort(key=lambda one: self._served_in.get(one[0].fd, 0))
+            ready.sort(key=self._last_served)
             ready = self._round_robin(ready, count)
             self._iteration += 1
             self._served_in.update((key.fd, self._iteration) for key, _events in ready)
         return ready
 
+    def _last_served(self, socket: Ready) -> int:
+        key, _events = socket
+        return self._served_in.get(key.fd, 0)
+
     def _round_robin(self, ready: list[Ready], count: int) -> list[Ready]:
         """Picks `count` sockets, round-robin by caller, resuming where the previous call stopped."""
         queues: dict[str | int, deque[Ready]] = {caller: deque() for caller in self._waiting}
-        for one in ready:
-            queues.setdefault(self.callers.get(one[0].fd, one[0].fd), deque()).append(one)
+        for key, events in ready:
+            caller = self.callers.get(key.fd, key.fd)
+            queues.setdefault(caller, deque()).append((key, events))
         turns = deque(caller for caller, queue in queues.items() if queue)
         chosen: list[Ready] = []
         while len(chosen) < count:

@@ -151,6 +151,7 @@ class OrbitRequest(http.Request):
             self.send_more()
 
     def _head_of(self, response: Response) -> bytes:
+        """Encodes the status line and the headers, with those that the server itself must set."""
         own = {"Date": _http_date(int(time.time()))}  # these replace what the application may have set
         if response.is_streamed:
             own["Transfer-Encoding"] = "chunked"
@@ -198,6 +199,7 @@ class OrbitRequest(http.Request):
             self._file = None
 
     def _ended(self, *, client_gone: bool) -> None:
+        """Releases the request's memory and callbacks, and writes its access log line once."""
         self.release_upload()
         self._gone_callbacks = []
         if self in self.server.exchanges:

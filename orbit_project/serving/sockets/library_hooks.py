@@ -42,6 +42,7 @@ def require_hooks(hooks: Mapping[type, tuple[str, ...]] = HOOKS) -> None:
 
 
 def _names_used_by(library_class: type) -> set[str]:
+    """Return the attribute and global names that occur in the bytecode of the class's methods."""
     members = (member for base in library_class.__mro__ for member in vars(base).values())
     # Monitoring agents wrap methods.
     methods = (inspect.unwrap(member) for member in members if inspect.isfunction(member))

@@ -216,7 +216,9 @@ class OrbitWebSocket(WebSocketProtocol):
             return
         if kind == "websocket.close":
             self.serverClose(message.get("code"), message.get("reason"))
-        elif self.state == (self.STATE_CONNECTING if kind == "websocket.accept" else self.STATE_OPEN):
+            return
+        required_state = self.STATE_CONNECTING if kind == "websocket.accept" else self.STATE_OPEN
+        if self.state == required_state:
             self.handle_reply(message)
 
     def serverClose(self, code: int | None = None, reason: str | None = None) -> None:

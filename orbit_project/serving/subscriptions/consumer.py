@@ -27,6 +27,8 @@ _CLOSE_CODES: Final[dict[type[Exception], CloseCode]] = {
 
 
 class EventConsumer(AsyncWebsocketConsumer):
+    """Authenticates a subscriber, and pushes events, queue depths and heartbeats to it from a task of its own."""
+
     def __init__(self, subscribers: Subscribers) -> None:
         super().__init__()
         self._subscribers = subscribers
@@ -67,7 +69,10 @@ class EventConsumer(AsyncWebsocketConsumer):
         return await self._subscribers.pool.run(partial(Subscription, token, query_string), key=address)
 
     async def _push(self, subscription: Subscription) -> None:
-        """Reads a page only after it has sent the previous one, so a slow subscriber holds no thread and no backlog."""
+        """Sends the subscriber's messages until the server drains.
+
+        A page is read only after the previous one was sent, so a slow subscriber ties up no thread and no backlog.
+        """
         heartbeat_at = 0.0
         depths_at = 0.0 if subscription.queue_ids else math.inf
         while not self._subscribers.is_draining:
@@ -76,7 +81,8 @@ class EventConsumer(AsyncWebsocketConsumer):
                 await self.send(message)
             now = time.monotonic()
             if subscription.are_depths_due:
-                pause = DEPTH_SECONDS / 2 if depths_at else DEPTH_SECONDS  # Only the first read is not at a tick.
+                was_at_tick = depths_at > 0  # Only the first read is not at a tick.
+                pause = DEPTH_SECONDS / 2 if was_at_tick else DEPTH_SECONDS
                 depths_at = _next_tick(now + pause, DEPTH_SECONDS)
             if now >= heartbeat_at:
                 heartbeat_at = _next_tick(now, HEARTBEAT_SECONDS)

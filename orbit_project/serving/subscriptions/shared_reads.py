@@ -1,4 +1,8 @@
-"""Reads the feed once for a group of subscribers."""
+"""Reads the event feed once for a group of subscribers, which `subscribers.py` forms with `group_key`.
+
+A subscriber's *place* is its position in the feed, with the time `since` before which it skips entries. It is *behind*
+until it has read a page that was not full.
+"""
 
 from collections.abc import Hashable, Sequence
 from dataclasses import replace
@@ -39,7 +43,8 @@ def group_key(subscription: Subscription) -> Hashable:
     One that is behind shares only with those at the same place, and one that skips the history never waits for it.
     """
     kinds = subscription.with_events, subscription.with_operations
-    place = subscription.place if subscription.is_behind else bool(subscription.place.since)
+    skips_history = bool(subscription.place.since)
+    place = subscription.place if subscription.is_behind else skips_history
     return subscription.principal.namespace_id, kinds, place
 
 
@@ -49,7 +54,8 @@ def _page_for(group: Sequence[Subscription]) -> Page:
     after = min(subscription.place.position for subscription in group)
     since = min(subscription.place.since for subscription in group)
     scopes = [subscription.principal.queue_scope for subscription in group]
-    scope = None if None in scopes else frozenset[str]().union(*filter(None, scopes))
+    sees_all_queues = None in scopes
+    scope = None if sees_all_queues else frozenset[str]().union(*filter(None, scopes))
     reader = replace(first.principal, queue_scope=scope)
     if first.with_operations:
         entries, end = status_feed.read_feed(

@@ -43,6 +43,7 @@ class Subscribers:
         self._waits = LongPolls(pool, _changed, relay.pace)
         self._counts: Counter[str] = Counter()  # by application
         self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        # For each group key, the read that has not begun yet: its subscribers so far, and its task.
         self._next_reads: dict[Hashable, tuple[list[Subscription], asyncio.Task[shared_reads.Outcomes]]] = {}
 
     async def start(self) -> None:
@@ -75,10 +76,8 @@ class Subscribers:
         """Returns the subscriber's next messages. It joins a read for its group that has not begun, or adds one."""
         key = shared_reads.group_key(subscription)
         if key not in self._next_reads:
-            self._next_reads[key] = (
-                [],
-                asyncio.create_task(self._read_group(key, subscription.principal.application_id)),
-            )
+            reading = asyncio.create_task(self._read_group(key, subscription.principal.application_id))
+            self._next_reads[key] = ([], reading)
         group, reading = self._next_reads[key]
         group.append(subscription)
         outcome = (await asyncio.shield(reading))[subscription]  # The others need it even if this one disconnects.
@@ -102,7 +101,8 @@ class Subscribers:
         """Waits for a change that the subscriber wants, a drain, or that time of the monotonic clock."""
         principal, now = subscription.principal, time.monotonic()
         position, since = subscription.place
-        wait_ms, options = math.ceil((until - now) * 1000), {"operations": subscription.with_operations, "since": since}
+        wait_ms = math.ceil((until - now) * 1000)
+        options = {"operations": subscription.with_operations, "since": since}
         kind = "events" if subscription.with_events else _NO_EVENTS
         wait = Wait((kind, principal.namespace_id), position, wait_ms, options)
         # All who wait resume at the same tick of the clock, so that they share the next read.
@@ -111,14 +111,15 @@ class Subscribers:
 
 
 def _changed(waits: Sequence[Wait]) -> set[Key]:
+    """Returns the keys of the waits that have new task events, or new statuses of operations if they want those."""
     found = changed(waits)
     for_operations: dict[Key, list[Wait]] = defaultdict(list)
     for wait in waits:
         if wait.document["operations"] and wait.key not in found:
             for_operations[wait.key].append(wait)
-    for (kind, namespace_id), its_waits in for_operations.items():
-        seen = min(wait.seen for wait in its_waits)
-        since = min(wait.document["since"] for wait in its_waits)
+    for (kind, namespace_id), key_waits in for_operations.items():
+        seen = min(wait.seen for wait in key_waits)
+        since = min(wait.document["since"] for wait in key_waits)
         if status_feed.has_unsequenced(namespace_id, since) or (
             kind == _NO_EVENTS and status_feed.has_changes_after(namespace_id, seen)
         ):

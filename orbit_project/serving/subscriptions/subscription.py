@@ -22,7 +22,7 @@ from tasks_app.limits import PAGE_LIMIT_MAX
 from tasks_app.models import Event
 from tasks_app.states import Action
 
-_REPEATABLE: Final = {"after": False, "events": False, "operations": False, "depth": True}
+_REPEATABLE: Final = {"after": False, "events": False, "operations": False, "depth": True}  # by query parameter
 
 
 class Page:
@@ -46,7 +46,7 @@ class Subscription:
     """What one subscriber asked for, and how far it has read. Create it and call `advance` in a thread."""
 
     def __init__(self, token: str, query_string: str) -> None:
-        """Raises Unauthenticated, PermissionDenied or InvalidArgument."""
+        """Authenticates and parses the request. Raises Unauthenticated, PermissionDenied or InvalidArgument."""
         self.principal = authenticate(token)
         query = parse_query(query_string, _REPEATABLE)
         self.with_events = query.flag("events") is not False
@@ -62,7 +62,7 @@ class Subscription:
             self.place = status_feed.start_now(self.principal.namespace_id)
         else:
             self.place = feed_place(self.principal, query.text("after"))
-        self.is_behind = True
+        self.is_behind = True  # The feed may have more entries already, so it reads again without waiting.
         self.are_depths_due = bool(self.queue_ids)
         self._sent_depths: dict[str, str] = {}
 
@@ -79,12 +79,15 @@ class Subscription:
         messages = [page.message(entry, since) for entry in page.entries if self._wants(entry)]
         self.place = Place(max(position, page.end), since)
         self.is_behind = len(page.entries) == PAGE_LIMIT_MAX
-        return messages + self._changed_depths() if self.are_depths_due else messages
+        if self.are_depths_due:
+            messages += self._changed_depths()
+        return messages
 
     def heartbeat(self) -> str:
         return _message(MessageType.HEARTBEAT, cursor=feed_cursor(self.principal, self.place))
 
     def _wants(self, entry: Event | Notification) -> bool:
+        """Whether the entry comes after this subscriber's place, and its credential may see it."""
         if (entry.position or 0) <= self.place.position or from_datetime(entry.created_at) < self.place.since:
             return False
         return not isinstance(entry, Event) or self.principal.in_scope(entry.queue_id)
@@ -98,7 +101,9 @@ class Subscription:
             self.principal.require_queue(queue_id)
 
     def _changed_depths(self) -> list[str]:
-        before, period = self._sent_depths, time.monotonic() // DEPTH_SECONDS
+        """Returns the depth messages that differ from those last sent, and remembers them as sent."""
+        before = self._sent_depths
+        period = time.monotonic() // DEPTH_SECONDS
         self._sent_depths = {queue_id: _depth_message(queue_id, period) for queue_id in self.queue_ids}
         return [message for queue_id, message in self._sent_depths.items() if message != before.get(queue_id)]
 

@@ -46,7 +46,9 @@ class CloseCode(IntEnum):
 
 
 _BY_PRIORITY: Final[Schema] = {"type": "object", "additionalProperties": integer(0)}
-_STATUSES: Final = [one.value for one in (*DisplayStatus, IntentState.DELETED) if one is not DisplayStatus.SUBMITTING]
+_STATUSES: Final = [
+    status.value for status in (*DisplayStatus, IntentState.DELETED) if status is not DisplayStatus.SUBMITTING
+]
 _MESSAGES: Final[dict[MessageType, tuple[str, Schema]]] = {
     MessageType.TASK_EVENT: ("An event of the feed.", ref("TaskEvent")),
     MessageType.OPERATION_STATUS: (

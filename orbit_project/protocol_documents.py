@@ -31,8 +31,7 @@ def _document_view(document: Callable[[], dict[str, Any]], content_type: str) ->
 
 
 worker_json_schema = _document_view(worker_schema, "application/schema+json")  # every message, both directions
-worker_asyncapi_document = _document_view(
-    worker_asyncapi, "application/json"
-)  # the channel, and the reply to each message
+# the channel, and the reply to each message
+worker_asyncapi_document = _document_view(worker_asyncapi, "application/json")
 node_asyncapi_document = _document_view(node_asyncapi, "application/json")  # the frames of version 2, both directions
 events_asyncapi_document = _document_view(events_asyncapi, "application/json")

@@ -44,7 +44,7 @@ def _parse_address(value: str) -> str:
 
 
 def _parse_chat_url(value: str) -> str:
-    """Some services put their token in the query."""
+    """Validates a webhook's URL. It may have a query, because some services put their token there."""
     WEB_URL.parse(value.partition("?")[0])
     if not re.fullmatch(r"[!-~]+", value) or "#" in value:
         raise ValueError

@@ -68,6 +68,10 @@ class Variable:
     attribute: str
 
     @property
+    def default_value(self) -> Any:
+        return self.kind.unset if self.default is None else self.kind.parse(self.default)
+
+    @property
     def default_text(self) -> str:
         return self.default_note or ("none" if self.default is None else self.default)
 
@@ -369,6 +373,7 @@ class Relation:
 
 
 def _less(name: str, than: str) -> Relation:
+    """The rule that the setting `name` is less than the setting `than`."""
     lower, upper = attrgetter(BY_NAME[name].attribute), attrgetter(BY_NAME[than].attribute)
     return Relation(
         name, f"less than {than}", lambda c: lower(c) < upper(c), lambda c: f"{lower(c)}, and {than} is {upper(c)}"
@@ -376,6 +381,7 @@ def _less(name: str, than: str) -> Relation:
 
 
 def _required(name: str, by: str) -> Relation:
+    """The rule that the setting `name` is set whenever the setting `by` is."""
     needed, given = attrgetter(BY_NAME[name].attribute), attrgetter(BY_NAME[by].attribute)
     return Relation(
         name, f"a value, because {by} is set", lambda c: bool(needed(c) or not given(c)), lambda c: "nothing"
@@ -452,12 +458,12 @@ def load(environ: Mapping[str, str], *, base: Path | None = None) -> Configurati
 
 def _complete(given: Mapping[str, Any], **overrides: Any) -> Configuration:
     """Add the defaults, and check that nothing required is missing and that the relations hold."""
-    fixed = {one.attribute: one.kind.unset if one.default is None else one.kind.parse(one.default) for one in VARIABLES}
+    defaults = {variable.attribute: variable.default_value for variable in VARIABLES}
     for period in ("retain_tasks_days", "retain_events_days", "retain_receipts_days"):  # These cover successes too.
-        fixed[period] = max(fixed[period], given.get("retain_succeeded_days", 0))
-    known = {**fixed, **given, **overrides}
+        defaults[period] = max(defaults[period], given.get("retain_succeeded_days", 0))
+    known = {**defaults, **given, **overrides}
     address, debug = known["http_addr"], known["debug"]
-    derived = {
+    derived = {  # the defaults that depend on other settings
         "database_url": parse_database_url(DEFAULT_DATABASE_URL) if debug else None,
         "secret_key": DEBUG_SECRET_KEY if debug else None,
         "allowed_hosts": LOOPBACK_HOSTS if address.is_loopback else None,
@@ -477,7 +483,7 @@ def _complete(given: Mapping[str, Any], **overrides: Any) -> Configuration:
     if missing:
         raise ConfigurationError("\n".join(_problem(name, required[name], "nothing") for name in missing))
     if broken := [relation for relation in RELATIONS if not relation.holds(configuration)]:
-        problems = [_problem(one.name, one.expected, one.found(configuration)) for one in broken]
+        problems = [_problem(relation.name, relation.expected, relation.found(configuration)) for relation in broken]
         raise ConfigurationError("\n".join(problems))
     return configuration
 
@@ -489,6 +495,7 @@ def default_node_id(address: Address) -> str:
 
 
 def _unknown_names(environ: Mapping[str, str]) -> Iterator[str]:
+    """Yields a problem for each `ORBIT_…` variable that is neither a setting nor meant for another program."""
     for name in sorted(environ.keys() - BY_NAME.keys() - FOREIGN_NAMES - service_links(environ)):
         if trimmed(name) in BY_NAME.keys() | FOREIGN_NAMES:
             continue

@@ -142,8 +142,11 @@ def _tls_options(url: DatabaseUrl) -> dict[str, Any]:
 
 
 def _system_authorities() -> dict[str, str]:
-    """The system's trust store. Without one, libmysqlclient refuses to verify, and MariaDB Connector/C 3.4 sends the
-    login to a server whose certificate it does not trust."""
+    """Returns the TLS option that names the system's trust store.
+
+    Without one, libmysqlclient refuses to verify, and MariaDB Connector/C 3.4 sends the login to a server whose
+    certificate it does not trust.
+    """
     paths = ssl.get_default_verify_paths()
     return {"ca": paths.cafile} if paths.cafile else {"capath": paths.capath or paths.openssl_capath}
 

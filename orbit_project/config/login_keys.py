@@ -1,4 +1,4 @@
-"""The type of `ORBIT_LOGIN_KEYS`."""
+"""Parses `ORBIT_LOGIN_KEYS`: the keys with which Django projects sign their users' requests to the admin site."""
 
 from dataclasses import dataclass, field, replace
 from typing import Final

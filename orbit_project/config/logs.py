@@ -26,22 +26,27 @@ _renderers: list[Any] = []  # the last processors of every line; set by `logging
 
 
 def _without_request(logger: Any, method: str, event: dict[str, Any]) -> dict[str, Any]:
-    """Django attaches the whole request to its records; the query string must not be logged."""
+    """Removes the request that Django attaches to its records, because the query string must not be logged."""
     event.pop("request", None)
     return event
 
 
 def _format_traceback(logger: Any, method: str, event: dict[str, Any]) -> dict[str, Any]:
-    """A database's message can quote a payload."""
+    """Replaces `exc_info` with the traceback's text, without the data that a database's message can quote."""
     if exc_info := event.pop("exc_info", None):
-        error = sys.exception() if exc_info is True else exc_info[1] if isinstance(exc_info, tuple) else exc_info
+        if exc_info is True:
+            error = sys.exception()
+        elif isinstance(exc_info, tuple):
+            error = exc_info[1]
+        else:
+            error = exc_info
         if error is not None:
             event["exception"] = without_data("".join(traceback.format_exception(error)), error).rstrip()
     return event
 
 
 def _escape_line_breaks(logger: Any, method: str, event: dict[str, Any]) -> dict[str, Any]:
-    """A caller's text must not be able to forge a second line on a terminal (JSON escapes by itself)."""
+    """Escapes unprintable characters, so that a caller's text cannot forge a log line (JSON escapes by itself)."""
     for key, value in event.items():
         if isinstance(value, str) and not value.isprintable() and key != "exception":
             event[key] = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in value)

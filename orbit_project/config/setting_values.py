@@ -195,7 +195,10 @@ IGNORED: Final = Kind("any text", str, show=lambda value: HIDDEN)
 
 
 def _clean_database_url(text: str) -> str:
-    """A blank at the end of a SQLite path is part of the file's name: without it the node would open another file."""
+    """Removes the padding and quotes around a URL, except from a plain SQLite URL.
+
+    A blank at the end of a SQLite path is part of the file's name: without it the server would open another file.
+    """
     is_plain_sqlite_url = text.startswith("sqlite:///") and text.isprintable()
     return text if is_plain_sqlite_url else unquoted(text)
 

@@ -21,19 +21,25 @@ _PROXIED_NAMES: Final = "orbit_"
 
 
 def with_own_cookies(request: HttpRequest, respond: Callable[[HttpRequest], HttpResponse], prefix: str) -> HttpResponse:
-    """Translates between the names in the settings and those that this client uses."""
+    """Calls `respond`, and translates between the cookie names in the settings and those that this client uses.
+
+    `prefix` is the site's path prefix, which is added to the path of each cookie in the response.
+    """
     is_forwarded = request.path_info.startswith("/admin/") and logins.HEADER in request.headers
     if not (is_forwarded or prefix):
         return respond(request)
     # A project that forwards requests uses Django's names, and renames the cookies for the browser itself.
-    inner, outer = settings.COOKIE_PREFIX, "" if is_forwarded else _PROXIED_NAMES
+    own_prefix = settings.COOKIE_PREFIX
+    client_prefix = "" if is_forwarded else _PROXIED_NAMES
     request.COOKIES = {
-        inner + name.removeprefix(outer): value for name, value in request.COOKIES.items() if name.startswith(outer)
+        own_prefix + name.removeprefix(client_prefix): value
+        for name, value in request.COOKIES.items()
+        if name.startswith(client_prefix)
     }
     response = respond(request)
     cookies, response.cookies = response.cookies, SimpleCookie()
     for name, cookie in cookies.items():
-        cookie.set(outer + name.removeprefix(inner), cookie.value, cookie.coded_value)
+        cookie.set(client_prefix + name.removeprefix(own_prefix), cookie.value, cookie.coded_value)
         cookie["path"] = quote(prefix) + cookie["path"]
         response.cookies[cookie.key] = cookie
     return response
@@ -44,6 +50,6 @@ class _MessageCookie(CookieStorage):
 
 
 class MessageStorage(FallbackStorage):
-    """Django has no setting for the name of this cookie."""
+    """Django's message storage with Orbit's cookie name, for which Django has no setting."""
 
     storage_classes = (_MessageCookie, SessionStorage)

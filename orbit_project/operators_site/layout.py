@@ -12,10 +12,12 @@ from django.utils.translation import gettext_lazy as _
 
 
 def _for_projects(request: HttpRequest) -> bool:
+    """Whether the user comes from a Django project, which has forwarded the request (`project_login.py`)."""
     return hasattr(request.user, "is_project_user")
 
 
 def _for_accounts(request: HttpRequest) -> bool:
+    """Whether the user has an account on this server."""
     return not _for_projects(request)
 
 
@@ -36,6 +38,8 @@ def _item(
     shown: Callable[[HttpRequest], bool] = lambda request: True,
     **more: Any,
 ) -> dict[str, Any]:
+    """Returns a menu item for the theme. Users see it if they have `permission` and `shown(request)` is true."""
+
     def link(request: HttpRequest) -> str:
         return reverse(url_name) + query
 
@@ -66,6 +70,7 @@ def _matches(request: HttpRequest, link: str) -> bool:
 
 
 def _page(title: Any, icon: str, model: str, **more: Any) -> dict[str, Any]:
+    """Returns the menu item for the change list of `model`, which is written as `app.model`."""
     app, name = model.split(".")
     return _item(title, icon, f"admin:{app}_{name}_changelist", f"{app}.view_{name}", **more)
 

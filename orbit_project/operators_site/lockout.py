@@ -6,7 +6,10 @@ from django.http import HttpRequest
 
 
 def client_address(request: HttpRequest) -> str | None:
-    """Clients without an IP address share one count, because PostgreSQL's `inet` column refuses other text."""
+    """Returns the client's IP address, or None if it has none.
+
+    Clients without one share a count, because PostgreSQL's `inet` column refuses other text.
+    """
     try:
         return str(ip_address(request.META.get("REMOTE_ADDR", "")))
     except ValueError:

@@ -25,7 +25,10 @@ _log = structlog.get_logger("orbit.admin")
 
 
 class ProjectLoginMiddleware:
-    """Must be listed after the authentication middleware, whose user it replaces."""
+    """Runs a signed admin request as the project's user, in the project's time zone.
+
+    It must be listed after the authentication middleware, whose user it replaces.
+    """
 
     def __init__(self, get_response: Callable[[HttpRequest], HttpResponse]) -> None:
         self._get_response = get_response
@@ -43,6 +46,7 @@ class ProjectLoginMiddleware:
         return response
 
     def process_view(self, request: HttpRequest, *view: object) -> HttpResponse | None:
+        """Keeps a project's users from the pages for the server's own accounts, such as login and logout."""
         name = request.resolver_match.url_name if request.resolver_match else None
         if name not in ("login", *_ACCOUNT_VIEWS) or logins.HEADER not in request.headers:
             return None
@@ -52,7 +56,8 @@ class ProjectLoginMiddleware:
 
 
 def _authenticate(request: HttpRequest) -> logins.Login:
-    applications = {one.key: one.application for one in settings.ORBIT.login_keys}
+    """Verifies the request's signature, and sets its user, path prefix and origin. Raises LoginRefused."""
+    applications = {login_key.key: login_key.application for login_key in settings.ORBIT.login_keys}
     query = request.META.get("QUERY_STRING", "")
     received = logins.Request(request.method or "", request.path_info, query, request.body)
     login, key = logins.verify(request.headers[logins.HEADER], received, applications)
@@ -62,7 +67,8 @@ def _authenticate(request: HttpRequest) -> logins.Login:
     own_origin = f"{request.scheme}://{request.get_host()}"
     request.META["HTTP_ORIGIN"] = own_origin if _comes_from(request, login.origin) else "null"
     # Likewise, Django returns to the referring page only if it has the node's host, or none.
-    if (referer := request.headers.get("Referer", "")).startswith(f"{login.origin}/"):
+    referer = request.headers.get("Referer", "")
+    if referer.startswith(f"{login.origin}/"):
         request.META["HTTP_REFERER"] = referer.removeprefix(login.origin)
     return login
 

@@ -25,4 +25,6 @@ def _find(tenants: Tenants) -> set[str]:
     }
     rows = filter_by_tenants(Namespace.objects.all(), "application_id", tenants).values_list(*checks.values())
     used = {name for row in rows for name, is_used in zip(checks, row, strict=True) if is_used}
-    return used | {"namespaces"} if len(rows) > 1 else used
+    if len(rows) > 1:
+        used.add("namespaces")
+    return used

@@ -83,7 +83,7 @@ class Command(DjangoMigrate):
         super().migration_progress_callback(action, migration, fake)
 
     def before_pause(self) -> None:
-        """A hook for subclasses: a migration has given way, and will be tried again."""
+        """A hook for subclasses, called when a migration could not lock its table and will be tried again."""
 
     def _try_to_migrate(self, connection: BaseDatabaseWrapper, waits: WaitReporter, options: dict[str, Any]) -> bool:
         """Returns False if a migration met another transaction. It was then rolled back, or can be repeated."""
@@ -103,12 +103,16 @@ class Command(DjangoMigrate):
     def _wait_only_if_needed(
         self, connection: BaseDatabaseWrapper, waits: WaitReporter, options: dict[str, Any]
     ) -> None:
-        """The holder of the lock may be a later release, whose migration takes hours."""
+        """Reports the wait for the migration lock, or raises _NothingToMigrate if this release has nothing to do.
+
+        The process that holds the lock may be a later release, whose migration takes hours.
+        """
         if not (options["app_label"] or count_missing_migrations() or tables_without_innodb(connection)):
             raise _NothingToMigrate
         waits.say("another process is migrating this database; waiting for it to finish")
 
     def _convert_tables(self, connection: BaseDatabaseWrapper, options: dict[str, Any]) -> None:
+        """Converts the MySQL tables that use another storage engine to InnoDB, or only lists them if options say so."""
         tables = tables_without_innodb(connection)
         if tables and options["check_unapplied"]:
             raise CommandError(f"these tables must be converted to InnoDB: {', '.join(tables)}")
@@ -122,6 +126,7 @@ class Command(DjangoMigrate):
 
 
 def prepare_plan(plan: Sequence[tuple[Migration, bool]], using: str, **kwargs: object) -> None:
+    """Receives `pre_migrate`. Limits the plan's rendering of models, and records each migration in its transaction."""
     limit_rendering(plan)  # This comes first, or it would render all models for the operation added below.
     if connections[using].features.can_rollback_ddl:
         record_atomically(plan)

@@ -104,7 +104,7 @@ class Command(BaseCommand):
             threading.Thread(target=parent.send_heartbeats, name="orbit-heartbeat", daemon=True).start()
         with _explaining_failure(parent, is_restart=setup.get("restart", False)):
             call_command(UninterruptedMigrate(parent), verbosity=0, interactive=False)
-            guard = _admitted(parent, setup)
+            guard = _wait_for_admission(parent, setup)
             with parent.uninterrupted:
                 _set_up(setup)
         watch_login(parent.report_refused_login)
@@ -123,8 +123,11 @@ class Command(BaseCommand):
             node.run(listener, drain_seconds=DRAIN_SECONDS, on_ready=parent.report_ready)
 
 
-def _admitted(parent: "Parent", setup: dict[str, Any]) -> CopyGuard:
-    """Waits until this node may use its database."""
+def _wait_for_admission(parent: "Parent", setup: dict[str, Any]) -> CopyGuard:
+    """Reports the database's state to the parent, and waits until it lets this server use the database.
+
+    Returns the guard against running on an unconfirmed copy, for the caller to install.
+    """
     # A development database is left unmarked, so that the project's folder can be copied.
     guard = CopyGuard(setup.get("old_keys", ()), adopts="tenant" in setup)
     own_id = database_id()
@@ -154,7 +157,10 @@ def _admitted(parent: "Parent", setup: dict[str, Any]) -> CopyGuard:
 
 @contextmanager
 def _explaining_failure(parent: "Parent", *, is_restart: bool) -> Iterator[None]:
-    """The parent gives up if its first node fails, but would restart later ones forever."""
+    """Turns a database error into a CommandError. After a restart, also reports a lasting refusal of the login.
+
+    The parent gives up if its first server fails, but without that report would restart later ones forever.
+    """
     try:
         yield
     except (CommandError, OperationalError) as error:
@@ -183,6 +189,7 @@ def _outbox(setup: dict[str, Any]) -> ProjectOutbox | None:
 
 
 def _set_up(setup: dict[str, Any]) -> None:
+    """Sets up the project's tenant in production. In development, bootstraps one or refreshes its policy."""
     if "tenant" in setup:
         with as_command_errors():
             set_up_project(**setup["tenant"], outbox=_outbox(setup), actor=audit.command("orbit"))
@@ -194,14 +201,17 @@ def _set_up(setup: dict[str, Any]) -> None:
 
 
 def _trust_project(setup: dict[str, Any]) -> None:
-    """The keys are not in the environment, because an older server would refuse to start with an unknown setting."""
+    """Adds the project's login keys and its default site URL to `settings.ORBIT`.
+
+    The keys are not in the environment, because an older server would refuse to start with an unknown setting.
+    """
     if "tenant" in setup:
         names = [setup["tenant"]["application"]]
     else:  # The application is named after the project's folder, which may have been renamed since.
         credentials = json.loads(Path(setup["bootstrap"]["credentials"]).read_text())
         names = list(Application.objects.filter(pk=credentials.get("application_id")).values_list("name", flat=True))
-    own = [LoginKey(name, key) for name in names for key in setup.get("login_keys", ())]
-    settings.ORBIT = replace(settings.ORBIT, login_keys=(*settings.ORBIT.login_keys, *own))
+    project_keys = [LoginKey(name, key) for name in names for key in setup.get("login_keys", ())]
+    settings.ORBIT = replace(settings.ORBIT, login_keys=(*settings.ORBIT.login_keys, *project_keys))
     settings.ORBIT = replace(settings.ORBIT, site_url=settings.ORBIT.site_url or setup.get("site_url"))
 
 
@@ -219,6 +229,7 @@ class Parent:
         self._channel = socket.socket(fileno=os.dup(sys.stdin.fileno()))
 
     def wait_for_admission(self, report: str) -> None:
+        """Sends the line `report`, and waits for the parent's answer."""
         self._send(report)
         self._admitted.wait()
 
@@ -237,7 +248,10 @@ class Parent:
         self._send(f"login_refused {json.dumps(reason)}")
 
     def send_heartbeats(self) -> None:
-        """Only this thread waits for a parent that does not read, so that the node keeps serving other processes."""
+        """Sends `alive` every second. Once the server serves, each line waits for its event loop to respond.
+
+        Only this thread waits for a parent that does not read, so that the server keeps serving other processes.
+        """
         responded = threading.Event()
         while True:
             self._send("alive")
@@ -255,12 +269,14 @@ class Parent:
             self._channel.sendall(f"{line}\n".encode())
 
     def watch(self) -> None:
+        """Receives the parent's answers until it disconnects or dies, and then ends this process."""
         # The socket alone is not enough: a process that the parent has forked may keep it open.
         exits = _exit_descriptors(self._pid)
         seconds = EXIT_POLL_SECONDS if exits else POLL_SECONDS
         with suppress(ConnectionError):  # The parent died before it had read every line.
             while os.getppid() == self._pid:
-                if self._channel.fileno() in select.select([self._channel.fileno(), *exits], [], [], seconds)[0]:
+                readable, _, _ = select.select([self._channel.fileno(), *exits], [], [], seconds)
+                if self._channel.fileno() in readable:
                     if not self._channel.recv(1):
                         break
                     self._admitted.set()

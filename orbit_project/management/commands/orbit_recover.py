@@ -1,4 +1,8 @@
-"""`manage.py orbit_recover`: makes a database that was restored from a backup safe to use."""
+"""`manage.py orbit_recover`: makes a database that was restored from a backup safe to use.
+
+The command first collects *objections*, the reasons why it must not run, and reports them together. It then passes the
+outbox entries whose tasks the backup lacks to `tasks_app.domain.recovery`, and prints the report.
+"""
 
 import argparse
 import json
@@ -103,6 +107,7 @@ class Command(ServerCommand):
 
 
 def _lines(report: recovery.Report, outboxes: Sequence[str], *, dry_run: bool) -> Iterator[str]:
+    """Yields the lines of the printed report."""
     if report.continues is None:
         groups = {
             "Affected tasks in the backup": report.kept,
@@ -131,6 +136,7 @@ def _refuse(objections: Sequence[CommandError]) -> None:
 
 
 def _objections_to_backup(database_id: str | None) -> Iterator[CommandError]:
+    """Objects to a database that is empty, needs migrations, or is not the one with `database_id`."""
     executor = MigrationExecutor(connection)
     is_migrated = not executor.migration_plan(executor.loader.graph.leaf_nodes())
     if executor.loader.applied_migrations and not is_migrated:
@@ -146,7 +152,10 @@ def _objections_to_backup(database_id: str | None) -> Iterator[CommandError]:
 
 
 def _objections_to_project(project_copy_id: str | None) -> Iterator[CommandError]:
-    """These protect an original of Orbit's database from a project in another environment."""
+    """Objects if the project's database is a copy, or its outbox is not the one that the namespace knows.
+
+    This protects an original of Orbit's database from a project in another environment.
+    """
     if project_copy_id is not None:
         yield CommandError(
             "the project's database is a copy, but Orbit's is not. Check that NODE does not lead to the original's "
@@ -160,9 +169,11 @@ def _objections_to_project(project_copy_id: str | None) -> Iterator[CommandError
 
 
 def _objections_to_stop(stopped_at: int | None, last: Attempt | None) -> Iterator[CommandError]:
+    """Objects to a `--stopped-at` that is in the future, or before the start of the `last` attempt."""
     if stopped_at is None:
         return
-    if stopped_at > (now_us := database_now_us()):
+    now_us = database_now_us()
+    if stopped_at > now_us:
         yield CommandError(f"--stopped-at must not be in the future: it is {format_rfc3339(now_us)}", returncode=2)
     elif last is not None and from_datetime(last.started_at) > stopped_at:
         message = f"--stopped-at is too early: a task started at {format_rfc3339(last.started_at)}"
@@ -170,6 +181,7 @@ def _objections_to_stop(stopped_at: int | None, last: Attempt | None) -> Iterato
 
 
 def _entries(name: str, exported: Iterable[ExportedEntry]) -> Iterator[Entry]:
+    """Yields the exported entries of the outbox of `application/namespace`, validated for the recovery."""
     application, _, namespace = name.partition("/")
     found = Namespace.objects.filter(application__name=application, name=namespace).first()
     if found is None:

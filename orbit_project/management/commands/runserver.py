@@ -69,7 +69,10 @@ class Command(runserver.Command):
             self.stdout.write(message)
 
     def _configure(self, address: Address, *, use_threading: bool) -> None:
-        """Leaves the node's name and TCP port to an `orbit_serve` with the same environment, which needs them."""
+        """Adapts `settings.ORBIT` to the bound address.
+
+        It ignores ORBIT_NODE_ID and ORBIT_NODE_ADDR, which an `orbit_serve` with the same environment needs.
+        """
         if settings.ORBIT.node_addr is not None:
             self.stderr.write("warning: runserver ignores ORBIT_NODE_ADDR; use orbit_serve or orbit_node_gateway")
         if settings.DEBUG and not address.is_loopback:

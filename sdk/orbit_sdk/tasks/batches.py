@@ -66,6 +66,7 @@ def submit_many(
 
 
 def _checked_sizes(client: OrbitClient, items: Sequence[BatchItem]) -> list[int]:
+    """Validate every item, and return the size of each payload in bytes. Raises InvalidRequest."""
     sizes = []
     first_with_key: dict[str, BatchItem] = {}
     for index, item in enumerate(items):
@@ -122,12 +123,14 @@ def _try_batch(client: OrbitClient, batch: Sequence[BatchItem]) -> list[Accepted
 
 
 def _submit_with_backoff(submit_one: Callable[[BatchItem], Accepted], item: BatchItem, seconds: float) -> Accepted:
-    deadline, refusals = time.monotonic() + seconds, 0
+    deadline = time.monotonic() + seconds
+    refusals = 0
     while True:
         try:
             return submit_one(item)
         except Exhausted as error:
-            left, refusals = deadline - time.monotonic(), refusals + 1
+            refusals += 1
+            left = deadline - time.monotonic()
             if left <= 0:
                 raise
             backoff = jittered(refusals, first=FIRST_DELAY_SECONDS, longest=LONGEST_DELAY_SECONDS)

@@ -1,4 +1,9 @@
-"""Stores a task's arguments and result as JSON, and restores them from its function's annotations."""
+"""Stores a task's arguments and result as JSON, and restores them from its function's annotations.
+
+A value that had to be converted, such as a UUID, is *wrapped* in a mark (see `encoding/typed_marks.py`), and only
+wrapped values are converted back. Below, `name` is a parameter's name, or "return" for the result. `place` is the
+value's path in error messages, such as `args[0]`.
+"""
 
 import typing
 from collections.abc import Callable, Mapping, Sequence
@@ -19,21 +24,27 @@ from orbit_sdk.worker.outcomes import Fail
 
 
 class CallTypes:
-    """The types of one task. With `decimals_are_json`, a Decimal is a number, which needs no annotation."""
+    """Converts the arguments and results of one task.
+
+    With `decimals_are_json`, a Decimal is a number, which needs no annotation.
+    """
 
     def __init__(self, function: Callable[..., Any], *, takes_context: bool, decimals_are_json: bool) -> None:
         self._function = function
         self._decimals_are_json = decimals_are_json
         declared = signature_of(function).parameters.values()
-        names = [one.name for one in declared if one.kind <= one.POSITIONAL_OR_KEYWORD][int(takes_context) :]
+        names = [parameter.name for parameter in declared if parameter.kind <= Parameter.POSITIONAL_OR_KEYWORD]
+        if takes_context:
+            names = names[1:]
         passed = parameters_of(function, takes_context=takes_context).positional
-        # A decorator may supply the others.
+        # If callers pass only some of the positional parameters, a decorator supplies the others.
         self._positional = list(passed) if passed and set(passed) < set(names) else names
-        self._named = {one.name for one in declared if one.kind in (one.POSITIONAL_OR_KEYWORD, one.KEYWORD_ONLY)}
-        self._by_kind = {one.kind: one.name for one in declared}
+        keyword_kinds = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
+        self._named = {parameter.name for parameter in declared if parameter.kind in keyword_kinds}
+        self._by_kind = {parameter.kind: parameter.name for parameter in declared}
 
     def payload(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-        """The members `args`, `kwargs` and, if any argument was converted, `typed`. Raises InvalidRequest."""
+        """Return the payload of a call: `args`, `kwargs` and, if any was converted, `typed`. Raises InvalidRequest."""
 
         def store(value: Any, name: str, place: str) -> Any:
             return self._stored(value, name, f"payload.{place}", self._decimals_are_json)
@@ -53,10 +64,12 @@ class CallTypes:
 
     def with_choices(self, value: Any, name: str) -> Any:
         """Restore enum members that are strings or integers themselves. Being JSON, they are never wrapped."""
-        return _choices(value, restored(value, self._annotations[name])) if name in self._with_enums else value
+        if name not in self._with_enums:
+            return value
+        return _choices(value, restored(value, self._annotations[name]))
 
     def stored_result(self, value: Any, *, decimals_are_json: bool = True) -> Any:
-        """Raises Fail, not retryable."""
+        """Return the result in the form in which it is sent. Raises Fail, not retryable, if it has none."""
         try:
             return self._stored(value, "return", "result", decimals_are_json)
         except InvalidRequest as error:
@@ -95,9 +108,11 @@ class CallTypes:
 
     @cached_property
     def _with_enums(self) -> set[str]:
+        """The names whose annotation is or contains an enum."""
         return {name for name, annotation in self._annotations.items() if _names_an_enum(annotation)}
 
     def _stored(self, value: Any, name: str, place: str, decimals_are_json: bool) -> Any:
+        """Return the value as JSON. Raises InvalidRequest if its annotation would not restore a converted value."""
         form = stored(value, place, decimals_are_json=decimals_are_json)
         if form is not value and is_wrapped(form):
             declaration = "->" if name == "return" else f"{name}:"
@@ -105,9 +120,11 @@ class CallTypes:
         return form
 
     def _restored(self, value: Any, name: str, place: str) -> Any:
+        """Convert a wrapped value to its annotated type. Raises TypeMismatch."""
         return from_json(unwrapped(value), self._annotations.get(name, Any), place) if is_wrapped(value) else value
 
     def _readable(self, value: Any, name: str, place: str) -> Any:
+        """Like `_restored`, but return plain JSON for a value that does not fit its annotation."""
         try:
             return self._restored(value, name, place)
         except TypeMismatch:
@@ -119,7 +136,10 @@ def _names_an_enum(annotation: Any) -> bool:
 
 
 def _choices(value: Any, typed: Any) -> Any:
-    """Take from `typed` only members that print as their values do, because the caller may have passed the value."""
+    """Return `value` with the enum members from `typed`, which is the same value restored from its annotation.
+
+    Only members that print as their values do are taken, because the caller may have passed the plain value.
+    """
     if isinstance(value, list):
         return list(map(_choices, value, typed))
     if isinstance(value, dict):

@@ -19,7 +19,10 @@ _REASON = f"the database {MAIN_ALIAS!r} is unreachable or read-only"
 
 
 def run_or_wait(ctx: Context, options: TaskOptions, call: Callable[[], object]) -> object:
-    """Raises Suspended instead of beginning the call during an outage, or if an outage ends a call that may repeat."""
+    """Return `call()`, or raise Suspended so that the task waits for the database.
+
+    The task waits instead of beginning the call during an outage, and if an outage ends a call that may repeat.
+    """
     _wait_before_start(ctx)
     try:
         return call()
@@ -51,14 +54,16 @@ def _wait_before_start(ctx: Context) -> None:
 
 
 def wait_after_error(ctx: Context, options: TaskOptions, error: Exception) -> None:
+    """Raise Suspended if an outage caused `error` and the task may run again. Otherwise, do nothing."""
     if _is_in_worker() and outages.is_caused_by_outage(error, MAIN_ALIAS) and _may_repeat(ctx, options):
-        if (state := AttemptState(ctx)).has_steps:
+        state = AttemptState(ctx)
+        if state.has_steps:
             drive(state.steps.fail(error), perform)  # A step must run again, and not replay the exception.
         raise postponed(ctx, _REASON) from error
 
 
 def _is_in_worker() -> bool:
-    """The in-memory Orbit skips waits, so it would spin."""
+    """Whether a real worker runs the attempt. The in-memory Orbit skips waits, so a wait would spin there."""
     return borrowed_blocks(MAIN_ALIAS) is None
 
 
@@ -73,6 +78,7 @@ def _may_repeat(ctx: Context, options: TaskOptions) -> bool:
 
 @without_retries()  # Orbit may share the database that is down.
 def _has_safe_policy(ctx: Context, *, if_unreadable: bool) -> bool:
+    """Ask Orbit whether the task's retry mode is SAFE. Return `if_unreadable` if the request fails."""
     try:  # The caller may have replaced the policy in the task's options.
         return AttemptState(ctx).publisher.client.get_task(ctx.task.task_id).retry.get("mode") == RetryMode.SAFE
     except OrbitError as error:

@@ -44,8 +44,9 @@ def attempt(
     """
     ctx.args, ctx.kwargs = list(args), dict(kwargs)
     ctx._step_retry, ctx._retry_on = options.step_retry, options.retry_on
-    raised: BaseException | None = None
-    has_returned = ctx._retry_requested = False
+    ctx._retry_requested = False
+    task_error: BaseException | None = None  # what the function raised, before any middleware replaced it
+    has_returned = False
     try:
         with ExitStack() as entered:
             for factory in middleware:
@@ -55,24 +56,34 @@ def attempt(
                     yield
                     has_returned = True
             except BaseException as error:
-                raised = error
-                # A middleware's transaction must roll back after a snooze, but not undo a workflow's recorded steps.
-                if not is_suspension(error) or (not options.steps and prevailing_snooze(_leaves(error))):
+                task_error = error
+                if _is_shown_to_middleware(error, options):
                     raise
     except BaseException as error:
-        if raised is not None and raised is not error and is_unknown(raised):
+        replaces_unknown = task_error is not None and task_error is not error and is_unknown(task_error)
+        if replaces_unknown:
             ctx.log.error("a middleware raised %s", type(error).__name__, exc_info=error)
         else:
             ctx._may_retry &= _is_retried(error, options.retry_on)
             # A middleware that fails after the function has returned must not repeat the finished work.
             ctx._retry_requested = not has_returned and _requests_retry(error, options.retry_on or ())
             raise
-    if raised is not None:
-        raise raised
+    if task_error is not None:  # It is a wait that the middleware has not seen, or an Unknown that it has replaced.
+        raise task_error
+
+
+def _is_shown_to_middleware(error: BaseException, options: TaskOptions) -> bool:
+    """Whether the exception passes through the middleware. Otherwise, the middleware exits normally."""
+    if not is_suspension(error):
+        return True
+    # A middleware's transaction must roll back after a snooze, but not undo a workflow's recorded steps.
+    return not options.steps and bool(prevailing_snooze(_leaves(error)))
 
 
 @dataclass(frozen=True)
 class _Unsuppressed:
+    """Wraps a context manager so that it cannot suppress an exception."""
+
     manager: Any
 
     def __enter__(self) -> None:
@@ -103,7 +114,10 @@ def is_unknown(error: BaseException) -> bool:
 
 
 def _is_retried(error: BaseException, retry_on: tuple[type[BaseException], ...] | None) -> bool:
-    """`Retry` and `Fail` ignore `retry_on`. A group is retried only if each of its exceptions would be."""
+    """Whether `retry_on` allows a retry after `error`.
+
+    `Retry` and `Fail` ignore `retry_on`. A group is retried only if each of its exceptions would be.
+    """
     if retry_on is None or isinstance(error, retry_on):
         return True
     return all(isinstance(leaf, (HandlerExit, Suspended, *retry_on)) for leaf in _leaves(error))
@@ -114,14 +128,15 @@ def _requests_retry(error: BaseException, retry_on: tuple[type[BaseException], .
     if isinstance(error, HandlerExit):
         return isinstance(error, Retry)
     if isinstance(error, BaseExceptionGroup) and not issubclass(type(error), retry_on):
-        return all(is_suspension(one) or _requests_retry(one, retry_on) for one in error.exceptions)
+        return all(is_suspension(member) or _requests_retry(member, retry_on) for member in error.exceptions)
     return isinstance(error, retry_on)
 
 
 def _leaves(error: BaseException) -> list[BaseException]:
+    """Return the exceptions in a group and in its nested groups, or else the exception itself."""
     if not isinstance(error, BaseExceptionGroup):
         return [error]
-    return [leaf for one in error.exceptions for leaf in _leaves(one)]
+    return [leaf for member in error.exceptions for leaf in _leaves(member)]
 
 
 # -- Middleware
@@ -154,6 +169,7 @@ def _load(item: object, setting: str) -> Middleware:
 
 
 def _validation_error(factory: Any) -> str | None:
+    """Return why `factory` cannot be a middleware, or None if it can."""
     if not callable(factory):
         return "must be a function or a class that returns a context manager"
     function = inspect.unwrap(factory)
@@ -172,7 +188,10 @@ def _validation_error(factory: Any) -> str | None:
 
 
 def _takes_context(factory: Any) -> bool:
-    """Optional parameters are left alone, so that a library's context manager can be listed as it is."""
+    """Whether a middleware is called with the task's context, which goes to a required first parameter.
+
+    Optional parameters are left alone, so that a library's context manager can be listed as it is.
+    """
     first = next(iter(signature_of(factory).parameters.values()), None)
     return first is not None and first.kind <= first.VAR_POSITIONAL and first.default is first.empty
 
@@ -200,12 +219,14 @@ def register(
     if options.atomic:
         require_records()
         reconcile = partial(find_completion, options.atomic)
-    for one in (name, *(options.aliases or ())):
-        if handlers.get(one, version) is not None:
-            raise ConfigError(f"task {name!r}: {one!r} is already registered, as a task's name or in its aliases")
+    for handler_name in (name, *(options.aliases or ())):
+        if handlers.get(handler_name, version) is not None:
+            raise ConfigError(
+                f"task {name!r}: {handler_name!r} is already registered, as a task's name or in its aliases"
+            )
         handlers.add(
             function,
-            name=one,
+            name=handler_name,
             version=version,
             process=is_process,
             steps=has_steps,
@@ -246,6 +267,7 @@ def reconciler(
 
 
 def _awaited(answer: object, ctx: Context) -> object:
+    """Return the answer of a reconcile function. If it is awaitable, wait for it in an event loop first."""
     if not inspect.isawaitable(answer):
         return answer
 
@@ -271,11 +293,15 @@ class _ProcessHandler:
 
 
 def _in_child(load: Callable[[], HandlerFunction], needs_django: bool) -> PreparedCall:
+    """Build what a child process gets when it unpickles a `_ProcessHandler`."""
     return PreparedCall(partial(_load_in_child, load, needs_django))
 
 
 def _run_in_child(load: Callable[[], HandlerFunction], needs_django: bool, ctx: Context, payload: Any) -> Any:
-    """After an upgrade in place, a worker of an earlier release sends this name to its new children."""
+    """Load and run a handler in a child process.
+
+    After an upgrade in place, a worker of an earlier release sends this name to its new children.
+    """
     return _load_in_child(load, needs_django)(ctx, payload)
 
 

@@ -27,6 +27,8 @@ _POLL_SECONDS = 0.2
 
 @dataclass
 class _Watched:
+    """An attempt with a timeout: where it runs, and when the watchdog first saw that it had timed out."""
+
     variables: contextvars.Context
     thread_id: int
     coroutine: tuple[int, asyncio.Task[Any]] | None = None  # its loop's thread, and its asyncio task
@@ -50,7 +52,7 @@ class _Watchdog:
                     self._is_running = True
 
     def reset(self) -> None:
-        """A forked process has neither the thread nor the attempts."""
+        """Start afresh in a forked process, which has neither the thread nor the attempts."""
         self.attempts, self._lock, self._is_running = {}, threading.Lock(), False
 
     def _run(self) -> None:

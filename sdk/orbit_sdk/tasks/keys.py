@@ -1,4 +1,7 @@
-"""Derives a task's keys from the arguments of a call."""
+"""Derives a task's keys from the arguments of a call.
+
+Options such as `resource_key` take a string or a *key function*, which is called with the task's arguments.
+"""
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
@@ -28,10 +31,11 @@ class KeyedCall(NamedTuple):
         return key_of_arguments(self.parameters, self.args, self.kwargs, self.ignored)
 
     def key(self, option: str | Callable[..., str] | None, name: str, check: Check = checked_name) -> str | None:
-        """The value of the option `name`. Raises ConfigError."""
+        """Return the key that the option `name` gives: its string, or its function's result. Raises ConfigError."""
         return self.result_of(option, name, check) if callable(option) else option
 
     def result_of(self, function: Callable[..., str], name: str, check: Check = checked_name) -> str:
+        """Call the function of the option `name`, and return its checked result. Raises ConfigError."""
         return check(self.value_of(function, name), f"the result of the {name} function")
 
     def value_of(self, function: Callable[..., object], name: str) -> object:
@@ -54,7 +58,10 @@ class KeyedCall(NamedTuple):
         return None
 
     def _apply(self, function: Callable[..., object]) -> object:
-        """Most calls fit as they are, so the function's signature is read only after a failure."""
+        """Call a key function with the task's arguments, moved between positions and names if it needs that.
+
+        Most calls fit as they are, so the function's signature is read only after a failure.
+        """
         args, kwargs = self._as_passed
         try:
             return function(*args, **kwargs)

@@ -71,7 +71,10 @@ class Schedulable:
 def named_plan(
     schedule: Schedule, submission: SubmitTask, options: TaskOptions, task_names: Sequence[str], timezone: str
 ) -> TaskPlan:
-    """`task_names` has the current name first, and `timezone` is the default. Raises ConfigError or InvalidRequest."""
+    """Build the plan of one of a task's named schedules. Raises ConfigError or InvalidRequest.
+
+    `task_names` has the task's current name first, and then its aliases. `timezone` is the default.
+    """
     options.check_for_schedule(schedule)
     if submission.available_at is not None:
         raise ConfigError("a schedule cannot have run_after, because it sets the start time itself")
@@ -113,9 +116,10 @@ def schedule_change(task_name: str, options: TaskOptions, name: str, plan: TaskP
 
 
 def _plan_names(task_names: Sequence[str], name: str) -> list[str]:
+    """Return the names of a schedule's plan: the current one, and those that it had under the task's aliases."""
     current, *former = dict.fromkeys(f"{task_name}:{name}" for task_name in task_names)
     checked_name(current, "the task's name together with the schedule's name")
-    return [current, *(one for one in former if len(one) <= NAME_LENGTH_MAX)]
+    return [current, *(plan_name for plan_name in former if len(plan_name) <= NAME_LENGTH_MAX)]
 
 
 @looks_up_queues
@@ -130,7 +134,10 @@ def _set_plan(client: OrbitClient, name: str, times: dict[str, Any], task: Submi
 
 
 def _delete_plan(client: OrbitClient, name: str, *, renamed: bool) -> None:
-    """With `renamed`, old code can still delete a schedule that a newer worker has moved to the task's new name."""
+    """Delete a plan. A server that does not know the field `renamed` is asked again without it.
+
+    With `renamed`, old code can still delete a schedule that a newer worker has moved to the task's new name.
+    """
     if renamed:
         try:
             client.call(post("/v1/plans:delete", {"name": name, "renamed": True}, any_object))

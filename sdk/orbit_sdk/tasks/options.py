@@ -1,4 +1,9 @@
-"""Validates and merges the options of Django tasks and App tasks, and applies them to a submission."""
+"""Validates and merges the options of Django tasks and App tasks, and applies them to a submission.
+
+A task's decorator and each of its calls make a `TaskOptions`, and `_CHECKS` validates every value on its own.
+`check_for` then checks the combination when the task is defined, `over` merges a call's options with the task's, and
+`apply` writes the result into the request.
+"""
 
 import inspect
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -171,17 +176,7 @@ class TaskOptions:
         self._check_outcome_options(function, takes_context=takes_context)
         read_decorators(function, takes_context=takes_context)
         if isinstance(self.schedule, str | timedelta):
-            try:
-                parameters = parameters_of(function, takes_context=takes_context)
-                if parameters.differ_from_signature:
-                    parameters.check((), ())
-                else:
-                    signature_of(function).bind(*([None] if takes_context else []))
-            except TypeError as error:
-                raise ConfigError(
-                    f"schedule needs a function that can be called without arguments: {error}. "
-                    "To pass some, use Schedule(name, when, args=[...])"
-                ) from None
+            _check_needs_no_arguments(function, takes_context=takes_context)
 
     @property
     def named_schedules(self) -> tuple[Schedule, ...]:
@@ -219,8 +214,14 @@ class TaskOptions:
             self.load_reconcile(function, takes_context=takes_context)
 
     def _check_reconcile_is_asked(self) -> None:
-        """A task that is safe to repeat does not become UNKNOWN when its worker is lost."""
-        if self.reconcile is not None and (policy := self.retry_policy) is not None and policy.mode == RetryMode.SAFE:
+        """Raise ConfigError for a reconcile function that would never be called.
+
+        A task that is safe to repeat does not become UNKNOWN when its worker is lost.
+        """
+        if self.reconcile is None:
+            return
+        policy = self.retry_policy
+        if policy is not None and policy.mode == RetryMode.SAFE:
             raise ConfigError(
                 f"reconcile cannot be combined with {'steps' if self.steps else 'retry'}: after a crash, the task "
                 "would run again without asking. To have both, pass reconcile to a step with once=True, "
@@ -293,10 +294,16 @@ class TaskOptions:
     def _unique_key_for(self, call: KeyedCall) -> str | None:
         if callable(self.unique):
             return self._unreadable(call.result_of(self.unique, "unique"))
-        return call.digest() if self.unique is True else self.unique or None
+        if self.unique is True:
+            return call.digest()
+        return self.unique or None
 
     def _unreadable(self, key: str) -> str:
-        """For keys that only calls of one task share. Other tasks and operators must be able to name the others."""
+        """Hash a key that was derived from sensitive arguments.
+
+        This is only for debounce keys and unique keys, which only calls of one task share. Other tasks and operators
+        must be able to name the other keys.
+        """
         return f"key:{reference_of(key)}" if self.sensitive else key
 
     def _call(self, args: Sequence[Any], kwargs: Mapping[str, Any], parameters: Parameters) -> KeyedCall:
@@ -314,6 +321,7 @@ class TaskOptions:
 
     @property
     def _key_functions(self) -> list[tuple[str, Callable[..., object]]]:
+        """The functions that `apply` calls with the task's arguments, each with the name of its option."""
         debounce_key = None if self.debounce is None else self.debounce.key
         keys: dict[str, bool | Key | None] = {
             "resource_key": self.resource_key,
@@ -333,7 +341,10 @@ class TaskOptions:
         return (submission.delay_ms or 0) * _MILLISECOND
 
     def _check_expiry(self, wait: timedelta) -> None:
-        """Orbit would refuse such a task, but a caller who uses the outbox would not receive that error."""
+        """Raise ConfigError if the task would expire during the `wait` for its start time.
+
+        Orbit would refuse such a task, but a caller who uses the outbox would not receive that error.
+        """
         if self.expires_in is not None and self.expires_in <= wait:
             raise ConfigError(
                 f"expires_in ({self.expires_in.total_seconds():g} seconds) includes the wait for the task's start "
@@ -363,13 +374,29 @@ class UnknownOption(ConfigError, TypeError):
     """Also a TypeError, which Python raises for any other unexpected keyword argument."""
 
 
+def _check_needs_no_arguments(function: Callable[..., Any], *, takes_context: bool) -> None:
+    """Raise ConfigError unless a schedule without arguments can call the function."""
+    try:
+        parameters = parameters_of(function, takes_context=takes_context)
+        if parameters.differ_from_signature:
+            parameters.check((), ())
+        else:
+            context = [None] if takes_context else []
+            signature_of(function).bind(*context)
+    except TypeError as error:
+        raise ConfigError(
+            f"schedule needs a function that can be called without arguments: {error}. "
+            "To pass some, use Schedule(name, when, args=[...])"
+        ) from None
+
+
 def _milliseconds(duration: timedelta | None) -> int | None:
     return None if duration is None else round(duration.total_seconds() * 1000)
 
 
 def _exception_classes(value: object, name: str) -> tuple[type[BaseException], ...]:
     classes = tuple(value) if isinstance(value, list | tuple | set | frozenset) else (value,)
-    if not all(isinstance(one, type) and issubclass(one, BaseException) for one in classes):
+    if not all(isinstance(item, type) and issubclass(item, BaseException) for item in classes):
         raise ConfigError(f"{name} must be an exception class or a tuple of exception classes, not {value!r}")
     return classes
 
@@ -430,11 +457,13 @@ def _plain_function(value: object, name: str) -> Callable[..., object]:
 def _names(value: object, name: str) -> tuple[str, ...]:
     if not isinstance(value, list | tuple):
         raise ConfigError(f"{name} must be a list of task names, not {value!r}")
-    return tuple(dict.fromkeys(checked_name(one, f"each name in {name}") for one in value))
+    return tuple(dict.fromkeys(checked_name(task_name, f"each name in {name}") for task_name in value))
 
 
 def _keywords(value: object, name: str) -> tuple[str, ...]:
-    if not isinstance(value, list | tuple) or not all(isinstance(one, str) and one.isidentifier() for one in value):
+    if not isinstance(value, list | tuple) or not all(
+        isinstance(keyword, str) and keyword.isidentifier() for keyword in value
+    ):
         raise ConfigError(f"{name} must be a list of the names of keyword arguments, not {value!r}")
     return tuple(value)
 

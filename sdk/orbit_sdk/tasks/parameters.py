@@ -1,4 +1,9 @@
-"""Matches the arguments of a call to a task's parameters as its callers see them, through its decorators."""
+"""Matches the arguments of a call to a task's parameters as its callers see them, through its decorators.
+
+Keys such as that of `unique=True` need this, because `send(1)` and `send(user_id=1)` are the same call. A decorator's
+*wrapper* may supply some arguments itself or have parameters of its own, so the function's signature is not enough.
+`wrappers.py` reads what each wrapper does, and `parameters_of` combines the layers into one `Parameters`.
+"""
 
 import inspect
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -28,27 +33,33 @@ class Parameters:
     defaults: Mapping[str, object] = field(default_factory=dict)
     var_positional: str = "*"
     var_keyword: str = "**"
-    # A decorator may pass the argument in such a position to another parameter, which has another default.
+    # The parameters whose position is only presumed: a decorator may pass the argument in that position to another
+    # parameter, which has another default.
     presumed_positions: frozenset[str] = frozenset()
     # Those of them whose default suits no later parameter, so a call that passes it means this one.
     distinct_defaults: frozenset[str] = frozenset()
     # Each signature that a call must fit, with the positional arguments and keywords that are added on the way to it.
     required: tuple[tuple[Signature, int, frozenset[str]], ...] = ()
-    differ_from_signature: bool = False
+    differ_from_signature: bool = False  # The signature that `inspect` reports does not describe the calls.
 
     def check(self, args: Sequence[object], keywords: Collection[str]) -> None:
         """Raise TypeError if a call with these arguments certainly cannot reach the function."""
         for signature, leading, added in self.required:
-            if repeated := added.intersection(keywords):
+            repeated = added.intersection(keywords)
+            if repeated:
                 raise TypeError(f"multiple values for argument {min(repeated)!r}, which a decorator supplies")
             passed = {*added, *keywords}
-            if any(one.kind is one.VAR_KEYWORD for one in signature.parameters.values()):
+            declared = signature.parameters.values()
+            if any(parameter.kind is Parameter.VAR_KEYWORD for parameter in declared):
                 # `**kwargs` takes the name of a positional-only parameter, but some versions of bind() refuse it.
-                passed -= {name for name, one in signature.parameters.items() if one.kind is one.POSITIONAL_ONLY}
+                passed -= {parameter.name for parameter in declared if parameter.kind is Parameter.POSITIONAL_ONLY}
             signature.bind(*[None] * leading, *args, **dict.fromkeys(sorted(passed)))
 
     def by_name(self, args: Sequence[object], kwargs: Mapping[str, object]) -> dict[str, object]:
-        """The arguments by parameter. Those that fit none, such as a keyword for middleware, are kept as variadic."""
+        """Return the arguments by the name of their parameter.
+
+        Those that fit none, such as a keyword for middleware, are kept under the names of `*args` and `**kwargs`.
+        """
         named = dict(zip(self.positional, args, strict=False))
         others = {name: value for name, value in kwargs.items() if name in named or name not in self.keywords}
         named |= {name: value for name, value in kwargs.items() if name not in others}
@@ -61,18 +72,35 @@ class Parameters:
         return {name: value for name, value in self.defaults.items() if name not in doubtful}
 
     def behind_middleware(self) -> "Parameters":
-        """Middleware may insert arguments, which moves the caller's to later parameters with other defaults."""
+        """Return these parameters for a task that has middleware.
+
+        Middleware may insert arguments, which moves the caller's to later parameters. The position of an optional
+        parameter is therefore only presumed if a later one has another default.
+        """
         optional = [name for name in self.positional if name in self.defaults]
-        defaults = self.defaults
-        moves = [(name, later) for name, later in combinations(optional, 2) if defaults[name] is not defaults[later]]
-        doubtful = self.presumed_positions | {name for name, _ in moves}
-        ambiguous = self.presumed_positions | {name for name, later in moves if _suits(defaults[name], defaults[later])}
-        return replace(self, presumed_positions=doubtful, distinct_defaults=doubtful - ambiguous)
+        presumed = set()
+        ambiguous = set()  # Their default could also be a value for a later parameter.
+        for name, later_name in combinations(optional, 2):
+            default, later_default = self.defaults[name], self.defaults[later_name]
+            if default is later_default:
+                continue
+            presumed.add(name)
+            if _suits(default, later_default):
+                ambiguous.add(name)
+        return replace(
+            self,
+            presumed_positions=self.presumed_positions | presumed,
+            distinct_defaults=frozenset(presumed - ambiguous - self.presumed_positions),
+        )
 
     def spellings(
         self, args: Sequence[object], kwargs: Mapping[str, object]
     ) -> Iterator[tuple[Sequence[object], Mapping[str, object]]]:
-        """Other ways to write a call: with ever more arguments by position, and then with ever more defaults."""
+        """Yield the equivalent ways to write a call, as `(args, kwargs)`, so that one can fit a key function.
+
+        The first passes everything by name, and each next one passes one more argument by position. That series is
+        repeated with more and more of the omitted defaults filled in.
+        """
         given = dict(zip(self.positional, args, strict=False))
         if len(given) < len(args) or given.keys() & kwargs.keys():
             return
@@ -93,12 +121,16 @@ NO_PARAMETERS = Parameters()
 
 
 def parameters_of(function: Callable[..., Any], *, takes_context: bool) -> Parameters:
+    """Return the parameters that the callers of a task's function pass. For a plain function, they are cached."""
     read = _read_once if inspect.isfunction(function) else _read  # Another callable may not be hashable.
     return read(function, takes_context)
 
 
 def read_decorators(function: Callable[..., Any], *, takes_context: bool) -> None:
-    """Call this when a task is defined. By its first call, a deploy may have replaced the decorators' files."""
+    """Read the function's decorators now, and cache the result for `parameters_of`.
+
+    Call this when a task is defined. By its first call, a deploy may have replaced the decorators' files.
+    """
     if inspect.isfunction(function):
         with suppress(TypeError, ValueError):  # It has no signature. A call that needs one reports that.
             _read_once(function, takes_context)
@@ -118,30 +150,38 @@ _read_once = lru_cache(HELLO_HANDLERS_MAX)(_read)
 
 
 def _through_decorators(function: Callable[..., Any], levels_left: int) -> Parameters:
-    if type(function) is not FunctionType or hasattr(function, "__signature__"):
-        declared = replace(_declared(signature_of(function)), required=())
-        is_wrapper = hasattr(function, "__wrapped__") and not hasattr(function, "__signature__")
-        return replace(declared, presumed_positions=frozenset(declared.positional if is_wrapper else ()))
+    """Return the parameters of `function`, and of the functions to which it passes `*args` and `**kwargs`."""
+    has_wraps = hasattr(function, "__wrapped__")
+    has_explicit_signature = hasattr(function, "__signature__")
+    if type(function) is not FunctionType or has_explicit_signature:
+        # Its source is not read, so it refuses no call. If it wraps a function, it may move the arguments.
+        declared = _declared(signature_of(function))
+        presumed = declared.positional if has_wraps and not has_explicit_signature else ()
+        return replace(declared, required=(), presumed_positions=frozenset(presumed))
+
     signature = signature_of(function, follow_wrapped=False)
-    own, has_wraps = _declared(signature), hasattr(function, "__wrapped__")
-    is_variadic = any(one.kind in _VARIADIC for one in signature.parameters.values())
+    own = _declared(signature)
+    is_variadic = any(parameter.kind in _VARIADIC for parameter in signature.parameters.values())
     forwarding = forwarding_of(function) if is_variadic and levels_left else None
     if forwarding is None:
         return replace(own, differ_from_signature=has_wraps)
-    combined = _combined(own, _passed_on(forwarding, _through_decorators(forwarding.target, levels_left - 1)))
+
+    inner = _through_decorators(forwarding.target, levels_left - 1)
+    combined = _combined(own, _passed_on(forwarding, inner))
     if has_wraps:
         return combined
-    # It may be no decorator, but a task that also does something else with its arguments.
+    # Without `functools.wraps`, it may be no decorator, but a task that also does something else with its arguments.
     return replace(combined, required=own.required) if forwarding.only_forwards else own
 
 
 def _declared(signature: Signature) -> Parameters:
-    named = [one for one in signature.parameters.values() if one.kind not in _VARIADIC]
-    by_kind = {one.kind: one.name for one in signature.parameters.values()}
+    """Return the parameters exactly as the signature declares them."""
+    named = [parameter for parameter in signature.parameters.values() if parameter.kind not in _VARIADIC]
+    by_kind = {parameter.kind: parameter.name for parameter in signature.parameters.values()}
     return Parameters(
-        positional=tuple(one.name for one in named if one.kind is not one.KEYWORD_ONLY),
-        keywords=frozenset(one.name for one in named if one.kind is not one.POSITIONAL_ONLY),
-        defaults={one.name: one.default for one in named if one.default is not one.empty},
+        positional=tuple(parameter.name for parameter in named if parameter.kind is not parameter.KEYWORD_ONLY),
+        keywords=frozenset(parameter.name for parameter in named if parameter.kind is not parameter.POSITIONAL_ONLY),
+        defaults={parameter.name: parameter.default for parameter in named if parameter.default is not parameter.empty},
         var_positional=by_kind.get(Parameter.VAR_POSITIONAL, NO_PARAMETERS.var_positional),
         var_keyword=by_kind.get(Parameter.VAR_KEYWORD, NO_PARAMETERS.var_keyword),
         required=((signature, 0, frozenset()),),
@@ -149,7 +189,7 @@ def _declared(signature: Signature) -> Parameters:
 
 
 def _after(leading: int, keywords: frozenset[str], inner: Parameters) -> Parameters:
-    """What is left for the caller if these arguments are supplied."""
+    """Return what is left of `inner` for the caller once `leading` positions and these keywords are supplied."""
     supplied = inner.positional[:leading]
     return replace(
         inner,
@@ -161,38 +201,43 @@ def _after(leading: int, keywords: frozenset[str], inner: Parameters) -> Paramet
 
 
 def _passed_on(forwarding: Forwarding, inner: Parameters) -> Parameters:
-    """The parameters that a wrapper's `*args` and `**kwargs` reach."""
-    counts = {call.leading for call in forwarding.calls}
-    if forwarding.rearranges_args or len(counts) > 1:
-        left = replace(inner, positional=())
-    elif counts:
-        left = _after(*next(iter(forwarding.calls)), inner)
-    else:
-        left = replace(inner, presumed_positions=frozenset(inner.positional))
+    """Return the parameters of the wrapped function, `inner`, that a wrapper's `*args` and `**kwargs` reach."""
+    leading_counts = {call.leading for call in forwarding.calls}
+    if forwarding.rearranges_args or len(leading_counts) > 1:  # No position can be matched to a parameter.
+        reached = replace(inner, positional=())
+    elif leading_counts:
+        call = next(iter(forwarding.calls))
+        reached = _after(call.leading, call.keywords, inner)
+    else:  # No plain call was found, so presume that the wrapper keeps the positions.
+        reached = replace(inner, presumed_positions=frozenset(inner.positional))
     if forwarding.is_doubtful:
-        left = replace(left, required=(), differ_from_signature=True)
+        reached = replace(reached, required=(), differ_from_signature=True)
+
+    # The wrapper may set these keywords itself, so omitting one need not mean the function's default.
     touched = inner.keywords if forwarding.changes_any_keyword else inner.keywords & forwarding.mentions
+    has_one_known_call = forwarding.only_forwards and len(forwarding.calls) == 1
     return replace(
-        left,
-        defaults={name: value for name, value in left.defaults.items() if name not in touched},
-        required=left.required if forwarding.only_forwards and len(forwarding.calls) == 1 else (),
-        differ_from_signature=left.differ_from_signature or bool(touched) or left.positional != inner.positional,
+        reached,
+        defaults={name: value for name, value in reached.defaults.items() if name not in touched},
+        required=reached.required if has_one_known_call else (),
+        differ_from_signature=reached.differ_from_signature or bool(touched) or reached.positional != inner.positional,
     )
 
 
 def _combined(own: Parameters, inner: Parameters) -> Parameters:
     """A wrapper's named parameters, followed by those that it passes on."""
-    names = {*own.positional, *own.keywords}
-    if names & {inner.var_positional, inner.var_keyword}:
+    own_names = {*own.positional, *own.keywords}
+    if own_names & {inner.var_positional, inner.var_keyword}:
         return replace(own, differ_from_signature=True)
     # Positions are known up to the first parameter that the wrapper also has.
-    passed_on = takewhile(lambda name: name not in names, dropwhile(own.positional.__contains__, inner.positional))
+    after_shared_start = dropwhile(lambda name: name in own.positional, inner.positional)
+    passed_on = takewhile(lambda name: name not in own_names, after_shared_start)
     return replace(
         inner,
         positional=(*own.positional, *passed_on),
-        keywords=own.keywords | (inner.keywords - names),
-        defaults={**own.defaults, **{name: value for name, value in inner.defaults.items() if name not in names}},
+        keywords=own.keywords | (inner.keywords - own_names),
+        defaults={**own.defaults, **{name: value for name, value in inner.defaults.items() if name not in own_names}},
         # A wrapper's own argument may make it return without calling the function.
-        required=own.required if names else own.required + inner.required,
-        differ_from_signature=inner.differ_from_signature or bool(names),
+        required=own.required if own_names else own.required + inner.required,
+        differ_from_signature=inner.differ_from_signature or bool(own_names),
     )

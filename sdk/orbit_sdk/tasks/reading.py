@@ -50,8 +50,10 @@ class TaskReader:
         return {task.task_id: task.parent_task_id for task in tasks}
 
     def _matching(self, search: TagSearch) -> Iterator[FoundTask]:
-        lists = [self._matching_ids(search, handler) for handler in search.handlers]
-        for task_id in heapq.merge(*lists, reverse=True) if lists else self._matching_ids(search, None):
+        """Yield the matching tasks, newest first. A request can filter by only one handler, so lists are merged."""
+        ids_by_handler = [self._matching_ids(search, handler) for handler in search.handlers]
+        task_ids = heapq.merge(*ids_by_handler, reverse=True) if ids_by_handler else self._matching_ids(search, None)
+        for task_id in task_ids:
             with suppress(NotFound):  # Retention has just deleted it.
                 task = self.task(task_id)
                 if not search.states or task.state in search.states:

@@ -1,4 +1,8 @@
-"""Recognizes a call that is repeated with its idempotency key after a deploy has changed the task's definition."""
+"""Recognizes a call that is repeated with its idempotency key after a deploy has changed the task's definition.
+
+Such a call may have a new queue, timeout or task name, so Orbit reports a conflict. If nothing that the caller chose
+differs, the caller should get the earlier task instead.
+"""
 
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
@@ -10,6 +14,7 @@ from orbit_sdk.errors import IdempotencyConflict
 from orbit_sdk.models.tasks import Accepted, Receipt, SubmitTask
 from orbit_sdk.shared.call_digests import OPTIONS
 
+# The member of a submission that stands for each option, where their names differ.
 _MEMBERS = {
     "queue": "queue_id",
     "timeout": "attempt_timeout_ms",
@@ -34,7 +39,10 @@ class Definition(NamedTuple):
 def find_earlier_call(
     client: OrbitClient, key: str, task: SubmitTask, definition: Definition, *, deadline: float
 ) -> Accepted | None:
-    """After a conflict, the task that holds `key` if only its definition differs. The key is taken, so none is made."""
+    """After a conflict, return the task that has `key` if only its definition differs, and otherwise None.
+
+    It submits the call again under each of the task's names. The key is taken, so that creates no task.
+    """
     for name in (task.handler, *definition.aliases):
         try:
             return client.submit_task_until_known(key, replace(task, handler=name), deadline=deadline)

@@ -1,4 +1,8 @@
-"""Passes the doubt about a task that may have run before a restore on to the tasks that follow its ending."""
+"""Passes a task's restore token on to the tasks that follow its ending, such as its `on_settled` task.
+
+After Orbit's database is restored from a backup, a task may already have run in the time that the backup lacks. Its
+restore token says so. The same doubt then applies to the tasks that its ending causes.
+"""
 
 from contextlib import AbstractContextManager, nullcontext
 

@@ -26,14 +26,15 @@ def will_be_retried(ctx: Context, report: Report, *, has_reconcile: bool = False
         return False
     if task.deadline_at is None:
         return True
-    delay_ms = (
-        _backoff_ms(state.publisher.client, task, ctx) if report.retry_after_ms is None else report.retry_after_ms
-    )
+    delay_ms: float | None = report.retry_after_ms
+    if delay_ms is None:
+        delay_ms = _backoff_ms(state.publisher.client, task, ctx)
     now = max(datetime.now(UTC), task.updated_at)  # Orbit's clock can be ahead, especially in a test.
     return now + timedelta(milliseconds=delay_ms) < task.deadline_at
 
 
 def _backoff_ms(client: OrbitClient, task: Task, ctx: Context) -> float:
+    """Compute the delay that Orbit will choose before the next attempt. Attempts that waited are not failures."""
     attempts = TaskReader(client).attempts(task.task_id) if ctx.attempt > 1 else []
     failures = ctx.attempt - sum(attempt.state == "WAITING" for attempt in attempts)
     retry = task.retry

@@ -43,9 +43,11 @@ def checked_schedule(value: object, name: str) -> str | timedelta | tuple[Schedu
         return (value,)
     if not isinstance(value, list | tuple):
         return _checked_times(value, name)
-    if not all(isinstance(one, Schedule) for one in value):
+    if not all(isinstance(item, Schedule) for item in value):
         raise ConfigError(f"{name} must be a cron expression, a timedelta or a list of Schedule objects, not {value!r}")
-    if repeated := [one for one, count in Counter(one.name for one in value).items() if count > 1]:
+    name_counts = Counter(schedule.name for schedule in value)
+    repeated = [schedule_name for schedule_name, count in name_counts.items() if count > 1]
+    if repeated:
         raise ConfigError(f"{name} has the name {repeated[0]!r} more than once")
     return tuple(value)
 

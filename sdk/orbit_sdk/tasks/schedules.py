@@ -1,4 +1,9 @@
-"""Keeps Orbit's plans equal to the schedules that a program declares in code."""
+"""Keeps Orbit's plans equal to the schedules that a program declares in code.
+
+A *plan* is the API's name for a schedule. Each worker runs a `ScheduleSync` in the background, which sends the
+program's whole set of schedules periodically. During a deploy, workers send different sets, and Orbit keeps the newest
+one *in effect*.
+"""
 
 import logging
 import secrets
@@ -53,7 +58,7 @@ class TaskPlan:
 
     @property
     def run(self) -> SubmitTask:
-        """Scheduled runs are not debounced, and have no arguments to hide."""
+        """The task that each run submits. Scheduled runs are not debounced, and have no arguments to hide."""
         return replace(self.task, debounce=None, sensitive=False)
 
     def definition(self, client: OrbitClient) -> dict[str, Any]:
@@ -65,7 +70,7 @@ class TaskPlan:
 
 
 class DeclaredTask(NamedTuple):
-    """What the plans of `set_schedule` follow."""
+    """A task's current name and queue. Orbit updates the plans that `set_schedule` has made to match them."""
 
     handler: str
     queue: str
@@ -112,7 +117,8 @@ class ScheduleSync:
                     result = self._sync(client, worker_id)
                 except Exception as error:  # A task's key function can raise anything.
                     is_persistent = isinstance(error, PermissionDenied) or _is_unsupported(error)
-                    if self._schedules is None or self._schedules:
+                    may_have_schedules = self._schedules is None or bool(self._schedules)
+                    if may_have_schedules:
                         self._report(logging.ERROR, f"cannot be synced: {_explained(error)}. The worker keeps trying")
                     elif is_persistent and not self._may_sync():
                         return
@@ -132,7 +138,9 @@ class ScheduleSync:
         if self._schedules is None:
             self._schedules = self._find()  # Only once: a set that changed would count as newer code.
         plans = {schedule.name: schedule.definition(client) for schedule in self._schedules}
-        aliases = {one.name: [name for name in one.aliases if name not in plans] for one in self._schedules}
+        aliases = {
+            schedule.name: [name for name in schedule.aliases if name not in plans] for schedule in self._schedules
+        }
         send = partial(client.sync_plans, self._source, plans, worker_id=worker_id)
         try:
             return self._send_what_is_supported(send, aliases)
@@ -142,7 +150,10 @@ class ScheduleSync:
             return self._send_what_is_supported(send, aliases)
 
     def _send_what_is_supported(self, send: Callable[..., PlanSync], aliases: dict[str, list[str]]) -> PlanSync:
-        """Declared schedules must also reach an older server, and must not depend on the list of tasks."""
+        """Send the schedules, and send them again without `tasks` or `aliases` if the server refuses those.
+
+        Declared schedules must also reach an older server, and must not depend on the list of tasks.
+        """
         if self._tasks:
             try:
                 return send(aliases=aliases, tasks=self._tasks)
@@ -160,7 +171,10 @@ class ScheduleSync:
         return send()
 
     def _restore_queues(self, client: OrbitClient, error: NotFound) -> bool:
-        """A credentials file can still list a deleted queue. A program that makes missing queues creates it again."""
+        """If the error is due to a deleted queue, look up the schedules' queues again. Return whether any exists.
+
+        A credentials file can still list a deleted queue. A program that makes missing queues creates it again.
+        """
         if not any("deleted" in detail for detail in error.details):
             return False
         names = {schedule.task.queue for schedule in self._schedules or ()}
@@ -168,6 +182,7 @@ class ScheduleSync:
         return bool(existing)
 
     def _withdraw(self, client: OrbitClient, worker_id: str) -> None:
+        """Tell Orbit that this worker is stopping, so that its set of schedules no longer counts."""
         client.timeout = LAST_REQUEST_SECONDS
         try:
             client.sync_plans(self._source, {}, worker_id=worker_id, stopping=True)
@@ -198,12 +213,15 @@ class ScheduleSync:
 
 
 def _is_unsupported(error: Exception) -> bool:
-    """Whether the node lacks the route. The 404 response for an unknown queue names a field."""
+    """Whether the server lacks the route. The 404 response for an unknown queue names a field."""
     return isinstance(error, MethodNotAllowed) or (isinstance(error, NotFound) and not error.details)
 
 
 def _task_documents(tasks: Sequence[DeclaredTask]) -> list[dict[str, Any]]:
-    """The versions of a task share its name. If their queues differ, its schedules keep theirs."""
+    """Return the tasks as the request lists them, one for each name.
+
+    The versions of a task share its name. If their queues differ, none is sent, so its schedules keep theirs.
+    """
     documents: dict[str, dict[str, Any]] = {}
     for task in tasks:
         document = documents.setdefault(task.handler, {"handler": task.handler, "queue": task.queue})

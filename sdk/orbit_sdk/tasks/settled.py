@@ -1,4 +1,9 @@
-"""The rules of `on_settled` that Django tasks and App tasks share."""
+"""The rules of `on_settled` that Django tasks and App tasks share.
+
+A task is *settled* when the reconciliation of its unknown outcome ends it. Workers find that in the event feed, and
+enqueue its *follower*: the task that `on_settled` names, which gets the same arguments and the outcome. The second half
+of this module compares signatures, for followers and for reconcile functions.
+"""
 
 import inspect
 import logging
@@ -87,7 +92,10 @@ def follower_key(event: Event) -> str:
 def follower_kwargs(
     function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any], settled: Task, *, takes_context: bool
 ) -> dict[str, Any]:
-    """`kwargs` with `outcome`, and with `result` if the function has that parameter and no other argument binds it."""
+    """Return the keyword arguments for the follower's `function`: `kwargs` and `outcome`.
+
+    `result` is added if the function has that parameter and no other argument binds it.
+    """
     with_outcome = {**kwargs, "outcome": str(settled.state)}
     signature = signatures.signature_of(function)
     context = [None] if takes_context else []
@@ -101,23 +109,29 @@ def follower_kwargs(
 def can_follow(original: inspect.Signature, follower: inspect.Signature) -> bool:
     """Whether any call of a task would fit its `on_settled` task. Neither signature includes the context."""
     parameters = list(original.parameters.values())
-    if any(one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD) for one in parameters):
+    if _has_variadic(parameters):
         return _binds(follower.bind_partial, 0, ["outcome"])  # The other arguments are unknown.
-    added = [["outcome"], ["outcome", "result"]] if "result" in follower.parameters else [["outcome"]]
+    additions = [["outcome"]]
+    if "result" in follower.parameters:
+        additions.append(["outcome", "result"])
     return any(
-        _binds(follower.bind, positional, [*keywords, *more])
+        _binds(follower.bind, positional, [*keywords, *added])
         for positional, keywords in _possible_calls(parameters)
-        for more in added
+        for added in additions
     )
 
 
 def can_take_calls(original: inspect.Signature, other: inspect.Signature) -> bool:
     """Whether `other` accepts a call of a task with only the required arguments, and one with all of them."""
     parameters = list(original.parameters.values())
-    if any(one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD) for one in parameters):
+    if _has_variadic(parameters):
         return True  # The arguments are unknown.
-    fitting = {count + len(names) for count, names in _possible_calls(parameters) if _binds(other.bind, count, names)}
-    return {sum(one.default is one.empty for one in parameters), len(parameters)} <= fitting
+    accepted_counts = set()  # of arguments, in the calls that `other` accepts
+    for positional, keywords in _possible_calls(parameters):
+        if _binds(other.bind, positional, keywords):
+            accepted_counts.add(positional + len(keywords))
+    required_count = sum(parameter.default is parameter.empty for parameter in parameters)
+    return required_count in accepted_counts and len(parameters) in accepted_counts
 
 
 def signature_of(function: Callable[..., Any], *, takes_context: bool) -> inspect.Signature:
@@ -126,13 +140,20 @@ def signature_of(function: Callable[..., Any], *, takes_context: bool) -> inspec
     return signature.replace(parameters=list(signature.parameters.values())[1:]) if takes_context else signature
 
 
+def _has_variadic(parameters: Sequence[inspect.Parameter]) -> bool:
+    return any(parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD) for parameter in parameters)
+
+
 def _possible_calls(parameters: Sequence[inspect.Parameter]) -> Iterator[tuple[int, list[str]]]:
-    """The number of positional arguments and the names of the others, with more and more of the optional ones."""
-    optional = [one.name for one in parameters if one.default is not one.empty]
+    """Yield ways to call a function, each as its number of positional arguments and the names of the others.
+
+    The first ones pass only the required arguments, and later ones add the optional arguments one by one.
+    """
+    optional = [parameter.name for parameter in parameters if parameter.default is not parameter.empty]
     for count in range(len(optional) + 1):
-        passed = [one for one in parameters if one.name not in optional[count:]]
-        for positional in range(sum(one.kind is not one.KEYWORD_ONLY for one in passed) + 1):
-            yield positional, [one.name for one in passed[positional:]]
+        passed = [parameter for parameter in parameters if parameter.name not in optional[count:]]
+        for positional in range(sum(parameter.kind is not parameter.KEYWORD_ONLY for parameter in passed) + 1):
+            yield positional, [parameter.name for parameter in passed[positional:]]
 
 
 def _binds(bind: Callable[..., object], positional: int, keywords: Sequence[str]) -> bool:

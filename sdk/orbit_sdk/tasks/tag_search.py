@@ -11,7 +11,7 @@ CANCELABLE = (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED, TaskStat
 
 
 class TagSearch(NamedTuple):
-    """An empty sequence matches everything."""
+    """The filters of a search. If `handlers` or `states` is empty, it matches everything."""
 
     tag: str
     limit: int
@@ -21,6 +21,8 @@ class TagSearch(NamedTuple):
 
 
 class FoundTask(NamedTuple):
+    """A task that a search has found, with its attempts."""
+
     task: Task
     attempts: list[Attempt]
     reference: str | None = None  # The HTTP API does not show it.

@@ -28,8 +28,8 @@ def checked_sources(value: object, name: str) -> TagSources:
     if not (callable(value) or isinstance(value, list | tuple)):
         return checked_tags(value, name)
     listed = value if isinstance(value, list | tuple) else [value]
-    checked_tags([one for one in listed if not callable(one) and not isinstance(one, _Inherited)], name)
-    return tuple(string_or_function(checked_name, one, name) for one in listed)
+    checked_tags([source for source in listed if not callable(source) and not isinstance(source, _Inherited)], name)
+    return tuple(string_or_function(checked_name, source, name) for source in listed)
 
 
 def tags_of(sources: TagSources, call: KeyedCall) -> tuple[str, ...]:

@@ -18,7 +18,8 @@ def key_of_arguments(
 ) -> str:
     """A digest that is equal for calls that give each parameter the same JSON value. Raises InvalidRequest."""
     given = parameters.by_name(args, kwargs)
-    args, kwargs = [_as_json(value) for value in args], {name: _as_json(value) for name, value in kwargs.items()}
+    args = [_as_json(value) for value in args]
+    kwargs = {name: _as_json(value) for name, value in kwargs.items()}
     as_passed = {"args": args, "kwargs": kwargs}
     try:
         encode(as_passed)
@@ -28,6 +29,7 @@ def key_of_arguments(
     # Defaults are left out, so that keys stay the same when the function gains an optional parameter.
     defaults = parameters.defaults_for(args)
     left_out = {name for name in named.keys() & defaults.keys() if _is_default(given[name], defaults[name])}
+    # An ignored argument that was passed by position is left out too, if its position is certain.
     left_out |= set(ignored).intersection(parameters.positional) - parameters.presumed_positions
     return _digest({name: value for name, value in named.items() if name not in left_out})
 
@@ -38,6 +40,7 @@ def _as_json(value: object) -> object:
 
 
 def _is_default(value: object, default: object) -> bool:
+    """Whether an argument equals its parameter's default. They are compared as JSON if the argument is JSON."""
     if _as_json(value) is not value:
         return value == default
     try:

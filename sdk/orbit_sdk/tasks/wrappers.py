@@ -1,7 +1,9 @@
 """Reads from a decorator's source how its wrapper passes on `*args` and `**kwargs`.
 
 A signature cannot show this: with `functools.wraps`, a wrapper that calls `function(session, *args)` has the same one
-as a wrapper that calls `function(*args)`.
+as a wrapper that calls `function(*args)`. `parameters.py` uses the result to match a call's arguments to parameters.
+
+A call is *plain* if it has the form `function(a, b, *args, c=c, **kwargs)`.
 """
 
 import ast
@@ -21,7 +23,7 @@ _STARTED_AT = time.time()
 class OwnArguments(NamedTuple):
     """What a wrapper passes besides `*args` and `**kwargs`."""
 
-    leading: int
+    leading: int  # the number of positional arguments before `*args`
     keywords: frozenset[str]
 
 
@@ -39,16 +41,26 @@ class Forwarding:
 
 
 def forwarding_of(wrapper: Callable[..., Any]) -> Forwarding | None:
-    """Return None if `wrapper` wraps no function. Without `functools.wraps`, that function is found in its closure."""
-    wrapped, closure = getattr(wrapper, "__wrapped__", None), _closure_of(wrapper)
+    """Return how `wrapper` calls the function that it wraps, or None if it wraps none.
+
+    Without `functools.wraps`, that function is the only one in its closure to which it makes a plain call.
+    """
+    wrapped = getattr(wrapper, "__wrapped__", None)
+    closure = _closure_of(wrapper)
     if not closure or not isinstance(wrapper, FunctionType):
         return None if wrapped is None else Forwarding(wrapped)
-    if (source := _source_of(wrapper)) is None:
+    source = _source_of(wrapper)
+    if source is None:
         return None if wrapped is None else Forwarding(wrapped, is_doubtful=True)
     if wrapped is not None:
-        return source.forwarding(wrapped, source.calls_of([name for name in closure if closure[name] is wrapped]))
-    called = [name for name in closure if any(map(source.own_arguments, source.calls_of([name])))]
-    if len(called) != 1 or not inspect.isfunction(target := closure[called[0]]):
+        names_of_wrapped = [name for name in closure if closure[name] is wrapped]
+        return source.forwarding(wrapped, source.calls_of(names_of_wrapped))
+
+    called = [name for name in closure if source.has_plain_call_of(name)]
+    if len(called) != 1:
+        return None
+    target = closure[called[0]]
+    if not inspect.isfunction(target):
         return None
     return source.forwarding(target, source.calls_of(called))
 
@@ -63,6 +75,7 @@ def _closure_of(function: object) -> dict[str, object]:
 
 
 def _source_of(function: FunctionType) -> "_Source | None":
+    """Parse the function's definition. Return None if it cannot be found in its file."""
     code = function.__code__
     try:
         # A closure's source is indented, and dedent() fails on a multi-line string.
@@ -78,7 +91,11 @@ def _source_of(function: FunctionType) -> "_Source | None":
 
 
 def _may_have_changed(file: Path) -> bool:
-    """A deploy can keep a file's modification time, or switch a link to a folder that already exists."""
+    """Whether the file, or a symbolic link on its path, has changed since this module was imported.
+
+    It compares ctimes, because a deploy can keep a file's modification time, or switch a link to a folder that already
+    exists.
+    """
     try:
         statuses = [file.stat(), *(path.lstat() for path in (file, *file.parents) if path.is_symlink())]
     except OSError:
@@ -98,8 +115,12 @@ class _Source:
     def calls_of(self, names: Sequence[str]) -> list[ast.Call]:
         return [node for node in self._nodes if isinstance(node, ast.Call) and _name(node.func) in names]
 
+    def has_plain_call_of(self, name: str) -> bool:
+        return any(self.own_arguments(call) is not None for call in self.calls_of([name]))
+
     def forwarding(self, target: Callable[..., Any], calls: Sequence[ast.Call]) -> Forwarding:
-        plain = [found for call in calls if (found := self.own_arguments(call))]
+        """Describe how this body passes its arguments on to `target`, given all its `calls` of that function."""
+        plain = [arguments for arguments in map(self.own_arguments, calls) if arguments is not None]
         are_plain = bool(calls) and len(plain) == len(calls)
         variables = [name for name in (self._args, self._kwargs) if name]
         uses = sum(_name(node) in variables for node in self._nodes)
@@ -116,16 +137,19 @@ class _Source:
         )
 
     def own_arguments(self, call: ast.Call) -> OwnArguments | None:
-        """Return None unless the call has the plain form `function(a, b, *args, c=c, **kwargs)`."""
+        """Return what a plain call passes besides `*args` and `**kwargs`, or None for any other call."""
         unpacked = [_name(keyword.value) for keyword in call.keywords if keyword.arg is None]
         if not self._passes_args(call) or unpacked != ([self._kwargs] if self._kwargs else []):
             return None
-        leading = sum(not isinstance(one, ast.Starred) for one in call.args)
+        leading = sum(not isinstance(argument, ast.Starred) for argument in call.args)
         return OwnArguments(leading, frozenset(keyword.arg for keyword in call.keywords if keyword.arg))
 
     def _passes_args(self, call: ast.Call) -> bool:
-        unpacked = [_name(one.value) for one in call.args if isinstance(one, ast.Starred)]
-        return unpacked == [self._args] and isinstance(call.args[-1], ast.Starred) if self._args else not unpacked
+        """Whether the call unpacks only the wrapper's `*args`, in last place."""
+        unpacked = [_name(argument.value) for argument in call.args if isinstance(argument, ast.Starred)]
+        if not self._args:
+            return not unpacked
+        return unpacked == [self._args] and isinstance(call.args[-1], ast.Starred)
 
     def _rebinds_args(self, node: ast.AST) -> bool:
         return isinstance(node, ast.Name) and node.id == self._args and isinstance(node.ctx, ast.Store)

@@ -109,6 +109,7 @@ class App:
 
     @property
     def _has_own_credentials(self) -> bool:
+        """Whether the App's credentials come from code or from the environment, and not from a Django project."""
         in_environment = any(os.environ.get(name, "").strip() for name in (FILE_VARIABLE, TOKEN_VARIABLE))
         return self.has_own_client or in_environment or (self._client is not None and not self._uses_project)
 
@@ -194,15 +195,19 @@ class App:
                 takes_context=takes_context,
                 **options,
             )
-            taken = {one for other in self.tasks.values() if other.version == version for one in other.names}
-            for one in task.names:
-                if one in taken:
-                    as_alias = "" if one == task.name else f", so it cannot be in the aliases of {task.name!r}"
-                    raise ConfigError(f"task {one!r} version {version!r} is already registered{as_alias}")
+            self._check_names_are_free(task)
             self.tasks[f"{task.name}@{task.version}"] = task
             return task
 
         return decorator if function is None else decorator(function)
+
+    def _check_names_are_free(self, task: AppTask[Any, Any]) -> None:
+        """Raise ConfigError if a registered task of the same version has the task's name or one of its aliases."""
+        taken = {name for other in self.tasks.values() if other.version == task.version for name in other.names}
+        for name in task.names:
+            if name in taken:
+                as_alias = "" if name == task.name else f", so it cannot be in the aliases of {task.name!r}"
+                raise ConfigError(f"task {name!r} version {task.version!r} is already registered{as_alias}")
 
     def get_result(self, result_id: str) -> TaskHandle[Any]:
         """Return the handle of one of this app's tasks, or of any flow, given the `id` of an earlier handle.

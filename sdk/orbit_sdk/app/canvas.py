@@ -52,6 +52,7 @@ class Signature:
     immutable: bool = False
 
     def part(self, priority_of: PriorityOf = _default_priority, *, inherits_key: bool = False) -> dict[str, Any]:
+        """Return this call as JSON, for the payload of its flow. With `inherits_key`, it names no fairness key."""
         task = self.task
         submission = self._options(inherits_key).apply(
             SubmitTask(task.queue, task.name, None), self.args, self.kwargs, task._parameters
@@ -74,7 +75,10 @@ class Signature:
         return without_none(part)
 
     def _options(self, inherits_key: bool) -> TaskOptions:
-        """A part is neither debounced nor unique, because its flow needs the result of its own child."""
+        """Return the task's options as they apply to a part of a flow.
+
+        A part is neither debounced nor unique, because its flow needs the result of its own child.
+        """
         options = self.task.options
         return replace(options, debounce=None, unique=None, fairness_key=None if inherits_key else options.fairness_key)
 
@@ -111,12 +115,15 @@ class Flow:
 
     def part(self, priority_of: PriorityOf = _default_priority, *, inherits_key: bool = False) -> dict[str, Any]:
         """The flow as JSON. With `inherits_key`, its parts name no fairness key, and so get that of the flow's task."""
-        part: dict[str, Any] = {self.kind: [one.part(priority_of, inherits_key=inherits_key) for one in self.parts]}
+        part: dict[str, Any] = {
+            self.kind: [member.part(priority_of, inherits_key=inherits_key) for member in self.parts]
+        }
         return part if self.then is None else {**part, "then": self.then.part(priority_of, inherits_key=inherits_key)}
 
     def _check_arguments(self, *, follows: bool, inherits_key: bool) -> None:
-        for position, one in enumerate(self.parts):
-            one._check_arguments(follows=follows or (self.kind == "chain" and position > 0), inherits_key=inherits_key)
+        for position, member in enumerate(self.parts):
+            gets_previous_result = follows or (self.kind == "chain" and position > 0)
+            member._check_arguments(follows=gets_previous_result, inherits_key=inherits_key)
         if self.then is not None:
             self.then._check_arguments(follows=True, inherits_key=inherits_key)
 
@@ -127,21 +134,25 @@ class Flow:
             what, parts_max = ("chain with expires_in", STEPS_MAX // 2) if has_deadline else ("chain", STEPS_MAX)
         if len(self.parts) > parts_max:
             raise FlowTooLarge("flow", f"a {what} can have at most {parts_max} parts, not {len(self.parts)}")
-        for one in (*self.parts, self.then):
-            if isinstance(one, Flow):
-                one._check_length(has_deadline=has_deadline)
+        for member in (*self.parts, self.then):
+            if isinstance(member, Flow):
+                member._check_length(has_deadline=has_deadline)
 
     def _restored_result(self, result: Any) -> Any:
         if self.kind == "group":
-            return [one._restored_result(item) for one, item in zip(self.parts, result, strict=True)]
+            return [member._restored_result(item) for member, item in zip(self.parts, result, strict=True)]
         last = self.then or next(reversed(self.parts), None)
         return result if last is None else last._restored_result(result)
 
     @property
     def tasks(self) -> Iterator[AppTask[Any, Any]]:
         """The tasks in the flow, in order."""
-        for one in [*self.parts, *([] if self.then is None else [self.then])]:
-            yield from [one.task] if isinstance(one, Signature) else one.tasks
+        members = self.parts if self.then is None else [*self.parts, self.then]
+        for member in members:
+            if isinstance(member, Signature):
+                yield member.task
+            else:
+                yield from member.tasks
 
     def delay(self, *, priority: int | None = None) -> TaskHandle[Any]:
         """Submit the flow to the queue of its first task. The returned handle gives the flow's result."""
@@ -171,11 +182,8 @@ class Flow:
         self._check_length(has_deadline=expires_in is not None)
         self._check_arguments(follows=False, inherits_key=inherits_key)
         priority_of = _default_priority if priority is None else lambda task: priority
-        for one in dict.fromkeys(self.tasks):
-            part = SubmitTask(one.queue, one.name, None, priority=priority_of(one), retry=one.retry)
-            check_before_sending(first.app, part)
-        for app, queue in {(one.app, one.queue) for one in self.tasks if not one.app.config.outbox}:
-            look_up_queue(app.client, queue, seconds=app.config.submit_seconds)
+        self._check_submissions(priority_of)
+        self._look_up_queues()
         whole = self.part(priority_of, inherits_key=inherits_key)
         task = SubmitTask(
             first.queue,
@@ -185,13 +193,13 @@ class Flow:
             priority=self._own_priority(priority_of),
             retry=RetryPolicy.safe(),
             fairness_key=_common_fairness_key(whole),
-            sensitive=any(one.options.sensitive for one in self.tasks),
+            sensitive=any(part_task.options.sensitive for part_task in self.tasks),
         )
         options = {"expires_in": expires_in, "fairness_key": fairness_key, "debounce": debounce}
         task = TaskOptions.of_call(options).apply(with_start_time(task, delay, run_after), (), {})
 
         def legacy_form() -> SubmitTask:
-            flow = unmarked(self.part(lambda one: one.priority, inherits_key=inherits_key))
+            flow = unmarked(self.part(lambda part_task: part_task.priority, inherits_key=inherits_key))
             return replace(task, payload=shortened({"flow": flow}), priority=priority)
 
         with masking_errors(whole, when=task.sensitive):
@@ -214,10 +222,22 @@ class Flow:
             raise ConfigError(f"this {self.kind} contains no tasks")
         return first
 
+    def _check_submissions(self, priority_of: PriorityOf) -> None:
+        """Raise ConfigError now for a part that Orbit would refuse when the flow submits it."""
+        app = self._first_task.app
+        for task in dict.fromkeys(self.tasks):
+            submission = SubmitTask(task.queue, task.name, None, priority=priority_of(task), retry=task.retry)
+            check_before_sending(app, submission)
+
+    def _look_up_queues(self) -> None:
+        """Find the IDs of the parts' queues. With the outbox, the flow's worker does that."""
+        for app, queue in {(task.app, task.queue) for task in self.tasks if not task.app.config.outbox}:
+            look_up_queue(app.client, queue, seconds=app.config.submit_seconds)
+
     def _own_priority(self, priority_of: PriorityOf) -> int | None:
         """The highest priority of any part. None if a part has no priority, because that part would inherit it."""
         priorities = [priority_of(task) for task in self.tasks]
-        return None if None in priorities else max(one for one in priorities if one is not None)
+        return None if None in priorities else max(priority for priority in priorities if priority is not None)
 
 
 def _payload(flow: Mapping[str, Any]) -> dict[str, Any]:
@@ -239,8 +259,9 @@ def _fairness_keys(part: Mapping[str, Any]) -> Iterator[str | None]:
         yield part.get("fairness_key")
         return
     for name, inner in part.items():
-        for one in [inner] if name == "then" else inner:
-            yield from _fairness_keys(one)
+        members = [inner] if name == "then" else inner
+        for member in members:
+            yield from _fairness_keys(member)
 
 
 def chain(*parts: Signature | Flow) -> Flow:

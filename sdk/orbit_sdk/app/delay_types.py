@@ -1,6 +1,8 @@
 """Lets a type checker compare the arguments of `delay` with the parameters of the task's function.
 
-`priority` needs one overload for each number of positional arguments, as the options in `step_types` do.
+Python's typing cannot add a keyword such as `priority` to a ParamSpec, only a parameter before it. So there is one
+overload for each number of positional arguments, as for the options in `step_types`. In each, `_: Never` keeps a
+further positional argument from being taken for `priority`.
 """
 
 from __future__ import annotations

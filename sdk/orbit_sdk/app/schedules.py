@@ -33,7 +33,7 @@ def app_schedules(app: App, timezone: str = "UTC") -> list[TaskPlan]:
         with task_name_in_errors(task.name):
             if isinstance(when, str | timedelta):
                 plans.append(TaskPlan(name, when, task.options.timezone or timezone, task.request(), aliases))
-            plans += [plan_of(task, one, [name, *aliases], timezone) for one in task.options.named_schedules]
+            plans += [plan_of(task, schedule, [name, *aliases], timezone) for schedule in task.options.named_schedules]
     return plans
 
 
@@ -57,7 +57,10 @@ def plan_of(task: AppTask[Any, Any], schedule: Schedule, task_names: Sequence[st
 
 
 def _plan_names(task: AppTask[Any, Any]) -> tuple[str, ...]:
-    """A plan's name also changes when a second version of its task gains or loses a schedule."""
+    """Return every name that the task's plan may have had, with and without its version.
+
+    A plan's name also changes when a second version of its task gains or loses a schedule.
+    """
     names = (*task.names, *(f"{name}@{task.version}" for name in task.names))
     return tuple(name for name in names if len(name) <= NAME_LENGTH_MAX)
 

@@ -60,7 +60,7 @@ _outbox: Outbox | None = None
 
 
 def register_outbox(outbox: Outbox) -> None:
-    """Called by the Django app, so that this package does not import it."""
+    """Set the outbox for Apps with `outbox=True`. The Django app calls this, so this package need not import it."""
     global _outbox
     _outbox = outbox
 
@@ -73,7 +73,11 @@ def send(
     legacy_form: Callable[[], SubmitTask],
     definition: Definition | None = None,
 ) -> TaskHandle[Any]:
-    """Send `task`. `legacy_form` builds what earlier releases sent for the same call, possibly under `key`."""
+    """Submit `task`, directly or through the outbox, and return its handle.
+
+    `legacy_form` builds what earlier releases sent for the same call. It is tried if `key` already has other content,
+    because such a release may have used the key.
+    """
     submit: Callable[[SubmitTask], TaskHandle[Any]]
     conflict: type[OrbitError]
     if app.config.outbox:
@@ -90,6 +94,7 @@ def send(
 
 
 def _submit(app: App, key: str | None, definition: Definition | None, task: SubmitTask) -> TaskHandle[Any]:
+    """Submit directly. After a conflict, return the earlier task if only the task's definition has changed since."""
     try:
         return app._submit(key, task)
     except IdempotencyConflict:

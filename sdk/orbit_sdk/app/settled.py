@@ -4,6 +4,8 @@ Every worker of the App reads Orbit's event feed, and an idempotency key prevent
 its position in the feed, so a worker saves it in Orbit periodically, as the payload of a canceled task. A new worker
 starts there. The first one starts among the last events, and saves its position at once. Reading an event again is
 harmless.
+
+A saved position is a *checkpoint*. A *follower* is the task that `on_settled` names.
 """
 
 from __future__ import annotations
@@ -73,14 +75,18 @@ class SettledAppTasks:
         for warning in signature_warnings(self._app):
             _log.warning("%s", warning)
         self._saves_first_position = True  # After a long stop, the next worker would not look back far enough.
-        pause, last_failure = 0.0, None
+        pause = 0.0
+        last_failure = None
         while self._followers and not stopping.wait(pause):
             try:
-                pause, last_failure = pause_after(self.run_once(self._app.client, wait_ms=WAIT_MS)), None
+                event_count = self.run_once(self._app.client, wait_ms=WAIT_MS)
+                pause = pause_after(event_count)
+                last_failure = None
             except OrbitError as error:
                 if last_failure is not type(error):
                     _log.error("This worker cannot submit on_settled tasks: %s. It will retry.", error)
-                pause, last_failure = FAILURE_SECONDS, type(error)
+                pause = FAILURE_SECONDS
+                last_failure = type(error)
 
     def run_once(self, client: OrbitClient, *, wait_ms: int | None = None) -> int:
         """Handle one page of events, and return how many there were."""
@@ -95,9 +101,9 @@ class SettledAppTasks:
                 self._postponed.attempt(f"on_settled task of task {event.task_id}", follow)
         self._cursor = page.next_cursor
         self._unsaved_events += len(page.items)
-        is_due = self._saves_first_position if cursor is None else restarted
-        is_due |= self._unsaved_events >= EVENTS_PER_CHECKPOINT
-        if is_due and not self._postponed:  # A new worker must start before their events.
+        needs_checkpoint = self._saves_first_position if cursor is None else restarted
+        needs_checkpoint |= self._unsaved_events >= EVENTS_PER_CHECKPOINT
+        if needs_checkpoint and not self._postponed:  # A new worker must read the events of postponed followers again.
             self._unsaved_events = 0  # If saving fails, reading continues.
             self._save_cursor(client)
         return len(page.items)
@@ -123,6 +129,7 @@ class SettledAppTasks:
             _log.error("The on_settled task %s of task %s is skipped: %r", follower.name, settled.task_id, error)
 
     def _request(self, follower: AppTask[Any, Any], settled: Task) -> SubmitTask:
+        """Build the follower's submission from the arguments and the outcome of the settled task."""
         original = next(
             task
             for task in self._app.tasks.values()
@@ -139,6 +146,7 @@ class SettledAppTasks:
         return None if newest is None else str(client.get_task(newest.task_id).payload)
 
     def _save_cursor(self, client: OrbitClient) -> None:
+        """Save a checkpoint: submit a delayed task whose payload is the cursor, and cancel it."""
         queue = next(iter(self._followers.values())).queue
         window = _CHECKPOINT_DELAY_MS
         checkpoint = SubmitTask(

@@ -37,7 +37,10 @@ class TakesCtx(Protocol[C_contra, P, R_co]):
 
 
 class Decorator(Protocol):
-    """The overloads with Never keep a function that returns Any or NoReturn from being taken for an async one."""
+    """What `App.task(…)` returns without `takes_context`.
+
+    The overloads with Never keep a function that returns Any or NoReturn from being taken for an async one.
+    """
 
     @overload
     def __call__(self, function: TakesCtx[C, P, Never], /) -> ContextTask[C, P, Any]: ...
@@ -54,6 +57,8 @@ class Decorator(Protocol):
 
 
 class ContextDecorator(Protocol):
+    """What `App.task(takes_context=True)` returns."""
+
     @overload
     def __call__(self, function: Callable[Concatenate[C, P], Never], /) -> ContextTask[C, P, Any]: ...
     @overload

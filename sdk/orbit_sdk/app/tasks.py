@@ -99,14 +99,7 @@ class AppTask(Schedulable, Generic[P, R]):
             self.options = TaskOptions.of(
                 options, other_names=("queue", "priority", "version", "name", "takes_context")
             )
-            if self.options.on_failure is not None:
-                raise ConfigError("on_failure is only for Django tasks")
-            if self.options.tags is not None:
-                raise ConfigError("tags is only for Django tasks and Celery tasks")
-            if self.options.sequence_key or self.options.sequence_on_failure:
-                raise ConfigError("sequence_key and sequence_on_failure are only for Django tasks and SubmitTask")
-            if self.options.step_retry is not None:
-                raise ConfigError("step_retry is only for Django tasks: use ctx.using(retry=...).step(...)")
+            _refuse_django_options(self.options)
             self.options.check_for(function, takes_context=self._takes_context)
             for schedule in self.options.named_schedules:
                 self._check_schedule(schedule)
@@ -218,7 +211,7 @@ class AppTask(Schedulable, Generic[P, R]):
                 self.app,
                 submissions,
                 definition=Definition(self.options.aliases or ()),
-                legacy_form=lambda one: replace(one, payload=unmarked(one.payload)),
+                legacy_form=lambda task: replace(task, payload=unmarked(task.payload)),
             )
         for handle in handles:
             handle._restore = self._restored_result
@@ -275,13 +268,16 @@ class AppTask(Schedulable, Generic[P, R]):
         return own.over(self.options).without(cleared_by(given))
 
     def _default_priority(self, queue: str) -> int | None:
+        """The priority of a call that sets none: the task's, or else the queue's, or else the App's."""
         config = self.app.config
         queue_priority = config.queues[queue].default_priority if queue in config.queues else None
-        return next((one for one in (self.priority, queue_priority, config.default_priority) if one is not None), None)
+        candidates = (self.priority, queue_priority, config.default_priority)
+        return next((priority for priority in candidates if priority is not None), None)
 
     def payload(self, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None) -> dict[str, Any]:
         """Return the payload for these arguments. Raises TypeError if the function does not accept them."""
-        is_misread = isinstance(args, str | bytes | Mapping | Iterator) and list(args)  # An empty one does no harm.
+        # These types are iterable, but would not give the arguments that the caller meant. An empty one does no harm.
+        is_misread = isinstance(args, str | bytes | Mapping | Iterator) and list(args)
         if is_misread or not isinstance(args, Iterable):
             raise TypeError(f"{self.name}: args must be a list or a tuple, not {type(args).__name__}")
         self._check_arguments(args, kwargs or {})
@@ -348,10 +344,12 @@ class AppTask(Schedulable, Generic[P, R]):
 
     @contextmanager
     def _attempt(self, ctx: Context, payload: Any, middleware: Sequence[Any]) -> Iterator[Callable[[], Any]]:
+        """Check the payload, restore its arguments and enter the middleware. Yield the function, ready to call."""
         has_expected_keys = isinstance(payload, dict) and payload.keys() - {"typed"} == {"args", "kwargs"}
         if not has_expected_keys or not isinstance(payload["args"], list) or not isinstance(payload["kwargs"], dict):
             raise Fail("INVALID_PAYLOAD", 'the payload must be {"args": […], "kwargs": {…}}')
-        if not isinstance(typed := payload.get("typed", []), list):
+        typed = payload.get("typed", [])
+        if not isinstance(typed, list):
             raise Fail("INVALID_PAYLOAD", "typed must be a list of the positions and names of arguments")
         try:
             self._check_arguments(payload["args"], payload["kwargs"])
@@ -379,6 +377,18 @@ class AppTask(Schedulable, Generic[P, R]):
         return self._types.each(lambda value, name, _: restored(value, self._annotations.get(name)), args, kwargs)
 
 
+def _refuse_django_options(options: TaskOptions) -> None:
+    """Raise ConfigError for an option that `TaskOptions` accepts, but that App tasks do not support."""
+    if options.on_failure is not None:
+        raise ConfigError("on_failure is only for Django tasks")
+    if options.tags is not None:
+        raise ConfigError("tags is only for Django tasks and Celery tasks")
+    if options.sequence_key or options.sequence_on_failure:
+        raise ConfigError("sequence_key and sequence_on_failure are only for Django tasks and SubmitTask")
+    if options.step_retry is not None:
+        raise ConfigError("step_retry is only for Django tasks: use ctx.using(retry=...).step(...)")
+
+
 def _load_handler(module: str, name: str, version: str) -> Callable[[Context, Any], Any]:
     """In a child process, find a task through the tasks and Apps that its function's module defines or imports."""
     for value in list(vars(import_module(module)).values()):
@@ -396,5 +406,8 @@ def default_name(function: Callable[..., Any]) -> str:
         main = sys.modules[module]
         spec = getattr(main, "__spec__", None)
         path = getattr(main, "__file__", None)
-        module = spec.name if spec is not None else Path(path).stem if path else module
+        if spec is not None:
+            module = spec.name
+        elif path:
+            module = Path(path).stem
     return f"{module}.{function.__qualname__}"

@@ -36,9 +36,9 @@ def run_project(orbit: OrbitClient, run_pending: Callable[..., int], clock: Sche
         for library in project.libraries:
             library.catch_up(orbit)
         relayed = _relay_batch(relays)
-        now = run_pending(handlers, limit=None if limit is None else limit - ran)
-        ran += now
-        if not settled.run_once() and not failures.run_once() and not relayed and not now:
+        ran_in_round = run_pending(handlers, limit=None if limit is None else limit - ran)
+        ran += ran_in_round
+        if not settled.run_once() and not failures.run_once() and not relayed and not ran_in_round:
             UnknownTasks(orbit).check()
             return ran
 
@@ -75,4 +75,5 @@ def _relays(orbit: OrbitClient) -> list[Relay]:
 
 
 def _relay_batch(relays: list[Relay]) -> int:
+    """Run each relay once. Return a positive number if any of them did work or has more to erase."""
     return sum(done.seen - done.later + done.has_more_to_erase for done in map(Relay.run_once, relays))

@@ -85,10 +85,13 @@ class LocalAttempt:
         return await execute_coroutine(self._handler, self.context, with_traceback=True)
 
     def _record(self, name: str, event: str, result: str | None) -> Future[None]:
+        """Record a step's event as a server would, and return a future that has already completed."""
         self._crash_if(event == "DONE" and self._crash_at == (name, "report"))
-        self.open_step = name if event == "BEGUN" else None if name == self.open_step else self.open_step
         if event == "BEGUN":
+            self.open_step = name
             self.step_reconcile = result
+        elif name == self.open_step:
+            self.open_step = None
         if event == "DONE":
             self.steps[name] = decode(result or "null")
             self._crash_if(self._crash_at == (name, "after"))
@@ -97,6 +100,7 @@ class LocalAttempt:
         return committed
 
     def _crash_if(self, is_due: bool) -> None:
+        """Raise Died if the crash is due or has happened before, because a dead worker records nothing more."""
         self.has_crashed |= is_due
         if self.has_crashed:
             raise Died("the test simulates a crash of the worker here")

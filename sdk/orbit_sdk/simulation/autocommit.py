@@ -19,6 +19,7 @@ _SAVEPOINT_STATEMENTS = ("SAVEPOINT", "RELEASE", "ROLLBACK")
 
 @contextmanager
 def imitated_autocommit() -> Iterator[None]:
+    """Imitate autocommit during the block, on each connection whose innermost atomic block is a TestCase's."""
     with ExitStack() as stack:
         if is_in_a_django_project() and "django.db" in sys.modules:
             for connection in sys.modules["django.db"].connections.all(initialized_only=True):
@@ -53,13 +54,17 @@ class _Savepoints(list[str | None]):
         self._test_depth = len(self)
 
     def append(self, name: str | None) -> None:
-        """The task's outermost block would be a transaction, even with `savepoint=False` as in `bulk_create`."""
+        """Add the savepoint of an atomic block that begins, and create one if the task's outermost block has none.
+
+        In a worker, that block would be a transaction, even with `savepoint=False` as in `bulk_create`.
+        """
         if name is None and len(self) == self._test_depth:
             self.forget_error()
             name = self._create()
         super().append(name)
 
     def execute(self, execute: Callable[..., object], sql: object, *arguments: object) -> object:
+        """Run a statement. Outside the task's atomic blocks, a failure undoes only that statement."""
         if len(self) > self._test_depth:
             return execute(sql, *arguments)
         self.forget_error()
@@ -76,6 +81,7 @@ class _Savepoints(list[str | None]):
             self._run(self._connection.ops.savepoint_commit_sql(name))
 
     def forget_error(self) -> None:
+        """Keep an earlier error from marking the test's transaction as broken, unless the connection was closed."""
         self._connection.needs_rollback = self._connection.closed_in_transaction
 
     def _create(self) -> str:

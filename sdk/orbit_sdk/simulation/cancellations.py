@@ -1,4 +1,8 @@
-"""Bulk cancels for the in-memory Orbit, which handles all matching tasks in one request."""
+"""Bulk cancels for the in-memory Orbit, which handles all matching tasks in one request.
+
+A bulk cancel also leaves a *standing cancel* in the store. That is a test for calls which were enqueued before the
+cancel, but are still in an outbox and arrive later.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
@@ -25,14 +29,16 @@ def cancel_matching(store: Store, matching: Sequence[TaskRow], document: Mapping
     if "created_to" in document:
         created_to = min(created_to, datetime.fromisoformat(document["created_to"]))
     selected = [task for task in matching if task.state in _CANCELABLE]
+    # The `on_failure` and `on_settled` tasks that such a cancel has caused are spared, and so are their children.
     caused = {
         receipt["task_id"]
         for (_, key), (_, receipt) in store.records.items()
         if _is_caused_by_cancel(store, key, document)
     }
     wanted = [task for task in selected if (task.parent_task_id or task.task_id) not in caused]
-    changed = [] if document.get("dry_run") else wanted
-    if not document.get("dry_run") and "parent_task_id" not in document:
+    is_dry_run = document.get("dry_run")
+    changed = [] if is_dry_run else wanted
+    if not is_dry_run and "parent_task_id" not in document:
         store.standing_cancels.append(_covering(store, document, min(created_to, store.now())))
     children_canceled = 0
     for task in changed:
@@ -43,7 +49,7 @@ def cancel_matching(store: Store, matching: Sequence[TaskRow], document: Mapping
         "matched": len(selected),
         "canceled": sum(task.state is TaskState.CANCELED for task in changed),
         "cancel_requested": sum(task.state is TaskState.RUNNING for task in changed),
-        "skipped": 0 if document.get("dry_run") else len(selected) - len(wanted),
+        "skipped": 0 if is_dry_run else len(selected) - len(wanted),
         "refused": [],  # the credential has no queue scope
         "children_canceled": children_canceled,
         "created_to": created_to.strftime("%Y-%m-%dT%H:%M:%S.%fZ"),
@@ -52,7 +58,10 @@ def cancel_matching(store: Store, matching: Sequence[TaskRow], document: Mapping
 
 
 def cancel_for_relay(store: Store, requests: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """Nothing is deferred, because no task starts while a relay has cancels to deliver."""
+    """Apply the cancels that a relay delivers from an outbox, and return the outcome of each.
+
+    Unlike a server, this defers none, because no task starts while a relay has cancels to deliver.
+    """
     store.run_maintenance()
     items = []
     for request in requests:
@@ -81,14 +90,18 @@ def enqueue_times(headers: Mapping[str, str]) -> dict[int, datetime]:
 
 
 def _covering(store: Store, filters: Mapping[str, Any], end: datetime) -> Callable[[TaskRow, str, datetime], bool]:
-    """A test for the tasks that arrive later. The store's clock is ahead of their enqueue times by its offset."""
+    """Return a standing cancel: a test of whether a task that arrives later was enqueued in time and matches.
+
+    The store's clock is ahead of the enqueue times by its offset.
+    """
     start = datetime.fromisoformat(filters["created_from"]) if "created_from" in filters else None
     offset = store.clock_offset
 
     def covers(task: TaskRow, key: str, enqueued_at: datetime) -> bool:
+        store_time = enqueued_at + offset
         return (
-            enqueued_at + offset < end
-            and (start is None or start <= enqueued_at + offset)
+            store_time < end
+            and (start is None or start <= store_time)
             and task.state in filters.get("states", _CANCELABLE)
             and _matches(task, filters)
             and not _is_caused_by_cancel(store, key, filters)

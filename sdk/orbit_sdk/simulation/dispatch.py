@@ -1,4 +1,4 @@
-"""Chooses the task that the in-memory Orbit starts next, and says which snooze or key limit holds a task back."""
+"""Chooses the task that the in-memory Orbit starts next, and says why a task has to wait."""
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
@@ -22,10 +22,14 @@ def start_next(store: Store, can_run: Callable[[TaskRow], object]) -> TaskRow | 
     for task in store.tasks.values():
         if task.state is TaskState.READY:
             ready[task.queue_id].append(task)
-    heads = [head for queue in store.queues.values() if (head := _head(store, queue, ready[queue.queue_id], can_run))]
-    if not heads:
+    candidates = []
+    for queue in store.queues.values():
+        candidate = _next_of_queue(store, queue, ready[queue.queue_id], can_run)
+        if candidate is not None:
+            candidates.append(candidate)
+    if not candidates:
         return None
-    task = min(heads, key=partial(_claim_order, store.policy))
+    task = min(candidates, key=partial(_claim_order, store.policy))
     queue = store.queues[task.queue_id]
     has_more = any(other is not task and other.fairness_key == task.fairness_key for other in ready[task.queue_id])
     queue.keys.count_start(task.fairness_key, queue.key_defaults, has_more=has_more, now=store.now())
@@ -56,7 +60,7 @@ def running_by_key(store: Store, queue: QueueRow) -> Counter[Key]:
     return Counter(task.fairness_key for task in running if task.queue_id == queue.queue_id)
 
 
-def _head(
+def _next_of_queue(
     store: Store, queue: QueueRow, ready: Sequence[TaskRow], can_run: Callable[[TaskRow], object]
 ) -> TaskRow | None:
     """The task that this queue would start next."""
@@ -79,5 +83,7 @@ def _head(
 
 
 def _claim_order(policy: Policy, task: TaskRow) -> tuple[Any, datetime]:
-    aged = policy is Policy.AGED
-    return task.available_at - task.priority * _AGED_STEP if aged else -task.priority, task.available_at
+    """The sort key of the dispatch order. Under AGED, each level of priority counts as time already waited."""
+    if policy is Policy.AGED:
+        return task.available_at - task.priority * _AGED_STEP, task.available_at
+    return -task.priority, task.available_at

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 
 
 def erase_unneeded(tasks: Mapping[str, TaskRow], now: datetime) -> None:
+    """Erase each sensitive task whose payload no attempt, replay or follow-up task can need any more."""
     for task in tasks.values():
         if task.sensitive and task.erased_at is None and not _needs_payload(tasks, task, now):
             _erase(task, now)
@@ -28,6 +29,7 @@ def _needs_payload(tasks: Mapping[str, TaskRow], task: TaskRow, now: datetime) -
 
 
 def _may_run(tasks: Mapping[str, TaskRow], task: TaskRow) -> bool:
+    """Whether the task, or its latest replay, can still run or be replayed."""
     while task.replayed_as is not None:
         task = tasks[task.replayed_as]
     return not (task.state is TaskState.SUCCEEDED or task.dismissed or task.superseded_by)

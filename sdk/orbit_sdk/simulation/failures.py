@@ -1,4 +1,8 @@
-"""Lists the failures of watched handlers in the in-memory Orbit, like the server's `failure_watches.py`."""
+"""Lists the failures of watched handlers in the in-memory Orbit, like the server's `failure_watches.py`.
+
+A worker *watches* the handlers that have an `on_failure` task. A failure stays listed until the worker *confirms* that
+it has dealt with it.
+"""
 
 from collections.abc import Collection
 from typing import Any
@@ -8,6 +12,7 @@ from orbit_sdk.simulation.store import Store
 
 
 def watch_failures(store: Store, handlers: Collection[str], after: str = "") -> dict[str, Any]:
+    """Watch these handlers, and return a page of their tasks with unconfirmed failures, after the ID `after`."""
     store.run_maintenance()
     tasks = [task for task in store.tasks.values() if task.document["handler"] in handlers]
     for task in tasks:

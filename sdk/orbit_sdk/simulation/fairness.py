@@ -1,5 +1,6 @@
 """The fairness keys of one queue in the in-memory Orbit: their settings, start rates and scheduling order."""
 
+import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
@@ -50,15 +51,19 @@ class QueueKeys:
 
     def change(self, key: str, settings: KeySettings, defaults: KeySettings, *, now: datetime) -> None:
         """Replace the key's overrides. A key that has used part of its start rate keeps what is left."""
-        bucket, rate = self._buckets.pop(key, None), self.effective(key, defaults).start_rate
-        if bucket is not None and rate is not None and (left := bucket.left(rate, now)) < rate["starts"]:
-            self._buckets[key] = _Bucket(left, now)
+        bucket = self._buckets.pop(key, None)
+        rate = self.effective(key, defaults).start_rate
+        if bucket is not None and rate is not None:
+            left = bucket.left(rate, now)
+            if left < rate["starts"]:
+                self._buckets[key] = _Bucket(left, now)
         if settings == KeySettings():
             self.overrides.pop(key, None)
         else:
             self.overrides[key] = settings
 
     def effective(self, key: str, defaults: KeySettings) -> KeySettings:
+        """Return the key's settings, with the queue's defaults for the limits that it does not override."""
         own = self.overrides.get(key, defaults)
         max_running = defaults.max_running if own.max_running is None else own.max_running
         return replace(own, max_running=max_running, start_rate=own.start_rate or defaults.start_rate)
@@ -70,13 +75,19 @@ class QueueKeys:
         settings = self.effective(key, defaults)
         if settings.paused:
             return {"reason": "KEY_PAUSED", "detail": {"fairness_key": key}}
-        if (until := self.holds.get(key, now)) > now:
+        until = self.holds.get(key, now)
+        if until > now:
             return {"reason": "KEY_HELD", "detail": {"fairness_key": key, "next_at": format_instant(until)}}
         if settings.max_running is not None and running >= settings.max_running:
             detail = {"fairness_key": key, "running": running, "max_running": settings.max_running}
             return {"reason": "KEY_LIMIT", "detail": detail}
-        if (rate := settings.start_rate) is not None and (left := self._starts_left(key, rate, now)) < 1:
-            next_at = now - (left - 1) * rate["per_ms"] * 1000 // rate["starts"] * _MICROSECOND
+        rate = settings.start_rate
+        if rate is None:
+            return None
+        left = self._starts_left(key, rate, now)
+        if left < 1:
+            refill_us = math.ceil((1 - left) * rate["per_ms"] * 1000 / rate["starts"])
+            next_at = now + refill_us * _MICROSECOND
             return {"reason": "KEY_START_RATE", "detail": {"fairness_key": key, "next_at": format_instant(next_at)}}
         return None
 

@@ -26,7 +26,7 @@ Doubt = tuple[str, int]  # an UNKNOWN task's id and revision
 
 
 class LocalInquiries:
-    """There is no backoff: a test decides when to ask again."""
+    """Makes the inquiries of one in-memory Orbit. There is no backoff: a test decides when to ask again."""
 
     def __init__(self, store: Store, numbers: Numbers) -> None:
         self._store = store
@@ -47,6 +47,7 @@ class LocalInquiries:
         return any(task.state is not TaskState.UNKNOWN for task in unknown)
 
     def _ask(self, task: TaskRow, handler: Handler) -> None:
+        """Call the reconcile function of the task or of its open step, if there is one, and act on the answer."""
         if task.open_step is not None and task.step_reconcile is not None:
             declared = decode(task.step_reconcile, numbers=self._numbers)
             kind, after_ms, call = "STEP", declared["after_ms"], declared["call"]
@@ -65,7 +66,7 @@ class LocalInquiries:
             if task.state is not TaskState.UNKNOWN:
                 return
             if answer.finding is not Finding.NOT_DONE:
-                self._settle(task, answer)
+                self._apply_answer(task, answer)
             elif kind == "ATOMIC":
                 self._retry_by_policy(task)
             elif waited >= timedelta(milliseconds=after_ms):
@@ -73,7 +74,7 @@ class LocalInquiries:
             if task.state is TaskState.UNKNOWN:
                 task.is_asked_about = (task.task_id, task.revision) not in self._given_up
 
-    def _settle(self, task: TaskRow, answer: Answer) -> None:
+    def _apply_answer(self, task: TaskRow, answer: Answer) -> None:
         result = decode(answer.result or "null", numbers=Numbers.LITERAL)
         if answer.finding is Finding.FAILED and answer.error is not None:
             self._decide(task, "FAILED", error=error_of(answer.error))
@@ -83,6 +84,7 @@ class LocalInquiries:
             self._decide(task, "SUCCEEDED", result=result)
 
     def _retry(self, task: TaskRow) -> None:
+        """Run a task again whose work was not done, or leave it to an operator if it may not be retried."""
         if task.stopped_state(self._store.now()) is not None:
             self._decide(task, "RETRY")  # This ends the task, so it needs no retry to be left.
         elif self._retries[task.task_id, task.open_step] < RETRIES_MAX and not self._has_canceled_ancestor(task):
@@ -99,6 +101,7 @@ class LocalInquiries:
         return False
 
     def _retry_by_policy(self, task: TaskRow) -> None:
+        """Treat an atomic task that did not commit like a failed attempt: its retry policy decides."""
         may_retry = task.retry["mode"] == "SAFE" and task.attempts < task.max_attempts
         if may_retry or task.stopped_state(self._store.now()) is not None:
             self._decide(task, "RETRY")

@@ -51,15 +51,18 @@ Json = dict[str, Any]
 
 _BATCH_STOPPED = {"code": "BATCH_STOPPED", "message": "not tried in this request"}
 _BEHIND_REFUSED = {"field": "sequence_key", "reason": "an earlier item of its sequence was refused"}
+_EQUALITY_FILTERS = ("queue_id", "handler", "priority", "resource_key", "fairness_key", "parent_task_id")
 _ID = re.compile("(?<=/)[0-9a-f]{32}")
 
 
 @dataclass
 class _Faults:
-    lost_answers: list[bool] = field(default_factory=list)
-    unknown_commits: list[bool] = field(default_factory=list)
+    """The failures that a test has requested, and that have not happened yet."""
+
+    lost_answers: list[bool] = field(default_factory=list)  # for each, whether the request takes effect
+    unknown_commits: list[bool] = field(default_factory=list)  # for each, whether the task is accepted
     garbled_answers: int = 0
-    deaths: list[tuple[str, str]] = field(default_factory=list)
+    deaths: list[tuple[str, str]] = field(default_factory=list)  # as `crash_at` of `LocalAttempt`
 
 
 class SimulatedOrbit(PollingClient):
@@ -223,7 +226,7 @@ class _MemoryTransport:
         """There is nothing to close."""
 
     def _serve(self, request: Request) -> tuple[int, Json]:
-        """The status and the members of the envelope."""
+        """Answer a request with a status and the members of the response's body."""
         route = f"{request.method} {_ID.sub('{id}', request.path)}"
         requested_id = "".join(_ID.findall(request.path))
         row_id = self._resolve(requested_id) if request.path.startswith("/v1/tasks/") else requested_id
@@ -233,10 +236,14 @@ class _MemoryTransport:
                 check_key_limits(settings, prefix="key_")
                 return 201, {"data": _queue(self._store.add_queue(**settings))}
             serve: Callable[[str, str, Request], dict[str, Any] | None]
-            serve = self._serve_queues if request.path.startswith("/v1/queues") else self._serve_tasks
-            if request.path.startswith("/v1/plans"):
+            if request.path.startswith("/v1/queues"):
+                serve = self._serve_queues
+            elif request.path.startswith("/v1/plans"):
                 serve = self._serve_plans
-            if (data := serve(route, row_id, request)) is None:
+            else:
+                serve = self._serve_tasks
+            data = serve(route, row_id, request)
+            if data is None:
                 raise InvalidRequest("", f"InMemoryOrbit does not support {request.method} {request.path}")
         except Refused as refusal:
             return refusal.status, {"error": refusal.error}
@@ -397,36 +404,40 @@ class _MemoryTransport:
         return {**_task(self._store.tasks[receipt["task_id"]]), "receipt": receipt, "idempotency_key": key}
 
     def _submit_batch(self, items: list[Json], headers: Mapping[str, str]) -> Json:
-        times, exempt = enqueue_times(headers), headers.get(FROM_ACCEPTANCE_HEADER, "").split(",")
+        """Submit the items in order. After a commit with an unknown outcome, the rest are not attempted."""
+        times = enqueue_times(headers)
+        from_acceptance = headers.get(FROM_ACCEPTANCE_HEADER, "").split(",")  # indexes of items
         results: list[Json] = []
         stopped = False
-        full: dict[str, Json] = {}  # the refusal that holds up each sequence
+        refusals: dict[str, Json] = {}  # by sequence key: a limit's refusal, which the later items get too
         for index, item in enumerate(items):
             key = item["idempotency_key"]
             result: Json = {"status": "NOT_ATTEMPTED", "error": _BATCH_STOPPED}
             sequence_key = item["task"].get("sequence_key")
-            if not stopped and sequence_key in full and ("task.submit", key) not in self._store.records:
-                result = {"status": "REJECTED", "error": full[sequence_key]}
+            if not stopped and sequence_key in refusals and ("task.submit", key) not in self._store.records:
+                result = {"status": "REJECTED", "error": refusals[sequence_key]}
             elif not stopped:
                 try:
-                    receipt = self._submit(key, item["task"], times.get(index), from_acceptance=str(index) in exempt)
+                    receipt = self._submit(
+                        key, item["task"], times.get(index), from_acceptance=str(index) in from_acceptance
+                    )
                     result = {"status": "ACCEPTED", "receipt": receipt}
                 except Refused as refusal:
                     stopped = refusal.status == 503
                     if refusal.status == 429 and sequence_key is not None:
-                        full[sequence_key] = {**refusal.error, "details": [_BEHIND_REFUSED]}
+                        refusals[sequence_key] = {**refusal.error, "details": [_BEHIND_REFUSED]}
                     result = {"status": "UNKNOWN" if stopped else "REJECTED", "error": refusal.error}
             results.append({"index": index, "idempotency_key": key, **result})
         counts = Counter(result["status"] for result in results)
         return {"items": results, "summary": {status.lower(): counts[status] for status in BatchStatus}}
 
     def _find_tasks(self, filters: Mapping[str, str], states: Sequence[str]) -> list[Json]:
+        """Return the matching tasks as the API shows them: newest first, or with `in_sequence` in that order."""
         query = dict(filters)
         for name in ("handler", "resource_key", "fairness_key", "tag", "in_sequence"):
             check_name(query.get(name, "-"), name)
         if "parent_task_id" in query:
             query["parent_task_id"] = self._resolve(query["parent_task_id"])
-        equal = ("queue_id", "handler", "priority", "resource_key", "fairness_key", "parent_task_id")
         self._store.run_maintenance()
         tasks = list(reversed(self._store.tasks.values()))
         if "in_sequence" in query:
@@ -434,15 +445,23 @@ class _MemoryTransport:
                 raise invalid("in_sequence", "must not be given together with parent_task_id")
             tasks = in_order(self._store.tasks).get(query["in_sequence"], [])
         rows = [(task, as_json(task, Task)) for task in tasks]
-        return [
-            shown
-            for task, shown in rows
-            if all(name in shown and query[name] == str(shown[name]) for name in equal if name in query)
-            and (not states or task.state in states)
-            and query.get("tag") in (None, *task.tags)
-            and query.get("dead") in (None, "true" if self._store.is_dead(task) else "false")
-            and query.get("created_from", "") <= shown["created_at"] < query.get("created_to", "9")
-        ]
+        return [shown for task, shown in rows if self._matches(task, shown, query, states)]
+
+    def _matches(self, task: TaskRow, shown: Json, query: Mapping[str, str], states: Sequence[str]) -> bool:
+        """Whether the task, which the API shows as `shown`, passes every filter of a query."""
+        for name in _EQUALITY_FILTERS:
+            if name in query and (name not in shown or query[name] != str(shown[name])):
+                return False
+        if states and task.state not in states:
+            return False
+        if query.get("tag") not in (None, *task.tags):
+            return False
+        dead = "true" if self._store.is_dead(task) else "false"
+        if query.get("dead") not in (None, dead):
+            return False
+        # Instants compare as text, and "9" sorts after all of them.
+        created_at: str = shown["created_at"]
+        return query.get("created_from", "") <= created_at < query.get("created_to", "9")
 
     def _halted_sequences(self) -> list[Json]:
         self._store.run_maintenance()
@@ -497,11 +516,15 @@ def _page(items: list[Json], query: Mapping[str, str]) -> Json:
 
 
 def _page_of_keys(keys: list[Json], query: Mapping[str, str]) -> Json:
-    """The cursor is a key, not a position, because a caller's changes can remove keys from earlier pages."""
+    """Return a page of fairness keys.
+
+    The cursor is a key, not a position, because a caller's changes can remove keys from earlier pages.
+    """
     if "key" in query:
         check_name(query["key"], "key")
         keys = [shown for shown in keys if shown["key"] == query["key"]]
-    left, limit = [shown for shown in keys if shown["key"] > query.get("cursor", "")], int(query.get("limit", 50))
+    left = [shown for shown in keys if shown["key"] > query.get("cursor", "")]
+    limit = int(query.get("limit", 50))
     return {"items": left[:limit], "next_cursor": left[limit - 1]["key"] if len(left) > limit else None}
 
 

@@ -1,4 +1,7 @@
-"""Fires schedules in the in-memory Orbit."""
+"""Fires schedules in the in-memory Orbit.
+
+A *jump* is a stretch of time that a test skips with `advance`. A schedule fires once for each of its times in a jump.
+"""
 
 import itertools
 import secrets
@@ -37,7 +40,9 @@ class ScheduleClock:
 
     def fire(self, orbit: OrbitClient, find: Callable[[], Sequence[TaskPlan]]) -> None:
         """Submit one task for each time that has not been fired yet. As with a plan, it is not debounced."""
-        for schedule in find() if self._jumps else ():
+        if not self._jumps:
+            return
+        for schedule in find():
             jumps = self._jumps[self._fired.get(schedule.name, 0) :]
             self._fired[schedule.name] = len(self._jumps)
             for _ in range(sum(_firings(schedule.when, schedule.timezone, jump) for jump in jumps)):
@@ -64,7 +69,8 @@ class StoredPlans:
     def set(self, name: str, times: dict[str, Any], task: dict[str, Any]) -> None:
         when = times.get("cron") or timedelta(milliseconds=times["interval_ms"])
         plan = _StoredPlan(when, times.get("timezone", "UTC"), task)
-        if (before := self._plans.get(name)) is not None and before.when == when:
+        before = self._plans.get(name)
+        if before is not None and before.when == when:
             plan.age = before.age
         self._plans[name] = plan
 
@@ -80,6 +86,7 @@ class StoredPlans:
 
 
 def _firings(when: str | timedelta, timezone: str, jump: _Jump) -> int:
+    """Count the times of a schedule that fall within the jump, up to FIRINGS_MAX."""
     if isinstance(when, timedelta):
         return min(FIRINGS_MAX, (jump.earlier + jump.length) // when - jump.earlier // when)
     times = itertools.islice(cron.times_after(when, jump.start.astimezone(cron.time_zone(timezone))), FIRINGS_MAX)

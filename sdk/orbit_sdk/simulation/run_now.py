@@ -27,6 +27,7 @@ def run_now(store: Store, task_id: str, revision: str) -> TaskRow:
 
 
 def run_matching_now(store: Store, scheduled: Sequence[TaskRow], document: Mapping[str, Any]) -> dict[str, Any]:
+    """Make the tasks due that await a retry, and with `delayed` also those that have never started."""
     check_name(document.get("error_code", "-"), "error_code")
     if "queue_id" in document:
         store.queue(document["queue_id"])
@@ -49,5 +50,8 @@ def run_matching_now(store: Store, scheduled: Sequence[TaskRow], document: Mappi
 
 
 def _is_retrying(task: TaskRow) -> bool:
-    """A wait after an error is a retry that the task's own library counts."""
+    """Whether a scheduled task that has run before waits for a retry, and not for a time, signal or children.
+
+    A snooze counts as a retry. So does a wait after an error, which is a retry that the task's own library counts.
+    """
     return task.wait is None or task.is_snoozed or "error" in task.history[-1]

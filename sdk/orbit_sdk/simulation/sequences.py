@@ -28,12 +28,13 @@ def in_order(tasks: Mapping[str, TaskRow]) -> dict[str | None, list[TaskRow]]:
 
 
 def halts(task: TaskRow) -> bool:
+    """Whether the task has failed and blocks its sequence until it is replayed or dismissed."""
     is_dead = task.state is TaskState.FAILED and task.replayed_as is None and not task.dismissed
     return is_dead and task.sequence_key is not None and task.sequence_on_failure is None
 
 
 def wake_heads(tasks: Mapping[str, TaskRow], now: datetime) -> None:
-    """Give a start time to each task whose turn has come."""
+    """Give a start time to each task that has become the head of its sequence."""
     for head in heads(tasks).values():
         if head.due_at_turn is not None:
             head.available_at, head.due_at_turn = max(now, head.due_at_turn), None

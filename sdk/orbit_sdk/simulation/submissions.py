@@ -72,7 +72,10 @@ def check_name(text: object, field: str) -> None:
 
 
 def digest_of(submission: dict[str, Any]) -> bytes:
-    """Equal for submissions with the same content, also if they come from different attempts of a parent."""
+    """Return what is compared when an idempotency key is used again.
+
+    It is equal for submissions with the same content, also if they come from different attempts of a parent.
+    """
     if is_derived(submission.get("unique_key")):
         submission = {**submission, "unique_key": True}
     available_at = str(submission["available_at"])
@@ -81,6 +84,7 @@ def digest_of(submission: dict[str, Any]) -> bytes:
 
 
 def call_digest_of(submission: dict[str, Any]) -> str | None:
+    """Return the digest of `shared/call_digests.py`, or None for a child task or a payload that is not a call."""
     payload = submission["payload"]
     if not isinstance(payload, dict) or not is_call(payload) or "parent_task_id" in submission:
         return None
@@ -94,7 +98,8 @@ def integers(
     """The members named in `ranges`, checked; None for those that are missing. `inside` is the path of `document`."""
     found: dict[str, int | None] = dict.fromkeys(ranges)
     for name in ranges.keys() & document.keys():
-        (low, high), value = ranges[name], document[name]
+        low, high = ranges[name]
+        value = document[name]
         if isinstance(value, bool) or not isinstance(value, Literal | int) or not low <= int(value) <= high:
             raise invalid(inside + name, f"must be {low} to {high}")
         found[name] = int(value)

@@ -18,6 +18,8 @@ _DEPTH_MEMBERS = ("backlog_by_priority", "oldest_waiting_ms_by_priority")
 
 
 class PollingClient(OrbitClient):
+    """A client whose subscriptions poll instead of opening a WebSocket."""
+
     def _frames(self, subscription: "Subscription") -> Generator[str | bytes, None, None]:
         depths: dict[str, object] = {}
         while True:
@@ -26,6 +28,8 @@ class PollingClient(OrbitClient):
 
 
 class AsyncPollingClient(AsyncOrbitClient):
+    """The async form of `PollingClient`. It polls through the blocking client `orbit`, which does no I/O."""
+
     orbit: OrbitClient
 
     async def _frames(self, subscription: "Subscription") -> AsyncGenerator[str | bytes, None]:

@@ -10,8 +10,9 @@ from orbit_sdk.states import ENDS, TaskState
 
 
 def child_counts(store: Store, task: TaskRow) -> dict[str, int]:
+    """Count the task's children by outcome. A child that was replayed counts as its latest replay."""
     children = _inherited(store, task) + _children_and_replays(store, task)
-    return by_outcome(Counter(one.state.value for one in children if not one.replayed_as))
+    return by_outcome(Counter(child.state.value for child in children if not child.replayed_as))
 
 
 def cancel_tree(store: Store, root: TaskRow) -> TaskRow:
@@ -38,6 +39,7 @@ def cancel_descendants(store: Store, root: TaskRow, *, is_tree: bool) -> int:
 
 
 def _inherited(store: Store, task: TaskRow) -> list[TaskRow]:
+    """Return the children that a replay has taken over from its originals, together with their steps."""
     found: list[TaskRow] = []
     while task.replayed_from and task.inherits_children:
         task = store.tasks[task.replayed_from]
@@ -46,8 +48,10 @@ def _inherited(store: Store, task: TaskRow) -> list[TaskRow]:
 
 
 def _children_and_replays(store: Store, task: TaskRow) -> list[TaskRow]:
-    found = [child for child in store.children(task) if child.replayed_from is None]
-    latest = found
-    while latest := [store.tasks[one.replayed_as] for one in latest if one.replayed_as]:
-        found += latest
+    """Return the task's children, followed by their replays and the replays of those."""
+    found: list[TaskRow] = []
+    generation = [child for child in store.children(task) if child.replayed_from is None]
+    while generation:
+        found += generation
+        generation = [store.tasks[child.replayed_as] for child in generation if child.replayed_as]
     return found

@@ -15,11 +15,16 @@ _REASON_LENGTH_MAX = 1000
 
 
 class UnknownTasks:
+    """Answers `GET /v1/unknown-tasks` and `POST /v1/tasks:reconcile`."""
+
     def __init__(self, store: Store) -> None:
         self._store = store
 
     def page(self, query: Mapping[str, str]) -> Json:
-        """The cursor is a task's ID, not a position in the list, because the caller may resolve earlier pages."""
+        """Return a page of the UNKNOWN tasks that match the query.
+
+        The cursor is a task's ID, not a position in the list, because the caller may resolve earlier pages.
+        """
         self._store.run_maintenance()
         tasks = list(self._store.tasks.values())
         if "cursor" in query:
@@ -29,10 +34,12 @@ class UnknownTasks:
             tasks = [task for task in tasks if query["tag"] in task.tags]
         filters = {name: query[name] for name in ("incident_id", "queue_id", "handler") if name in query}
         unknown = (_document(task) for task in tasks if task.state is TaskState.UNKNOWN)
-        found, limit = [task for task in unknown if filters.items() <= task.items()], int(query.get("limit", 50))
+        found = [task for task in unknown if filters.items() <= task.items()]
+        limit = int(query.get("limit", 50))
         return {"items": found[:limit], "next_cursor": found[limit - 1]["task_id"] if len(found) > limit else None}
 
     def reconcile(self, document: Json) -> Json:
+        """Apply one decision to each listed task, and return which were resolved and which were skipped."""
         if not 1 <= len(document["reason"]) <= _REASON_LENGTH_MAX:
             rule = f"must be 1 to {_REASON_LENGTH_MAX} characters"
             raise Refused("INVALID_ARGUMENT", f"reason: {rule}", field="reason", reason=rule)
@@ -48,7 +55,9 @@ class UnknownTasks:
         return {"resolved": resolved, "skipped": skipped, "remaining": []}
 
     def _resolve(self, task: TaskRow, revision: str, decision: str, reason: str) -> None:
-        key, verdict = ("tasks.reconcile", f"{task.task_id} {revision}"), (canonical([decision, reason]), Json())
+        """Reconcile one task, unless the same decision was already made at this revision. Raises Refused."""
+        key = ("tasks.reconcile", f"{task.task_id} {revision}")
+        verdict = (canonical([decision, reason]), Json())  # an idempotency record with an empty receipt
         if self._store.records.get(key) == verdict:
             return
         self._store.check_revision(task, revision)
@@ -61,7 +70,7 @@ class UnknownTasks:
 
 
 def _document(task: TaskRow) -> Json:
-    """There is only one worker, so all lost attempts belong to one incident."""
+    """Return the task as the list shows it. There is only one worker, so all lost attempts are one incident."""
     attempt, handler = task.history[-1], task.document["handler"]
     cause, origin = ("WORKER_LOST", "") if attempt["state"] == "LOST" else ("REPORTED", handler)
     return {

@@ -1,8 +1,8 @@
 """Records which arguments and results were converted to JSON, because only those may be converted back.
 
 An annotation alone cannot decide it: a string that was passed for a `UUID` must arrive as a string. A payload lists
-the positions and names of its converted arguments in `typed`. A value that travels alone is *wrapped*: it becomes
-`{"$orbit.typed": value}`.
+the positions and names of its converted arguments in `typed`. A converted value outside a payload, such as a result, is
+*wrapped* instead: it becomes `{"$orbit.typed": value}`.
 """
 
 from collections.abc import Mapping, Sequence

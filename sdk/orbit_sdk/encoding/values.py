@@ -98,7 +98,11 @@ def _restored_union(value: Any, options: Sequence[Any]) -> Any:
 
 
 def _restored_tuple(items: list[Any], kind: Any, arguments: Sequence[Any]) -> Any:
-    """Restore a tuple or a named tuple. If the number of items does not fit the annotation, they are not converted."""
+    """Restore a tuple or a named tuple.
+
+    If the number of items does not fit the annotation, they stay as they are: in a list for a named tuple, and
+    otherwise in a plain tuple.
+    """
     if hasattr(kind, "_fields"):
         if len(items) != len(kind._fields):
             return items

@@ -33,7 +33,8 @@ def call_digest(submission: Mapping[str, object], payload: Mapping[str, str]) ->
     options["priority"] = payload.get("priority", options["priority"])  # One Django priority can have several levels.
     if is_derived(options["unique_key"]):  # Releases can derive different keys from the same arguments.
         options["unique_key"] = True
-    # The last hash is optional. It covers both options of a sequence, because it fills the digest's column.
+    # Only a task in a sequence has the last hash. With it, the digest fills its column of 128 characters, so the two
+    # options of a sequence must share it.
     sequence_key = options.pop("sequence_key")
     if sequence_key is not None:
         options["sequence_key"] = [sequence_key, submission.get("sequence_on_failure") == "continue"]

@@ -12,7 +12,8 @@ from typing import Any, NamedTuple
 
 VERSION = "celery"  # of the handler of every Celery task
 REPRS = ("argsrepr", "kwargsrepr")
-# For queries: a text in every stored payload, and one in those whose sender has found that nothing is hidden.
+# The admin sites look for these texts in SQL, so that a search cannot match hidden arguments. The payload of every
+# Celery task contains MESSAGE_MARK. It also contains SHOWN_MARK if its sender has found that nothing is hidden.
 MESSAGE_MARK, SHOWN_MARK = '"celery":{"reference":"', '"hidden":false,"headers":{'
 
 

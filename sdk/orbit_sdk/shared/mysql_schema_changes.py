@@ -29,7 +29,7 @@ _REPETITIONS: Final = {
     r"ALTER TABLE \S+ DROP [^,]+$": {1091, 3821, 3940},
     r"ALTER TABLE \S+ MODIFY ": {1054},  # A later statement of the migration has dropped the column.
 }
-# The server shows a transaction's start in its own time zone, which may not be that of the session.
+# The database shows a transaction's start in the system's time zone, which may not be that of the session.
 _OPEN_TRANSACTIONS: Final = """
     SELECT p.id, p.user, p.host, p.db, t.trx_started
     FROM information_schema.innodb_trx t JOIN information_schema.processlist p ON p.id = t.trx_mysql_thread_id

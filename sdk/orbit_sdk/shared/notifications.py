@@ -1,7 +1,7 @@
 """Sends and receives PostgreSQL's notifications on a session, which is a connection of psycopg 2 or 3.
 
-A notification is only a hint to poll early. All functions raise the driver's errors. Only `notify` limits its wait.
-Channels and payloads are Orbit's own text, without quotes or backslashes.
+A notification is only a hint to poll early. All functions raise the driver's errors. They have no timeouts, except
+that `notify` gives up on a lock. Channels and payloads are Orbit's own text, without quotes or backslashes.
 """
 
 import math
@@ -10,7 +10,7 @@ from collections import deque
 from typing import Any
 
 LONE_SECONDS = 0.015  # for how long a sender stays silent after a notification
-STREAM_SECONDS = 0.2  # the same, while its commits are less than LONE_SECONDS apart
+STREAM_SECONDS = 0.2  # the longer silence of a busy sender, whose commits are less than LONE_SECONDS apart
 PAYLOADS_MAX = 1024  # Of more unread notifications, the newest are kept.
 _IDLE = 0  # libpq's status outside a transaction
 # PostgreSQL keeps notifications until every listener has taken them, so it must drop one that has stopped reading.

@@ -23,7 +23,8 @@ class OnlineIndexes:
     def __init__(self, connection: Connection, table: str) -> None:
         self._connection = connection
         self._table = table
-        # The server's backend has no search path for a concurrent statement, so all names are qualified.
+        # All names are qualified with the schema. The database backend of Orbit's server sets its search path only in
+        # transactions, and a CONCURRENTLY statement cannot run in one.
         ((self._schema, size),) = self._rows(
             "SELECT relnamespace::regnamespace::text, pg_relation_size(oid) FROM pg_class WHERE oid = %s::regclass",
             table,

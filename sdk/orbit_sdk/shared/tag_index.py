@@ -23,13 +23,15 @@ HANDLERS_MAX = 50  # Each handler takes up to five seeks, and SQLite allows 500 
 FEW_TAGGED_MAX = 200  # With no more unfinished tasks than this, a tag's own rows are cheap to read.
 FEW_IN_STATE_MAX = 5000  # the most tasks that are listed by their state instead
 
-# On PostgreSQL, each index has a condition that holds for every row. A query must imply it to use the index.
+# PostgreSQL has no index hints, so these two indexes are partial there, with a condition that holds for every row. Only
+# a query that repeats an index's condition can use it.
 CONDITIONS = {
     "tag_by_state": "length(final_state) <> -1",
     "tag_by_handler": "abs(handler_ref) <> -1",
 }
 _HINTED = {**CONDITIONS, "task_to_claim": "dispatch_at IS NOT NULL"}
-# The planner drops `condition OR this` for the index that has the condition, so only other plans seem to pay for it.
+# This steers the planner away from the other indexes. A query adds `condition OR _SEEMS_EXPENSIVE`, which the planner
+# drops only for the index that has the condition. Every other plan then seems to run a costly subquery for each row.
 _SEEMS_EXPENSIVE = "(SELECT COUNT(*) FROM generate_series(length(g.task_id), 0)) >= 0"
 
 

@@ -32,7 +32,8 @@ def change_parts(references: Collection[str], act: Action, *, only_waiting: bool
     remaining = set(references)
     lock = "FOR UPDATE" if connection.features.has_select_for_update else ""
     skip = "SKIP LOCKED" if connection.features.has_select_for_update_skip_locked else ""
-    condition = "AND (state = 'WAITING') IS TRUE" if only_waiting else ""  # This form cannot use the index of states.
+    # `IS TRUE` keeps the database from choosing the index of states instead of the primary key.
+    condition = "AND (state = 'WAITING') IS TRUE" if only_waiting else ""
 
     def change_part(part: Collection[str], locking: str) -> list[Delivery]:
         with read_committed():

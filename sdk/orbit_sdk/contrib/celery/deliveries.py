@@ -183,9 +183,11 @@ def _recreate(ctx: Context, reference: str) -> None:
     """
     client = AttemptState(ctx).publisher.client
     task = client.get_task(ctx.task.task_id)
-    if task.state is not TaskState.RUNNING or task.attempts != ctx.attempt:  # The row was deleted after a success.
+    # A stalled attempt can arrive here after another one has succeeded, and the follower has deleted the row.
+    if task.state is not TaskState.RUNNING or task.attempts != ctx.attempt:
         raise _superseded()
-    has_succeeded = entries.find(reference) is not None  # This project sent it, so it had a row.
+    # A task with an outbox entry once had a row, which was deleted after a success. Its chain must not be sent again.
+    has_succeeded = entries.find(reference) is not None
     delivery = Delivery(
         reference=reference,
         queue=client.get_queue(task.queue_id).name,

@@ -15,7 +15,8 @@ class Identity:
     pid: int
     time_limit: float | None = None  # Both limits apply to the tasks that have none of their own.
     soft_time_limit: float | None = None
-    # True under `celery worker`, and False under `manage.py orbit`. See docs/reference/celery-worker.md.
+    # Whether to behave like Celery's worker where Orbit's differs, as when a child dies or is idle. It is True under
+    # `celery worker`, and False under `manage.py orbit`. See docs/reference/celery-worker.md.
     has_celery_defaults: bool = False
 
     @property

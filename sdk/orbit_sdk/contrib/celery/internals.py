@@ -353,7 +353,8 @@ def received_format() -> str:
     return str(trace.LOG_RECEIVED)
 
 
-# -- Wrappers. Threads share what is wrapped, so each wrapper stays, and acts only in a context that asks for it.
+# -- Wrappers
+# Threads share the wrapped objects, so a wrapper is never removed. A context variable switches it on for one block.
 
 
 def intercepting(backend: Backend, **interceptors: Interceptor) -> AbstractContextManager[None]:

@@ -162,7 +162,8 @@ def _cancel(unfinished: list[Delivery], reason: str) -> None:
     for start in range(0, len(targets), CANCELS_MAX):  # Any number of calls can share an ID.
         part = targets[start : start + CANCELS_MAX]
         found = cancels.find_entries(part)
-        # The follower must check the unsent entries unprompted: no event follows if Orbit refuses their placeholders.
+        # The follower usually learns of a cancel from Orbit's events. An unsent entry may never become a task, and
+        # then has no event, so its delivery gets a check now. For many, that waits until the relay has had its chance.
         unsent = [reference for reference, entry in found.items() if entry.state != OutboxState.SENT]
         check_at = 0.0 if len(unsent) < BATCH_MIN else time.time() + RELAY_SECONDS
         bulk.change(unsent, partial(bulk.update, is_urgent=True, check_at=check_at))

@@ -171,6 +171,7 @@ def _orbit_level(app: Celery, priority: int | str) -> int:
         _warn_about_order()
     if int(priority) > AGED_PRIORITY_MAX:
         _warn_about_range()
+    # Priority 0 gets the level of a Django task without a priority, which is 1 under the policy AGED.
     return level or orbit_priority(0, orbit_backend().known_policy())
 
 

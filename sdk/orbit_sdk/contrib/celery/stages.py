@@ -25,7 +25,7 @@ class Stage(enum.Enum):
     PURGED = enum.auto()  # It has left its queue. An attempt that begins before Orbit has the cancel discards it.
     CANCELED = enum.auto()  # Orbit has canceled it, and Celery has yet to be told.
     RUNNING = enum.auto()
-    ABANDONED = enum.auto()  # Its attempt was lost, and it waits for a decision or a late ending.
+    ABANDONED = enum.auto()  # Its attempt was lost. It waits for a decision, or for that attempt to end after all.
     SUCCESS = enum.auto()
     FAILURE = enum.auto()
     REVOKED = enum.auto()
@@ -42,7 +42,7 @@ class Step(enum.Enum):
     REOPEN = enum.auto()  # The task is replayed.
     LINK = enum.auto()  # The follower learns the task's ID before any attempt does.
     PURGE = enum.auto()  # The project purges the task's queue.
-    CANCEL = enum.auto()  # The follower finds the task in a mass cancel.
+    CANCEL = enum.auto()  # The follower finds the task among many that were canceled at once.
     ABANDON = enum.auto()  # The follower finds the task UNKNOWN.
 
 
@@ -81,7 +81,8 @@ _PURGED_AT = "purged_at"
 _LEFT_QUEUE = f'{{"{_PURGED_AT}"'  # how the outcomes of PURGED and CANCELED begin
 
 REQUEUED_OUTCOME = "requeued"
-CANCELED_MARK = {"outcome": json.dumps({_PURGED_AT: None})}  # It has no time, because no attempt has to be prevented.
+# This is the mark of a purge without its time. Orbit has already canceled the task, so no attempt has to discard it.
+CANCELED_MARK = {"outcome": json.dumps({_PURGED_AT: None})}
 ABANDONED_MARK = {"worker": ""}
 IS_IN_QUEUE = Q(state=State.WAITING) & ~Q(outcome__startswith=_LEFT_QUEUE)
 

@@ -34,7 +34,9 @@ _CANNOT_WAIT = (
 def install() -> None:
     """Make Celery's waiting methods refuse such a wait, and register its classes with `sends_through_outbox`.
 
-    The classes are patched, because programs create results from Celery's own classes and would not use a subclass.
+    The registration tells an atomic task that it may run an `on_commit` callback before the commit, if that only sends
+    Celery tasks. The methods are patched, because programs create results from Celery's own classes and would not use a
+    subclass.
     """
     for kind, names in ((AsyncResult, ("get", "wait")), (ResultSet, ("join", "join_native", "iter_native"))):
         for name in names:

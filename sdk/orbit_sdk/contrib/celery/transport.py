@@ -76,7 +76,8 @@ class Channel(ChannelHooks, virtual.Channel):
 
     def queue_declare(self, queue: str = "", passive: bool = False, **options: object) -> queue_declare_ok_t:
         """Answer with the queue's length if the caller seems to want it. Nothing is created."""
-        # Celery declares queues as it publishes, and does not need their lengths then. Only kombu passes `nowait`.
+        # Celery declares queues as it publishes, and counting their tasks would then be a wasted query. Those calls
+        # come through kombu, which passes `nowait`. A health check usually calls this directly, or with `passive`.
         is_question = passive or "nowait" not in options
         return queue_declare_ok_t(queue, self.count_messages(queue) if is_question else 0, 0)
 

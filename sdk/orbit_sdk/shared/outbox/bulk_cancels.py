@@ -5,6 +5,8 @@
 - A *group* is the commands of one transaction. A page's *cut group* is the one that continues beyond the page.
 - A *placeholder* is a task that cannot start. It takes the idempotency key of an entry that was canceled unsent.
 
+A *tree* is a task with its descendants, which one cancel can cover (`tree_cancels`).
+
 Orbit cancels in two passes. While a group has more cancels to come, Orbit *defers* those that would let another task
 start, and the relay repeats them at the end of the group (docs/internals/decisions/cancels.md).
 

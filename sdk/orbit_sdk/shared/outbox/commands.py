@@ -18,8 +18,8 @@ from .erasures import Database
 from .table import COMMAND_TABLE, ENTRY_TABLE, Timestamp
 from .tree_cancels import unknown_part
 
-COMMANDS_PER_ROUND = 32  # that are delivered one by one
-CANCELS_MAX = 200  # that are delivered together
+COMMANDS_PER_ROUND = 32  # limits the commands that a round delivers one by one
+CANCELS_MAX = 200  # the most cancels that are delivered in one request
 # The condition for an entry that was canceled unsent, and whose key no placeholder has taken yet.
 IS_CANCELING = "state = 'REFUSED' AND error_code = 'CANCELING'"
 _PENDING = "reference = %s AND state = 'PENDING' AND destination = %s"

@@ -24,9 +24,9 @@ _MEMBERS = {"latest", "deleted", "times", "request"}  # of a payload
 
 
 class Change(NamedTuple):
-    """A stored change of the schedule `name`. Without a `request`, it only deletes plans.
+    """A stored change of the schedule `name`. Without a `request`, it only deletes the plans in `deleted`.
 
-    The fields after `name` come from the command's payload.
+    A *plan* is the server's record of a schedule. The fields after `name` come from the command's payload.
     """
 
     id: int

@@ -31,7 +31,9 @@ class _Place(NamedTuple):
     queue_hash: int
     next_attempt_at: Timestamp
     is_due: bool
-    awaits_callback: bool  # An atomic task delays it until the turn of its `on_commit` callback.
+    # An atomic task has written it early from an `on_commit` callback, and has dated it in the future until the earlier
+    # callbacks have run. It can become due at any moment.
+    awaits_callback: bool
     is_cancel_due: bool | None  # None unless it is being canceled
     awaits_upgrade: bool  # An older relay has refused it.
 

@@ -23,12 +23,15 @@ COMMAND_REFUSALS = (
     ("NOT_FOUND", "no such path"),
     ("INVALID_ARGUMENT", "reason: must be a string"),  # 1.8.0 takes the payload of a tree's cancel for a reason.
 )
-# Begins the payload of a schedule's change that 1.8.0 refuses, until a later change is written.
+# A schedule's change with options that 1.8.0 refuses has a payload that begins with this mark. Only a marked change is
+# sent again after that refusal. The next change of the schedule removes the mark, because the old one would undo it.
 LATEST_CHANGE = '{"latest": true, '
 PAUSE_SECONDS_MIN = 5.0
 PAUSE_SECONDS_MAX = 60.0
-PAUSE_RATIO = 100  # of the pause after a search to its duration, because it may also read all canceled entries
-ROWS_MAX = 500  # of one update
+# A search for such refusals can be slow, because it may also read all canceled entries. So within the bounds above, the
+# pause after it is this many times its duration.
+PAUSE_RATIO = 100
+ROWS_MAX = 500  # the most entries that one statement reopens
 
 
 def _refused_with(*refusals: tuple[str, str]) -> str:

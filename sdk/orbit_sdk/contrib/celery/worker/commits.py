@@ -32,7 +32,8 @@ class Commit:
     ending: Ending
     store_result: Callable[[], object]
     messages: Sequence[sending.Outgoing] = ()
-    chord_counters: Sequence[Callable[[], object]] = ()  # Each call creates one.
+    # Each function creates the record in which the result backend counts the finished members of a new chord.
+    chord_counters: Sequence[Callable[[], object]] = ()
     _errbacks: list[Callable[[], object]] = field(default_factory=list, init=False)
 
     def write(self) -> bool:

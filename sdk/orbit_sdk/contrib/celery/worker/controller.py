@@ -254,7 +254,9 @@ class ManagedController(Controller):
 
 def set_up_logging(app: Celery) -> None:
     """Set up Celery's logging at the level of the project's root logger."""
-    if not events.configured_level():  # The worker would take Celery's handler for a wish to see only warnings.
+    # Celery adds a console handler to the root logger. Orbit's worker would then take the root's default level,
+    # WARNING, for the project's choice, and stop logging its events.
+    if not events.configured_level():
         events.logger.setLevel(logging.INFO)
     app.log.setup(logging.getLogger().level, hostname=this_worker().hostname)
     enable_loggers()

@@ -81,6 +81,7 @@ class Follower:
             is_behind = self._settle_due(stopping)
             is_behind |= bool(self._batches)
             event_count = self._read_events(wait_ms=None if is_behind else WAIT_MS)
+            # While the relay delivers a mass cancel, new tasks wait behind it, so this job slows down to let it finish.
             must_yield = bool(self._batches) and revocations.is_relay_behind()
             if event_count < PAGE_LIMIT_MAX:  # Storing results is slow, so all canceled tasks leave their queues first.
                 self._settle_batch()
@@ -194,7 +195,8 @@ class Follower:
     def _reference_if_never_begun(self, event: Event) -> str | None:
         """Return the delivery's reference from the payload of the event's task, if that may have had no attempt.
 
-        A delivery learns its task's ID from the first attempt, so until then it cannot be found by that ID.
+        A delivery learns its task's ID from the first attempt, so until then it cannot be found by that ID. Two kinds
+        of task are not worth the request: one that has succeeded, and a superseded one, as Celery tasks never debounce.
         """
         if event.type is not EventType.SUCCEEDED and "superseded_by" not in (event.data or {}):
             with suppress(NotFound):  # The task was pruned.

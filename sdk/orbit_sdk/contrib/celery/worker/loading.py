@@ -66,7 +66,10 @@ def set_up_spawned(worker: Identity, app_path: str | Celery | None, modules: Ite
 
 
 def log_like_worker(app_path: str | None, level: int | str, file: str | None, hostname: str) -> None:
-    """Set up Celery's logging in the child of a Django task. It keeps the project's root handlers."""
+    """Set up Celery's logging in a child process that `celery worker` has started to run a Django task.
+
+    The project's root handlers are kept. If it has some and there is no `--logfile`, nothing is changed.
+    """
     root = logging.getLogger()
     own_handlers, own_level = list(root.handlers), root.level
     if own_handlers and file is None:

@@ -38,6 +38,7 @@ def settle(app: Celery, client: OrbitClient, entry_ids: Sequence[int], claim: fl
     sent = OutboxEntry.objects.using(connection.alias).filter(pk__in=entry_ids)
     columns = ("key", "task_id", "request", "created_at")
     rows = {reference_of(row.key): row for row in sent.values_list(*columns, named=True)}
+    # After a restore of Orbit's database, what follows these endings may already have run. A token tells Orbit so.
     restored = RestoredEntries(client)
     restore_tokens = {reference: restored.token_of(row.request, row.created_at) for reference, row in rows.items()}
     task_ids = {reference: row.task_id for reference, row in rows.items()}

@@ -25,9 +25,9 @@ SLEEP_SECONDS_MAX = 0.3  # A task that must wait longer frees its slot.
 WAIT_SECONDS_MAX = 3600.0
 LATE_SECONDS_MAX = 5.0  # If a start stays unused for longer, no task is waiting for it.
 CLOCK_SKEW_SECONDS_MAX = 30.0
-CHECK_SECONDS = 10.0  # Each check fills the starts of the next 15 seconds.
-CATCH_UP_SECONDS = 1.0
-ADVANCED_MANY = 100  # More tasks are probably waiting than one request can advance.
+CHECK_SECONDS = 10.0  # between two checks of `shorten_waits`. Orbit schedules 15 seconds ahead, so there is no gap.
+CATCH_UP_SECONDS = 1.0  # the same, after a check that has moved ADVANCED_MANY tasks or more, as others probably remain
+ADVANCED_MANY = 100
 
 
 def take_start(task: Task) -> float | None:
@@ -65,7 +65,7 @@ def shorten_waits(app: Celery, worker: Worker, client: OrbitClient, stopping: th
         since = time.time() - WAIT_SECONDS_MAX
         in_use = [limit for limit in RateLimit.objects.filter(next_start__gt=since) if limit.pk in tasks]
         if not in_use and not any(task.rate_limit for task in tasks.values()):
-            stopping.set()
+            stopping.set()  # There is no limit to watch. The event belongs to this job, so the worker goes on.
         advanced = [_advance(tasks[limit.pk], limit, worker, client) for limit in in_use if limit.next_turn > since]
         return CATCH_UP_SECONDS if sum(advanced) >= ADVANCED_MANY else CHECK_SECONDS
 

@@ -47,7 +47,10 @@ class Run(Trace):
         self._options = options
 
     def to_end(self) -> Ending:
-        """Run the task and return its ending. Raises Unknown if a retry or a replacement could not be stored."""
+        """Run the task and return its ending. Raises Unknown if a retry or a replacement could not be stored.
+
+        The follower can store any other ending later, from what Orbit is told. Those messages exist only here.
+        """
         try:
             with waiting_for_database(partial(late_endings.should_stop, self._request.task, self._ctx)):
                 ending = self.run()
@@ -84,7 +87,7 @@ class Run(Trace):
             raise
         except Exception as error:
             if self._retries_failures:
-                wait_after_error(self._ctx, self._options, error)
+                wait_after_error(self._ctx, self._options, error)  # It may postpone the task during a database outage.
                 if self._has_attempts_left():
                     raise PolicyRetry("Retry by Orbit's policy", exc=error) from error
             raise

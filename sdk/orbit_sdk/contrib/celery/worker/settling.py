@@ -100,6 +100,7 @@ class Settlement:
             self._resolve_unknown(task)
         if not task.ended:
             return NextCheck.ROUTINE
+        # After a restore of Orbit's database, what follows this ending may already have run. A token tells Orbit so.
         with inheriting(restore_token_of(task)):
             return self._settle_ended(task)
 
@@ -144,7 +145,7 @@ class Settlement:
             if deliveries.abandon(delivery) and was_active:
                 _log.error("Task %s (%s in Orbit) was lost, and its outcome is unknown.", task.handler, task.task_id)
             return
-        if not delivery.attempt:
+        if not delivery.attempt:  # No attempt has started the delivery, so it records nothing about the lost one.
             return
         decide = partial(self._client.reconcile_task, task.task_id, task.revision, reason=_RECORDED)
         try:

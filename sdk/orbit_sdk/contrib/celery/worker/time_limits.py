@@ -1,7 +1,8 @@
 """Enforces time limits and `revoke(terminate=True)` from the worker, so that a task that holds the GIL stops too.
 
-The child that runs a task sends an `_Overseer` to its worker. That signals the child: SIGUSR1 raises
-SoftTimeLimitExceeded in the task, and SIGUSR2 raises `Terminated`, shortly before the worker kills the process.
+The child that runs a task sends an `_Overseer` to its worker, which calls it several times a second. The overseer
+signals the child when a limit has passed or the task is revoked. SIGUSR1 raises SoftTimeLimitExceeded in the task, and
+SIGUSR2 raises `Terminated`, shortly before the worker kills the process.
 """
 
 import math
@@ -28,8 +29,8 @@ from orbit_sdk.worker.running.overseers import set_overseer
 
 HARD_LIMIT = TimeLimitExceeded.__name__  # the error code
 EXIT_SECONDS = 1.0  # for a task's `finally` blocks, before its process is killed
-KILL_SECONDS_MAX = 30.0  # how long the process waits for that
-LOOKUP_SECONDS = 1.0
+KILL_SECONDS_MAX = 30.0  # how long a child that has unwound waits to be killed
+LOOKUP_SECONDS = 1.0  # between two reads of the `Revocation`, once the task is canceled or has lost its lease
 
 _interruptible = threading.Event()  # set while a task's function runs
 _terminated = threading.Event()  # set once Terminated has been raised in it

@@ -1,9 +1,12 @@
 """Runs Celery's tracer so that a run's result, its successors and its `Delivery` commit together.
 
 The *tracer* is Celery's wrapper around a task's function. It sends the *successors* (a chain's next task and the
-callbacks), and only then stores the result. Here such messages are deferred until it calls the result backend, and one
-transaction surrounds that call. So are the task's *own* messages: its retry, or the tasks that replace it. Hooks and
-signals follow the commit.
+callbacks), and only then stores the result. Here the successors are deferred until the tracer calls the result backend,
+and are written in one transaction with that call. The same goes for the task's *own* messages: its retry, or the tasks
+that replace it.
+
+The hooks and signals of the ending follow the commit. The exception is a run for which the tracer stores no outcome, as
+after `Ignore`: it is committed when the tracer has returned.
 """
 
 import abc

@@ -23,7 +23,7 @@ class OrbitConfig(AppConfig):
         super().__init__(*args)
         hide_secret_settings()
         register_project(_main_credentials)
-        # Before any module with tasks is imported: a project's tests may run them on Django's own backends.
+        # A project's tests may run its tasks on Django's own backends, so patch those before any task is defined.
         with suppress(ImproperlyConfigured):  # a project that only uses the outbox needs no tasks library
             from orbit_sdk.contrib.django.worker.other_backends import patch_test_backends
 

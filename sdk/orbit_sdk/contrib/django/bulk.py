@@ -24,7 +24,8 @@ from orbit_sdk.tasks.batches import Calls, for_each_call, submit_many
 from orbit_sdk.tasks.submission_rules import check_submission
 from orbit_sdk.worker.reporting.masking.scopes import masking, masking_errors
 
-# The options that can depend on a call's arguments. A running process of 1.8.0 lacks the last two.
+# The options that can depend on a call's arguments. A process that still runs 1.8.0 after an upgrade of its files has
+# no options `sequence_key` and `tags`, so `_template` uses only the names that exist.
 _FROM_ARGUMENTS = {"resource_key", "fairness_key", "debounce", "unique", "sequence_key", "tags"}
 
 

@@ -21,7 +21,8 @@ from orbit_sdk.states import Policy
 from orbit_sdk.tasks.reading import TaskReader
 
 MAIN = ""  # the destination of the main alias, of App tasks and of `outbox.submit`
-DEVELOPMENT = ":development"  # follows the destination if the development server shares the outbox with another
+# This suffix marks the development server's entries if another server uses the same outbox (see `server/guards.py`).
+DEVELOPMENT = ":development"
 
 
 class SendsToOrbit(ABC):
@@ -114,7 +115,7 @@ def policy_of(destination: str) -> Policy | None:
 
 
 def main_policy() -> Policy | None:
-    """Return the policy of the main alias's namespace. The credentials count before POLICY. Makes no request."""
+    """Return the main alias's policy: that in its credentials, or else its POLICY option. Makes no request."""
     main = next(iter(orbit_backends().values()), None)
     if main is None:
         return None if in_memory.orbit is None else in_memory.orbit.credentials.policy

@@ -4,8 +4,8 @@ Each job has a `JobLease` row. The process named there is the *holder*, and the 
 the lease once it has not been renewed for one *term*. Standbys announce themselves, because a holder that is alone does
 not renew. On SQLite, renewals and announcements touch a file instead of the row (see `heartbeat_files.py`).
 
-A lease only saves work: a job runs unless another process is known to hold it. The job's own thread renews the lease,
-with single statements outside transactions, so a frozen job loses it and holds no lock.
+A lease only avoids duplicate work: a job runs unless another process is known to hold it. The job's own thread renews
+the lease, with single statements outside transactions, so a frozen job loses it and holds no lock.
 """
 
 import hashlib
@@ -32,11 +32,12 @@ from orbit_sdk.worker.databases.guard import own_statements
 
 _log = logging.getLogger("orbit_sdk.tasks")
 TERM_SECONDS = 4.0
+# The next three are multiples of a term.
 RENEW_TERMS = 0.4  # between two renewals
 ANNOUNCE_TERMS = 5  # between two announcements that there is a standby
 WANTED_TERMS = 7  # for how long an announcement counts
 CLOCK_SKEW_SECONDS = 1.0  # A renewal that is further in the future came from another clock, as after a restore.
-NO_TABLE_SECONDS = 30.0  # between attempts, because the database logs each of them
+NO_TABLE_SECONDS = 30.0  # between attempts while the table is missing, because the database logs each failure
 RECREATE_SECONDS = 600.0  # If a row vanishes, a dump may be loading, and a new row would collide with the dump's.
 FORGET_AFTER = timedelta(days=30)
 _NOW = {  # the same clocks as `Now()`
@@ -129,7 +130,11 @@ class Lease:
             self._due_at = now + RENEW_TERMS * self._term - age
 
     def record_failure(self, error: Exception | None = None) -> None:
-        """Leave the lease to others for some seconds and, unless the database failed, until the job succeeds here."""
+        """Note that the job has failed in this process, so that another one can take it over.
+
+        This thread does not take the lease for TERM_SECONDS. Unless the error came from the database, it also gives the
+        lease up now, and does not take it again before `record_success`.
+        """
         self._failed_at = time.monotonic()
         if isinstance(error, DatabaseError):  # A release would probably fail too, and only after a long wait.
             self._row, self._due_at = _Row(), -math.inf

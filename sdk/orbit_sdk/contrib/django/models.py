@@ -23,7 +23,11 @@ CANCEL_REFUSED = "CANCEL_REFUSED"  # The relay was not permitted to check whethe
 
 
 class OutboxState(models.TextChoices):
-    """An entry is PENDING until its outcome is known. Only a requested retry makes it PENDING again."""
+    """An entry is PENDING until its outcome is known.
+
+    A REFUSED entry becomes PENDING again if someone resends it, or if it only waited for an upgrade (see
+    `outbox/old_refusals.py`).
+    """
 
     PENDING = "PENDING", "Pending"
     SENT = "SENT", "Sent"  # Orbit accepted it, and `task_id` is set.
@@ -133,7 +137,8 @@ class OutboxPlace(models.Model):
 class OutboxCommand(models.Model):
     """A cancel or a signal that a relay still has to deliver, or that Orbit refused. Delivery deletes the row.
 
-    The table also holds erasures and changes of schedules (see `orbit_sdk.shared.outbox`), in a state of their own.
+    The table also holds changes of schedules, and *erasures*: reminders to erase a sensitive entry's arguments once its
+    task has ended. Both wait in the state DEFERRED, which relays of earlier releases ignore.
     """
 
     class Action(models.TextChoices):
@@ -174,7 +179,8 @@ class OutboxCommand(models.Model):
 class FeedPosition(models.Model):
     """The project's position in Orbit's event feed, used for `on_settled`. Each destination has one row.
 
-    Each task with `on_failure` has one too, for its position among the refused entries.
+    Each task with `on_failure` has a row too. Its `cursor` is a time, from which the task's refused and canceled
+    entries count (see `worker/failed_entries.py`).
     """
 
     cursor: Text = models.TextField()  # The cursor of the last processed event.

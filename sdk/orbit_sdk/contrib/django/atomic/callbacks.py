@@ -35,7 +35,8 @@ Callback = Callable[[], object]
 
 _OUTBOX_METHODS = ("enqueue", "enqueue_many", "delay", "apply_async", "cancel", "signal")
 _WITHOUT_EFFECT = (str, int, float, list, dict, len, timedelta, timezone.now)
-# An enqueue registers callbacks of these modules, for which nothing has to wait.
+# Enqueueing a task registers callbacks from these modules, for example to wake the relay. They run late, but they are
+# Orbit's own bookkeeping, so the early callbacks that follow them are not postponed.
 _OWN_MODULES = ("orbit_sdk.contrib.django.outbox.wakeups", "orbit_sdk.contrib.celery.transactions")
 _RAISED = "an on_commit callback raised %s"
 _CAN_BE_LOST = (
@@ -47,7 +48,8 @@ _CAN_BE_LOST = (
 class Callbacks:
     """Takes over the `on_commit` callbacks that are registered on the connection from now on.
 
-    Django would drop them if the reply to the commit is lost, and would raise their errors as if the commit had failed.
+    If Django ran them, it would drop them when the reply to the commit is lost, and would raise their errors as if the
+    commit had failed.
     """
 
     def __init__(self, ctx: Caller, connection: BaseDatabaseWrapper) -> None:

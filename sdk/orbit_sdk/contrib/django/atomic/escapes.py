@@ -74,7 +74,10 @@ class _Guard:
         self._reported: set[str] = set()
 
     def check(self, connection: BaseDatabaseWrapper, sql: str) -> None:
-        """Log a warning if `sql` is a harmful write on another connection than the work's own."""
+        """Log a warning if `sql` writes on another connection than the work's own.
+
+        The exceptions are the writes that `_may_repeat` allows, and those to an outbox in another database.
+        """
         if connection is self._own:
             return
         found = _WRITE.match(sql)

@@ -144,9 +144,11 @@ class _CallbackRows:
     def make_due_in(self, seconds: float) -> None:
         """Set the rows' due time. `created_at` moves too: delays, expiry and the order of cancels count from it."""
         moment = timezone.now() + timedelta(seconds=seconds)
-        lead = F("created_at") - F("next_attempt_at")  # It orders the calls of a batch.
+        # The entries of a batch can be due microseconds before `created_at`, to keep their order. Preserve that lead.
+        lead = F("created_at") - F("next_attempt_at")
         for entries in self._entries(self._digests):
-            entries.update(next_attempt_at=Value(moment) - lead, created_at=moment)  # MySQL assigns from left to right.
+            # `created_at` must come last: MySQL assigns from left to right, and `lead` needs the old value.
+            entries.update(next_attempt_at=Value(moment) - lead, created_at=moment)
         commands = OutboxCommand.objects.using(self._alias).filter(pk__in=self._command_ids, attempts=0)
         commands.update(next_attempt_at=moment, created_at=moment)
 

@@ -4,9 +4,10 @@ The *completion record* is a row in the project's database that stores the resul
 returns it and does not call the function. Every transaction begins by writing the record, so the attempts and lookups
 of one piece of work run one at a time.
 
-A lookup that finds no result leaves a *fence*: the highest fencing token whose attempt must no longer commit. That
-makes its answer final, even if an old attempt is still alive. The fences are in the record itself, because under
-REPEATABLE READ only a locked row is certain to be current.
+A *lookup* asks whether an interrupted attempt has committed. If it finds no result, it leaves a *fence*: the highest
+fencing token whose attempt must no longer commit. (Each claim of a task gets a higher token.) That makes the answer
+final, even if an old attempt is still alive. The fences are in the record itself, because under REPEATABLE READ only a
+locked row is certain to be current.
 """
 
 import hashlib

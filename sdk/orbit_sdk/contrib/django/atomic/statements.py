@@ -21,7 +21,8 @@ _Values = Sequence[str | int | datetime | None]
 def lock_record(connection: BaseDatabaseWrapper, new: CompletionRecord) -> CompletionRecord:
     """Insert `new`, or else update `used_at` in the record with its key. Return the record, which stays locked.
 
-    The wait for the lock is limited, on SQLite by the connection's `timeout`. Later statements keep their own limit.
+    It waits for the lock for at most LOCK_WAIT_SECONDS, or on SQLite for the connection's `timeout`. The connection's
+    own limit is then restored, so that the task's statements are not affected.
     """
     table, key = _quoted_names(connection)
     used_at = connection.ops.adapt_datetimefield_value(new.used_at)

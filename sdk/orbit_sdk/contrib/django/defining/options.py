@@ -49,7 +49,10 @@ def options_of(task: "DjangoTask", backend: HasOptions | None = None) -> TaskOpt
 
 
 def retry_on_applies_on_request(task: "DjangoTask", backend: HasOptions) -> bool:
-    """Whether the task keeps its `retry_on` in a call with `using(retry=RetryPolicy.on_request())`."""
+    """Whether the task keeps its `retry_on` in a call with `using(retry=RetryPolicy.on_request())`.
+
+    It keeps a list of its own. A list from `DEFAULTS` applies only if `DEFAULTS` also retries on request.
+    """
     settings = backend.options
     return _before_defaults(task, settings).retry_on is not None or _retries_on_request(_defaults(settings))
 
@@ -125,7 +128,7 @@ def _with_defaults(options: TaskOptions, defaults: TaskOptions, task: "DjangoTas
     if not (merged.get("retry") or has_steps or merged.get("atomic")):
         usable.pop("retry_on", None)
     if _retries_on_request(options) and not _retries_on_request(defaults):
-        usable.pop("retry_on", None)  # That list is for tasks that are safe to repeat.
+        usable.pop("retry_on", None)  # The default list is meant for tasks that are safe to repeat, unlike this one.
     if options.schedule is None:
         usable.pop("timezone", None)
     if has_steps or is_async:

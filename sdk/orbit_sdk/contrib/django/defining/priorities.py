@@ -10,7 +10,7 @@ from bisect import bisect_right
 from orbit_sdk.limits import AGED_PRIORITY_MAX
 from orbit_sdk.states import Policy
 
-_LEVEL_STARTS = (1, 2, 5, 10, 20, 30, 50, 75, 95)  # the lowest priority of the levels 1 to 9
+_LEVEL_STARTS = (1, 2, 5, 10, 20, 30, 50, 75, 95)  # the Django priority at which each level from 1 to 9 begins
 _AGED_DEFAULT = 1
 
 

@@ -52,7 +52,7 @@ def submission_of(
     options = options or options_of(task)
     parameters = task_parameters(task)
     if options.unique is True and task.get_backend().options.get("MIDDLEWARE"):
-        parameters = parameters.behind_middleware()
+        parameters = parameters.behind_middleware()  # Middleware may insert arguments, which shifts the caller's.
     return options.apply(submission, call.args, call.kwargs, parameters)
 
 

@@ -46,9 +46,10 @@ def _with_defaults(members: dict[str, Any], policy: Policy | None) -> dict[str, 
         complete["unique_key"] = True
     if ERASED in complete:
         complete["payload"] = complete.pop(ERASED)
-    if "available_at" not in members:  # Orbit refuses the two together.
+    if "available_at" not in members:  # Orbit refuses `delay_ms` together with `available_at`.
         complete.setdefault("delay_ms", 0)
-    # Elsewhere an omitted priority is that of the queue, the namespace or the parent, so it differs from 0.
+    # An omitted priority means 0 only under AGED and without a parent. Otherwise the task gets the priority of its
+    # queue, its namespace or its parent.
     if policy is Policy.AGED and "parent_task_id" not in members:
         complete.setdefault("priority", 0)
     return complete

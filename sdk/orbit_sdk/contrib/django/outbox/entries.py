@@ -44,7 +44,7 @@ from orbit_sdk.tasks.repeated_calls import Definition
 from orbit_sdk.tasks.submission_rules import check_request
 
 POLL_SECONDS = 0.1  # while waiting for an entry to be sent
-# An entry stores only the code of a refusal. The other codes have the status 409.
+# The HTTP status for each code of a refusal, because an entry does not store it. Any other code gets 409.
 _STATUSES = {"INVALID_ARGUMENT": 400, "PERMISSION_DENIED": 403, "NOT_FOUND": 404, "PAYLOAD_TOO_LARGE": 413}
 _WAITS_FOR_BY_CODE = {
     "QUEUE_FULL": "room in its queue",
@@ -217,7 +217,9 @@ def _differences(stored: OutboxEntry, task: SubmitTask, definition: Definition |
     if definition is None:
         return
     if is_refused(stored) and stored.error_code not in (CANCELING, CANCELED):
-        return  # The deploy may have corrected the cause, and the caller must learn that nothing will run.
+        # A deploy may have corrected the option for which Orbit refused the entry. The entry still has the old one
+        # and will not run, so the caller must get a conflict.
+        return
     try:
         original = decode_request(stored.request)
     except InvalidRequest:  # A damaged entry equals no valid request.
@@ -385,7 +387,7 @@ def reporting_whole_timeout(timeout: float | None) -> Iterator[None]:
 
 
 def retry(entry: OutboxEntry) -> bool:
-    """Requeue a REFUSED entry with the same key and content. Return whether it was still REFUSED.
+    """Requeue a refused entry with the same key and content, unless it was canceled. Return whether it was requeued.
 
     Use this after you fix the cause, for example by creating a queue or granting a permission.
     """
@@ -397,7 +399,8 @@ def retry_all(entries: QuerySet[OutboxEntry], destination: str = MAIN) -> int:
     """Requeue those of `entries` that Orbit refused, and return how many. Canceled entries stay as they are."""
     now = timezone.now()
     refused = entries.filter(state=OutboxState.REFUSED).exclude(error_code__in=(CANCELING, CANCELED, CANCEL_REFUSED))
-    refused = refused.filter(fairness_hash__gt=BEFORE_ALL_KEYS)  # An index then skips superseded entries.
+    # Superseded entries have the hash BEFORE_ALL_KEYS, so this condition lets an index skip them.
+    refused = refused.filter(fairness_hash__gt=BEFORE_ALL_KEYS)
     count = refused.update(state=OutboxState.PENDING, attempts=0, next_attempt_at=now, updated_at=now)
     if count:
         wake_relay_on_commit(refused.db, destination)

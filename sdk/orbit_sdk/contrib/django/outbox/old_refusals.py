@@ -26,7 +26,8 @@ COMMAND_AWAITS_UPGRADE = _refused_with(*COMMAND_REFUSALS)
 def refused_entries(alias: str, destination: str) -> QuerySet[OutboxEntry]:
     """Return the entries that are refused or canceled, without those that are superseded or wait for an upgrade."""
     refused = OutboxEntry.objects.using(alias).filter(state=OutboxState.REFUSED, destination=destination)
-    # The hash lets an index skip superseded entries. Releases before 1.10.0 do not set it.
+    # Superseded entries have the hash BEFORE_ALL_KEYS, so an index can skip them. Releases before 1.10.0 do not set
+    # that hash, so `superseded_by` is tested too.
     return refused.filter(fairness_hash__gt=BEFORE_ALL_KEYS, superseded_by=None).exclude(ENTRY_AWAITS_UPGRADE)
 
 

@@ -97,7 +97,8 @@ def _references(reader: TaskReader, tag: str, task_ids: Collection[str]) -> list
         if not bypassed_outbox:
             call = read_payload(task.payload)
             references[task.task_id] = None if call is None else call.reference
-    if None in references.values():  # Only a Django task's payload has it, but Orbit's tables have it for all.
+    # Only a Django task's payload shows its reference. If the reader uses Orbit's tables, a search returns the others.
+    if None in references.values():
         for found in reader.with_tag(TagSearch(tag, PAGE_LIMIT_MAX, states=CANCELABLE)):
             if found.reference is not None and found.task.task_id in references:
                 references[found.task.task_id] = found.reference

@@ -16,7 +16,7 @@ from django.conf import settings
 from django.db import Error as DatabaseError
 from django.utils import timezone
 
-from orbit_sdk import stand_ins  # noqa: F401 (for a process of 1.8.0)
+from orbit_sdk import stand_ins  # noqa: F401 (lets a process that still runs 1.8.0 import the upgraded files)
 from orbit_sdk.client import in_memory
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django import compat
@@ -107,9 +107,9 @@ def _result_of_call(
 def running_result(alias: str, task: DjangoTask, ctx: "Context", call: Call) -> OrbitTaskResult:
     """Return the RUNNING result of the attempt `ctx`, with the errors of earlier attempts.
 
-    The time and the options of the enqueue are not in the offer. They are read from the project's database or from
-    Orbit on first access. If a read fails, the task still runs: the failure is logged, and the result has what the
-    offer and the task's definition say.
+    The *offer*, which is the task as the server has sent it to the worker, lacks the time and most options of the
+    enqueue. They are read from the project's database or from Orbit, usually on first access. If a read fails, the task
+    still runs: the failure is logged, and the result has what the offer and the task's definition say.
     """
     offered = ctx.task
     offered_options: dict[str, Any] = {
@@ -136,7 +136,7 @@ def running_result(alias: str, task: DjangoTask, ctx: "Context", call: Call) -> 
     defaults = {name: getattr(task, name, None) for name in _ENQUEUE_OPTIONS}
     defaults["enqueued_at"] = min(project_time(offered.available_at), now)
     read = partial(_read_enqueue_values, alias, task, offered, call.reference, defaults)
-    # A test may inspect the result when its in-memory Orbit, its transaction and its settings are gone.
+    # With an in-memory Orbit, read at once: a test may inspect the result after that Orbit and its transaction ended.
     if isinstance(result.task, OrbitTask) and in_memory.orbit is None:
         load = DeferredRead(read, defaults)
         defer_fields(result, ["enqueued_at"], load)

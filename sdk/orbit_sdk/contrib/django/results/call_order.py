@@ -25,7 +25,7 @@ CallKey = tuple[datetime, datetime, int]  # sorts calls by time; see `call_key`
 class Listed(NamedTuple):
     """A result, with the values by which it is sorted."""
 
-    created_at: datetime  # of the task, or of the entry if there is none
+    created_at: datetime  # of the task in Orbit, or of the outbox entry if Orbit has no task
     result: OrbitTaskResult
     call: CallKey | None  # None for a task without an outbox entry
 

@@ -106,7 +106,8 @@ class DatabaseReader(TaskReader):
     ) -> T | None:
         """Read `wanted` from the tables, and return None if Orbit does not have it.
 
-        It asks the API if the tables cannot be read, or if they are not those that the project has on record.
+        It asks the API if the tables cannot be read, or if they lack `wanted` and belong to another database than the
+        one that the project has on record. A project with no database on record never asks the API.
         """
         try:
             with own_statements(), orbit_tables() as tables:

@@ -42,7 +42,7 @@ _TASK_COLUMNS = (
     *("retry_mode", "initial_backoff_ms", "max_backoff_ms", "multiplier", "policy", "is_sensitive", "erased_at"),
     *("retry_on_request", "tags", "sequence_key", "sequence_continues"),
 )
-# It names no column of the task, so that it also works before the newer ones have been added.
+# It selects `t.*`, so that it also works with an older schema that lacks some of `_TASK_COLUMNS`.
 _TASK = """
     SELECT t.*, h.handler, h.handler_version, k.resource_key, n.policy
     FROM {orbit}orbit_task t

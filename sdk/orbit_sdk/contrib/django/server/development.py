@@ -141,7 +141,7 @@ class DevelopmentNode:
     def _server(self) -> list[str]:
         """Return the command that runs the server, installing the server first if there is none.
 
-        It gets a virtual environment of its own, because it may need another version of Django than the project.
+        An installation gets its own virtual environment, because the server may need another version of Django.
         """
         for supplied in (self.folder / SUPPLIED_SERVER / "bin" / PROGRAM, Path(sys.executable).with_name(PROGRAM)):
             if supplied.exists():
@@ -185,7 +185,7 @@ class DevelopmentNode:
     def _succeeds(self, command: list[str]) -> bool:
         """Run a command that writes to the log, and return whether it succeeded.
 
-        A signal is deferred until `__exit__` knows the process, so that the process is never left running.
+        A stop signal is deferred until the process is registered for `__exit__` to end, so it is never left running.
         """
         environ = installer_environment()
         with self._log.open("ab") as log, stop_signals() as signals:

@@ -124,7 +124,8 @@ class _Routes(Generic[TransportT]):
         tokens = self._tokens
         for position, token in enumerate(tokens):
             response = yield self._transport(url, token)
-            # A server answers 429 instead of 401 after repeated failures, so the token that works is tried first.
+            # Later requests begin with the token that works. After repeated failures, a server would answer 429
+            # instead of 401, and no further token would be tried.
             if response.status != 401:
                 self._tokens = tokens[position:] + tokens[:position]
                 self.last_route = self._credentials[url, token]

@@ -53,8 +53,8 @@ def installer_environment() -> dict[str, str]:
 def _is_for_project(folder: Path) -> bool:
     """Return whether a folder on PYTHONPATH must be kept from the server.
 
-    That is an agent's folder, or the project's own, which Heroku and some launchers add. Its modules could shadow those
-    of the server.
+    That is one of `_AGENT_FOLDERS`, or the project's own folder, which Heroku and some launchers add and whose modules
+    could shadow the server's. The project's folder stays if it contains the server or a `sitecustomize.py`.
     """
     if any(folder.match(agent) for agent in _AGENT_FOLDERS):
         return True

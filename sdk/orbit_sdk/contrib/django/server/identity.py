@@ -27,7 +27,9 @@ from orbit_sdk.errors import ConfigError
 from orbit_sdk.worker.databases.guard import own_statements
 
 _log = logging.getLogger("orbit_sdk.node")
-RECENT_ENTRIES = 1000  # Entries are not sent strictly in order, and the calls of a unique task share an older id.
+# `last_sent` takes the newest task id among so many entries. The last entry alone may not have it: entries are not sent
+# strictly in order, and the calls of a unique task share an older id.
+RECENT_ENTRIES = 1000
 _RESTORED = (
     "Orbit's database does not know a task that the outbox has sent. Either the task went to another server, such as "
     "the development server, or this is a restored backup, which repeats the work done since"
@@ -89,7 +91,8 @@ class DatabaseGuard:
     ) -> None:
         """Raise ConfigError unless a starting server may serve this database. A project adopts its first one.
 
-        The arguments are the server's findings. `is_restored` means that it does not know the task from `last_sent`.
+        The arguments are the server's findings about its own database. `is_copy` means that Orbit's database is a copy,
+        and `is_restored` that it lacks the task from `last_sent`.
         """
         if database_id == self._admitted_id and not is_copy:
             if obstacles:  # The worker can use another server meanwhile, so the command keeps running.
@@ -142,7 +145,8 @@ class DatabaseGuard:
         project = ProjectGuard()
         rows = _databases().filter(namespace=self._namespace)
         is_project_copy = project.is_copy()
-        # A refused project adopts nothing, unless the confirmation needs the row.
+        # A project that is about to be refused does not adopt its first database. The exception is a copied or
+        # restored Orbit database, because its confirmation is stored in that row.
         confirmation_needs_row = is_copy or is_restored
         is_project_refused = bool(obstacles) or is_project_copy
         if confirmation_needs_row or not is_project_refused:

@@ -150,7 +150,10 @@ def _python_environment(node: NodeOptions) -> dict[str, str]:
 
 
 def _import_path() -> dict[str, str]:
-    """Return the PYTHONPATH that the server needs: none if it is installed, or else the checkout of this Python."""
+    """Return the PYTHONPATH that the server needs, which is none if it is installed. Raises ServerNotInstalled.
+
+    A server that is not installed is found if this virtual environment is directly inside a checkout of Orbit.
+    """
     if importlib.util.find_spec("orbit_project") is not None:
         return {}
     checkout = Path(sys.prefix).parent

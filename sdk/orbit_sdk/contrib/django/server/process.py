@@ -29,7 +29,7 @@ from orbit_sdk.worker.stopping.exit_reports import OwnNode, process_exit
 
 _log = logging.getLogger("orbit_sdk.node")
 POLL_SECONDS = 0.2
-READY_POLL_SECONDS = 1.5  # A server that is ready reports more often.
+READY_POLL_SECONDS = 1.5  # replaces POLL_SECONDS once the server is ready; it sends a heartbeat every second
 RESTART_SECONDS_MIN = 0.5
 RESTART_SECONDS_MAX = 30.0
 STABLE_SECONDS = 60.0  # A server that has run this long is restarted after the shortest delay.
@@ -54,7 +54,7 @@ class NodeProcess:
     default this process's standard error. The callbacks run in other threads:
 
     - `admit` is called before a child serves, and raises ConfigError to refuse it. It gets the id of the child's
-      database, whether that is a copy, whether it has lost a task, and the child's own objections.
+      database, whether that is a copy, whether it has lost a task, and the child's own reasons not to serve.
     - `report` gets the progress of migrations.
     - `on_login_refused` gets the message of a database that keeps refusing a server that has been ready.
     - `on_output` gets each line of standard error, in place of `log`.
@@ -117,7 +117,8 @@ class NodeProcess:
         return self
 
     def __exit__(self, *error: object) -> None:
-        if process_exit.awaits_reports and self.is_ready:  # The server is stopped after the worker's last reports.
+        # Attempts that outlast the drain are reported after this program ends, so `process_exit` stops the server then.
+        if process_exit.awaits_reports and self.is_ready:
             return
         self._stopping.set()
         with self._channel_lock:
@@ -128,7 +129,7 @@ class NodeProcess:
 
     def _supervise(self) -> None:
         """Run one child after another, with growing delays. If the first never becomes ready, none follows."""
-        # Children inherit this thread's mask, which protects them until they have started and ignore the signal.
+        # Children inherit this thread's signal mask, so SIGTERM cannot kill one before it has begun to ignore it.
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
         delay = 0.0
         while not self._stopping.wait(delay):

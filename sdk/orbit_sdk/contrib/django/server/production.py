@@ -112,7 +112,10 @@ def _as_own_node(node: NodeOptions, url: str) -> Iterator[None]:
 
 @contextmanager
 def _stopping_without_login(node: NodeOptions, on_failure: Callable[[], None]) -> Iterator[Callable[[str], None]]:
-    """Yield a function that stops the command and makes it fail. A restarted server would get the same password."""
+    """Yield the function to call if the database keeps refusing the server's login. It makes the command stop and fail.
+
+    Restarting only the server would not help, because this process would give it the same password.
+    """
     name = repr(derived_database().alias) if node.is_derived else 'of NODE["DATABASE_URL"]'
     failure = ""
 

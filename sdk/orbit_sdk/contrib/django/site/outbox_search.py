@@ -1,6 +1,7 @@
 """Finds outbox entries by result ID, key or task ID without scanning the outbox.
 
-The task ID has no index, because every task would pay for it. Orbit's tables or the time in the ID lead to the entry.
+The column `task_id` has no index, because one would add work for every task. Such an entry is instead found through
+Orbit's tables, or by the time that is part of a task's ID.
 """
 
 import logging

@@ -26,10 +26,12 @@ from orbit_sdk.errors import InvalidArgument, NotFound
 
 _log = logging.getLogger("orbit_sdk.tasks")
 CHECK_SECONDS = 60.0
-PAUSE_RATIO = 100  # A search that must skip many canceled or debounced entries is repeated less often.
+# The pause after a search for refusals is at least so many times its duration. A search is slow if it must skip many
+# canceled or debounced entries.
+PAUSE_RATIO = 100
 PAUSE_SECONDS_MAX = 600.0
 WAIT_SECONDS = 10.0
-SENDERS_MAX = 10
+SENDERS_MAX = 10  # While so many mails are still being sent, no further alert is claimed.
 
 
 @dataclass(frozen=True)

@@ -22,6 +22,7 @@ from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 
 T = TypeVar("T")
 TURN_SECONDS = 2.0  # After so long, a call of `send` begins no further round.
+# `send` waits for the entries that become due within this time, and gives up so long after the last one was due.
 POSTPONED_MAX = timedelta(seconds=2 * LONGEST_DELAY_SECONDS)
 
 

@@ -47,7 +47,8 @@ class DatabaseWatch:
 
     def _await_recovery(self, stopping: threading.Event) -> None:
         """Return when the database is usable. Raises JobFailed once a problem has lasted for its limit."""
-        first_seen: dict[float, float] = {}  # by limit, so that one refused login does not end a longer outage's wait
+        # Each limit has its own start. Otherwise one refused login late in an outage would exceed its shorter limit.
+        first_seen: dict[float, float] = {}
         while True:
             problem = self._find_problem()
             if problem is None:

@@ -1,8 +1,11 @@
 """Keeps Django from mailing ADMINS about each failed attempt. They get an alert if the task fails for good.
 
-Django logs the attempt as an error, which its default logging mails. Other handlers still get the record, and so does
-a mail handler that the project has put on the logger of tasks itself. The project's other mail handlers get the final
-failure, because the alert does not contain the exception.
+Django logs a failed attempt as an error, which its default logging mails. Only mail handlers are muted:
+
+- Unless the task has failed for good, all those on the ancestors of the tasks' logger are muted.
+- For that final failure, only Django's default handler is. The project's own still mail it, because the alert does not
+  contain the exception.
+- If the project has put a mail handler on the tasks' logger itself, none is muted.
 """
 
 import logging

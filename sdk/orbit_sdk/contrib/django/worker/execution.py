@@ -179,8 +179,11 @@ def run_attempt(
         if is_suspension(error) or is_simulated_crash(error):
             raise
         if options.retry_on and not retry_on_applies_on_request(task, backend):
-            require_explicit_retry(ctx, error)  # The options lack a policy that `using()` has set.
+            # The call may have set `RetryPolicy.on_request()` with `using()`, which `options` does not show. Under that
+            # policy, a `retry_on` from DEFAULTS must not cause a retry.
+            require_explicit_retry(ctx, error)
         reported = _exception_to_report(error, ctx)
+        # Tell the worker the outcome before the signal's receivers run. `will_return` does the same below.
         will_raise(reported, has_receivers=signals.has_receivers("task_finished"))
         _record_exception(result, ctx, options, error, reported)
         _send_signal("task_finished", backend, result)  # Django's logging receiver reads the current exception.
@@ -288,7 +291,8 @@ def _exception_to_report(error: BaseException, ctx: Context) -> BaseException:
         return error
     report = report_of_exception(error, asked_to_stop=False, with_traceback=False)
     details = {"exception_class": class_path(type(error)), "traceback": truncated_traceback(error)}
-    # With steps, a failed child or a timed-out wait is recorded, so a retry would fail in the same way.
+    # The report is not retryable for errors such as a failed child or a timed-out wait. That counts only with steps,
+    # which record such an outcome, so that a retry would fail in the same way.
     retryable = state.may_retry and (report.retryable or not state.has_steps)
     return Fail(report.code or "ERROR", report.message, details=details, retryable=retryable)
 

@@ -1,7 +1,8 @@
-"""Runs tasks that use Orbit's context or middleware under Django's ImmediateBackend.
+"""Runs tasks that use Orbit's context, middleware or `atomic` under Django's ImmediateBackend.
 
-Each `enqueue()` gets an in-memory Orbit of its own, and runs the task and its children before it returns. Sleeps take
-no time and nothing is retried. A task that waits for a signal stays READY until `result.signal()` sends it.
+Each `enqueue()` of such a task gets an in-memory Orbit of its own, and runs the task and its children before it
+returns. Sleeps take no time and nothing is retried. A task that waits for a signal stays READY until `result.signal()`
+sends it.
 """
 
 import secrets
@@ -11,7 +12,7 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, Self
 
-from orbit_sdk import stand_ins  # noqa: F401 (for a process of 1.8.0)
+from orbit_sdk import stand_ins  # noqa: F401 (lets a process that still runs 1.8.0 import the upgraded files)
 from orbit_sdk.app.tasks import AppTask
 from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.contrib.django import compat, signals
@@ -136,7 +137,7 @@ def enqueue(
     orbit = _ImmediateOrbit(backend, result)
     payload = Call([], {}, task.priority).as_payload()  # The arguments are in `result`.
     submission = SubmitTask(task.queue_name, task.module_path, payload)
-    if tags:  # A running process of 1.8.0 has no such field.
+    if tags:  # In a process that still runs 1.8.0 after an upgrade of its files, SubmitTask has no `tags`.
         submission = replace(submission, tags=tags)
     accepted = orbit.submit_task(result.id, submission)
     result.metadata.update(task_id=accepted.task_id)

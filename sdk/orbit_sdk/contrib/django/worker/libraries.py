@@ -25,7 +25,7 @@ class TaskLibrary(Protocol):
     def options(self) -> list[TaskOptions]: ...
 
     def running(self, concurrency: int) -> AbstractContextManager[None]:
-        """Return a context for the life of a process with a worker. Orbit has no thread yet, so it may fork."""
+        """Return a context for the life of a process with a worker. It may fork, because Orbit has no thread yet."""
 
     def set_up_supervisor(self) -> None:
         """Prepare a process that only supervises workers."""

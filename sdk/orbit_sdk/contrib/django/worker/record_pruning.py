@@ -2,8 +2,9 @@
 
 An atomic task or step commits such a record with its writes, so that another attempt does not repeat them.
 
-A record is younger than its task, and Orbit keeps a task as long as any of its replays. So a record is obsolete once
-Orbit has no older task of its queue and handler. Every backup within the retention period then shows its task as ended.
+A record does not name its task. But it is younger than that task, and Orbit keeps a task as long as any of its replays.
+So a record is obsolete once Orbit has no older task of its queue and handler. Restoring a backup from within the
+retention period cannot make the task run again either, because every such backup shows it as ended.
 """
 
 import threading
@@ -83,7 +84,7 @@ class RecordPruner:
         tasks = self._client.list_tasks(queue=queue_id, handler=handler, created_to=before.astimezone(UTC), page_size=1)
         try:
             return next(tasks, None) is not None
-        except (NotFound, PermissionDenied):  # The queue is left to workers of its own namespace and scope.
+        except (NotFound, PermissionDenied):  # Leave the records to a worker whose credential can read that queue.
             return True
 
 

@@ -224,7 +224,9 @@ class ProjectService:
         with ExitStack() as entered:
             for library in self._tasks.libraries:
                 entered.enter_context(library.serving(worker, self.client))
-                if not is_burst:  # It calls the project's hooks, which need a process that was set up as a worker.
+                # `follow` runs here and not in a supervisor, because it calls the project's hooks, which need a process
+                # that was set up as a worker. With `--burst`, the library's `catch_up` replaces it.
+                if not is_burst:
                     entered.enter_context(in_background(partial(library.follow, self.client), on_failure=worker.drain))
             yield
 

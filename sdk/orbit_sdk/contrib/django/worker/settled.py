@@ -126,7 +126,8 @@ class SettledTasks:
         for event in page.items:
             if event.type is EventType.RECONCILED:
                 self._postponed.attempt(f"on_settled task of task {event.task_id}", partial(self._follow, event))
-        if self._postponed:  # The cursor is not saved, so that another process would read their events again.
+        # Postponed followers are only in memory. The cursor stays unsaved, so their events are read after a crash.
+        if self._postponed:
             self._unsaved_cursor = page.next_cursor
         elif page.next_cursor != position.cursor or self._unsaved_cursor:
             position.cursor = page.next_cursor

@@ -98,7 +98,10 @@ class UnservedTasks:
         return CHECK_SECONDS
 
     def check_all(self) -> None:
-        """Examine the whole backlog, even if the worker only stands for supervised processes."""
+        """Examine the whole backlog, for `--burst`.
+
+        Unlike `check`, it does not need the worker to be connected, which that of a supervisor never is.
+        """
         self._check_next()
         while self._backlog is not None:
             self._check_next()

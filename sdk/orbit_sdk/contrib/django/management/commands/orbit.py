@@ -6,7 +6,8 @@ development server. `handle` chooses one of these roles for the process:
 - It runs the background jobs and the worker itself. This is the usual case.
 - With options such as `--processes`, it runs the background jobs and supervises children that run this command again.
 - It is such a supervised child, and runs only the worker.
-- With DEBUG, it runs only the server, and restarts this command in a child whenever the code changes.
+- With DEBUG and a server to start, it runs only that server. This command runs again in a child, which is restarted
+  whenever the code changes.
 
 The Celery integration subclasses the command, and overrides its public methods and those that print.
 """
@@ -137,7 +138,8 @@ class Command(ServiceCommand):
     def _prepared(self, options: dict[str, Any], *, runs_worker: bool) -> Iterator[list[TaskLibrary]]:
         """Start the task libraries, and then guard the database connections against hanging. Yield the libraries.
 
-        The libraries come first because they may fork, and even closing a guarded connection starts a thread.
+        The libraries come first because they may fork, which is unsafe once there are threads. The guard starts a
+        thread even to close a connection.
         """
         with self.start_libraries(options, runs_worker=runs_worker) as libraries:
             notice = patching_notice()
@@ -152,7 +154,8 @@ class Command(ServiceCommand):
         """Run the project's other task libraries, such as Celery, during the block. A supervisor only sets them up."""
         libraries = libraries_of(options["backend"])
         if libraries and options["skip_checks"] and not is_from_command_line(self):
-            load_checked_modules()  # `call_command()` skips the checks unasked.
+            # `call_command()` skips the system checks by default, but they import modules that can define tasks.
+            load_checked_modules()
         with ExitStack() as running:
             for library in libraries:
                 if runs_worker:

@@ -22,7 +22,7 @@ from orbit_sdk.shared import notifications
 from orbit_sdk.shared.outbox.wakeups import GATHER_SECONDS
 
 _log = logging.getLogger("orbit_sdk.outbox")
-DISTRUST_SECONDS = 25 * 3600.0  # after an unannounced entry, whose sender may be a daily job
+DISTRUST_SECONDS = 25 * 3600.0  # more than a day, because a missed entry may come from a daily job
 OVERTAKEN_SECONDS = 0.05  # A poll can find an entry between its commit and its notification.
 
 
@@ -33,7 +33,7 @@ class Announcements(WakeUps):
         super().__init__(using, destination)
         self._connection = connections[using]
         self._channel = channel_of(destination)
-        # A session of Django's pool serves tasks between two polls.
+        # A pooled session cannot listen, because the relay returns it to the pool between two polls.
         is_pooled = self._connection.settings_dict["OPTIONS"].get("pool")
         self._may_subscribe = uses_notifications(self._connection) and not is_pooled
         self._session: Any = None  # on which a subscription was last tried
@@ -78,7 +78,7 @@ class Announcements(WakeUps):
             self._connection.close()  # Unlike UNLISTEN, this cannot hang.
 
     def watch(self, stopping: threading.Event) -> None:
-        """Have `stopping` interrupt the waits, until `finish`. Only then do they include notifications."""
+        """Make `stopping` interrupt `wait`, until `finish` is called. Without this, `wait` ignores notifications."""
         self._stop_socket, sender = socket.socketpair()
         threading.Thread(target=_send_at_stop, args=(stopping, sender), name="orbit-relay-stop", daemon=True).start()
 
@@ -139,6 +139,7 @@ class Announcements(WakeUps):
 
 def _send_at_stop(stopping: threading.Event, sender: socket.socket) -> None:
     """Write to the socket once `stopping` is set, which interrupts `Announcements.wait`."""
-    threading.Event.wait(stopping)  # A job's own `wait` would count as a sign that the job does not hang.
+    # Not `stopping.wait()`: a background job's event takes each such call as a sign that the job does not hang.
+    threading.Event.wait(stopping)
     with sender, suppress(OSError):  # The relay may have ended already.
         sender.send(b"\0", getattr(socket, "MSG_NOSIGNAL", 0))

@@ -82,7 +82,7 @@ class Work(NamedTuple):
     entries: list[DueEntry]
     has_commands: bool
     has_keys: bool
-    has_erasures: bool  # or changes of schedules
+    has_erasures: bool  # also true if only changes of schedules are due
 
 
 class OutboxTable(Table[DueEntry]):
@@ -108,16 +108,16 @@ class OutboxTable(Table[DueEntry]):
             self._refresh_at = math.inf
 
     def may_have_work_within(self, seconds: float) -> bool:
-        """Return whether anything may become due so soon. PostgreSQL plans this much faster than `find_work`."""
-        if self.bookmarks.has_old_snapshot:  # This would read the dead rows.
+        """Return whether anything may be due within `seconds`. PostgreSQL plans this much faster than `find_work`."""
+        if self.bookmarks.has_old_snapshot:  # The query would read the dead rows, so assume that there is work.
             return True
         return bool(self._rows(_ANY_DUE, [self._destination, self.timestamp(seconds=seconds)] * 3))
 
     def find_work(self, limit: int) -> Work:
-        """Read the oldest due entries, in any order. This one statement is all that polling an idle outbox costs."""
+        """Read the `limit` oldest due entries, and return them unsorted. A poll of an idle outbox needs only this."""
         source = f"{self._on_mysql_by_index(_DUE_INDEXES)} WHERE {_PENDING_AND_DUE}"
         after_bookmark = self._after_bookmark()
-        if after_bookmark:  # Only the index by age can seek it.
+        if after_bookmark:  # Only the index `orbit_outbox_due` can begin a read at the bookmark.
             source = f"{_ENTRIES} WHERE {_PENDING_BY_AGE}{after_bookmark} AND next_attempt_at <= %s"
         return self._work(f"{source} ORDER BY {', '.join(BY_AGE)} LIMIT {limit:d}")
 
@@ -267,7 +267,7 @@ class OutboxTable(Table[DueEntry]):
         Its values are hidden from PostgreSQL's planner, which would expect few entries and sort them all.
         """
         if connections[self._using].vendor == "postgresql":
-            # The last test admits the partial indexes.
+            # `state <> 'SENT'` is redundant, but the planner uses the partial indexes only if it sees their condition.
             pending = "state = (SELECT 'PENDING') AND destination = (SELECT %s::text) AND state <> 'SENT'"
             return pending + self._after_bookmark()
         return "state = 'PENDING' AND destination = %s"

@@ -10,8 +10,10 @@ from collections.abc import Callable
 
 from orbit_sdk.shared.outbox.wakeups import GATHER_SECONDS, Listener
 
-SATURATED_GATHER_SECONDS = 0.2  # also the longest delay for an urgent task, or one that another worker could run
-SHARED_POLL_SECONDS = 0.05  # as prompt as the polls of seven instances together
+# The longest pause while the worker has no free slot. It also delays urgent tasks, and those for other workers.
+SATURATED_GATHER_SECONDS = 0.2
+# Between polls if one relay polls for several instances. It is as prompt as seven instances that each poll themselves.
+SHARED_POLL_SECONDS = 0.05
 
 
 class Pacer:
@@ -37,10 +39,11 @@ class Pacer:
         self._is_shared = is_shared
         self._is_announced = is_announced
         self._began_at = 0.0
-        self._follows_work = False  # Then an empty round is expected, and must not delay the next entry.
+        # Whether the previous round sent something. An empty round is then expected, and must not delay the next entry.
+        self._follows_work = False
         self._was_woken = True  # whether a wake-up announced the current round
         self._was_idle = False  # whether the previous round achieved nothing
-        self._has_unannounced_work = False  # whether an idle poll has ever found some, as from another machine
+        self._has_unannounced_work = False  # whether a poll has ever found work for which no wake-up came
 
     def begin_round(self) -> None:
         """Note the start of a round, and consume the wake-ups that it answers."""

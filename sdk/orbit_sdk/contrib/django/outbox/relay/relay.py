@@ -68,7 +68,7 @@ from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 
 _log = logging.getLogger("orbit_sdk.outbox")
 POLL_SECONDS = 0.2  # how often an empty outbox is polled
-QUIET_SECONDS = 1.0  # likewise by the holder of the lease, while notifications are reliable
+QUIET_SECONDS = 1.0  # how often the holder of the lease polls instead, while notifications are reliable
 FAILURE_SECONDS = 2.0  # the pause after a database error, or after Orbit rejected the relay's credential
 OUTAGE_SECONDS = 1.0  # the pause after a round in which Orbit could not be reached
 ATTEMPTS_BEFORE_WARNING = 3  # a server's restart, or a queue that is full for a moment, is not worth a warning
@@ -97,7 +97,7 @@ class RoundResult:
     sent: int = 0
     refused: int = 0
     later: int = 0
-    may_have_more: bool = field(default=False, compare=False, repr=False)  # that was already due in this round
+    may_have_more: bool = field(default=False, compare=False, repr=False)  # More may have been due already.
     has_more_to_erase: bool = field(default=False, compare=False, repr=False)
     has_open_cancels: bool = field(default=False, compare=False, repr=False)  # They advanced, and need another round.
 
@@ -166,6 +166,7 @@ class Relay:
         Errors are logged, and the batch is retried. `report` receives each result, or Orbit's refusal of the relay.
         It receives nothing for a round in which Orbit could not be reached.
         While `is_saturated()` says that no slot is free, a stream of entries is gathered into larger batches.
+        With `_lease`, the relay takes turns with those of other instances (see `turns`).
         """
         guard_connections()
         wake_ups = Announcements(self._entries.db, self._destination)
@@ -286,7 +287,7 @@ class Relay:
         release_pooled_connections()
         try:
             return self._client.call(post("/v1/outbox:release", {"keys": keys}, _read_release))
-        except NotFound:  # A server of an earlier release has no period for succeeded tasks.
+        except NotFound:  # An older server lacks the route, and has no retention period for succeeded tasks.
             return Release(None, [])
 
     def _expire(self, age: timedelta) -> bool:
@@ -297,11 +298,15 @@ class Relay:
         return deleted >= PRUNE_ENTRIES
 
     def retry_refused(self) -> int:
-        """Make every refused entry pending again, and return how many there were."""
+        """Make the refused entries pending again, except the canceled ones, and return how many there were."""
         return retry_all(self._own_entries, self._destination)
 
     def run_once(self) -> RoundResult:
-        """Send one batch of what is due. Raises OrbitError only if Orbit rejects the credential (401, 403)."""
+        """Do one round: send a batch of entries, deliver the due commands, and erase sensitive arguments.
+
+        An outage raises no OrbitError. It is raised by `before_round`, or if Orbit rejects the whole request, as it
+        does for a wrong credential.
+        """
         self._before_round()
         self._outage.begin_round()
         work = self._find_work()
@@ -384,7 +389,8 @@ class Relay:
             return
         changes: dict[int, Changes] = {}
         try:
-            # It takes several requests only if the entries that were chosen are larger than those in the batch.
+            # One request is usually enough. But sequences and debounce groups can replace the entries of a batch with
+            # larger ones.
             while part := _first_that_fit(entries):
                 entries = entries[len(part) :]
                 for entry, change in self._submit(part):

@@ -103,7 +103,7 @@ def is_out_of_date(tx: Tx, changes: KeyChanges) -> bool:
 
 
 def refresh(tx: Tx, queue_id: str, keys: Collection[str]) -> None:
-    """Builds the rows of keys whose tasks were inserted with SQL. It reads all ready tasks of the keys."""
+    """Builds the rows of keys whose tasks were written without a ledger. It reads all ready tasks of the keys."""
     changes = KeyChanges()
     changes.note_new_task(queue_id)
     for key in keys:

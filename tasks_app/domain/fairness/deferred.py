@@ -1,13 +1,10 @@
-"""Lets a server claim and end the tasks of fairness keys without limits, without locking their queue's row.
+"""Spares the lock on a queue's row when a server claims or ends tasks whose fairness keys have no limits.
 
 Such a transaction changes only the order of the keys. The server keeps that change in memory, its claims take it into
 account, and `upkeep/key_ranks.py` writes it soon afterwards. The ledger asks `is_possible`, and then calls `apply`.
 
 This applies only while several servers share the queue, and each counts its tasks in a row of its own, its *part*
 (`limits/count_parts.py`).
-
-Such a transaction changes only the order of the keys. The node keeps that in memory, its claims take it into account,
-and `upkeep/key_ranks.py` writes it soon afterwards.
 
 The transaction locks its part of the queue's counts, and then checks that its keys have no limits. One that sets a
 limit locks all parts. So either the check sees the limit, or the limit counts the transaction's tasks.

@@ -198,7 +198,7 @@ def fold(tx: Tx, queue_ids: Collection[str]) -> None:
         return
     now_us = tx.now_us
     _, parts = tx.queries(_lock_applications_query(tx, queues), _lock_parts_query(tx, queues, skip_locked=True))
-    # A count is below zero if a skipped part has added the tasks that another has ended.
+    # A total is negative if a skipped part counts tasks whose end another part has counted. Such a queue is left out.
     totals = {queue_id: total for queue_id, total in _totals(queues, parts).items() if min(total) >= 0}
     part_refs = [part_ref for part_ref, queue_id, *_ in parts if queue_id in totals]
     if part_refs:

@@ -111,7 +111,7 @@ def _is_refused_by_limit(queue_id: str, change: Counts) -> bool:
     if queue.parts_folded_at is not None:
         return False
     if change.running > 0 and queue.max_running is not None:
-        return True  # The claim is repeated anyway.
+        return True  # If the limit was not the cause, the only harm is that the claim is repeated.
     limit = queue.max_unfinished
     return change.unfinished > 0 and limit is not None and queue.unfinished + change.unfinished > limit
 

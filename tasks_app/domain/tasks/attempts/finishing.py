@@ -86,7 +86,7 @@ def _finish_running(
     if message is not None:
         return Result(attempt_id, Answer.INVALID, message=message)
     _record_metrics(tx, row, item, ending)
-    if item.snooze is not None:  # The reason for a hold remains, even if this task is canceled or has expired.
+    if item.snooze is not None:  # A hold is for the other tasks, so it applies even if this one is canceled or expired.
         _add_hold(ledger, row, item.snooze)
     ledger.end_attempt(attempt_id, ending.attempt_state, report_digest=digest, error=item.error_json())
     if item.snooze is not None and ending.event is EventType.WAITING:
@@ -95,7 +95,9 @@ def _finish_running(
         waits.suspend(ledger, row, item.wait, item.error, is_postponed=item.postponed)
     else:
         _apply_ending(ledger, row, ending, item)
-        if item.wait is not None and item.error is not None:  # A retry in another queue cancels this task.
+        # The task asked for a retry, but was canceled or has expired, so no event counts that retry. This is how a
+        # Celery task ends whose retry has moved to another queue.
+        if item.wait is not None and item.error is not None:
             ledger.count_retry(row)
     return Result(attempt_id, Answer.COMMITTED, state=row.state, revision=row.revision)
 
@@ -122,7 +124,7 @@ def _ends_with_drain(item: FinishItem) -> bool:
 
 
 def _add_hold(ledger: Ledger, row: TaskRow, snooze: Snooze) -> None:
-    """Pauses the task's queue or fairness key, if its snooze asks for that."""
+    """Keeps the other tasks of the queue or fairness key from starting during the snooze, if it asks for that."""
     until = ledger.tx.now_us + min(snooze.after_ms, HOLD_MS_MAX) * US_PER_MS
     if snooze.hold is Hold.QUEUE:
         ledger.holds.add(row.queue_id, None, until)
@@ -238,7 +240,8 @@ def _error_to_store(row: TaskRow, ending: Ending, item: FinishItem | None) -> tu
         reported, reported_code = item.error_json(), item.error.code
     own_code = ending.error_code
     is_lost = ending.attempt_state is AttemptState.LOST
-    if is_lost and not own_code:  # The task's code must not depend on how Orbit learned of the loss.
+    # A loss that a worker reports must leave the same error as an expired lease, which has no report.
+    if is_lost and not own_code:
         return None, None
     prefer_own = is_lost or reported is None or ending.state is TaskState.FAILED or own_code == STEP_UNKNOWN
     if not own_code or not prefer_own:

@@ -97,8 +97,9 @@ def lock_and_authorize(
 ) -> StartBatch:
     """Locks the tasks, and reads their limits and the starters' credentials in the same round trip.
 
-    If fairness keys have limits, those take another one. `claim_queries` are those of the transaction's claim. The
-    first reads its limits, unless there are starts. The rows of the others become `claim_rows`.
+    The limits of fairness keys take another round trip. `claim_queries` are sent along for a claim in the same
+    transaction. The first one reads the claim's limits, and is left out if there are starts, which read limits
+    themselves. The rows of the other queries become `claim_rows`.
     """
     if not items:
         tasks = LockedTasks(tx, also_lock, wait=wait, with_clock=claim_queries)

@@ -4,7 +4,7 @@ The limits are read without locks. If they are out of date, the guarded counter 
 or `start_budgets.confirm` raise `RunningLimit`, and the claim is rolled back.
 
 A *permit* is one place under a `max_running`. A worker's *reserve* is the tasks that it has prefetched, and that wait
-for a free slot.
+for a free slot. A *slow key* is a fairness key whose latest task on that worker was slow.
 """
 
 from collections.abc import Mapping
@@ -32,7 +32,7 @@ class Limits:
     has_start_rate: bool = False  # on the application or on any of the queues
     has_max_running: bool = False  # on the application or on any of the queues
     is_scarce: bool = False  # a start rate applies, or a `max_running` is nearly reached
-    capped_queues: set[str] = field(default_factory=set)  # those with a `max_running`, or under one
+    capped_queues: set[str] = field(default_factory=set)  # they or their application have a `max_running`
     scarce_keys: set[tuple[str, str]] = field(default_factory=set)  # (queue, key), as for `is_scarce`
     capped_keys: set[tuple[str, str]] = field(default_factory=set)  # (queue, key) with a `max_running`
     has_blocked_keys: bool = False  # a key with waiting tasks is paused or has reached a limit
@@ -68,10 +68,10 @@ class Fairness:
     """Which queues have fairness keys, and what keeps a slow key's tasks out of the worker's reserve."""
 
     queues: set[str] = field(default_factory=set)  # the open queues that have tasks with fairness keys
-    free_slots: int = 0  # as in `ClaimRequest`
+    free_slots: int = 0  # how many more tasks the worker can run at once
     slow_keys: frozenset[tuple[str, str | None]] = frozenset()
     busy_keys: set[tuple[str, str | None]] = field(default_factory=set)  # the keys that occupy a slot
-    needs_free_slot: bool = False  # as in `ClaimOutcome`
+    needs_free_slot: bool = False  # the next task has a slow key, and may not wait in the reserve
     before_slow_key: int = 0  # with `needs_free_slot`, how many tasks may be taken
 
     def lacks_free_slot(self, task: TaskRow) -> bool:

@@ -67,7 +67,8 @@ def candidates(
 def _stop_at_slow_key(capacity: Capacity, queue_id: str, contenders: Sequence[Contender], keys: Sequence[Key]) -> int:
     """Returns how many chosen tasks come before one whose slow key needs a free slot, and notes that in `capacity`.
 
-    `keys` has the key of each chosen task. `ClaimRequest` describes slow keys.
+    `keys` has the key of each chosen task. A key is *slow* if its latest task on this worker was. Once it has a slot,
+    its tasks may not be prefetched, because they would delay the prefetched tasks of other keys.
     """
     fairness = capacity.fairness
     slow = [contender for contender in contenders if (queue_id, contender.key) in fairness.slow_keys]
@@ -124,7 +125,11 @@ def _read_keys_and_tasks(
 def _limits_may_hide_keys(
     usable: Sequence[Backlog], contenders: Mapping[str, Contender], wanted: int, extra_rows: int
 ) -> bool:
-    """Whether the read was filled by keys that have more tiers than their limits let them use."""
+    """Whether the read reached its row limit, but gave too few rows from which a task may be taken.
+
+    A key has a row for each of its tiers, but its limits may allow fewer tasks than that. Its other rows then take the
+    place of keys that could use the slots.
+    """
     rows = Counter(backlog.key for backlog in usable)
     useful = sum(min(count, contenders[key].allowance or count) for key, count in rows.items())
     row_limit = 2 * wanted + extra_rows  # as in the query of `key_index.py`
@@ -151,7 +156,8 @@ def _wanted(
     by_tier = {tier: list(of_tier.values()) for tier, of_tier in tiers.items()}
     most = Counter(key_choice.demand(by_tier, limit=capacity.remaining, urgent_limit=capacity.urgent_left))
     if capacity.contention.spares:
-        # The demand grows with the square of its limit, so spares are read as if no key ran out of tasks.
+        # `demand` allows for every key running out of tasks, so its total grows with the square of the limit. That is
+        # too much for the spares, which are therefore divided among the keys as if none ran out.
         stand_in_tasks = [Group(0, 0, 0)] * wide.remaining  # `choose` reads only their tier.
         for tier, of_tier in by_tier.items():
             endless = dict.fromkeys(tiers[tier], stand_in_tasks)

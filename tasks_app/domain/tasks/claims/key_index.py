@@ -139,7 +139,8 @@ def read_first_keys(
 def _expects_empty_rows(queue_id: str, *, has_found_some: bool) -> bool:
     """Whether a read should check that each row has a task. That is slower, but faster than reading twice.
 
-    Other servers may have emptied any number of keys. While a queue is short, that is true of most of its rows.
+    Servers that defer their changes leave the rows of emptied keys behind for a while, and in a short queue most rows
+    are such. So after a claim has found one (`has_found_some`), reads make the check for `_CHECK_ROWS_SECONDS`.
     """
     if not deferred.applies_to(queue_id):
         return False
@@ -220,7 +221,7 @@ def _backlogs_from(
 ) -> Read[list[Backlog]]:
     """Returns the rows of `_backlogs_query` with their gates. Keys with limits take another round trip.
 
-    The counted `slots` replace the stored shares.
+    `slots` has the number of reserved and running tasks of the keys whose stored shares are out of date.
     """
     gates: dict[str, KeyGate] = {}
     limited: dict[str, KeyGate] = {}

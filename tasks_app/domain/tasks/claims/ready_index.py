@@ -79,9 +79,10 @@ def seeks_query(tx: Tx, request: ClaimRequest) -> Query:
 def rows_query(
     tx: Tx, seeks: Sequence[Seek], wanted: int, urgent_left: int, tried: int, *, keyless: bool = False
 ) -> Query:
-    """Selects at least the first rows of each queue: `wanted` rows, plus as many as were already tried.
+    """Selects at least the first `wanted + tried` rows of each queue.
 
-    Up to `DIRECT_SEEKS_MAX` seeks each return that many. With `keyless`, it selects only tasks without a fairness key.
+    `tried` is the number of extra rows: for the tasks that the claim has already tried, and for its spares.
+    With up to `DIRECT_SEEKS_MAX` seeks, each returns that many. `keyless` selects only tasks without a fairness key.
     """
     index = tx.dialect.force_index("task_of_fairness_key" if keyless else "task_to_claim")
     key_order = tx.dialect.null_order("fairness_key") if keyless else ""

@@ -141,7 +141,9 @@ def assign_tasks(
         if task.task_id in too_early:
             isolation.postpone(task)
             continue
-        if capacity.fairness.lacks_free_slot(task):  # A spare has moved up, and the tasks behind it must not pass it.
+        # A replacement for a locked task can belong to a slow fairness key, whose tasks may not be prefetched. The
+        # claim then stops, so that later tasks do not overtake it.
+        if capacity.fairness.lacks_free_slot(task):
             capacity.fairness.needs_free_slot = True
             break
         if not capacity.is_open(task.queue_id) or not isolation.admit(task) or not permits.acquire(task):
@@ -181,7 +183,7 @@ def _may_start(task: TaskRow, request: ClaimRequest, consumer: Principal | None,
     if task.retry_mode != RetryMode.SAFE:
         return False  # If the offer were lost, the task would become UNKNOWN.
     if request.starter is not None and request.starter.reconciles(task.handler_ref):
-        return False  # So would this one, despite its retries.
+        return False  # A lost task with a reconcile function becomes UNKNOWN too, even if it has retries.
     if consumer is None or not consumer.in_scope(task.queue_id):
         return False
     if capacity.limits.has_start_rate or task.steps:

@@ -51,7 +51,10 @@ class Selection:
         self._left_to_others = False
 
     def limit_to_share(self, candidates: Sequence[Candidate]) -> None:
-        """Lowers the capacity to the worker's share, unless an old snapshot makes counting tasks slow."""
+        """Lowers the capacity to the worker's share of the tasks, so that other workers do not stay idle.
+
+        Finding the share means counting tasks, so it is skipped while an old snapshot keeps dead rows in the index.
+        """
         capacity = self._capacity
         within_reach = candidates[: min(capacity.remaining, sum(capacity.by_queue.values()))]
         if self._request.share is None or not within_reach or index_bookmarks.current() is not None:

@@ -66,8 +66,9 @@ class ClaimRequest:
     `urgent_limit` is how many of the tasks may have a priority above 0 (see `normal_reserved_slots`); None means all.
     `starter` is set if the session runs its offers immediately. Tasks that are safe to retry are then started in the
     transaction that claims them. With `starts_ahead`, they may have to wait for a slot, so fewer of them qualify.
-    `slow_keys` are (queue, fairness key) pairs. If such a key has a slot, its tasks must be among the first
-    `free_slots`. The later tasks of a claim wait in the worker's reserve.
+    The first `free_slots` tasks of a claim can run at once, and the others wait in the worker's *reserve*.
+    `slow_keys` are the (queue, fairness key) pairs whose latest task on this worker was slow. Their tasks would delay
+    the others in the reserve, so a slow key that already has a slot gets a further task only for a free slot.
     `is_speculative` means that no work is expected, so a plain read checks for some before a transaction begins.
     """
 

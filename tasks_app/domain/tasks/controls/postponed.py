@@ -54,8 +54,8 @@ def advance(principal: Principal, queue_ids: Collection[str], handler: str, *, d
 def _first_postponed(tx: Tx, queue_id: str, handler_ref: int, *, limit: int) -> list[_Postponed]:
     """Returns a handler's first postponed tasks in a queue.
 
-    They are recognized by a wait whose `until` has passed. A postponed task keeps the time at which it was due there,
-    whereas a wait that the task has asked for ends at `available_at`.
+    They are SCHEDULED although their `orbit_wait.until` has passed. For a postponed task, that column has the time at
+    which it was due. For a wait that the task has asked for, it has the end of the wait.
     """
     found = tx.rows(
         f"SELECT t.available_at, t.task_id, t.attempts FROM orbit_task t{tx.dialect.force_index('task_to_claim')}"

@@ -105,7 +105,7 @@ def replay(
     source = own.select_related("handler", "resource").first()
     if source is None:
         return earlier_receipt(otherwise=errors.NotFound(NO_SUCH_TASK))  # it may have been pruned since
-    if priority is None:  # The task may have ended under another policy.
+    if priority is None:  # The namespace's policy may have changed since, and with it the lowest priority.
         priority = max(source.priority, priority_range(principal.policy)[0])
     request = _replay_request(source, priority, delay_ms, edits.payload)
     steps_status = replay_steps_status(source_id, edits) if steps else Steps.NONE
@@ -166,7 +166,8 @@ def _replay_request(task: Task, priority: int, delay_ms: int | None, payload: st
     if mode != RetryMode.NEVER:
         with reading() as tx:
             added_by_waits = waits.count(tx, task.task_id)
-        attempts = max(task.max_attempts - added_by_waits, 1)  # A task that is still running may have waited again.
+        # Each wait has raised `max_attempts` by one. The task is not locked, so the count may include later waits.
+        attempts = max(task.max_attempts - added_by_waits, 1)
         attempts = min(attempts, RETRY_ATTEMPTS_MAX)  # An operator's RETRY may have raised it past the limit.
         retry = RetryPolicy(mode, attempts, task.initial_backoff_ms, task.max_backoff_ms, task.multiplier)
     unique_key = task.unique_key if payload is None else unique_key_after_edit(task.unique_key, task.payload, payload)

@@ -5,7 +5,8 @@ worker renews it. Workers poll with `watch`, and call `confirm` for the failures
 records failures with `record_statement`, in the transaction that ends the task.
 
 Servers of older versions record none. While one runs, `watch` searches the events for what they left out. A watch is
-*complete* until the time up to which no failure is missing.
+*complete until* a time if none of its failures before that time is missing. The next search starts there. That time
+has no column: it is the watch's `expires_at` minus `_LIFETIME`.
 """
 
 import json
@@ -33,10 +34,10 @@ from tasks_app.states import REPLAYABLE
 
 logger = logging.getLogger(__name__)
 _RENEWAL_INTERVAL: Final = timedelta(hours=1)
-_LIFETIME: Final = WATCH_PERIOD + _RENEWAL_INTERVAL  # A watch is complete until this long before it expires.
+_LIFETIME: Final = WATCH_PERIOD + _RENEWAL_INTERVAL
 _COMMIT_LAG: Final = timedelta(seconds=2 * TRANSACTION_SECONDS_MAX)  # from an event's time to its commit
 _ID_LEAD: Final = timedelta(seconds=2)  # by which the time in an ID can be ahead
-_EVENTS_MAX: Final = 50_000  # that one request searches, apart from those within the lag
+_EVENTS_MAX: Final = 50_000  # that one request searches; the limit does not apply to the last `_COMMIT_LAG`
 CONFIRMED: Final = 2**62  # the `watch_id` of a confirmed failure that a search must not record again
 UNDONE_REPLAY: Final = "the replay was undone"  # the reason of a cancel that is no failure
 

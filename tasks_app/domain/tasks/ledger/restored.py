@@ -1,7 +1,7 @@
 """Keeps a task that may have run before a restore from repeating work that must not be done twice.
 
-Orbit cannot tell beforehand whether a task that is safe to repeat has once steps or unsafe children. So it lets the
-task run, and asks about each of them when the task reaches it.
+Orbit cannot tell beforehand whether a task that is safe to repeat has steps or children that must not run twice. So
+it lets the task run, and asks about each of them when the task reaches it.
 
 The *recovery* that follows a restore marks each task that may have run: it raises the task's fencing token to the
 current time. `may_have_run` recognizes such a token.
@@ -37,7 +37,7 @@ def make_unknown(ledger: Ledger, row: TaskRow, *, step_details: str | None = Non
     if row.state is TaskState.RUNNING:
         assert row.attempt_id is not None
         ledger.end_attempt(row.attempt_id, AttemptState.LOST)
-    if row.state is TaskState.UNKNOWN:  # An operator may have retried it.
+    if row.state is TaskState.UNKNOWN:  # An operator may have retried it after the backup was made.
         ledger.note(row, event=EventType.UNKNOWN, data=data, changes=changes)
     else:
         ledger.move(row, TaskState.UNKNOWN, event=EventType.UNKNOWN, data=data, changes=changes)

@@ -185,7 +185,7 @@ class Ledger:
             self.keys.of(task.queue_id, task.fairness_key).may_be_empty = True
 
     def requeue_yielded(self, task: TaskRow) -> None:
-        """Makes a yielded task claimable again, at its old place in the queue."""
+        """Makes a task that was hidden in the lane YIELDED claimable again, at its old place in the queue."""
         if task.state is not TaskState.READY or task.lane != Lane.YIELDED:
             raise IllegalMove(f"{task.state} in lane {task.lane} is not yielded")
         self.note(task, changes={"lane": _ready_lane(task).value, "visible_at": None})
@@ -256,7 +256,7 @@ class Ledger:
         return bool(self._resources or self.sequences) or self._adds_work()
 
     def flush(self, *, is_last: bool = True) -> None:
-        """Writes everything collected so far. Raises StaleGuard, or RunningLimit from the counters and keys.
+        """Writes everything so far. Raises StaleGuard, RunningLimit, NoPermit, QueueFull, ApplicationFull or Restart.
 
         The counters and fairness keys wait for the transaction's last flush: they come last in the lock order.
         """
@@ -517,7 +517,7 @@ def _columns_of_move(task: TaskRow, to: TaskState, changes: Mapping[str, Any] | 
     before = task.state
     columns: dict[str, Any] = {"state": to.value, **(changes or {})}
     if before is TaskState.UNKNOWN and to is not TaskState.CANCELED:
-        columns["superseded_by"] = None  # A deferred cancellation has not taken place.
+        columns["superseded_by"] = None  # A debounced call was to replace it, but the task was not canceled.
     if before in LEASED and to not in LEASED:
         columns |= _NO_LEASE
     if to is TaskState.READY:

@@ -31,10 +31,11 @@ from tasks_app.rules.restores import may_have_run
 from tasks_app.states import FINAL_STATES, TaskState
 
 BEHIND_MESSAGE: Final = "the task waits for an earlier task of its sequence"
-# Only a sequence leaves a task that has never started without a time.
+# Matches the tasks behind a head. No other task is SCHEDULED for `NEVER_AT` before its first attempt.
 IS_BEHIND: Final = Q(attempts=0, available_at=to_datetime(NEVER_AT), finished_at=None)
 # Conditions on the task `t`. They are never NULL, even if an outer join finds no task.
 IS_BEHIND_SQL: Final = f"COALESCE(t.attempts = 0 AND t.available_at = {NEVER_AT} AND t.finished_at IS NULL, FALSE)"
+# The task is unfinished, or it is a dead letter that halts its sequence.
 KEEPS_PLACE_SQL: Final = (
     "(t.task_id IS NOT NULL AND (t.finished_at IS NULL OR (t.attention IS NOT NULL AND t.sequence_continues IS NULL)))"
 )
@@ -219,7 +220,7 @@ def delay_turns(tasks: Collection[TaskRow], until: int) -> None:
 
 
 def halts(task: Task) -> bool:
-    """Whether this is a failed task that keeps its place, and so halts its sequence, until it is replayed."""
+    """Whether this is a failed task that halts its sequence, by keeping its place until it is replayed or dismissed."""
     is_dead = task.state == TaskState.FAILED and task.dismissed_at is None
     return task.sequence_key is not None and is_dead and not task.sequence_continues
 

@@ -1,7 +1,8 @@
 """Tells a worker that runs with `--burst` whether anything is left for it.
 
 One statement reads every kind of work. With several, a task could move from one kind to another unseen.
-The clock is read before that statement, so a row that was due when it was written counts at any time.
+The clock is read before that statement, so a row that is written in between would not look due yet. The filters
+therefore also match the rows that were due at the time of their own last change.
 """
 
 from collections.abc import Collection

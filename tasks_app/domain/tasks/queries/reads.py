@@ -74,11 +74,11 @@ class TaskView:
     superseded_by: str | None = None
     erased_at: int | None = None
     fencing_token: int = 0
-    recovered_at: int | None = None  # of the database
+    recovered_at: int | None = None  # when the database was last recovered after a restore
 
     @property
     def restore_token(self) -> int | None:
-        """The token that the tasks which follow this one's ending must inherit, if any."""
+        """The fencing token for this task's follow-up tasks, if they may have run before a restore, or else None."""
         return token_after_ending(
             self.fencing_token,
             self.recovered_at,

@@ -38,7 +38,8 @@ def open_inquiry(
         "ending": None if ending is None else ending.value,
         "after_ms": after_ms,
         "asks": 0,
-        "runs_until": tx.now_us + settings.ORBIT.lease_ms * US_PER_MS // 2,  # Its worker's next renewal comes earlier.
+        # The attempt counts as running for half a lease. If it does still run, its worker renews within that time.
+        "runs_until": tx.now_us + settings.ORBIT.lease_ms * US_PER_MS // 2,
         **dict.fromkeys(("opened_at", "heard_at", "due_at"), tx.now_us),
         **dict.fromkeys(("asked_at", "finding", "message", "answered_at")),
     }
@@ -69,9 +70,11 @@ class Declarations:
 
 
 def is_needed_before_start(row: TaskRow, starter: Starter) -> bool:
-    """Whether a recovery took the task for safe to repeat, although its handler has a reconcile function.
+    """Whether a worker must check the task's outcome before it starts, because it may have run before a restore.
 
-    A raised fencing token is the time of the recovery, so an inquiry that was opened later has covered it.
+    The recovery after the restore has left the task to run because it is safe to repeat. Only the starting worker
+    reveals that its handler has a reconcile function. The recovery set the fencing token to its own time, so an inquiry
+    that was opened after that time has already made the check.
     """
     was_taken_for_safe = may_have_run(row.fencing_token) and row.retry_mode == RetryMode.SAFE
     if not was_taken_for_safe or not starter.reconciles(row.handler_ref):

@@ -20,14 +20,17 @@ def active_since(moment: datetime) -> QuerySet[Node]:
 
 
 def any_active_sql(tx: Tx) -> str:
-    """Returns a query that has the row 0 if an older server is running, or has only just stopped."""
+    """Returns a query that selects one row, with the value 0, if an older server is running or has just stopped."""
     versions = ", ".join(f"'{version}'" for version in VERSIONS)
     is_recent = f"heartbeat_at >= {tx.now_sql} - {SILENCE_SECONDS * US_PER_SECOND}"
     return f"SELECT 0 FROM orbit_node WHERE version IN ({versions}) AND {is_recent} LIMIT 1"
 
 
 def remember(tx: Tx, node: Node) -> None:
-    """Keeps the row of an older server under another name, before a new process takes its name."""
+    """Copies the row of an older server to another name, before a new process takes its name.
+
+    Otherwise nothing would show that an older server has run, and nobody would make up for what it left out.
+    """
     if node.version not in VERSIONS:
         return
     suffix = f"~{node.version}"

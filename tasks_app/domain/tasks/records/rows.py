@@ -81,7 +81,11 @@ class TaskRow:
 
     @property
     def granted_until(self) -> int:
-        """Until when the attempt may go on. In a sequence, the task stays RUNNING until `lease_until` regardless."""
+        """Until when the worker may go on with the attempt.
+
+        In a sequence, `lease_until` can be later than `stop_by`. That keeps the task RUNNING, and the next one waiting,
+        while its worker is still stopping it.
+        """
         lease_until = self.lease_until or 0
         lease_may_pass_limits = self.state is TaskState.RUNNING and self.sequence_key is not None
         return min(lease_until, self.stop_by) if lease_may_pass_limits else lease_until
@@ -94,7 +98,7 @@ class TaskRow:
         return self.lease_until is not None and self.lease_until > now_us
 
     def yield_has_ended(self, now_us: int) -> bool:
-        """Whether the task was hidden to let higher priorities run, and that time is over."""
+        """Whether the task was hidden from claims, by a yield or for another reason, and that time is over."""
         return self.lane == Lane.YIELDED and self.visible_at is not None and self.visible_at <= now_us
 
     def is_held_by(self, ref: AttemptRef, state: TaskState) -> bool:

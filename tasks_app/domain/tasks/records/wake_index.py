@@ -36,7 +36,10 @@ def _first_due(tx: Tx, start_us: int) -> int | None:
 
 
 def _earliest_sql(tx: Tx, condition: str) -> str:
-    """Selects `application_id` and `at`, which can be NULL. A filter would make PostgreSQL read twice."""
+    """Selects each `application_id` with `at`, its first `wake_at` that meets the condition.
+
+    `at` can be NULL. Filtering those rows out would make PostgreSQL run the subquery twice.
+    """
     index = tx.dialect.force_index("task_to_wake")
     if tx.dialect.has_loose_index_scan:  # a subquery for each application would read all of its tasks
         tasks = f"orbit_task{index} WHERE {condition}"

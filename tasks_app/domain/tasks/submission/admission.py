@@ -229,7 +229,8 @@ def _with_inherited_token(tx: Tx, snapshot: Snapshot, submission: Submission) ->
     That task may have submitted this one then too. The token marks it (see `rules/restores.py`).
     """
     if submission.request.restore_token is not None:
-        token = min(int(submission.request.restore_token), tx.now_us)  # The next recovery would skip a later one.
+        # A recovery marks only tasks whose tokens are below its own time, so a token must not be in the future.
+        token = min(int(submission.request.restore_token), tx.now_us)
         return replace(submission, fencing_token=max(token, submission.fencing_token))
     parent = snapshot.parents.get(submission.request.parent_task_id or "")
     if parent is None or not may_have_run(parent.fencing_token):

@@ -49,7 +49,11 @@ def receipt_of(principal: Principal, record: Record, digest: bytes) -> Receipt |
 def comparable_digest(tx: Tx, principal: Principal, record: Record, submission: Submission) -> bytes:
     """Returns the submission's digest as it would have been when the record was written.
 
-    That takes the unique key of the record's task if both keys are derived from arguments, and the policy of that time.
+    A true repeat can have another digest than the first request, which must not count as a conflict:
+
+    - Another release of the SDK derives a different unique key from the same arguments.
+    - The namespace's priority policy has changed, on which the digest of an omitted priority depends.
+    - A parent has chosen another priority for its child, because that policy has changed.
     """
     request = submission.request
     digest = submission.digest
@@ -59,11 +63,11 @@ def comparable_digest(tx: Tx, principal: Principal, record: Record, submission: 
         if is_derived(first_key):
             request = replace(request, unique_key=first_key)
             digest = submission_request.digest(request, principal.policy)
-    if digest != recorded and request.priority is None:  # The digest of an omitted priority depends on the policy.
+    if digest != recorded and request.priority is None:
         other = Policy.STRICT if principal.policy is Policy.AGED else Policy.AGED
         if submission_request.digest(request, other) == recorded and _has_policy_changed(principal, record):
             return recorded
-    if digest != recorded and request.parent_task_id is not None:  # So does the priority that a parent chose.
+    if digest != recorded and request.parent_task_id is not None:
         forms = (replace(request, priority=level) for level in earlier_levels(request, principal.policy))
         if any(submission_request.digest(form, principal.policy) == recorded for form in forms):
             return recorded

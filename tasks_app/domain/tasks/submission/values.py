@@ -52,7 +52,7 @@ class Submission:
     fencing_token: int = 0  # raised if the task may have run before a restore; see `rules/restores.py`
     recovered_id: str | None = None  # the id of a task that a restore has erased; no quota refuses such a task
     if_held: IfHeld = IfHeld.JOIN
-    from_acceptance: bool = False  # `enqueued_at` counts only for bulk cancels
+    from_acceptance: bool = False  # Its delay and deadline count from acceptance, despite `enqueued_at`.
     resumes_sequence: bool = False  # It replays the dead letter that halts its sequence.
     uses_sequence_room: bool = False  # It fits only without the tasks that wait for its ancestors.
     held_back: OrbitError | None = None  # refuses it unless it is a duplicate; see `sequence_places.remaining_items`

@@ -27,7 +27,8 @@ def run_isolating_failures(sweep: Callable[[Part], int], due: Part, selector: Ba
         except Exception as error:
             if not may_be_caused_by_a_row(error):
                 raise
-            if len(part) > 1 and not is_lock_error(error):  # The others are logged when they are skipped.
+            # A single row or a locked application is logged when it is skipped.
+            if len(part) > 1 and not is_lock_error(error):
                 log_fallback("sweep", error)
             parts = _split_or_skip(part, error, selector) + parts
         else:

@@ -97,7 +97,7 @@ def _apply_due_transition(
         ledger.move(row, TaskState.EXPIRED, event=EventType.EXPIRED)
     elif row.state is TaskState.SCHEDULED and row.available_at <= now:
         _wake_scheduled(ledger, row, due_since, must_wait=must_wait)
-    elif row.yield_has_ended(now):  # A READY task that was hidden for a while, to let higher priorities run.
+    elif row.yield_has_ended(now):  # A READY task was hidden from claims for a while, for example by a yield.
         ledger.requeue_yielded(row)
     elif row.state is TaskState.RESERVED and not row.has_lease(now):
         ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "LEASE_LOST")

@@ -94,7 +94,11 @@ def reconcile(
 
 
 def decide(tx: Tx, row: TaskRow, verdict: Verdict, actor: Actor) -> None:
-    """Resolves a locked UNKNOWN task. Raises FailedPrecondition, before any change, if a step's result does not fit."""
+    """Resolves a locked UNKNOWN task.
+
+    Raises FailedPrecondition, before any change, if a step's result does not fit, or if the task would run again before
+    its turn in a sequence.
+    """
     ledger, revision = Ledger(tx), row.revision
     state, changes = _outcome(ledger, row, verdict, actor)
     data = {"decision": verdict.decision.value}
@@ -148,7 +152,8 @@ def _outcome(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor) -> tu
         return TaskState.CANCELED, changes  # the cancellation was deferred while the outcome was unknown
     if is_automatic and row.is_past_deadline(ledger.tx.now_us):
         return TaskState.EXPIRED, changes
-    if is_behind(row):  # It was canceled or has expired after a restore.
+    # A task that still waits in its sequence can be UNKNOWN if it was canceled or has expired after a restore.
+    if is_behind(row):
         raise wrong_state(row, "cannot be retried yet", BEHIND_MESSAGE)
     changes |= {"available_at": ledger.tx.now_us, "cancel_requested_at": None}
     if had_open_step:  # The interrupted attempt does not count against the retry policy.

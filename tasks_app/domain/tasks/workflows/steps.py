@@ -2,9 +2,9 @@
 
 Workers report these events:
 - BEGUN: a step that must not run twice is about to start. Its work starts after the commit, and it stays open until its
-outcome is reported.
+  outcome is reported.
 - DONE: the step completed with this result. A repeatable step reports only this event.
-- UNDONE: the step definitely had no effect, and its record is removed.
+- UNDONE: the step definitely had no effect, so it may run again. Its row stays, but readers leave it out.
 
 `rules/endings.py` decides the state of a task whose attempt ends with an open step. Signals are stored as steps too. A
 starting attempt receives all steps of its task in one WebSocket frame, which limits their total size.

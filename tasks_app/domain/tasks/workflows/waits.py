@@ -74,7 +74,9 @@ def suspend(
         data["error_code"] = error.code
         ledger.move(row, state, event=EventType.RETRY_SCHEDULED, data=data, changes=changes)
         return
-    if is_snoozed:  # It waits in the lane of retries, because it does not wait again if it is run early.
+    # A snoozed task gets the default lane, that of retries, in which an operator may run it early. A task in any other
+    # wait would only wait again.
+    if is_snoozed:
         data["snoozed"] = True
     elif state is TaskState.SCHEDULED:
         changes["lane"] = Lane.OPEN.value  # not BACK_OFF

@@ -231,7 +231,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
                 "for line, count in wanted]\n"
                 '    locks = [(sql.replace(" FOR UPDATE SKIP LOCKED", ""), params) for sql, params in locks]\n',
                 (
-                    f"{TASKS}/ledger/transitions.py",
+                    f"{TASKS}/ledger/statements.py",
                     " AND state = {state} AND fencing_token = {token}",
                     " AND {state} IS NOT NULL AND {token} IS NOT NULL",
                 ),

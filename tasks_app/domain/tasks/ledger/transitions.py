@@ -22,7 +22,6 @@ from typing import Any, NamedTuple
 from django.conf import settings
 
 from tasks_app import ids, states
-from tasks_app.databases import dialect
 from tasks_app.databases.columns import ATTEMPT_COLUMNS, AUDIT_COLUMNS, EVENT_COLUMNS, EventRow
 from tasks_app.databases.dialect import Query, insert_statement
 from tasks_app.databases.transactions import Tx
@@ -34,6 +33,7 @@ from tasks_app.domain.limits import count_parts, resource_keys
 from tasks_app.domain.limits.holds import Holds
 from tasks_app.domain.limits.quotas import counter_statements
 from tasks_app.domain.tasks.ledger import failure_watches
+from tasks_app.domain.tasks.ledger.statements import TaskUpdate, update_attempts, update_tasks
 from tasks_app.domain.tasks.ordering import sequences
 from tasks_app.domain.tasks.records import inquiry_rows, tags
 from tasks_app.domain.tasks.records.rows import TaskRow
@@ -52,14 +52,6 @@ class IllegalMove(Exception):
 
 class StaleGuard(Exception):
     """A guarded update matched fewer rows than were locked. The transaction is rolled back."""
-
-
-class _TaskUpdate(NamedTuple):
-    """The state and token that a task's row has now, and the columns to write to it."""
-
-    state: TaskState
-    fencing_token: int
-    columns: dict[str, Any]
 
 
 class _Permit(NamedTuple):
@@ -97,7 +89,7 @@ class Ledger:
 
     def _reset(self) -> None:
         """Forgets what every flush writes. What `__init__` sets up is kept until the last flush, or longer."""
-        self._updates: dict[str, _TaskUpdate] = {}  # by task
+        self._updates: dict[str, TaskUpdate] = {}  # by task
         self._attempts: dict[tuple[str, ...], dict[str, dict[str, Any]]] = defaultdict(dict)  # names -> id -> values
         self._statements: list[Query] = []
         self._audit_entries: list[Sequence[Any]] = []
@@ -264,7 +256,7 @@ class Ledger:
             self._advance_sequences()
         if self._audit_entries:
             self.also(*insert_statement("orbit_audit_entry", AUDIT_COLUMNS, self._audit_entries))
-        update = [_update_tasks(self.tx, self._updates)] if self._updates else []
+        update = [update_tasks(self.tx, self._updates)] if self._updates else []
         self._run([*update, *self._statements, *self._history_writes()], is_last=is_last)
         self.keys.note_tasks_written()
         self._keyless_running.clear()
@@ -299,7 +291,7 @@ class Ledger:
         if self._begun:
             columns = (*ATTEMPT_COLUMNS, *Declaration._fields)
             writes.append(insert_statement("orbit_attempt", columns, list(self._begun.values())))
-        writes += [_update_attempts(self.tx, rows) for rows in self._attempts.values()]
+        writes += [update_attempts(self.tx, rows) for rows in self._attempts.values()]
         if self._events:
             writes.append(insert_statement("orbit_event", EVENT_COLUMNS, self._events))
         if self._failed:
@@ -404,7 +396,7 @@ class Ledger:
 
     def _add_update(self, task: TaskRow, columns: dict[str, Any]) -> None:
         """Merges the changes of one task. The database guards the first, and this method the later ones."""
-        update = self._updates.setdefault(task.task_id, _TaskUpdate(task.state, task.fencing_token, {}))
+        update = self._updates.setdefault(task.task_id, TaskUpdate(task.state, task.fencing_token, {}))
         expected_state = update.columns.get("state", update.state)
         expected_token = update.columns.get("fencing_token", update.fencing_token)
         if task.state != expected_state or task.fencing_token != expected_token:
@@ -551,54 +543,3 @@ def _permit_freed(permit: _Permit) -> Hint:
     application_id, namespace_id, queue_id, resource_ref = permit
     has_key = resource_ref is not None
     return Hint(HintKind.PERMIT_FREED, application_id, namespace_id, queue_id, resource_key=has_key)
-
-
-def _update_tasks(tx: Tx, updates: Mapping[str, _TaskUpdate]) -> Query:
-    """Builds the one statement that updates all tasks, each only if it still has the expected state and token."""
-    task_ids = sorted(updates)
-    by_state: dict[TaskState, dict[str, dict[str, Any]]] = defaultdict(dict)
-    for task_id in task_ids:
-        by_state[updates[task_id].state][task_id] = updates[task_id].columns
-    names = {name for update in updates.values() for name in update.columns}
-    # `state` is assigned last: MySQL reads columns as already assigned, from left to right.
-    ordered_names = sorted(names, key=lambda name: (name == "state", name))
-    assignments: list[str] = []
-    change_params: list[Any] = []
-    for name in ordered_names:
-        value, params = _value_by_state(name, by_state)
-        assignments.append(f"{name} = {value}")
-        change_params += params
-    changes = ", ".join(assignments)
-
-    expected_states = [updates[task_id].state.value for task_id in task_ids]
-    expected_tokens = [updates[task_id].fencing_token for task_id in task_ids]
-    state, state_params = dialect.value_by_id("task_id", task_ids, expected_states)
-    token, token_params = dialect.value_by_id("task_id", task_ids, expected_tokens)
-    sql = (
-        f"UPDATE orbit_task{tx.dialect.force_primary_key()} SET {changes}"
-        f" WHERE task_id IN ({dialect.placeholders(task_ids)}) AND state = {state} AND fencing_token = {token}"
-    )
-    return sql, [*change_params, *task_ids, *state_params, *token_params]
-
-
-def _value_by_state(name: str, by_state: Mapping[TaskState, Mapping[str, dict[str, Any]]]) -> Query:
-    """Builds a column's new value. Tasks that leave the same state mostly get the same one, which is then sent once."""
-    arms: dict[TaskState, Query] = {}
-    for state, tasks in by_state.items():
-        values = {task_id: columns[name] for task_id, columns in tasks.items() if name in columns}
-        if len(values) == len(tasks):
-            arms[state] = dialect.value_by_id("task_id", list(values), list(values.values()))
-        elif values:
-            arms[state] = dialect.case_by_id("task_id", list(values.items()), otherwise=name)
-    if len(by_state) == 1:
-        return next(iter(arms.values()))
-    cases = " ".join(f"WHEN '{state.value}' THEN {value}" for state, (value, _) in arms.items())
-    return f"CASE state {cases} ELSE {name} END", [param for _, params in arms.values() for param in params]
-
-
-def _update_attempts(tx: Tx, rows: Mapping[str, dict[str, Any]]) -> Query:
-    """Builds the statement that writes the same columns of several attempts, if they are still RUNNING."""
-    attempt_ids = sorted(rows)
-    columns = [rows[attempt_id] for attempt_id in attempt_ids]
-    sql, params = tx.dialect.update_by_id("orbit_attempt", "attempt_id", attempt_ids, columns)
-    return f"{sql} AND state = %s", [*params, AttemptState.RUNNING.value]

@@ -1,0 +1,69 @@
+"""Builds the UPDATE statements with which the ledger writes the tasks and attempts of a transaction."""
+
+from collections import defaultdict
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from tasks_app.databases import dialect
+from tasks_app.databases.dialect import Query
+from tasks_app.databases.transactions import Tx
+from tasks_app.states import AttemptState, TaskState
+
+
+class TaskUpdate(NamedTuple):
+    """The state and token that a task's row has now, and the columns to write to it."""
+
+    state: TaskState
+    fencing_token: int
+    columns: dict[str, Any]
+
+
+def update_tasks(tx: Tx, updates: Mapping[str, TaskUpdate]) -> Query:
+    """Builds the one statement that updates all tasks, each only if it still has the expected state and token."""
+    task_ids = sorted(updates)
+    by_state: dict[TaskState, dict[str, dict[str, Any]]] = defaultdict(dict)
+    for task_id in task_ids:
+        by_state[updates[task_id].state][task_id] = updates[task_id].columns
+    names = {name for update in updates.values() for name in update.columns}
+    # `state` is assigned last: MySQL reads columns as already assigned, from left to right.
+    ordered_names = sorted(names, key=lambda name: (name == "state", name))
+    assignments: list[str] = []
+    change_params: list[Any] = []
+    for name in ordered_names:
+        value, params = _value_by_state(name, by_state)
+        assignments.append(f"{name} = {value}")
+        change_params += params
+    changes = ", ".join(assignments)
+
+    expected_states = [updates[task_id].state.value for task_id in task_ids]
+    expected_tokens = [updates[task_id].fencing_token for task_id in task_ids]
+    state, state_params = dialect.value_by_id("task_id", task_ids, expected_states)
+    token, token_params = dialect.value_by_id("task_id", task_ids, expected_tokens)
+    sql = (
+        f"UPDATE orbit_task{tx.dialect.force_primary_key()} SET {changes}"
+        f" WHERE task_id IN ({dialect.placeholders(task_ids)}) AND state = {state} AND fencing_token = {token}"
+    )
+    return sql, [*change_params, *task_ids, *state_params, *token_params]
+
+
+def _value_by_state(name: str, by_state: Mapping[TaskState, Mapping[str, dict[str, Any]]]) -> Query:
+    """Builds a column's new value. Tasks that leave the same state mostly get the same one, which is then sent once."""
+    arms: dict[TaskState, Query] = {}
+    for state, tasks in by_state.items():
+        values = {task_id: columns[name] for task_id, columns in tasks.items() if name in columns}
+        if len(values) == len(tasks):
+            arms[state] = dialect.value_by_id("task_id", list(values), list(values.values()))
+        elif values:
+            arms[state] = dialect.case_by_id("task_id", list(values.items()), otherwise=name)
+    if len(by_state) == 1:
+        return next(iter(arms.values()))
+    cases = " ".join(f"WHEN '{state.value}' THEN {value}" for state, (value, _) in arms.items())
+    return f"CASE state {cases} ELSE {name} END", [param for _, params in arms.values() for param in params]
+
+
+def update_attempts(tx: Tx, rows: Mapping[str, dict[str, Any]]) -> Query:
+    """Builds the statement that writes the same columns of several attempts, if they are still RUNNING."""
+    attempt_ids = sorted(rows)
+    columns = [rows[attempt_id] for attempt_id in attempt_ids]
+    sql, params = tx.dialect.update_by_id("orbit_attempt", "attempt_id", attempt_ids, columns)
+    return f"{sql} AND state = %s", [*params, AttemptState.RUNNING.value]

@@ -29,7 +29,10 @@ def parse_json(text: str, what: str, *, numbers: Numbers = Numbers.LITERAL, firs
 
 
 def read_task_file(path: Path, key: str | None) -> tuple[str, SubmitTask]:
-    """A task object with `--key`, or `{"idempotency_key", "task"}`."""
+    """Return the idempotency key and the task of a file.
+
+    The file has either a task object, which needs `--key`, or an object with `idempotency_key` and `task`.
+    """
     plain, literal = _parse_twice(_read_text(path), _name(path))
     _check_object(plain, _name(path))
     if plain.keys() & _ITEM_MEMBERS:
@@ -43,12 +46,16 @@ def read_task_file(path: Path, key: str | None) -> tuple[str, SubmitTask]:
 
 
 def read_batch_file(path: Path) -> list[BatchItem]:
-    """`{"items": [{"idempotency_key", "task"}]}`, just the list, or one item on each line (JSON Lines)."""
+    """Read the items of a batch from `{"items": […]}`, from just the list, or from one item on each line."""
     text, name = _read_text(path), _name(path)
     lines = [(number, line) for number, line in enumerate(text.split("\n"), 1) if line.lstrip(BOM).strip()]
     if lines and _is_item(lines[0][1]):
-        places = [(f"{name}, line {number}", number, line) for number, line in lines]
-        return [_item(*_parse_twice(line, place, number), f"{place}: ") for place, number, line in places]
+        items = []
+        for number, line in lines:
+            place = f"{name}, line {number}"
+            plain, literal = _parse_twice(line, place, number)
+            items.append(_item(plain, literal, f"{place}: "))
+        return items
     plain, literal = _parse_twice(text, name)
     if isinstance(plain, dict):
         if plain.keys() & _ITEM_MEMBERS:  # PowerShell's ConvertTo-Json writes a list of one item as that item
@@ -91,7 +98,10 @@ def _read_text(path: Path) -> str:
 
 
 def _parse_twice(text: str, what: str, first_line: int = 1) -> tuple[Any, Any]:
-    """The document with numbers as Python reads them, and with numbers as written (for the payload)."""
+    """Return the document twice: *plain*, with Python's numbers, and *literal*, with numbers as they were written.
+
+    Validation reads the plain form. The payload is taken from the literal one, so that its numbers are sent unchanged.
+    """
     plain = parse_json(text, what, numbers=Numbers.EXACT, first_line=first_line)
     return plain, parse_json(text, what)
 
@@ -116,6 +126,7 @@ def _item(plain: Any, literal: Any, prefix: str) -> BatchItem:
 
 
 def _task(plain: Any, literal: Any, place: str) -> SubmitTask:
+    """Convert a task object, in both forms of `_parse_twice`, to a SubmitTask. `place` names it in messages."""
     _check_object(plain, place)
     members = {**plain, "queue": _queue(plain, place)}
     members.pop("queue_id", None)
@@ -132,6 +143,7 @@ def _task(plain: Any, literal: Any, place: str) -> SubmitTask:
 
 
 def _queue(task: dict[str, Any], place: str) -> str:
+    """Return the queue's name or ID, whichever the task object has."""
     if ("queue" in task) == ("queue_id" in task):
         raise BadParameter(f"{place}: set exactly one of queue (a name) and queue_id")
     member = "queue" if "queue" in task else "queue_id"

@@ -17,7 +17,7 @@ _SETTINGS = "DJANGO_SETTINGS_MODULE"
 
 
 def load_worker_target(spec: str) -> App | Worker:
-    """`module:attribute` (`module` alone: its `app`, else its `worker`)."""
+    """Import the App or Worker at `module:attribute`. Without an attribute, try `app` and then `worker`."""
     module_name, _, attribute = spec.partition(":")
     module = _import(module_name)
     names = [attribute] if attribute else ["app", "worker"]
@@ -29,7 +29,7 @@ def load_worker_target(spec: str) -> App | Worker:
 
 
 def load_task(spec: str) -> AppTask[Any, Any]:
-    """`package.module.task` or `module:task`, a function that was made a task with @app.task."""
+    """Import the App task at `package.module.task` or `module:task`."""
     module_name, _, attribute = spec.partition(":") if ":" in spec else spec.rpartition(".")
     if not module_name or not attribute:
         raise BadParameter(f"{spec}: expected module.task")
@@ -47,6 +47,7 @@ def load_task(spec: str) -> AppTask[Any, Any]:
 
 
 def _import(name: str) -> Any:
+    """Import a module of the user's, after setting up Django if it is configured. Common mistakes are usage errors."""
     if not name or name.startswith(".") or "/" in name or "\\" in name:
         raise BadParameter(f"{name!r} is not a module name: write shop.tasks for the file shop/tasks.py")
     here = str(Path.cwd())
@@ -71,4 +72,5 @@ def _import(name: str) -> Any:
 
 
 def _attribute(module: Any, path: str) -> Any:
+    """Follow a dotted path of attributes, and return None if one is missing."""
     return reduce(lambda found, name: getattr(found, name, None), path.split("."), module)

@@ -118,7 +118,7 @@ def _check_encoding(arguments: Sequence[str]) -> None:
 
 
 def _with_json_first(arguments: Sequence[str]) -> list[str]:
-    """`--json` belongs to the root, and may be written anywhere before a `--`."""
+    """Move `--json` to the front. It is an option of the root command, but may be written anywhere before a `--`."""
     end = arguments.index("--") if "--" in arguments else len(arguments)
     before = [argument for argument in arguments[:end] if argument != "--json"]
     flag = ["--json"] if len(before) < end else []

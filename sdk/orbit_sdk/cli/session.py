@@ -30,6 +30,8 @@ Rows = Iterable[Sequence[object]]
 
 
 class ExitCode(enum.IntEnum):
+    """The exit codes that all commands share."""
+
     OK = 0
     REFUSED = 1  # or the task did not succeed
     USAGE = 2  # or a configuration error
@@ -51,6 +53,8 @@ class _RecordingTransport:
 
 
 class _FirstPageClient(OrbitClient):
+    """A client whose lists end after their first page."""
+
     def _items(self, call: Call[Page[T]] | None) -> Iterator[T]:
         return iter(self.call(call).items if call else ())
 
@@ -80,7 +84,11 @@ class Session:
     def queue_name(self, queue_id: str) -> str:
         """The name of a queue for display, or its id if the credential cannot find it out."""
         name = self.credentials.queue_name(queue_id)
-        if name != queue_id or self.json or (names := self._names_in_orbit) is None:
+        is_in_credentials = name != queue_id
+        if is_in_credentials or self.json:
+            return name
+        names = self._names_in_orbit
+        if names is None:
             return name
         if queue_id not in names:
             names[queue_id] = self._name_of_deleted_queue(queue_id)
@@ -95,6 +103,7 @@ class Session:
 
     @cached_property
     def _names_in_orbit(self) -> dict[str, str] | None:
+        """The names of the visible queues by ID, or None if they cannot be listed."""
         # Not `self.client`, whose last response the command may still print.
         with OrbitClient.from_credentials(self.credentials, timeout=self.timeout) as client:
             try:

@@ -57,15 +57,20 @@ def lost_worker(task: Task) -> str | None:
 
 def timed_out(task_id: str, attempts: Sequence[Attempt]) -> dict[int, str]:
     """Describes the attempts that a timeout ended, by number. Such an attempt has no error of its own."""
-    silent = [one for one in attempts if one.state in ("CANCELED", "LOST") and one.finished_at and not one.error]
-    tasks = _read("a timeout", lambda: [session.client.get_task(task_id)]) if silent else []
-    if not tasks or (timeout_ms := tasks[0].attempt_timeout_ms) is None:
+    durations = {}  # of the attempts that were stopped without an error, by number
+    for attempt in attempts:
+        if attempt.state in ("CANCELED", "LOST") and attempt.finished_at and not attempt.error:
+            durations[attempt.attempt] = attempt.finished_at - attempt.started_at
+    if not durations:
         return {}
-    return {
-        one.attempt: f"ATTEMPT_TIMEOUT: not finished within {timeout_ms / 1000:g} s"
-        for one in silent
-        if one.finished_at and one.finished_at - one.started_at >= timedelta(milliseconds=timeout_ms)
-    }
+
+    tasks = _read("a timeout", lambda: [session.client.get_task(task_id)])
+    timeout_ms = tasks[0].attempt_timeout_ms if tasks else None
+    if timeout_ms is None:
+        return {}
+    timeout = timedelta(milliseconds=timeout_ms)
+    description = f"ATTEMPT_TIMEOUT: not finished within {timeout_ms / 1000:g} s"
+    return {number: description for number, duration in durations.items() if duration >= timeout}
 
 
 def cancel_reason(task: Task) -> str | None:

@@ -28,7 +28,10 @@ def _set_up_process(*, as_json: bool) -> None:
 
 
 def _is_notable(record: logging.LogRecord) -> bool:
-    """The worker logs each connection. A level on its logger would also hide the lines that it prints."""
+    """Drop the worker's event records below WARNING, such as the one for each connection.
+
+    This is a filter, because a level on the worker's logger would also hide the lines that it prints.
+    """
     return record.name != events.logger.name or record.levelno >= logging.WARNING
 
 

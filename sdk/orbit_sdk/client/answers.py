@@ -1,4 +1,8 @@
-"""Verifies that a response (an object, an acceptance or a page of a list) matches its request."""
+"""Verifies that a response (an object, an acceptance or a page of a list) matches its request.
+
+A `Call` pairs a request with a *verifier*: a function that takes the parsed response (an `Answer`) and returns the
+result, or raises UnverifiableResponse. The clients' methods build their calls and verifiers with this module.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +22,12 @@ OK_OR_CREATED = (200, 201)
 
 
 def one(kind: type[T], member: str, **requested: Any) -> Callable[[Answer], T]:
-    """A verifier that reads the object at `member`. Its attributes must match `requested`."""
+    """Return a verifier that reads one object of type `kind` at `member`. Its attributes must match `requested`."""
     return lambda answer: _checked(answer.member(member, kind), member, _with_task_id(answer, requested))
 
 
 def _with_task_id(answer: Answer, requested: dict[str, Any]) -> dict[str, Any]:
-    """`requested`, with the task's ID in place of a reference that the response says it has resolved."""
+    """Return `requested`, with the task's ID in place of a reference that the response says it has resolved."""
     resolved = answer.member("resolved", dict[str, str] | None)
     if resolved is None:
         return requested
@@ -32,6 +36,7 @@ def _with_task_id(answer: Answer, requested: dict[str, Any]) -> dict[str, Any]:
 
 
 def _checked(found: T, what: str, requested: dict[str, Any]) -> T:
+    """Return `found` if its attributes have the requested values. `what` names it in the error."""
     for name, value in requested.items():
         if getattr(found, name) != value:
             reason = f"the {name} of the {what} is {getattr(found, name)}, but {value} was requested"
@@ -40,11 +45,15 @@ def _checked(found: T, what: str, requested: dict[str, Any]) -> T:
 
 
 def any_object(answer: Answer) -> None:
+    """Accept any response. This is the verifier of calls that have no result."""
     answer.member("", Any)
 
 
 def accepted(key: str, **requested: Any) -> Callable[[Answer], Accepted]:
-    """The receipt must belong to `key` and agree with task and status, and the task must match `requested`."""
+    """Return a verifier for the response to a submission.
+
+    The receipt must belong to `key`, and agree with the task and the HTTP status. The task must match `requested`.
+    """
 
     def verify(answer: Answer) -> Accepted:
         returned_key = answer.member("idempotency_key", str | None)  # an older server sends none
@@ -75,7 +84,7 @@ class Page(Generic[T]):
 def page(
     path: str, kind: type[T], size: int | None, cursor: str | None = None, query: Query = (), **requested: Any
 ) -> Call[Page[T]]:
-    """The call for one page, whose items must match `requested`. Raises InvalidRequest; never clamps `size`."""
+    """Return the call for one page, whose items must match `requested`. Raises InvalidRequest for a bad `size`."""
     if size is not None and not PAGE_LIMIT_MIN <= size <= PAGE_LIMIT_MAX:
         raise InvalidRequest("page_size", f"must be {PAGE_LIMIT_MIN} to {PAGE_LIMIT_MAX}")
 
@@ -91,6 +100,8 @@ def page(
 
 
 def events(after: str | None, limit: int | None, wait_ms: int | None) -> Call[EventPage]:
+    """Return the call for one page of the event feed. With `wait_ms`, it is a long poll."""
+
     def verify(answer: Answer) -> EventPage:
         return EventPage(answer.member("items", tuple[Event, ...]), answer.member("next_cursor", str))
 
@@ -98,7 +109,7 @@ def events(after: str | None, limit: int | None, wait_ms: int | None) -> Call[Ev
 
 
 def feed(after: str | None, wait_ms: int) -> Call[Page[Event]]:
-    """The event feed as a list whose pages never end."""
+    """Return the first call of the event feed, as a list in which every page has a next one."""
     # A wait that is repeated after an outage would skip the events in between, so "now" first becomes a cursor.
     call = events(after, None, None if after == "now" else wait_ms)
 

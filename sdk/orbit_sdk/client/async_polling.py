@@ -26,7 +26,8 @@ async def poll_task(task_id: str, check: Callable[[], Awaitable[T]], seconds: fl
             if seconds is not None and time.monotonic() >= deadline:
                 raise whole_wait_timeout(error, seconds) from None
             slot_waits.warn_if_in_task(seconds)
-            outage, polls = None, polls + 1
+            outage = None
+            polls += 1
             pause = jittered(polls, first=0.02, longest=1.0)
         except OrbitError as error:
             outage = outage or RetryBackoff(OUTAGE_SECONDS_MAX if seconds is None else deadline - time.monotonic())
@@ -35,6 +36,7 @@ async def poll_task(task_id: str, check: Callable[[], Awaitable[T]], seconds: fl
 
 
 async def _check_in_time(task_id: str, check: Callable[[], Awaitable[T]], seconds_left: float | None) -> T:
+    """Run one check. Raises ConnectionLost if it outlasts both `seconds_left` and `OVERRUN_SECONDS_MAX`."""
     limit = asyncio.timeout(None if seconds_left is None else max(seconds_left, OVERRUN_SECONDS_MAX))
     try:
         async with limit:

@@ -1,4 +1,9 @@
-"""The async client, which runs the methods of the blocking one on an async transport."""
+"""The async client, which runs the methods of the blocking one on an async transport.
+
+Each method of `OrbitClient` returns the result of `self.call`, `self._drive` or an iterator such as `self._items`
+untouched. This class defines those as async, so the same method returns a coroutine or an async iterator here.
+`BlockingBase` describes the private methods.
+"""
 
 import asyncio
 import inspect
@@ -27,6 +32,8 @@ Method: TypeAlias = "Callable[Concatenate[Any, P], T]"
 
 
 def _awaitable(method: "Method[P, T]") -> "Method[P, Coroutine[Any, Any, T]]":
+    """Wrap a method of the blocking client as a coroutine function with the same signature."""
+
     @wraps(method)
     async def coroutine(*args, **kwargs):  # type: ignore[no-untyped-def]  # for Jedi too
         return await method(*args, **kwargs)  # type: ignore[misc]  # it returns the coroutine of `call` or `_drive`
@@ -35,6 +42,8 @@ def _awaitable(method: "Method[P, T]") -> "Method[P, Coroutine[Any, Any, T]]":
 
 
 def _iterable(method: "Method[P, Iterator[T]]") -> "Method[P, AsyncIterator[T]]":
+    """Wrap a method of the blocking client that returns an iterator, so that it returns an async iterator."""
+
     @wraps(method)
     def iterator(*args, **kwargs):  # type: ignore[no-untyped-def]  # for Jedi too
         items: Any = method(*args, **kwargs)  # an async generator, or a coroutine that first looks up a queue
@@ -89,7 +98,8 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
         try:
             return await self._send(call, outgoing.request)
         except TOKEN_REFUSALS:
-            if (retry := self._with_new_token(outgoing)) is None:
+            retry = self._with_new_token(outgoing)
+            if retry is None:
                 raise
         return await self._send(call, retry)
 

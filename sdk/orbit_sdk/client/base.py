@@ -18,6 +18,8 @@ DEFAULT_TIMEOUT_SECONDS = 30.0
 
 
 class BaseClient(Generic[TransportT]):
+    """The credentials, transport and token of a client. Its subclasses add blocking or async I/O."""
+
     _http_transport: Callable[[Credentials], TransportT]
 
     def __init__(
@@ -77,10 +79,11 @@ class BaseClient(Generic[TransportT]):
         return self._http_transport(self.credentials)
 
     def _transport_to(self, nodes: Nodes) -> TransportT:
+        """Return a transport that chooses one of these servers for each request."""
         raise NotImplementedError
 
     def _socket_credentials(self) -> Credentials:
-        """Where to open a WebSocket, and with which token. Call it after a request, which finds a running node."""
+        """Return the URL and token for a WebSocket. Call it after a request, which finds a running server."""
         if isinstance(self._transport, ChoosesNode):
             return self._transport.last_route or self.credentials
         return self.credentials
@@ -89,6 +92,7 @@ class BaseClient(Generic[TransportT]):
         return f"{type(self).__name__}({self.credentials.url!r}, token=<hidden>)"
 
     def _close_detector(self) -> Callable[[], bool]:
+        """Return a function that tells whether the client has been closed since this call."""
         before = self._times_closed
         return lambda: self._times_closed > before
 

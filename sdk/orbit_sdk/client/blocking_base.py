@@ -58,7 +58,8 @@ class BlockingBase(BaseClient[Transport]):
         try:
             return self._send(call, outgoing.request)
         except TOKEN_REFUSALS:
-            if (retry := self._with_new_token(outgoing)) is None:
+            retry = self._with_new_token(outgoing)
+            if retry is None:
                 raise
         return self._send(call, retry)
 
@@ -67,19 +68,23 @@ class BlockingBase(BaseClient[Transport]):
         return call.read(response, self._numbers)
 
     def _drive(self, script: Script[T]) -> T:
+        """Run a script (see `repeating.py`): send each call that it yields, and sleep for each pause."""
         return drive(script, lambda step: self.call(step) if isinstance(step, Call) else time.sleep(step))
 
     def _drive_then(self, script: Script[None], method: Callable[[], T]) -> T:
+        """Run a script, then call `method` and return its result."""
         self._drive(script)
         return method()
 
     def _items(self, call: Call[Page[T]] | None) -> Iterator[T]:
+        """Yield the items of a list, fetching each page when it is needed."""
         while call is not None:
             found = self.call(call)
             yield from found.items
             call = found.next_call
 
     def _items_through_outages(self, call: Call[Page[T]] | None) -> Iterator[T]:
+        """Like `_items`, but retry each page while the server does not answer."""
         was_closed = self._close_detector()
         while call is not None:
             found = self._drive(until_answered(call, was_closed))
@@ -87,11 +92,15 @@ class BlockingBase(BaseClient[Transport]):
             call = found.next_call
 
     def _pushed_items(self, subscription: Subscription) -> Iterator[Pushed]:
+        """Yield what the server pushes for a subscription, and reconnect when the connection ends."""
         while True:
             try:
                 self.call(subscription.probe())
                 with closing(self._frames(subscription)) as frames:
-                    yield from filter(None, map(subscription.take, frames))
+                    for frame in frames:
+                        item = subscription.take(frame)
+                        if item:
+                            yield item
             except OrbitError as error:
                 time.sleep(subscription.delay_after(error))
 

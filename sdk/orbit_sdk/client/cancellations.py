@@ -11,6 +11,7 @@ from orbit_sdk.models.cancellations import CancelResult
 
 
 def cancel_all_pages(document: Mapping[str, Any]) -> Script[CancelResult]:
+    """Repeat the request with each next cursor until there is none, and add up the results."""
     pages: list[CancelResult] = []
     cursor = None
     while not pages or cursor is not None:

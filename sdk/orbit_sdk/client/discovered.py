@@ -1,4 +1,7 @@
-"""Credentials for nodes whose addresses are looked up when they are needed, because they can change."""
+"""Credentials for servers whose addresses are looked up when they are needed, because they can change.
+
+The Django integration uses them for a project's own servers (the option `NODE`), and implements the two protocols.
+"""
 
 from dataclasses import dataclass, field, fields
 from typing import Protocol, runtime_checkable
@@ -8,6 +11,8 @@ from orbit_sdk.credentials import Credentials
 
 
 class Nodes(Protocol):
+    """Finds the running servers, and creates transports that send to them."""
+
     def urls(self) -> list[str]:
         """The URLs of the running nodes, in the order to try. It can block, and raises ConnectionLost."""
 
@@ -27,11 +32,11 @@ class ChoosesNode(Protocol):
 
 @dataclass(frozen=True)
 class DiscoveredCredentials(Credentials):
-    """`url` is only the configured address. Clients and workers ask `nodes`."""
+    """Credentials with which clients and workers ask `nodes` for a server. `url` is only the configured address."""
 
     nodes: Nodes = field(kw_only=True, repr=False, compare=False)
 
     def for_running_node(self) -> Credentials:
-        """Plain credentials for a node that is running now. Raises ConnectionLost."""
-        values = {one.name: getattr(self, one.name) for one in fields(Credentials)}
+        """Return plain credentials for a server that is running now. Raises ConnectionLost."""
+        values = {member.name: getattr(self, member.name) for member in fields(Credentials)}
         return Credentials(**{**values, "url": self.nodes.urls()[0]})

@@ -70,6 +70,7 @@ def _options(credentials: Credentials, subscription: Subscription, seconds: floa
 
 @contextmanager
 def _translated_errors(credentials: Credentials, subscription: Subscription) -> Iterator[None]:
+    """Turn the errors of sockets and of websockets into OrbitErrors."""
     try:
         with proxy_errors(credentials.url):
             yield

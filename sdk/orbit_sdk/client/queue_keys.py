@@ -15,7 +15,10 @@ _SETTINGS = ("weight", "max_running", "start_rate", "paused")
 
 
 def change_key(path: str, key: str, changes: Mapping[str, Any]) -> Script[QueueKey]:
-    """Without `changes`, the key returns to the defaults."""
+    """Apply `changes` to a fairness key, and return it. Without `changes`, the key returns to the defaults.
+
+    If the server is too old for PATCH, this reads the current settings and replaces all of them.
+    """
     verify = one(QueueKey, "key", key=key)
     changed: QueueKey
     try:
@@ -27,6 +30,7 @@ def change_key(path: str, key: str, changes: Mapping[str, Any]) -> Script[QueueK
 
 
 def _read_settings(key: str, answer: Answer) -> dict[str, Any]:
+    """Return the key's current settings from a list response, or an empty dict if it is not listed."""
     listed: list[QueueKey] = answer.member("items", list[QueueKey])
     if any(found.key != key for found in listed):
         raise UnverifiableResponse("the response lists another key")

@@ -18,7 +18,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def looks_up_queues(method: F) -> F:
-    """If the method meets an unknown queue name, list the queues and call it once more.
+    """Decorate a client method: if it meets an unknown queue name, list the queues and call it once more.
 
     The method must resolve its queue names before it sends anything.
     """
@@ -41,7 +41,8 @@ def fetch_queue_names(
     call: Call[Page[Queue]] | None = page("/v1/queues", Queue, PAGE_LIMIT_MAX)
     while call is not None:
         try:
-            found: Page[Queue] = yield from _once(call) if retries is None else until_known(call, retries.seconds_left)
+            script = _once(call) if retries is None else until_known(call, retries.seconds_left)
+            found: Page[Queue] = yield from script
         except PermissionDenied as denied:
             raise client.credentials.lookup_denied(unknown.queue, place=unknown.field) from denied
         client.credentials = client.credentials.with_queues({queue.name: queue.queue_id for queue in found.items})
@@ -57,5 +58,6 @@ def after_lookup(function: Callable[[], T]) -> T:
 
 
 def _once(call: Call[T]) -> Script[T]:
+    """Send the call without the retries of `until_known`."""
     value: T = yield call
     return value

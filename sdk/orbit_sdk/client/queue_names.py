@@ -1,4 +1,7 @@
-"""Credentials that look up a queue's name wherever it is used. Clients do it themselves, see `queue_lookup.py`."""
+"""Makes credentials look up unknown queue names in Orbit, for code that resolves names outside a client's methods.
+
+The methods of a client need none of this, because they look names up themselves (`queue_lookup.py`).
+"""
 
 import time
 from contextlib import suppress
@@ -71,7 +74,7 @@ def look_up_again(client: OrbitClient, name: str) -> bool:
 
 
 def _visible_queues(client: OrbitClient) -> dict[str, str] | None:
-    """None if the credential lacks `queues:read`."""
+    """Return the IDs of the queues by name, or None if the credential lacks `queues:read`."""
     try:
         return {queue.name: queue.queue_id for queue in client.list_queues(page_size=200)}
     except PermissionDenied:

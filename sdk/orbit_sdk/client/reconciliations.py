@@ -16,6 +16,10 @@ _REVISION = re.compile("[1-9][0-9]{0,18}")
 
 
 def reconcile_in_batches(revisions: Mapping[str, str], decision: str, reason: str) -> Script[ReconcileResult]:
+    """Send the decision for all tasks, in batches, and combine the results.
+
+    The server may handle only the first tasks of a batch, so each batch begins with the first task that has no result.
+    """
     _check(revisions, decision)
     resolved: list[str] = []
     skipped: list[SkippedTask] = []
@@ -43,6 +47,7 @@ def _check(revisions: Mapping[str, str], decision: str) -> None:
 
 
 def _read_result(sent: Sequence[str], answer: Answer) -> ReconcileResult:
+    """Read one response, which must cover the first of the `sent` task IDs, and at least one."""
     resolved, skipped = answer.member("resolved", tuple[str, ...]), answer.member("skipped", tuple[SkippedTask, ...])
     handled = sorted([*resolved, *(task.task_id for task in skipped)])
     if not handled or handled != sorted(sent[: len(handled)]):

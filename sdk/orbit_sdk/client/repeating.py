@@ -1,6 +1,8 @@
 """Retries a request with backoff: a submit until its outcome is known, a long poll until the task ends.
 
-The loops are generators that yield calls and pauses, so that the blocking and the async client can run them.
+The loops are *scripts*, so that both the blocking and the async client can run them, with `_drive`. A script is a
+generator that does no I/O itself. It yields a `Call` and gets back its result or its exception, or it yields a number
+of seconds to sleep.
 """
 
 import math
@@ -61,6 +63,7 @@ class RetryBackoff:
 
 
 def until_known(call: Call[T], seconds: float) -> Script[T]:
+    """Repeat the call for up to `seconds` while its outcome is unknown, and return its result."""
     backoff = RetryBackoff(seconds)
     while True:
         try:
@@ -87,14 +90,21 @@ def until_answered(call: Call[T], was_closed: Callable[[], bool]) -> Script[T]:
 
 
 def until_ended(task_id: str, poll: Callable[..., Call[Task]], timeout: float | None) -> Script[Task]:
+    """Long-poll a task until it has ended or is UNKNOWN, and return it. Raises WaitTimeout after `timeout` seconds.
+
+    `poll` builds the call that waits for a newer revision of the task.
+    """
     slot_waits.warn_if_in_task(timeout)
     deadline = math.inf if timeout is None else time.monotonic() + timeout
     revision: str | None = None
     backoff: RetryBackoff | None = None
     while True:
         requested_at = time.monotonic()
-        # The first request does not wait: the task may have ended long ago.
-        wait_ms = None if revision is None else int(min(WAIT_MS_MAX, max(0.0, deadline - requested_at) * 1000))
+        if revision is None:
+            wait_ms = None  # The first request does not wait: the task may have ended long ago.
+        else:
+            seconds_left = max(0.0, deadline - requested_at)
+            wait_ms = int(min(WAIT_MS_MAX, seconds_left * 1000))
         call = poll(task_id, wait_ms=wait_ms, revision=revision)
         if timeout:  # A timeout of 0 asks for one ordinary request.
             seconds_after_wait = deadline - requested_at - call.request.wait_seconds
@@ -112,12 +122,15 @@ def until_ended(task_id: str, poll: Callable[..., Call[Task]], timeout: float | 
         now = time.monotonic()
         if now >= deadline:
             raise wait_timeout(task_id, task, timeout or 0.0)
-        yield 0.0 if task.revision != revision else max(0.0, POLL_SECONDS_MIN - (now - requested_at))
+        pause = 0.0
+        if task.revision == revision:
+            pause = max(0.0, POLL_SECONDS_MIN - (now - requested_at))
+        yield pause
         revision = task.revision
 
 
 def wait_timeout(task_id: str, task: Task, seconds: float) -> WaitTimeout:
-    """The error for a wait of `seconds` that last saw `task`."""
+    """Return the error for a wait of `seconds` that last saw `task`."""
     held_back_by = None if task.waiting is None else task.waiting.reason
     waits_for = None if task.waiting is None else awaited(task.waiting)
     return WaitTimeout(task_id, str(task.state), seconds, held_back_by=held_back_by, waits_for=waits_for)

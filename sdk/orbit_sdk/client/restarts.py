@@ -68,6 +68,7 @@ class RestartRetries:
         return self._backoff.delay_after(error)
 
     def _record_failure(self) -> _Outage:
+        """Extend the server's current outage, or begin a new one, and return it."""
         now = time.monotonic()
         known = _outages.get(self._url)
         if known is None or now - known.seen_at >= FORGET_SECONDS:
@@ -99,12 +100,14 @@ def without_retries() -> Iterator[None]:
 
 
 def _is_safe(request: Request) -> bool:
+    """Whether sending the request twice has the same effect and result as sending it once."""
     if request.method in ("GET", "DELETE"):
         return True
     return request.path.endswith(_SAFE_ACTIONS) and not request.path.startswith(_BULK_ACTIONS)
 
 
 def _suggests_restart(error: OrbitError) -> bool:
+    """Whether the error is one that a restarting server, or the proxy in front of it, would cause."""
     if isinstance(error, Unavailable | UnverifiableResponse):
         return error.status in (502, 503, 504)
     if isinstance(error.__cause__, httpx2.ConnectError):

@@ -31,11 +31,14 @@ class TokenRotation:
         self._first = self._current = token
 
     def begin(self, request: Request) -> OutgoingRequest:
-        """Until a rotation the request carries no token, so that a custom transport can choose its own."""
+        """Return the request with the current token, and note when it is sent.
+
+        Until a rotation the request carries no token, so that a custom transport can choose its own.
+        """
         token = self._current
-        return OutgoingRequest(
-            request if token == self._first else replace(request, token=token), token, time.monotonic()
-        )
+        if token != self._first:
+            request = replace(request, token=token)
+        return OutgoingRequest(request, token, time.monotonic())
 
     def retry(self, refused: OutgoingRequest, fresh: Credentials) -> Request | None:
         """Switch to the token of `fresh` and return the request to send. None if there is no new token to try."""

@@ -10,6 +10,7 @@ from orbit_sdk.models.run_now import RunNowResult
 
 
 def run_all_pages(document: Mapping[str, Any]) -> Script[RunNowResult]:
+    """Repeat the request with each next cursor until there is none, and add up the results."""
     pages: list[RunNowResult] = []
     cursor = None
     while not pages or cursor is not None:

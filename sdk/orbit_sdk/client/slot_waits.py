@@ -23,16 +23,18 @@ def is_in_task() -> bool:
 
 def warn_if_in_task(timeout: float | None) -> None:
     """Log a warning at the first wait of each task function in this process. A timeout of 0 is no wait."""
-    if timeout == 0 or (running := _running.get()) is None:
+    running = _running.get()
+    if timeout == 0 or running is None:
         return
-    (task_name, warn), wait = running, object()
-    if _first_waits.setdefault(task_name, wait) is wait:  # This is atomic, so concurrent attempts warn once.
+    task_name, warn = running
+    this_wait = object()
+    if _first_waits.setdefault(task_name, this_wait) is this_wait:  # This is atomic, so concurrent attempts warn once.
         warn(_WARNING, task_name)
 
 
 @contextmanager
 def without_warning() -> Iterator[None]:
-    """Exempt a short wait of the SDK's own."""
+    """Treat the block as outside any task, so that a short wait of the SDK's own causes no warning."""
     reset_token = _running.set(None)
     try:
         yield

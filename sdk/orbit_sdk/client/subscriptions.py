@@ -26,6 +26,8 @@ class _Message(Model):
 
 @dataclass
 class Subscription:
+    """What a caller of `subscribe_events` asked for, the cursor that it has reached, and any current outage."""
+
     cursor: str | None
     operations: bool
     queue_ids: Sequence[str]
@@ -54,7 +56,8 @@ class Subscription:
             item: Pushed | None = None if model is None else read(model, message.data, "data")
         except (InvalidJson, TypeMismatch) as error:
             raise UnverifiableResponse(f"a pushed message is invalid: {error}") from None
-        self.cursor, self._outage = message.data.get("cursor", self.cursor), None
+        self.cursor = message.data.get("cursor", self.cursor)
+        self._outage = None
         return item
 
     def delay_after(self, error: OrbitError) -> float:

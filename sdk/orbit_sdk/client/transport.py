@@ -67,11 +67,13 @@ class _Address:
         self._uses_tls = first.url.scheme == "https"
 
     def pools(self, create: Callable[..., PoolT]) -> Pools[PoolT]:
+        """Create the connection pools. `create` is the blocking or the async transport class of httpx2."""
         # Loading the trusted certificates takes some 50 ms. Plain HTTP never uses the context, so it gets an empty one.
         context = httpx2.create_ssl_context() if self._uses_tls else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         return Pools(partial(create, proxy=self._proxy, verify=context))
 
     def request(self, request: Request, *, timeout: float) -> httpx2.Request:
+        """Convert the SDK's request to one of httpx2. A long poll's wait is added to the timeout."""
         headers = [*self._headers, *((name.encode(), value.encode()) for name, value in request.headers.items())]
         headers.append((b"Authorization", f"Bearer {request.token or self._token}".encode()))
         if request.body is not None:
@@ -86,12 +88,14 @@ class _Address:
         )
 
     def response(self, response: httpx2.Response) -> Response:
+        """Convert a response of httpx2, whose body has been read, to the SDK's."""
         headers = {name.decode("latin-1").lower(): value.decode("latin-1") for name, value in response.headers.raw}
         return Response(
             status=response.status_code, headers=headers, body=response.content, server_url=self._server_url
         )
 
     def lost(self, request: Request, error: httpx2.RequestError) -> ConnectionLost:
+        """Return the error to raise for a request that got no response."""
         reason = str(error) or type(error).__name__
         return ConnectionLost(f"no response from {self._origin} to {request.method} {request.path}: {reason}")
 

@@ -28,6 +28,10 @@ _AWAITED = {
 
 def awaited(waiting: Waiting) -> str | None:
     """The words that follow "waiting for", or None if this version of the SDK does not know the reason."""
-    detail = waiting.detail if waiting.reason == "WAITS" and isinstance(waiting.detail, dict) else {}
-    conditions = describe_wait(detail.get("signals", ()), children="children_left" in detail, until=detail.get("until"))
-    return conditions or _AWAITED.get(waiting.reason)
+    detail = waiting.detail
+    if waiting.reason == "WAITS" and isinstance(detail, dict):
+        signals = detail.get("signals", ())
+        conditions = describe_wait(signals, children="children_left" in detail, until=detail.get("until"))
+        if conditions:
+            return conditions
+    return _AWAITED.get(waiting.reason)

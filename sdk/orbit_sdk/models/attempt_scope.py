@@ -1,4 +1,9 @@
-"""Holds what applies to all the code that an attempt runs, including the functions that it hands to thread pools."""
+"""Keeps the values that apply to all the code that an attempt runs, including what it hands to thread pools.
+
+The worker calls `begin` for each attempt. One of the values is the *restore token*: after Orbit's database was restored
+from a backup, a task may run again and repeat its submissions. They carry the attempt's fencing token, so that Orbit
+knows that they may be repeats.
+"""
 
 import concurrent.futures
 from collections.abc import Callable, Iterator
@@ -14,6 +19,8 @@ _RAISED_TOKEN_DIGITS = 16  # `orbit_recover` raises fencing tokens to its own ti
 
 
 class Scope(NamedTuple):
+    """The values of the current attempt. Outside an attempt, all are None."""
+
     restore_token: str | None = None  # for submissions, if the task may have made them before a restore
     write_guard: Callable[[Any, str], None] | None = None  # in atomic work, gets each connection and statement
     mask: Callable[[str], str] | None = None  # removes the arguments of a sensitive task from a text
@@ -28,11 +35,16 @@ def current() -> Scope:
 
 
 def begin(fencing_token: str, origin: str | None) -> None:
-    """Call this in the attempt's own context, which may be a copy of that of the attempt that woke the worker."""
+    """Reset the scope for a new attempt, and set its restore token if the task may have run before a restore.
+
+    Call this in the attempt's own context, which may be a copy of that of the attempt that woke the worker. The part of
+    `origin` after the colon is the time of acceptance, in seconds.
+    """
     _scope.set(_EMPTY)
     if len(fencing_token) != _RAISED_TOKEN_DIGITS or origin is None:
         return
-    accepted_at, recovered_at = int(origin.partition(":")[2]), int(fencing_token) // 1_000_000
+    accepted_at = int(origin.partition(":")[2])
+    recovered_at = int(fencing_token) // 1_000_000
     if accepted_at <= recovered_at + RESTORE_DOUBT_SECONDS:
         _follow_into_thread_pools()
         _scope.set(Scope(restore_token=fencing_token))
@@ -40,6 +52,7 @@ def begin(fencing_token: str, origin: str | None) -> None:
 
 @contextmanager
 def entered(scope: Scope) -> Iterator[None]:
+    """Make `scope` the current one inside the block."""
     _follow_into_thread_pools()
     previous = _scope.set(scope)
     try:
@@ -50,7 +63,10 @@ def entered(scope: Scope) -> Iterator[None]:
 
 @cache
 def _follow_into_thread_pools() -> None:
-    """Unlike asyncio and asgiref, a ThreadPoolExecutor does not pass context variables on, and it has no hook."""
+    """Patch `ThreadPoolExecutor.submit`, once, so that a function runs in the scope of the code that submitted it.
+
+    Unlike asyncio and asgiref, a ThreadPoolExecutor does not pass context variables on, and it has no hook.
+    """
     original: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
     pickling_pool = getattr(concurrent.futures, "InterpreterPoolExecutor", ())  # a subclass since Python 3.14
 

@@ -68,7 +68,7 @@ class BatchResult:
 
 
 def batch_document(items: Sequence[BatchItem], credentials: Credentials) -> dict[str, Any]:
-    """The body of the request. Raises InvalidRequest."""
+    """Return the body of a batch request. Raises InvalidRequest."""
     if not BATCH_ITEMS_MIN <= len(items) <= BATCH_ITEMS_MAX:
         raise InvalidRequest("items", f"must be {BATCH_ITEMS_MIN} to {BATCH_ITEMS_MAX}, not {len(items)}")
     first_index: dict[str, int] = {}
@@ -83,13 +83,17 @@ def batch_document(items: Sequence[BatchItem], credentials: Credentials) -> dict
 
 
 def batch_headers(items: Sequence[BatchItem]) -> dict[str, str]:
-    """The enqueue times, if there are any. The current time comes first, so that Orbit can correct a wrong clock."""
+    """Return the headers that say when the items were enqueued, or none if no item has `enqueued_at`.
+
+    The current time comes first, so that Orbit can correct a wrong clock.
+    """
     if all(item.enqueued_at is None for item in items):
         return {}
     now = datetime.now(UTC)
     times = [now, *(item.enqueued_at or now for item in items)]
     headers = {ENQUEUED_HEADER: ",".join(str(max(0, round(time.timestamp() * 1_000_000))) for time in times)}
-    if indexes := [str(index) for index, item in enumerate(items) if item.from_acceptance]:
+    indexes = [str(index) for index, item in enumerate(items) if item.from_acceptance]
+    if indexes:
         headers[FROM_ACCEPTANCE_HEADER] = ",".join(indexes)
     return headers
 
@@ -99,6 +103,8 @@ _CODE_OF_STATUS = {BatchStatus.UNKNOWN: "UNAVAILABLE", BatchStatus.NOT_ATTEMPTED
 
 @dataclass(frozen=True)
 class _Item(Model):
+    """One item of a batch response, before it is verified."""
+
     index: int
     status: BatchStatus
     receipt: Receipt | None = None
@@ -110,10 +116,11 @@ class _Item(Model):
 def read_batch(
     answer: Answer, *, queue_ids: Sequence[str], keys: Sequence[str] = (), replay: bool = False
 ) -> BatchResult:
-    """Verified results: count and order as requested, members that fit the status, receipts of the right queue.
+    """Read a batch response, and verify it against the request. Raises UnverifiableResponse.
 
-    `queue_ids` and `keys` are those of the request's items. A bulk `replay` has no keys, and one queue id for each item
-    that the response may contain.
+    The number and order of the items must be as requested, their members must fit their status, and each receipt must
+    be for the right queue. `queue_ids` and `keys` are those of the request's items. A bulk `replay` has no keys, and
+    one queue id for each item that the response may contain.
     """
     items: list[_Item] = answer.member("items", list[_Item])
     if len(items) > len(queue_ids) or (len(items) < len(queue_ids) and not replay):
@@ -127,14 +134,16 @@ def read_batch(
         if item.idempotency_key not in (None, key):  # an older server sends none
             raise UnverifiableResponse(f"item {item.index} belongs to another idempotency key")
     summary = answer.member("summary", dict[str, int] | None)  # an older server sends none
-    if summary is not None and any(
-        summary.get(status.lower()) != sum(item.status is status for item in items) for status in BatchStatus
-    ):
-        raise UnverifiableResponse("the summary does not match the items")
+    if summary is not None:
+        for status in BatchStatus:
+            count = sum(item.status is status for item in items)
+            if summary.get(status.lower()) != count:
+                raise UnverifiableResponse("the summary does not match the items")
     return BatchResult(tuple(_result(item, replay=replay) for item in items), answer.request_id)
 
 
 def _result(item: _Item, *, replay: bool) -> BatchItemResult:
+    """Verify that the item has the receipt or the error that its status requires, and convert it."""
     has_receipt, has_error = item.receipt is not None, item.error is not None
     if has_receipt == has_error or has_receipt != (item.status is BatchStatus.ACCEPTED):
         raise UnverifiableResponse(f"the fields of item {item.index} do not match the status {item.status}")

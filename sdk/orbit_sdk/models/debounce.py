@@ -1,4 +1,4 @@
-"""The debounce option, with which only the last task of a burst runs."""
+"""The debounce option, with which only the last of several tasks with one key runs."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -61,7 +61,7 @@ class _Document:
 
 
 def read_debounce(value: Any) -> Debounce:
-    """The reverse of `Debounce.as_json`. Raises TypeMismatch."""
+    """Read the JSON that `Debounce.as_json` writes. Raises TypeMismatch."""
     document: _Document = read(_Document, value, "")
     try:
         max_wait = None if document.max_wait_ms is None else document.max_wait_ms * _MILLISECOND

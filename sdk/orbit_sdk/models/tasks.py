@@ -128,7 +128,7 @@ class SubmitTask:
     sequence_on_failure: SequenceOnFailure | None = None
 
     def members(self, *, place: str = "task") -> dict[str, Any]:
-        """The fields that were given, as JSON. Raises InvalidRequest."""
+        """Return the fields that were given, as JSON. Raises InvalidRequest, whose field name starts with `place`."""
         self._check_unique_key(place)
         self._check_sequence(place)
         if type(self.sensitive) is not bool:
@@ -149,6 +149,7 @@ class SubmitTask:
         }
         if self.restore_token is None and self.parent_task_id is None:  # A child gets its parent's token from Orbit.
             converted["restore_token"] = attempt_scope.current().restore_token
+        # The payload is added afterwards, because it is sent even if it is None.
         given = without_none({**vars(self), **converted, "sensitive": self.sensitive or None, "payload": None})
         return {**given, "payload": self.payload}
 

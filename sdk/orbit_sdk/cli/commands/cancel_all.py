@@ -87,7 +87,7 @@ def cancel_all(
 
 
 def _other_effects(states: list[TaskState] | None, *, children: bool, has_parent: bool) -> Iterator[str]:
-    """What the count of matching tasks does not tell."""
+    """Yield a warning for each effect of the cancellation that the count of matching tasks does not show."""
     if children:
         yield "descendants would be canceled too, and are not counted unless they match"
     # Children do not pass through an outbox, and no task arrives in a later state than READY.

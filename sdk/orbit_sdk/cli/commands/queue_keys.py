@@ -88,4 +88,5 @@ def _row(key: QueueKey, queue: Queue) -> tuple[object, ...]:
 
 
 def _limit(own: int | str | None, inherited: int | str | None) -> int | str | None:
+    """Return the key's own limit, or else the queue's limit for each key, marked as such."""
     return f"{inherited} (queue)" if own is None and inherited is not None else own

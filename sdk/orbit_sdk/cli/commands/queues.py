@@ -52,7 +52,7 @@ def status(
                 live.update(Text(_backlogs(found)) if by_priority else table, refresh=True)
                 time.sleep(every)
                 found = _read_status(queue, by_priority)
-    data = {"items": [{"queue": one.raw, "stats": stats.raw} for one, stats in found]}
+    data = {"items": [{"queue": listed.raw, "stats": stats.raw} for listed, stats in found]}
     if by_priority:
         session.show(_backlogs(found), data=data)
     else:
@@ -62,7 +62,7 @@ def status(
 
 
 def _warn_of_halts() -> None:
-    """A halted sequence has work left even if no task is unfinished, so the counts alone would mislead."""
+    """Warn if a sequence is halted. It has work left even if no task is unfinished, so the counts would mislead."""
     try:
         halt = next(iter(session.client.list_halted_sequences(page_size=1)), None)
     except (NotFound, PermissionDenied):  # The server has no sequences yet, or the credential cannot read tasks.
@@ -116,16 +116,16 @@ def list_(limit: Limit = 200, cursor: Cursor = None) -> None:
     """List one page of queues."""
     rows = [
         (
-            q.name,
-            q.queue_id,
-            "yes" if q.paused else "no" + queue_keys.hold_note(q),
-            q.max_unfinished,
-            q.max_running,
-            q.weight,
-            q.default_priority,
-            rate_text(q.start_rate),
+            queue.name,
+            queue.queue_id,
+            "yes" if queue.paused else "no" + queue_keys.hold_note(queue),
+            queue.max_unfinished,
+            queue.max_running,
+            queue.weight,
+            queue.default_priority,
+            rate_text(queue.start_rate),
         )
-        for q in session.one_page.list_queues(page_size=limit, cursor=cursor)
+        for queue in session.one_page.list_queues(page_size=limit, cursor=cursor)
     ]
     session.show_page(_LIST_HEADERS, rows)
 
@@ -180,11 +180,13 @@ def limits(
 
 def _given_limits(**options: str | None) -> dict[str, Any]:
     """The client's arguments for the options that were given."""
-    parsed = {
-        name: (parse_rate if name.endswith("_rate") else parse_count)(text, "--" + name.replace("_", "-"))
-        for name, text in options.items()
-    }
-    return {name: value for name, value in parsed.items() if value is not UNSET}
+    given = {}
+    for name, text in options.items():
+        parse = parse_rate if name.endswith("_rate") else parse_count
+        value = parse(text, "--" + name.replace("_", "-"))
+        if value is not UNSET:
+            given[name] = value
+    return given
 
 
 @app.command()

@@ -45,6 +45,7 @@ LIST_HEADERS = ("task", "queue", "handler", "priority", "state", "attempts", "cr
 
 
 def wait_and_exit(task_id: str, timeout: float | None) -> NoReturn:
+    """Wait for a task, print it, and exit with the code for its state."""
     with session.spinner(f"waiting for {task_id}"):
         task = session.client.wait_task(task_id, timeout=timeout)
     session.show(_task_text(task))
@@ -95,12 +96,16 @@ def _task_text(task: Task, *, with_history: bool = False) -> str:
         "cause details": _details(cause),
         "open step": step,
         "if it happened": step and task_history.continue_command(task, step),
-        "payload": ("(erased)" if task.erased_at else "(hidden)")
-        if task.sensitive
-        else shown_payload(encode_text(as_sent.get("payload"))),
+        "payload": _payload_text(task, as_sent.get("payload")),
         "result": encode_text(as_sent.get("result")) if task.state is TaskState.SUCCEEDED else None,
     }
     return "\n".join(f"{name + ':':<18}{cell_text(value)}" for name, value in lines.items() if value is not None)
+
+
+def _payload_text(task: Task, payload: Any) -> str:
+    if not task.sensitive:
+        return shown_payload(encode_text(payload))
+    return "(erased)" if task.erased_at else "(hidden)"
 
 
 def _sequence(task: Task) -> str | None:
@@ -221,7 +226,10 @@ app.command("run-all-now")(run_all_now)
 def events(task_id: TaskId) -> None:
     """List a task's events."""
     found = list(session.client.task_events(task_id, page_size=200))
-    rows = [(e.created_at, e.type, e.state, e.revision, encode_text(e.data) if e.data else "") for e in found]
+    rows = []
+    for event in found:
+        data_text = encode_text(event.data) if event.data else ""
+        rows.append((event.created_at, event.type, event.state, event.revision, data_text))
     all_pages = {"items": [event.raw for event in found]} if len(found) > 200 else None
     session.show_table(("when", "event", "state", "revision", "data"), rows, data=all_pages)
 
@@ -258,10 +266,13 @@ def tree(task_id: TaskId) -> None:
         children = list(session.client.list_tasks(parent_task_id=task.task_id, page_size=200))
         return {"task": task.raw, "children": [subtree(child) for child in reversed(children)]}
 
-    def lines(one: dict[str, Any], depth: int = 0) -> list[str]:
-        task = one["task"]
+    def lines(branch: dict[str, Any], depth: int = 0) -> list[str]:
+        task = branch["task"]
         line = f"{'  ' * depth}{task['task_id']} {task['handler']}@{task['handler_version']} {task['state']}"
-        return [line, *(below for child in one["children"] for below in lines(child, depth + 1))]
+        result = [line]
+        for child in branch["children"]:
+            result += lines(child, depth + 1)
+        return result
 
     whole = subtree(session.client.get_task(task_id))
     session.show("\n".join(lines(whole)), data=whole)
@@ -281,7 +292,9 @@ def logs(
     follow: Annotated[bool, Option("--follow", "-f", help="Follow the log until the task ends.")] = False,
 ) -> None:
     """Show a task's log."""
-    client, shown, polled_after_end = session.client, 0, False
+    client = session.client
+    shown = 0  # lines that were printed, or that the server had already dropped
+    polled_after_end = False
     task = client.get_task(task_id)
     while True:
         found = client.task_logs(task_id)
@@ -290,8 +303,10 @@ def logs(
             return
         lines = [line for log in found for line in log.text.split("\n")[:-1]]
         written = len(lines) + sum(log.dropped_lines for log in found)
-        for line in lines[-(written - shown) :] if written > shown else []:
-            session.line(line.removesuffix("\r"))
+        new_count = written - shown
+        if new_count > 0:
+            for line in lines[-new_count:]:
+                session.line(line.removesuffix("\r"))
         if not follow or (polled_after_end and written <= shown):
             return
         shown = max(shown, written)

@@ -63,7 +63,8 @@ def reconcile_all(
         elif session.json:
             _show_result((), ())
         raise Exit(ExitCode.REFUSED)
-    if open_steps := sum(task.has_open_step for task in tasks):
+    open_steps = sum(task.has_open_step for task in tasks)
+    if open_steps:
         effects = {Decision.SUCCEEDED: "they are skipped", Decision.RETRY: "that step runs again"}
         session.warn(f"tasks with an open step: {open_steps}; {effects.get(decision, 'a replay runs that step again')}")
     if dry_run or (tasks and not yes):
@@ -115,6 +116,7 @@ def _select(
 
 
 def _confirm(tasks: Sequence[UnknownTask], decision: Decision) -> None:
+    """Ask the user to confirm the decision, and exit if they decline."""
     if not session.json:
         _show_groups(tasks)
     resolvable = sum(decision != Decision.SUCCEEDED or not task.has_open_step for task in tasks)
@@ -145,6 +147,7 @@ def _show_result(resolved: Sequence[str], skipped: Sequence[SkippedTask]) -> Non
 
 
 def _show_groups(tasks: Sequence[UnknownTask]) -> None:
+    """Print one row for each pair of incident and handler."""
     groups: dict[tuple[str, str], list[UnknownTask]] = defaultdict(list)
     for task in tasks:
         groups[task.incident_id, task.handler].append(task)

@@ -113,6 +113,7 @@ def worker(
 
 @contextmanager
 def _burst_of(worker: Worker, app: App | None, health: Health) -> Iterator[Burst]:
+    """Yield the object that ends a `--burst` run when no work is left."""
     with OrbitClient.from_credentials(worker.credentials) as client:
         chores = [] if app is None else [partial(read_to_end, partial(SettledAppTasks(app).run_once, app.client))]
         yield Burst(client, worker, health, chores=chores)

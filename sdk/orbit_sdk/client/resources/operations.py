@@ -53,7 +53,9 @@ class OperationMethods(BlockingBase):
         document = {"operation_id": operation_id, "state": state, "decision": decision, "reason": reason}
 
         def verify(answer: Answer) -> Reconciliation:
-            operation = answer.member("operation", Operation | None) and one(Operation, "operation", gid=gid)(answer)
+            operation = None  # A released intent no longer exists.
+            if answer.member("operation", Operation | None) is not None:
+                operation = one(Operation, "operation", gid=gid)(answer)
             return Reconciliation(operation=operation, lookup=answer.member("lookup", Any))
 
         return self.call(post(_operation_path(gid, ":reconcile"), document, verify))

@@ -303,6 +303,7 @@ def _one_tag(tag: object) -> str | None:
 
 
 def _submit_until_known(client: BaseClient[Any], key: str, task: SubmitTask, retries: RetryBackoff) -> Script[Accepted]:
+    """Look up the queue if necessary, then submit the task. Both requests share the time limit of `retries`."""
     try:
         document = task.as_json(client.credentials)
     except UnknownQueue as unknown:

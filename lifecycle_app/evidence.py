@@ -33,9 +33,10 @@ _KEPT = {Kind.LOOKUP: EVIDENCE_LOOKUPS_MAX, Kind.REPORT: EVIDENCE_REPORTS_MAX, K
 def with_entry(evidence: str | None, kind: Kind, at_us: int, facts: Facts) -> str:
     """The evidence with one more entry, as JSON text."""
     entries = [*entries_of(evidence), {"kind": kind, "at": format_rfc3339(at_us), **facts}]
-    same = [entry for entry in entries if entry["kind"] == kind]
-    for oldest in same[: -_KEPT.get(kind, len(same))]:
-        entries.remove(oldest)
+    if kind in _KEPT:
+        of_kind = [entry for entry in entries if entry["kind"] == kind]
+        for oldest in of_kind[: -_KEPT[kind]]:
+            entries.remove(oldest)
     return json.dumps(entries, ensure_ascii=False, separators=(",", ":"))
 
 

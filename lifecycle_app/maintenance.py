@@ -58,7 +58,7 @@ def _beat_and_sweep(owner: Owner) -> None:
 
 
 class LifecycleMaintenance:
-    """`recover_first()` once, then `start()`; the outcome of recovery goes to `order`."""
+    """The periodic loops of a server. Call `recover_first()` once, then `start()`. `order` gets the outcome."""
 
     def __init__(
         self,
@@ -138,13 +138,15 @@ class LifecycleMaintenance:
             telemetry.loop_failed("recovery", again)
 
     def _beat(self, state: NodeState = NodeState.SERVING) -> None:
+        """Records a heartbeat, and notes for `problem` whether the database refuses it or is slow to commit it."""
         workers = self._count_workers()
         if self._uncommitted_since is None:
             self._uncommitted_since = time.monotonic()
         try:
-            if ownership.beat(
+            owns_name = ownership.beat(
                 self._owner, roles=self._roles, state=state, connections=workers, take_name=not self._has_name
-            ):
+            )
+            if owns_name:
                 self._has_name = True
             else:
                 telemetry.fenced(self._owner.node_id)

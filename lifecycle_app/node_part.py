@@ -17,11 +17,11 @@ from tasks_app.runtime.overload import UNLOADED, Load
 
 
 class LifecyclePart:
-    """`node_address` is where storage nodes connect over TCP (host, port); None: over WebSocket only. With
-    `shares_address` other processes of this node listen there too.
+    """The lifecycle app's share of a server process, which the server starts and stops with its other parts.
 
-    `connections_max`: how many connections of storage nodes the process can hold, if that is less than the limit.
-    `count_workers`: returns the number of worker connections, which the node's heartbeat records.
+    `node_address` is the host and port where storage nodes connect over TCP, or None for WebSocket only. With
+    `shares_address`, other processes of this server listen there too. `connections_max` lowers the limit on connections
+    of storage nodes. `count_workers` returns the number of worker connections, which the heartbeat records.
     """
 
     name = "lifecycle"

@@ -70,4 +70,5 @@ def loop_failed(name: str, error: Exception) -> None:
 
 
 def fenced(node_id: str) -> None:
+    """Logs that a newer process has taken this server's name."""
     logger.error("another process is using this node's name", extra={"node_id": node_id})

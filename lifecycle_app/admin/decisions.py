@@ -40,6 +40,8 @@ def node_name(intent: OperationIntent) -> str:
 def _action(
     decision: Decision, effect: StrOrPromise, *, check: StrOrPromise = "", is_dangerous: bool = False
 ) -> AdminAction:
+    """Builds the admin action for a decision. `effect` explains it, and the operator must confirm `check`."""
+
     def run(operator: Operator, intent: OperationIntent, values: dict[str, Any]) -> Outcome:
         seen = intent.namespace_id, intent.gid, intent.operation_id, IntentState(intent.state)
         node_id = None if intent.task is None else intent.task.storage_node_id

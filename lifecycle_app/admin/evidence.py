@@ -65,6 +65,7 @@ class EvidenceLine(NamedTuple):
 
 
 def line(entry: Entry, *, may_read_payload: bool) -> EvidenceLine:
+    """Formats one entry. Without `may_read_payload`, text from the upstream or a storage node is hidden."""
     if not may_read_payload:
         entry = {name: HIDDEN if name in _PAYLOAD_FACTS else value for name, value in entry.items()}
     kind: str = entry["kind"]

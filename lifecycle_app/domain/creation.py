@@ -34,7 +34,7 @@ from tasks_app.instants import process_now_us, to_datetime
 
 # The states that this generation can be in when the response arrives, unless an operator marked it as not submitted.
 _MAY_BE_SUBMITTED = (*CALL_MAY_BE_OPEN, IntentState.SUBMITTED, IntentState.DELETE_PENDING)
-_SETTLED_OTHERWISE = "the operation was resolved by another request or process during the submission"
+_RESOLVED_OTHERWISE = "the operation was resolved by another request or process during the submission"
 
 
 @dataclass(frozen=True)
@@ -67,7 +67,7 @@ class Generation:
                 with upstream_limiter().slot():
                     outcome = self._call(upstream)
             except DATABASE_ERRORS as error:
-                # SUBMITTING may or may not be committed, and the call was not made. Recovery settles it.
+                # SUBMITTING may or may not be committed, and the call was not made. Recovery resolves it.
                 raise Unavailable() from error
             except Exception:
                 self._release_reservation()
@@ -89,6 +89,7 @@ class Generation:
     # -- Transaction 1
 
     def _reserve(self) -> None:
+        """Commits the reservation. Retries after creating the week's usage row, or after losing a race for the gid."""
         while True:
             try:
                 run_transaction(
@@ -108,6 +109,7 @@ class Generation:
                     raise
 
     def _insert(self, tx: Tx) -> bool:
+        """Inserts the placeholder row and reserves the intent. Raises AlreadyExists or QuotaExceeded."""
         tombstone = transitions.lock_intent(self.namespace_id, self.gid)
         has_row = tombstone is None and LifecycleTask.objects.of(self.namespace_id, self.gid).exists()
         if has_row:
@@ -179,6 +181,10 @@ class Generation:
     # -- Transaction 3
 
     def _record_outcome(self, outcome: SubmitOutcome | None) -> IntentState:
+        """Stores the outcome of the call, and returns SUBMITTED or UNKNOWN. None means that no call was made.
+
+        Raises UpstreamFailed if the upstream refused, and Unavailable if no call was made.
+        """
         if outcome is None:
             self._release(*CALL_MAY_BE_OPEN)
             raise Unavailable("the node stalled before it could submit; nothing was submitted")
@@ -210,7 +216,7 @@ class Generation:
         is_recorded = run_transaction(run)
         crash_points.point("lifecycle.create.submitted")
         if not is_recorded:
-            raise FailedPrecondition(_SETTLED_OTHERWISE)
+            raise FailedPrecondition(_RESOLVED_OTHERWISE)
 
     def _record_refused(self, outcome: SubmitOutcome) -> None:
         def run(tx: Tx) -> bool:
@@ -228,9 +234,11 @@ class Generation:
         is_recorded = run_transaction(run, on_unknown=lambda: run_transaction(run))
         crash_points.point("lifecycle.create.refused")
         if not is_recorded:
-            raise FailedPrecondition(_SETTLED_OTHERWISE)
+            raise FailedPrecondition(_RESOLVED_OTHERWISE)
 
     def _record_unknown(self, outcome: SubmitOutcome) -> IntentState:
+        """Marks the intent as UNKNOWN and returns that state, or returns SUBMITTED if it has already got that far."""
+
         def run(tx: Tx) -> IntentState | None:
             intent = self._locked(*_MAY_BE_SUBMITTED)
             if intent is None:
@@ -253,7 +261,7 @@ class Generation:
             return IntentState.UNKNOWN
         crash_points.point("lifecycle.create.unknown")
         if state is None:
-            raise FailedPrecondition(_SETTLED_OTHERWISE)
+            raise FailedPrecondition(_RESOLVED_OTHERWISE)
         return state
 
     def _audit_late_answer(self, tx: Tx, outcome: SubmitOutcome) -> None:
@@ -265,6 +273,8 @@ class Generation:
     # -- Shared by the transactions
 
     def _release(self, *states: IntentState) -> None:
+        """Removes this generation if it is in one of these states."""
+
         def run(tx: Tx) -> None:
             if intent := self._locked(*states):
                 transitions.release(tx, intent, AuditContext(self.actor, "operation.release"))
@@ -273,6 +283,7 @@ class Generation:
         run_transaction(run, on_unknown=lambda: run_transaction(run))
 
     def _locked(self, *states: IntentState) -> OperationIntent | None:
+        """Locks and returns the intent if it is still this generation and in one of these states."""
         return transitions.lock_generation(self.namespace_id, self.gid, self.operation_id, states)
 
     def _has_state(self, state: IntentState) -> bool:

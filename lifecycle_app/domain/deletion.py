@@ -64,7 +64,10 @@ def retry_as_operator(operator: Operator, namespace_id: str, gid: int, *, operat
 
     def retry_if_failed(tx: Tx) -> bool:
         intent = transitions.lock_generation(namespace_id, gid, operation_id, [IntentState.DELETE_PENDING])
-        if intent is None or (task := transitions.lock_task(intent)).status != DisplayStatus.DELETE_FAILED:
+        if intent is None:
+            return False
+        task = transitions.lock_task(intent)
+        if task.status != DisplayStatus.DELETE_FAILED:
             return False
         _send_again(tx, intent, task, operator.actor, reason)
         return True

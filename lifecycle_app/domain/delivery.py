@@ -27,20 +27,23 @@ def assign_waiting(namespace_ids: Collection[str]) -> None:
     """Assigns each unassigned row to the connected node with the fewest unfinished rows."""
     rows = _WAITING.filter(storage_node__isnull=True, namespace_id__in=namespace_ids)
     waiting = sorted(rows.order_by("task_id").values_list("namespace_id", "gid")[:DELIVERY_BATCH])
-    for namespace_id in dict(waiting):
-        run_transaction(
-            partial(_assign, namespace_id=namespace_id, gids=[gid for of, gid in waiting if of == namespace_id])
-        )
+    gids_by_namespace: dict[str, list[int]] = {}
+    for namespace_id, gid in waiting:
+        gids_by_namespace.setdefault(namespace_id, []).append(gid)
+    for namespace_id, gids in gids_by_namespace.items():
+        run_transaction(partial(_assign, namespace_id=namespace_id, gids=gids))
         crash_points.point("lifecycle.deliver.assigned")
 
 
 def _assign(tx: Tx, *, namespace_id: str, gids: list[int]) -> None:
+    """Locks each gid's intent, and assigns its row to the least loaded storage node if it is still unassigned."""
     load = None
     for gid in gids:
         intent = transitions.lock_intent(namespace_id, gid)
         if intent is None or intent.state not in COMMANDS:
             continue
-        load = load or unfinished_rows(tx, namespace_id)  # under the first lock: after another process's assignments
+        # The load is read once, after the first lock, so that it includes another process's assignments.
+        load = load or unfinished_rows(tx, namespace_id)
         if not load:
             return
         chosen = least_loaded(load)
@@ -59,17 +62,20 @@ def unfinished_rows(tx: Tx, namespace_id: str) -> dict[str, int]:
 
 
 def least_loaded(load: dict[str, int]) -> str:
+    """Returns the id of the storage node with the fewest unfinished rows. The lowest id wins a tie."""
     return min(load, key=lambda node_id: (load[node_id], node_id))
 
 
 def with_work(connections: Collection[Connected]) -> list[Connected]:
     """Returns the connections that have commands to send, with one query however many connections are idle."""
     # Filter by namespace: listing a thousand idle connections would cost more than the query itself.
-    rows = _WAITING.filter(storage_node__isnull=False, namespace_id__in={one.namespace_id for one in connections})
-    local_ids = {one.connection_id for one in connections}
+    rows = _WAITING.filter(
+        storage_node__isnull=False, namespace_id__in={connected.namespace_id for connected in connections}
+    )
+    local_ids = {connected.connection_id for connected in connections}
     sent = rows.values_list("storage_node_id", "sent_connection_id").distinct()
     node_ids = {node_id for node_id, connection_id in sent if connection_id not in local_ids}
-    return [one for one in connections if one.storage_node_id in node_ids]
+    return [connected for connected in connections if connected.storage_node_id in node_ids]
 
 
 def take_commands(connected: Connected, protocol: StorageProtocol) -> list[Command]:
@@ -91,7 +97,8 @@ def take_commands(connected: Connected, protocol: StorageProtocol) -> list[Comma
         commands = []
         for intent in intents.order_by("gid"):
             action = COMMANDS.get(intent.state)
-            task = (rows if include_sent else unsent).select_for_update().filter(pk=intent.task_id).first()
+            candidates = rows if include_sent else unsent
+            task = candidates.select_for_update().filter(pk=intent.task_id).first()
             if action is None or task is None:
                 continue
             if protocol is StorageProtocol.LEGACY and action is CommandAction.DOWNLOAD and not intent.legacy:

@@ -21,17 +21,19 @@ def broken_rules() -> dict[str, list[str]]:
 
 def rules() -> dict[str, QuerySet[Any, Any]]:
     """Returns each rule with the query that finds its violations."""
-    s, d = IntentState, DisplayStatus
     intents = OperationIntent.objects.values_list("gid")
     same_gid, same_week = _same("namespace_id", "gid"), _same("namespace_id", "requester", "week")
     own_row = LifecycleTask.objects.filter(pk=OuterRef("task_id"))
-    is_deleted = Exists(intents.filter(same_gid, state=s.DELETED))
+    is_deleted = Exists(intents.filter(same_gid, state=IntentState.DELETED))
     is_metered = Exists(UsageEntry.objects.filter(_same("operation_id")))
     week_sum = UsageEntry.objects.filter(same_week).values("week").annotate(total=Sum("quantity")).values("total")
     shows_another_state = (
-        (Q(state__in=[s.RESERVED, s.SUBMITTING]) ^ Q(task__status=d.SUBMITTING))
-        | (Q(state=s.UNKNOWN) ^ Q(task__status=d.SUBMIT_UNKNOWN))
-        | (Q(state=s.DELETE_PENDING) ^ Q(task__status__in=[d.DELETE_PENDING, d.DELETE_FAILED]))
+        (Q(state__in=[IntentState.RESERVED, IntentState.SUBMITTING]) ^ Q(task__status=DisplayStatus.SUBMITTING))
+        | (Q(state=IntentState.UNKNOWN) ^ Q(task__status=DisplayStatus.SUBMIT_UNKNOWN))
+        | (
+            Q(state=IntentState.DELETE_PENDING)
+            ^ Q(task__status__in=[DisplayStatus.DELETE_PENDING, DisplayStatus.DELETE_FAILED])
+        )
     )
     return {
         "every intent that is not DELETED has a visible row": (
@@ -56,4 +58,5 @@ def rules() -> dict[str, QuerySet[Any, Any]]:
 
 
 def _same(*columns: str) -> Q:
+    """Returns the condition that these columns equal those of the outer query's row."""
     return Q(**{column: OuterRef(column) for column in columns})

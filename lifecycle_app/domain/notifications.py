@@ -145,6 +145,7 @@ def document(notification: Notification) -> dict[str, object]:
 
 
 def _send(due: Notification, url: str) -> None:
+    """Posts a notification to the webhook, and records its delivery or the time of the next attempt."""
     content, timeout_ms = json.dumps(document(due)).encode(), limits.NOTIFY_TIMEOUT_MS
     answer = call_once("POST", url, timeout_ms=timeout_ms, body_bytes_max=_ANSWER_BYTES_MAX, content=content)
     crash_points.point("lifecycle.notify.sent")

@@ -35,7 +35,10 @@ def get(namespace_id: str, gid: int) -> OperationIntent:
 def page(
     namespace_id: str, states: Collection[str], requester: str | None, *, limit: int, behind: str | None
 ) -> tuple[list[OperationIntent], str | None]:
-    """Up to `limit` operations, newest generation first, then rows that never had one; and the next cursor, if any."""
+    """Returns up to `limit` operations after the cursor `behind`, and the next cursor if there are more.
+
+    Intents come first, newest generation first. The rows that have no intent ("old rows") follow.
+    """
     intents: QuerySet[OperationIntent] = _NEWEST_FIRST.filter(namespace_id=namespace_id)
     has_intent = Exists(OperationIntent.objects.filter(namespace_id=OuterRef("namespace_id"), gid=OuterRef("gid")))
     # Nothing is delivered for a row without an intent, so there are few rows to scan.
@@ -45,7 +48,8 @@ def page(
     if requester is not None:
         old_rows = old_rows.filter(requester=requester)
     if behind is not None and behind.startswith(_OLD_ROW):
-        intents, old_rows = intents.none(), old_rows.filter(task_id__lt=behind.removeprefix(_OLD_ROW))
+        intents = intents.none()
+        old_rows = old_rows.filter(task_id__lt=behind.removeprefix(_OLD_ROW))
     elif behind is not None:
         intents = intents.filter(operation_id__lt=behind)
     if requester is not None:
@@ -110,6 +114,7 @@ def remove_favorite(namespace_id: str, gid: int, requester: str) -> None:
 
 
 def _of_old_row(task: LifecycleTask) -> OperationIntent:
+    """Returns an unsaved intent that stands for a row without one."""
     intent = OperationIntent(gid=task.gid, operation_id="", state=IntentState.SUBMITTED, legacy=True, task=task)
     intent.created_at, intent.updated_at = task.created_at, task.updated_at
     return intent

@@ -29,6 +29,8 @@ _NODE_ID_LENGTH_MAX = 64
 
 @dataclass(frozen=True)
 class Owner:
+    """The identity of a server process: its name, and the ID of this run."""
+
     node_id: str
     incarnation: str = field(default_factory=lambda: ids.new_id(process_now_us()))
 
@@ -89,6 +91,7 @@ def retire_silent_nodes() -> None:
 
 @contextmanager
 def in_flight(operation_id: str) -> Iterator[None]:
+    """Marks an operation as one that a thread of this process is working on, so that recovery leaves it alone."""
     _in_flight.add(operation_id)
     try:
         yield

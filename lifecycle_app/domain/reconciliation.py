@@ -106,6 +106,7 @@ def reconcile(verdict: Verdict, *, upstream: Upstream | None, actor: Actor) -> L
 
 
 def _reassign(tx: Tx, intent: OperationIntent, verdict: Verdict, context: AuditContext) -> None:
+    """Restarts the download on the least loaded of the other connected storage nodes."""
     task = transitions.lock_task(intent)
     current = task.storage_node_id or ""
     if verdict.seen_storage_node_id not in (None, current):
@@ -149,6 +150,7 @@ def _look_up(verdict: Verdict, upstream: Upstream | None, actor: Actor) -> Looku
 
 
 def _locked_as_seen(verdict: Verdict) -> OperationIntent:
+    """Locks and returns the intent. Raises unless it is as the operator saw it, and its state allows the decision."""
     intent = transitions.lock_intent(verdict.namespace_id, verdict.gid)
     if intent is None:
         if LifecycleTask.objects.of(verdict.namespace_id, verdict.gid).exists():
@@ -170,6 +172,7 @@ def _locked_as_seen(verdict: Verdict) -> OperationIntent:
 
 
 def _changed(verdict: Verdict, operation_id: str | None, state: str) -> RevisionConflict:
+    """Returns the error for an intent that has changed, with its current operation id and state."""
     current = {"operation_id": operation_id, "state": state}
     seen = {"operation_id": verdict.seen_operation_id, "state": verdict.seen_state}
     details = [

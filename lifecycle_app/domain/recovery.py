@@ -1,4 +1,4 @@
-"""Settles intents that a crashed process left between reserving and recording the outcome.
+"""Recovers intents that a crashed process left between reserving and recording the outcome.
 
     RESERVED     nothing was submitted to the upstream: released
     SUBMITTING   the call may have been made: UNKNOWN, with the same operation id, and nothing is sent
@@ -31,10 +31,14 @@ def sweep(owner: Owner) -> Counter[str]:
     recovered: Counter[str] = Counter()
     if not _has_open_intents():
         return recovered
-    rows, last = OperationIntent.objects.filter(state__in=_OPEN).order_by("pk"), ""
+    rows = OperationIntent.objects.filter(state__in=_OPEN).order_by("pk")
+    last = ""
     while page := list(rows.filter(pk__gt=last)[:_PAGE]):
         for intent in page:
-            if _is_orphan(intent, owner) and (result := _recover(intent, owner)):
+            if not _is_orphan(intent, owner):
+                continue
+            result = _recover(intent, owner)
+            if result:
                 recovered[result] += 1
         last = page[-1].pk
     telemetry.intents_recovered(unknown=recovered["unknown"], released=recovered["released"])
@@ -42,7 +46,11 @@ def sweep(owner: Owner) -> Counter[str]:
 
 
 def _has_open_intents() -> bool:
-    """Most installations never have one, and building the sweep's query costs more than running it."""
+    """Whether any intent is RESERVED or SUBMITTING.
+
+    This is plain SQL, because most installations never have one, and building the sweep's query costs more than running
+    it.
+    """
     with reading() as tx:
         sql = "SELECT 1 FROM orbit_operation_intent WHERE state IN (%s, %s) LIMIT 1"
         return bool(tx.rows(sql, [state.value for state in _OPEN]))
@@ -66,6 +74,8 @@ def _is_orphan(intent: OperationIntent, owner: Owner) -> bool:
 
 
 def _recover(seen: OperationIntent, owner: Owner) -> str | None:
+    """Recovers one intent. Returns "released" or "unknown", or None if it no longer needs recovery."""
+
     def run(tx: Tx) -> str | None:
         intent = transitions.lock_generation(seen.namespace_id, seen.gid, seen.operation_id, _OPEN)
         if intent is None:

@@ -44,6 +44,7 @@ def apply_report(node: Connected, report: TaskReport) -> AckResult | None:
 
 
 def _apply_once(tx: Tx, node: Connected, report: TaskReport) -> AckResult:
+    """Applies the report and stores its receipt, unless a receipt shows that it was applied before."""
     receipt = {"storage_node_id": node.storage_node_id, "report_id": report.report_id}
     if report.report_id is not None and ReportReceipt.objects.filter(**receipt).exists():
         return AckResult.DUPLICATE
@@ -57,17 +58,15 @@ def _apply_once(tx: Tx, node: Connected, report: TaskReport) -> AckResult:
 
 
 def _apply_entries(tx: Tx, node: Connected, report: TaskReport) -> AckResult:
+    """Locks the reported intents and rows, and applies each entry. Returns IGNORED if all entries were ignored."""
     gids = sorted({entry.gid for entry in report.tasks})
     intents = _lock_by_gid(OperationIntent, node.namespace_id, gids)
     tasks = _lock_by_gid(LifecycleTask, node.namespace_id, gids)
     # A locking read of a missing intent locks nothing, so the previous holder of the row's lock may have added one.
     intents |= _lock_by_gid(OperationIntent, node.namespace_id, sorted(tasks.keys() - intents.keys()))
-    # A row without an intent cannot adopt the operation id of another generation.
-    taken: set[str] = set()
-    named = [one.operation_id for one in report.tasks if one.operation_id and one.gid not in intents]
-    for batch in batches([one for one in named if ids.is_id(one)]):
-        taken.update(OperationIntent.objects.filter(operation_id__in=batch).values_list("operation_id", flat=True))
-    moved, result = ReportedRows(), AckResult.IGNORED
+    taken = _taken_operation_ids(report, intents)
+    moved = ReportedRows()
+    result = AckResult.IGNORED
     for entry in report.tasks:
         intent, task = intents.get(entry.gid), tasks.get(entry.gid)
         adoptable = entry.operation_id not in taken
@@ -94,12 +93,28 @@ def _apply_entries(tx: Tx, node: Connected, report: TaskReport) -> AckResult:
     return result
 
 
+def _taken_operation_ids(report: TaskReport, intents: dict[int, OperationIntent]) -> set[str]:
+    """Returns the operation ids that the report names for gids without an intent, but that other intents have.
+
+    A row without an intent adopts the reported operation id, unless it is that of another generation.
+    """
+    named = []
+    for entry in report.tasks:
+        if entry.operation_id and entry.gid not in intents and ids.is_id(entry.operation_id):
+            named.append(entry.operation_id)
+    taken: set[str] = set()
+    for batch in batches(named):
+        taken.update(OperationIntent.objects.filter(operation_id__in=batch).values_list("operation_id", flat=True))
+    return taken
+
+
 def _lock_by_gid(model: type[Row], namespace_id: str, gids: list[int]) -> dict[int, Row]:
     rows = model._default_manager.select_for_update().filter(namespace_id=namespace_id).order_by("gid")
     return {row.gid: row for batch in batches(gids) for row in rows.filter(gid__in=batch)}
 
 
 def _facts(node: Connected, entry: ReportedTask, revision: int | None) -> evidence.Facts:
+    """Returns an entry of a report as evidence for the operator."""
     facts = {
         "storage_node": node.name,
         "revision": revision,

@@ -90,6 +90,7 @@ def decide(
 
 
 def _move(task: LifecycleTask, entry: ReportedTask, revision: int | None, *, last_revision: int) -> Decision:
+    """Returns the row's new values for an entry about its current generation, or why there are none."""
     if entry.deleted:
         # no deletion was requested, and a row is removed only after a committed request
         return IgnoredBecause.NOT_DELETING

@@ -64,6 +64,7 @@ def has_changes_after(namespace_id: str, position: int) -> bool:
 
 
 def _sequence(namespace_id: str, since: int, limit: int, tx: Tx) -> None:
+    """Gives positions to the oldest `limit` notifications from `since` on that have none."""
     head = EventHead.objects.select_for_update().get(namespace_id=namespace_id)
     oldest = list(_unsequenced(namespace_id, since).only("pk", "gid")[:limit])
     if since and oldest:

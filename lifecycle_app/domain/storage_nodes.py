@@ -42,7 +42,7 @@ class Connected:
 
 
 def authenticate_node(token: str) -> Principal:
-    """Raises Unauthenticated or PermissionDenied (no `nodes:connect`)."""
+    """Returns the token's principal. Raises Unauthenticated, or PermissionDenied without `nodes:connect`."""
     principal = authenticate(token)
     principal.require(Action.NODES_CONNECT)
     return principal
@@ -121,28 +121,30 @@ def clear_stale_connections(owner: Owner, connections: Collection[Connected]) ->
         old = own.filter(
             connection_id__isnull=False, connected_at__lt=tx.now_us - STALE_CONNECTION_SECONDS * US_PER_SECOND
         )
-    held = {one.connection_id for one in connections}
-    if stale := {
-        pk: connection_id for pk, connection_id in old.values_list("pk", "connection_id") if connection_id not in held
-    }:
+    open_ids = {connected.connection_id for connected in connections}
+    listed = old.values_list("pk", "connection_id")
+    stale = {node_id: connection_id for node_id, connection_id in listed if connection_id not in open_ids}
+    if stale:
         rows = StorageNode.objects.filter(pk__in=list(stale), connection_id__in=list(stale.values()))
         run_transaction(lambda tx: rows.update(connection_id=None, disconnected_at=tx.now_us))
 
 
 def replaced(connections: Collection[Connected]) -> set[Connected]:
-    """Those of the connections that are not their node's current one any more."""
-    nodes = StorageNode.objects.filter(pk__in=[one.storage_node_id for one in connections])
+    """Returns the connections that a newer one of the same storage node has replaced."""
+    nodes = StorageNode.objects.filter(pk__in=[connected.storage_node_id for connected in connections])
     current = set(nodes.values_list("connection_id", flat=True))
-    return {one for one in connections if one.connection_id not in current}
+    return {connected for connected in connections if connected.connection_id not in current}
 
 
 def without_credential(connections: Collection[Connected]) -> set[Connected]:
-    """Those of the connections whose credential was revoked, has expired, or lacks `nodes:connect` by now."""
-    rows = Credential.objects.filter(pk__in={one.credential_id for one in connections}, revoked_at__isnull=True)
+    """Returns the connections whose credential was revoked, has expired, or no longer has `nodes:connect`."""
+    rows = Credential.objects.filter(
+        pk__in={connected.credential_id for connected in connections}, revoked_at__isnull=True
+    )
     with reading() as tx:
         rows = rows.exclude(expires_at__lte=tx.now_us)
     valid = {row.pk for row in rows if Action.NODES_CONNECT in row.actions.split()}
-    return {one for one in connections if one.credential_id not in valid}
+    return {connected for connected in connections if connected.credential_id not in valid}
 
 
 def with_connected(tx: Tx, rows: QuerySet[Any]) -> QuerySet[Any]:

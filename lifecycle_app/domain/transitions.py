@@ -2,13 +2,16 @@
 
 The caller has locked the intent in this transaction. Each update is still guarded by id, generation and the state that
 was read, its row count is checked, and a change of state writes an audit entry.
+
+An intent is the authoritative record of a download, and its *row* (a `LifecycleTask`) is what callers see. A
+*generation* is one life of the download, from creation to deletion. A DELETED intent is a *tombstone*.
 """
 
 import json
 from collections import defaultdict
 from collections.abc import Collection
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.db import Error
 from django.db.models import QuerySet
@@ -135,7 +138,7 @@ def release(tx: Tx, intent: OperationIntent, context: AuditContext) -> None:
     if intent.state not in NOT_CERTAIN:
         raise IllegalMove(f"an intent in state {intent.state} cannot be released")
     _remove_task(intent)
-    # first, because the entry refers to the generation being removed
+    # The audit entry comes before the intent changes, because it refers to the generation being removed.
     write_audit(tx, intent, context, before=intent.state, after=None)
     is_announced = intent.state == IntentState.UNKNOWN  # RESERVED and SUBMITTING are never announced.
     if is_announced:
@@ -193,6 +196,15 @@ def write_audit(tx: Tx, intent: OperationIntent, context: AuditContext, **data: 
     audit.write(tx, context.actor, context.action, OBJECT_TYPE, str(intent.gid), **more)
 
 
+class _ReportedRow(NamedTuple):
+    """An intent and its row, with the revision and the status that they had before the report."""
+
+    intent: OperationIntent
+    task: LifecycleTask
+    revision_before: int
+    status_before: str
+
+
 class ReportedRows:
     """Collects the changes of one report and writes them in bulk.
 
@@ -201,19 +213,22 @@ class ReportedRows:
     """
 
     def __init__(self) -> None:
-        self._rows: dict[int, tuple[OperationIntent, LifecycleTask, int, str]] = {}  # with revision and status as read
+        self._rows: dict[int, _ReportedRow] = {}  # by gid
         self._notifications: list[tuple[OperationIntent, str]] = []
 
     def move(
         self, intent: OperationIntent, task: LifecycleTask, status: DisplayStatus, progress: int, last_revision: int
     ) -> None:
-        """Changes the objects at once, so that further entries of the report see it."""
-        self._rows.setdefault(task.gid, (intent, task, intent.last_revision, task.status))
+        """Records a row's new values. The objects change at once, so that later entries of the report see them."""
+        self._rows.setdefault(task.gid, _ReportedRow(intent, task, intent.last_revision, task.status))
         if task.status != status:
             self._notifications.append((intent, status))
-        intent.last_revision, task.status, task.progress = last_revision, status, progress
+        intent.last_revision = last_revision
+        task.status = status
+        task.progress = progress
 
     def write(self, tx: Tx, storage_node_id: str) -> None:
+        """Writes the recorded changes and their notifications. Rows with the same change share a statement."""
         intents: defaultdict[tuple[str, int | None], list[str]] = defaultdict(list)
         tasks: defaultdict[tuple[str, str, int], list[str]] = defaultdict(list)
         for intent, task, revision_before, status_before in self._rows.values():
@@ -228,7 +243,7 @@ class ReportedRows:
         for (status_before, status, progress), keys in tasks.items():
             as_read = LifecycleTask.objects.filter(status=status_before)
             _update_all(as_read, keys, status=status, progress=progress, **settled)
-        unchanged = {task.gid for _intent, task, _revision, before in self._rows.values() if task.status == before}
+        unchanged = {gid for gid, row in self._rows.items() if row.task.status == row.status_before}
         notifications.add(tx, self._notifications, unchanged_gids=unchanged)
 
 
@@ -251,10 +266,12 @@ def _remove_task(intent: OperationIntent) -> None:
 
 
 def _as_read(intent: OperationIntent) -> QuerySet[OperationIntent]:
+    """Returns a query that matches the intent only while its generation and state are those that were read."""
     return OperationIntent.objects.filter(pk=intent.pk, operation_id=intent.operation_id, state=intent.state)
 
 
 def _save(tx: Tx, row: OperationIntent | LifecycleTask, as_read: QuerySet[Any], columns: dict[str, Any]) -> None:
+    """Updates the row through the guarded query `as_read`, and then the object. Raises StaleGuard if it misses."""
     columns["updated_at"] = to_datetime(tx.now_us)
     _require_matched(as_read.update(**columns))
     for name, value in columns.items():

@@ -32,7 +32,11 @@ def register() -> None:
 
 
 def _delivered_notifications() -> retention.Kind:
-    """An undelivered notification is kept with the later ones of its operation, or subscribers would end on it."""
+    """Returns the retention rule for notifications.
+
+    An undelivered notification is kept, and so are the later ones of its operation. Otherwise it would be the last that
+    subscribers see, although its status is out of date.
+    """
     kind = partial(retention.aged, "notifications", "orbit_notification", "notification_id", _retained_days)
     all_delivered = (
         "(SELECT COUNT(earlier.next_attempt_at) FROM orbit_notification earlier"

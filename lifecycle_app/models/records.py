@@ -15,7 +15,7 @@ from tasks_app.models.constraints import at_least, in_range, is_member, only_whe
 
 WEEK_LENGTH = len("2026-W48")
 _NOTIFIED = [
-    *(one for one in STATUS_CHOICES if one[0] != DisplayStatus.SUBMITTING),
+    *(choice for choice in STATUS_CHOICES if choice[0] != DisplayStatus.SUBMITTING),
     ("DELETED", _("Deleted")),
     (RELEASED, _("Released")),
 ]

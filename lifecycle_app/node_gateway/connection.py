@@ -51,7 +51,10 @@ class Transport(Protocol):
 
 
 class NodeConnection:
-    """`principal` authenticated the transport. If it is None, the identity frame authenticates the node."""
+    """One connection of a storage node, over either transport.
+
+    `principal` authenticated the transport. If it is None, the identity frame authenticates the node.
+    """
 
     def __init__(
         self, gateway: NodeGateway, transport: Transport, *, principal: Principal | None, whole_messages: bool
@@ -118,7 +121,8 @@ class NodeConnection:
                     break
                 waiting = deque(events)
                 while waiting:
-                    waiting.extendleft(reversed(await self._handle_event(waiting.popleft())))
+                    follow_ups = await self._handle_event(waiting.popleft())
+                    waiting.extendleft(reversed(follow_ups))  # They are handled next, in their order.
                     await self._flush()
         except OSError:
             self._closed = self._closed or Closed(*_NOT_READING)
@@ -159,6 +163,7 @@ class NodeConnection:
         return []
 
     async def _identify(self, identity: Identity) -> list[Event]:
+        """Authenticates the node and records its connection, or closes the session with the reason for refusing it."""
         name, token, owner = identity.name, identity.token, self._gateway.owner
         try:
             principal = self._principal
@@ -213,6 +218,7 @@ class NodeConnection:
             wakeups.DELIVER.set()  # there may be more
 
     async def _end(self, reason: CloseReason, detail: str) -> None:
+        """Closes the session and the transport from outside the connection's own task, and wakes that task."""
         if self._session.close(reason, detail):
             self._closed = Closed(reason, detail)
         await self._transport.close(reason, detail)
@@ -225,6 +231,7 @@ class NodeConnection:
                 await self._transport.send(data)
 
     async def _finish(self) -> None:
+        """Cleans up when `run` ends: closes the transport, logs the reason and records the disconnect."""
         self._is_over = True
         self._gateway.set_buffered(self, 0)
         while not self._inbox.empty():

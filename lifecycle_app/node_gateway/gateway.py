@@ -30,7 +30,10 @@ TOO_MANY = "too many connections"
 
 
 class NodeGateway:
-    """Start it with `open()`, after recovery was tried; `order` enforces that."""
+    """The storage node connections of this process, with the thread that delivers their commands.
+
+    Start it with `open()`, after recovery was tried; `order` enforces that.
+    """
 
     current: ClassVar[NodeGateway | None] = None  # the open one, which WebSocket connections go to
 
@@ -82,11 +85,10 @@ class NodeGateway:
         with self._lock:
             excess = len(self._open) - self.connections_max
             if excess >= 0:
-                anonymous = next((c for c in self._open if c.connected is None and not c.is_closing), None)
-                # A closed connection keeps its file descriptor briefly, and a burst must not use up the reserve.
-                if excess >= limits.CLOSING_CONNECTIONS_MAX or (
-                    anonymous is None and self._has_most(connection.namespace_id)
-                ):
+                anonymous = self._oldest_unauthenticated()
+                # A closed connection keeps its file descriptor briefly, and a flood must not use up the spare ones.
+                too_many_closing = excess >= limits.CLOSING_CONNECTIONS_MAX
+                if too_many_closing or (anonymous is None and self._has_most(connection.namespace_id)):
                     telemetry.node_closed(None, connection.peer, CloseReason.TRY_LATER, TOO_MANY)
                     return False
                 if anonymous is not None:
@@ -94,6 +96,12 @@ class NodeGateway:
             self._open[connection] = None
             self._delivery_needed.set()
             return True
+
+    def _oldest_unauthenticated(self) -> NodeConnection | None:
+        for connection in self._open:
+            if connection.connected is None and not connection.is_closing:
+                return connection
+        return None
 
     def _by_namespace(self) -> dict[str, list[NodeConnection]]:
         """The identified connections, oldest first."""
@@ -113,8 +121,10 @@ class NodeGateway:
             self._open.pop(connection, None)
 
     def register(self, connected: Connected, connection: NodeConnection) -> None:
-        """A connection was authenticated. An older one of the same node in this process ends at once. Beyond the limit
-        the newest connection of the namespace that has the most is closed, which may be this one."""
+        """Records that a connection was authenticated, and closes an older one of the same storage node.
+
+        Beyond the limit, it closes the newest connection of the namespace that has the most, which may be this one.
+        """
         with self._lock:
             if older := self._identified.get(connected.storage_node_id):
                 _connected, older_connection = older
@@ -124,7 +134,8 @@ class NodeGateway:
             if sum(map(len, nodes)) > self.connections_max:
                 most = max(map(len, nodes))
                 newest = [group[-1] for group in nodes if len(group) == most]
-                (connection if connection in newest else newest[0]).close(CloseReason.TRY_LATER, TOO_MANY)
+                to_close = connection if connection in newest else newest[0]
+                to_close.close(CloseReason.TRY_LATER, TOO_MANY)
 
     def unregister(self, connected: Connected, connection: NodeConnection) -> None:
         with self._lock:
@@ -147,6 +158,7 @@ class NodeGateway:
         largest.close(CloseReason.TRY_LATER, "too much data is buffered in incomplete frames")
 
     def identified(self) -> dict[Connected, NodeConnection]:
+        """Returns a snapshot of the authenticated connections."""
         with self._lock:
             return dict(self._identified.values())
 
@@ -157,7 +169,8 @@ class NodeGateway:
         checked_at = 0.0
         while not self._stopping.is_set():
             # Each scan covers all connections, and each new connection triggers one. Under overload, only poll.
-            (self._stopping if self._load.is_heavy else wakeups.DELIVER).wait(limits.DELIVERY_SCAN_SECONDS)
+            wakeup = self._stopping if self._load.is_heavy else wakeups.DELIVER
+            wakeup.wait(limits.DELIVERY_SCAN_SECONDS)
             wakeups.DELIVER.clear()
             if self._stopping.is_set():
                 return
@@ -175,13 +188,19 @@ class NodeGateway:
 
     def deliver_once(self) -> None:
         """Sends pending commands to this process's storage nodes. Does nothing until recovery has succeeded."""
-        ready = {who: one for who, one in self.identified().items() if one.protocol and not one.has_unsent_commands}
+        ready = {}
+        for connected, connection in self.identified().items():
+            if connection.protocol and not connection.has_unsent_commands:
+                ready[connected] = connection
         if not ready or not self.order.may_dispatch:
             return
         delivery.assign_waiting({connected.namespace_id for connected in ready})
         for connected in delivery.with_work(ready):
             protocol = ready[connected].protocol
-            if protocol is not None and (commands := delivery.take_commands(connected, protocol)):
+            if protocol is None:
+                continue  # The connection has closed meanwhile.
+            commands = delivery.take_commands(connected, protocol)
+            if commands:
                 ready[connected].deliver(commands)
 
     def _close_invalid(self) -> None:

@@ -12,7 +12,7 @@ from lifecycle_app.startup import StartOrderViolation
 
 READ_BYTES = 64 * 1024
 # asyncio accepts this many connections per loop iteration, and several iterations pass before `admit` checks the first.
-# A burst must not use up the file descriptors that the database needs.
+# A flood must not use up the file descriptors that the database needs.
 LISTEN_BACKLOG = 32
 # No system has all of these: macOS calls the idle time TCP_KEEPALIVE, and TCP_USER_TIMEOUT is specific to Linux.
 KEEPALIVE_OPTIONS = {
@@ -25,6 +25,8 @@ KEEPALIVE_OPTIONS = {
 
 
 class TcpTransport:
+    """Sends to a storage node over TCP, and aborts the connection if the node does not read."""
+
     def __init__(self, writer: asyncio.StreamWriter) -> None:
         self._writer = writer
         address = writer.get_extra_info("peername")
@@ -112,7 +114,7 @@ async def _serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, con
 
 
 def _set_keepalive(writer: asyncio.StreamWriter) -> None:
-    """The protocol has no heartbeat: TCP notices within 10 + 3 x 5 s that a node has vanished."""
+    """Turns on TCP keepalive, which notices a vanished node within 10 + 3 x 5 s. The protocol has no heartbeat."""
     sock = writer.get_extra_info("socket")
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

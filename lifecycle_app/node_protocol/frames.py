@@ -38,7 +38,7 @@ class FrameRefused(Exception):
 
 
 class FrameTooLarge(FrameRefused):
-    """Has a close code of its own."""
+    """A frame declares a length over its limit. The connection is closed with a code of its own."""
 
 
 class Frame(NamedTuple):
@@ -50,7 +50,7 @@ LENGTHS_MAX: Mapping[FrameType, int] = dict.fromkeys(FrameType, FRAME_BYTES_MAX)
 
 
 def encode_frame(frame_type: FrameType, body: bytes) -> bytes:
-    """Raises ValueError for a body over the limit: what Orbit itself sends is always shorter."""
+    """Returns the body with its header. Raises ValueError over the limit, which Orbit's own messages never reach."""
     if len(body) > FRAME_BYTES_MAX:
         raise ValueError(f"a frame of type {int(frame_type)} is limited to {FRAME_BYTES_MAX} bytes; got {len(body)}")
     return _HEADER.pack(frame_type, len(body)) + body
@@ -71,6 +71,8 @@ def read_header(data: bytes | bytearray, at: int, lengths_max: Mapping[FrameType
 
 
 class FrameDecoder:
+    """Buffers received bytes and splits them into frames."""
+
     def __init__(self) -> None:
         self._buffer = bytearray()
         self._at = 0  # where the next frame begins

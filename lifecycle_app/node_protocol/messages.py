@@ -31,6 +31,8 @@ FEATURES_MAX = 64
 
 @dataclass(frozen=True)
 class Identity:
+    """A storage node's first message, with its name and token."""
+
     name: str
     token: str = field(repr=False)  # it must not reach a log by way of a traceback
 
@@ -49,7 +51,7 @@ class ReportedTask:
 
 @dataclass(frozen=True)
 class TaskReport:
-    """Type 12; or type 3 of a legacy node, which has neither `report_id` nor `revision` and is not acknowledged."""
+    """A node's report on its downloads. That of a legacy node has no `report_id` or `revision`, and gets no ack."""
 
     report_id: str | None
     revision: int | None
@@ -58,6 +60,8 @@ class TaskReport:
 
 @dataclass(frozen=True)
 class Command:
+    """An order to a storage node to download or delete a gid."""
+
     action: CommandAction
     gid: int
     name: str
@@ -65,13 +69,13 @@ class Command:
 
 
 def build_greeting(site_name: str) -> bytes:
-    """The site's identity and hello."""
+    """Encodes the server's first two frames: its identity and its hello."""
     hello = _frame(FrameType.PROTOCOL_HELLO, protocolVersion=PROTOCOL_VERSION, features=[RELIABLE_TASK_FEATURE])
     return _frame(FrameType.IDENTITY, name=site_name, token="") + hello
 
 
 def build_command(command: Command, protocol: StorageProtocol) -> bytes:
-    """Type 11; or, for a legacy node, the old message without an operation id."""
+    """Encodes a command. A legacy node gets the old message, which has no operation id."""
     gid, name, action = command.gid, command.name, command.action
     if protocol is StorageProtocol.V2:
         return _frame(FrameType.TASK_COMMAND, operationId=command.operation_id, action=action, gid=gid, name=name)
@@ -117,7 +121,7 @@ class _Members:
                 raise _Invalid(f"has a field whose name is a different spelling of {misspelled[0]}")
 
     def has(self, key: str) -> bool:
-        """Serialisers of other languages write optional members that are not set as null."""
+        """Whether the member is present and not null. Serialisers of other languages write unset members as null."""
         return key in self._members and self._members[key].kind != "null"
 
     def node(self, key: str, kind: str, what: str, *, size_max: int | None = None) -> JsonNode:
@@ -197,9 +201,8 @@ def _operation_ids(members: _Members) -> dict[int, str]:
 
 def _entries(members: _Members) -> Iterator[_Members]:
     limit = limits.REPORT_TASKS_MAX
-    for node in members.node(
-        "galleryTasks", "array", f"an array of at most {limit} entries", size_max=limit
-    ).elements():
+    entries = members.node("galleryTasks", "array", f"an array of at most {limit} entries", size_max=limit)
+    for node in entries.elements():
         if node.kind != "object":
             raise _Invalid("an entry of galleryTasks is not an object")
         yield _Members(node, "gid", "status", "progress", "deleted", "error")

@@ -72,7 +72,7 @@ ALLOWED = {
 
 
 class NodeSession:
-    """`now` is a monotonic clock in seconds, given by the caller and read nowhere else."""
+    """The protocol state of one connection. It reads no clock: the caller passes `now`, in monotonic seconds."""
 
     def __init__(self, *, site_name: str, now: float, whole_messages: bool = False) -> None:
         """`whole_messages`: each `receive` is one WebSocket message, which must hold whole frames."""
@@ -147,7 +147,7 @@ class NodeSession:
         return {SessionState.V2: StorageProtocol.V2, SessionState.LEGACY: StorageProtocol.LEGACY}.get(self.state)
 
     def _read(self) -> list[Event]:
-        """Frames one at a time, because each may change what the next is allowed to be."""
+        """Decodes the buffered frames into events, one at a time, because each can change which frames are allowed."""
         events: list[Event] = []
         try:
             while self.state in ALLOWED and (frame := self._decoder.next_frame(ALLOWED[self.state])):
@@ -162,7 +162,10 @@ class NodeSession:
         return events
 
     def _ignores(self, frame_type: FrameType) -> bool:
-        """A late hello cannot change the protocol, because legacy commands may already have been sent."""
+        """Whether a frame is ignored: a reserved type, or a hello after the node was taken for a legacy one.
+
+        A late hello cannot change the protocol, because legacy commands may already have been sent.
+        """
         is_late_hello = frame_type is FrameType.PROTOCOL_HELLO and self.state is SessionState.LEGACY
         return is_late_hello or frame_type in RESERVED_TYPES
 

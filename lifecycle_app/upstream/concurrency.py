@@ -43,7 +43,8 @@ class UpstreamLimiter:
     def _wait_for_slot(self) -> None:
         deadline = time.monotonic() + self._wait_seconds_max
         while len(self._started_at) >= self._slots:
-            timeout = min(deadline, min(self._started_at.values()) + self._slow_seconds) - time.monotonic()
+            slow_at = min(self._started_at.values()) + self._slow_seconds
+            timeout = min(deadline, slow_at) - time.monotonic()
             if timeout <= 0:
                 raise Unavailable("too many operations are waiting for the upstream; nothing was submitted")
             self._freed.wait(timeout)

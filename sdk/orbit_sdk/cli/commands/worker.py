@@ -1,4 +1,8 @@
-"""`orbit worker`: run a worker from the command line, with a restart on every change for development."""
+"""`orbit worker`: run a worker from the command line.
+
+The command can start copies of itself, so one function serves four kinds of process: the parent of `--reload`, a
+supervisor (for options such as `--processes`), a child of that supervisor, and a worker that runs alone.
+"""
 
 import os
 import sys
@@ -81,7 +85,7 @@ def worker(
     elif queue or concurrency or prefetch or normal_reserved_slots or name:
         raise BadParameter(f"{target} is a Worker: set its options where it is created")
     unfinished = 0
-    if supervised is not None:
+    if supervised is not None:  # This process is a supervisor's child.
         if burst:
             take_shared_name(found)
         unfinished = supervised.run(found, json=session.json)

@@ -78,11 +78,11 @@ class ConnectionPool:
         loan = Loan(borrower.key, may_use_reserve or borrower.may_use_reserve)
         with self._lock:
             self._waiting.append(loan)
-            self._count_overlaps(1 if self._is_in_use() else 0)
+            self._count_overlaps_and_lend(1 if self._is_in_use() else 0)
             waits_for_turn = self._is_shrunken
         if waits_for_turn and not loan.granted.wait(min(seconds, TURN_SECONDS_MAX)):
             with self._lock:
-                self._count_overlaps(OVERLAPS_MAX + 1)
+                self._count_overlaps_and_lend(OVERLAPS_MAX + 1)
         if not loan.granted.wait(seconds):
             with self._lock:
                 if not loan.granted.is_set():
@@ -130,7 +130,7 @@ class ConnectionPool:
     def _may_lend(self) -> bool:
         return not (self._is_shrunken and self._is_in_use())
 
-    def _count_overlaps(self, count: int) -> None:
+    def _count_overlaps_and_lend(self, count: int) -> None:
         """Also lends what has become available."""
         self._overlaps += count
         if self._overlaps > OVERLAPS_MAX:

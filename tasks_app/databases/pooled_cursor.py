@@ -34,8 +34,8 @@ class PooledCursor:
         self._borrow_cursor = borrow_cursor
         self._has_result_sets = has_result_sets
         self._no_rows = no_rows
-        self._show(_Result())
-        self._later: deque[_Result] = deque()
+        self._make_current(_Result())
+        self._later_results: deque[_Result] = deque()
 
     def execute(self, sql: str, params: Sequence[Any] | None = None) -> Self:
         return self._run(lambda cursor: cursor.execute(sql, params))
@@ -50,17 +50,17 @@ class PooledCursor:
             results = deque([_read(cursor)])
             while self._has_result_sets and cursor.nextset():
                 results.append(_read(cursor))
-        self._show(results.popleft())
-        self._later = results
+        self._make_current(results.popleft())
+        self._later_results = results
         return self
 
-    def _show(self, result: _Result) -> None:
+    def _make_current(self, result: _Result) -> None:
         self._rows, self.rowcount, self.description, self.lastrowid = result
 
     def nextset(self) -> bool | None:
-        if not self._later:
+        if not self._later_results:
             return None
-        self._show(self._later.popleft())
+        self._make_current(self._later_results.popleft())
         return True
 
     def fetchone(self) -> Row | None:
@@ -74,7 +74,7 @@ class PooledCursor:
 
     def close(self) -> None:
         self._rows = iter(())
-        self._later.clear()
+        self._later_results.clear()
 
     def __iter__(self) -> Iterator[Row]:
         return self._rows

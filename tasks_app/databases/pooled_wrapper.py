@@ -31,22 +31,22 @@ class PooledWrapper(BaseDatabaseWrapper):
         super().__init__(settings_dict, alias)
         self._lender: ConnectionPool | None = settings_dict.get(POOL_SETTING)
         self._loan: Loan | None = None
-        self._holds = 0  # nested uses of the loan
-        self._transaction_holds = False
+        self._uses = 0  # nested uses of the loan
+        self._transaction_has_use = False
         self._must_reconnect = False
 
     @contextmanager
     def borrowed(self, *, may_use_reserve: bool = False) -> Iterator[None]:
         """Keeps one open connection for the whole block."""
-        self._hold(may_use_reserve=may_use_reserve)
+        self._begin_use(may_use_reserve=may_use_reserve)
         try:
             self.ensure_connection()
             yield
         finally:
-            self._let_go()
+            self._end_use()
 
     def ensure_connection(self) -> None:
-        if self._lender is None or self._holds or self.in_atomic_block:
+        if self._lender is None or self._uses or self.in_atomic_block:
             super().ensure_connection()
         else:
             self.autocommit = True  # as on every idle connection
@@ -61,12 +61,12 @@ class PooledWrapper(BaseDatabaseWrapper):
 
     @contextmanager
     def _borrow_cursor(self) -> Iterator[CursorWrapper]:
-        self._hold()
+        self._begin_use()
         try:
             with super()._cursor() as cursor:  # type: ignore[misc]
                 yield cursor
         finally:
-            self._let_go()
+            self._end_use()
 
     @contextmanager
     def temporary_connection(self) -> Iterator[CursorWrapper]:
@@ -76,15 +76,15 @@ class PooledWrapper(BaseDatabaseWrapper):
     def set_autocommit(self, autocommit: bool, force_begin_transaction_with_broken_autocommit: bool = False) -> None:
         """Django calls this at both ends of a transaction, and when it connects."""
         self.validate_no_atomic_block()
-        if not self._transaction_holds:
-            self._hold()
-        self._transaction_holds = False
+        if not self._transaction_has_use:
+            self._begin_use()
+        self._transaction_has_use = False
         try:
             super().set_autocommit(autocommit, force_begin_transaction_with_broken_autocommit)
-            self._transaction_holds = not autocommit
+            self._transaction_has_use = not autocommit
         finally:
-            if not self._transaction_holds:
-                self._let_go()
+            if not self._transaction_has_use:
+                self._end_use()
 
     def commit(self) -> None:
         try:
@@ -109,12 +109,12 @@ class PooledWrapper(BaseDatabaseWrapper):
         try:
             super().close()
         finally:
-            if self.closed_in_transaction and self._transaction_holds:  # Django will not call `set_autocommit`.
-                self._transaction_holds = False
-                self._let_go()
+            if self.closed_in_transaction and self._transaction_has_use:  # Django will not call `set_autocommit`.
+                self._transaction_has_use = False
+                self._end_use()
 
-    def _hold(self, *, may_use_reserve: bool = False) -> None:
-        if self._lender is not None and not self._holds and not self.in_atomic_block:
+    def _begin_use(self, *, may_use_reserve: bool = False) -> None:
+        if self._lender is not None and not self._uses and not self.in_atomic_block:
             seconds = max(1.0, min(RESPONSE_TIMEOUT_SECONDS, borrower.deadline - time.monotonic()))
             loan = self._lender.acquire(seconds, may_use_reserve=may_use_reserve)
             try:
@@ -123,18 +123,18 @@ class PooledWrapper(BaseDatabaseWrapper):
                 self._lender.release(loan, None)
                 raise
             self._loan = loan
-        self._holds += 1
+        self._uses += 1
 
-    def _let_go(self) -> None:
-        if self._lender is None or self._loan is None or self._holds > 1:
-            self._holds -= 1
+    def _end_use(self) -> None:
+        if self._lender is None or self._loan is None or self._uses > 1:
+            self._uses -= 1
             return
         session = None
         try:
             session = self._detach()
         finally:
             self._lender.release(self._loan, session)
-            self._loan, self._holds = None, 0
+            self._loan, self._uses = None, 0
 
     def _attach(self, session: Session | None) -> None:
         self.autocommit = True

@@ -62,7 +62,7 @@ class _KeyQueue:
     waiting: deque[_Job] = field(default_factory=deque)
     running: int = 0
 
-    def may_hold(self, held: int, free: int) -> bool:
+    def may_take_one(self, held: int, free: int) -> bool:
         """Whether the key may take one more unit, given that it holds `held` and `free` are left."""
         return free > 0 if self.key is None else may_take(held, free)
 
@@ -111,7 +111,7 @@ class BoundedPool:
         with self._lock:
             queue = self._queues.get(key) or _KeyQueue(key)
             free = self.threads + self.waiting_max - self._running - self._waiting
-            if self._closed or not queue.may_hold(queue.running + len(queue.waiting), free):
+            if self._closed or not queue.may_take_one(queue.running + len(queue.waiting), free):
                 raise PoolSaturated(self.name)
             if not self._workers and not self._add_thread():
                 raise PoolSaturated(self.name)
@@ -133,7 +133,7 @@ class BoundedPool:
         """Whether a thread would take a job of that key at once."""
         with self._lock:
             queue = self._queues.get(key) or _KeyQueue(key)
-            return queue.may_hold(queue.running, self.threads - self._running)
+            return queue.may_take_one(queue.running, self.threads - self._running)
 
     def stats(self) -> PoolStats:
         with self._lock:
@@ -217,7 +217,11 @@ class BoundedPool:
                 and queue.key in self._load.throttled
             ):
                 continue  # hundreds may have been queued before the overload was noticed
-            if queue.waiting and (best is None or queue.running < best.running) and queue.may_hold(queue.running, free):
+            if (
+                queue.waiting
+                and (best is None or queue.running < best.running)
+                and queue.may_take_one(queue.running, free)
+            ):
                 best = queue
                 if not queue.running:
                     break

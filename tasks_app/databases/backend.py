@@ -112,15 +112,25 @@ class Channel(ABC):
 
     @abstractmethod
     def notify(self, payload: str) -> None:
-        """Does nothing unless this thread has an open connection outside a transaction."""
+        """Sends a notification to all listeners.
+
+        It does nothing unless this thread has an open connection outside a transaction.
+        """
 
     @abstractmethod
     def listening(self, incarnation: str) -> AbstractContextManager[Subscription | None]:
-        """Makes a connection that node's listener, and closes it afterwards. Gives None behind a pooler."""
+        """Makes a connection the listener of the server with this incarnation, and closes it afterwards.
+
+        Yields the subscription, or None behind a pooler.
+        """
 
     @abstractmethod
     def echo_if_all_listen(self, payload: str, *, silence_seconds: int) -> int:
-        """Notifies only this listener and counts all listeners. Returns 0 instead if a live node has none."""
+        """Sends `payload` to this connection's own listener, and returns the number of all listeners.
+
+        If a live server has no listener, it sends nothing and returns 0. A server is live unless it has stopped, or has
+        had no heartbeat for `silence_seconds`.
+        """
 
 
 class Errors(ABC):
@@ -129,12 +139,12 @@ class Errors(ABC):
     @property
     @abstractmethod
     def rolled_back_codes(self) -> Collection[ErrorCode]:
-        """The transaction met another one, and is rolled back and retried."""
+        """The codes of conflicts with another transaction, after which this one is rolled back and retried."""
 
     @property
     @abstractmethod
     def writes_refused_codes(self) -> Collection[ErrorCode]:
-        """The server responds but refuses writes."""
+        """The codes with which a server that still responds refuses writes."""
 
     @abstractmethod
     def code(self, error: Exception) -> ErrorCode | None:

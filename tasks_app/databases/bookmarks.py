@@ -1,4 +1,9 @@
-"""Holds this process's bookmarks in Orbit's tables, and finds those of the ranges that are ordered by time."""
+"""Finds where a read of a time-ordered index range can start, so that it skips dead rows on PostgreSQL.
+
+While an old snapshot keeps vacuum from removing dead rows, they pile up at the start of such a range. A bookmark
+remembers the time at which the live rows began. `bookmarks` has all bookmarks of this process, and
+`shared/bookmarks.py` decides when they are used and refreshed.
+"""
 
 import time
 from collections.abc import Callable, Hashable
@@ -19,18 +24,27 @@ bookmarks: Final = Bookmarks(lambda sql: Tx().rows(sql))
 
 
 class _Place(NamedTuple):
+    """A bookmark: the time at which reads start, and when (by the monotonic clock) to search the whole range again."""
+
     start_us: int
     full_read_at: float
 
 
 def start_time(name: Hashable, first_time: FirstTime) -> int | None:
-    """Where to start in a range in which no transaction writes a time before its own start, or None for all of it."""
+    """Returns the time at which to start reading the range `name`, or None to read all of it.
+
+    Use it only for a range in which no transaction writes a time before its own start.
+    """
     place = bookmarks.place(name, partial(_find, first_time))
     return None if place is None else place.start_us
 
 
 def _find(first_time: FirstTime, previous: _Place | None) -> _Place:
-    """Looks back as far as a transaction lasts. The rare full reads cover edited rows and a clock that was set back."""
+    """Computes a new bookmark: the time of the first live row, but early enough for a usual commit to be seen.
+
+    The search starts before the previous bookmark, by as long as a transaction can last. Now and then it covers the
+    whole range, to find edited rows and rows written after a clock was set back.
+    """
     began_at = time.monotonic()
     with reading() as tx:
         latest_us = tx.now_us - _USUAL_COMMIT_US
@@ -40,4 +54,5 @@ def _find(first_time: FirstTime, previous: _Place | None) -> _Place:
         else:
             first_us = first_time(tx, 0)
             full_read_at = began_at + FULL_READ_RATIO * (time.monotonic() - began_at)
-    return _Place(latest_us if first_us is None else min(first_us, latest_us), full_read_at)
+    start_us = latest_us if first_us is None else min(first_us, latest_us)
+    return _Place(start_us, full_read_at)

@@ -82,7 +82,7 @@ class Dialect(ABC):
 
     @abstractmethod
     def null_order(self, column: str) -> str:
-        """What ORDER BY must start with to follow an index in which `column IS NULL` precedes the sorted columns."""
+        """The prefix that ORDER BY needs to follow an index in which `column IS NULL` precedes the sorted columns."""
 
     @abstractmethod
     def oldest_first(self, key: str) -> str:
@@ -140,8 +140,9 @@ class Dialect(ABC):
 
     def for_each(self, select: str, names: Sequence[str], rows: Rows) -> Query:
         """Runs a SELECT for each row of values. It has `{name}` once for each of the `names`, in that order."""
-        one = select.format_map(dict.fromkeys(names, "%s"))
-        return self.union_all([one] * len(rows)) if len(rows) > 1 else one, [value for row in rows for value in row]
+        select_for_row = select.format_map(dict.fromkeys(names, "%s"))
+        sql = self.union_all([select_for_row] * len(rows)) if len(rows) > 1 else select_for_row
+        return sql, [value for row in rows for value in row]
 
     def lock_first(self, columns: str, table: str, key: str, row_ids: Sequence[str], where: str, count: int) -> Query:
         """Locks and selects the first `count` of these rows that match and that no other transaction has locked.
@@ -186,8 +187,9 @@ class Dialect(ABC):
 def insert_statement(
     table: str, columns: Sequence[str], rows: Rows, *, verb: str = "INSERT INTO"
 ) -> tuple[str, list[Any]]:
-    one = f"({placeholders(columns)})"
-    sql = f"{verb} {table} ({', '.join(columns)}) VALUES {', '.join([one] * len(rows))}"
+    """Builds one INSERT for all `rows`, and its parameters."""
+    row_placeholders = f"({placeholders(columns)})"
+    sql = f"{verb} {table} ({', '.join(columns)}) VALUES {', '.join([row_placeholders] * len(rows))}"
     return sql, [value for row in rows for value in row]
 
 

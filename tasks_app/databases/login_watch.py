@@ -40,6 +40,7 @@ def lasting_refusal() -> str | None:
 
 
 def _refusal() -> str | None:
+    """Tries one login outside the pool. Returns the database's message if it is refused, and otherwise None."""
     unpooled = {**connections[DEFAULT_DB_ALIAS].settings_dict, POOL_SETTING: None}
     try:
         with closing(ConnectionHandler({DEFAULT_DB_ALIAS: unpooled})[DEFAULT_DB_ALIAS]) as connection:

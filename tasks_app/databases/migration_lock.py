@@ -17,7 +17,10 @@ class MigrationLockTimeout(Exception):
 
 
 def lock_tries(waiting: Callable[[], None]) -> Iterator[None]:
-    """Yields once for each try to get the lock, until the time is up."""
+    """Yields once for each try to get the lock. The caller leaves the loop when it has the lock.
+
+    Calls `waiting` after the first failed try, and raises MigrationLockTimeout when the time is up.
+    """
     deadline = time.monotonic() + WAIT_SECONDS_MAX
     yield
     waiting()

@@ -30,12 +30,14 @@ _MODEL_ATTRIBUTES: Final[dict[type[Operation], str]] = {
 
 
 def limit_rendering(plan: Sequence[tuple[migrations.Migration, bool]]) -> None:
+    """Changes Orbit's forward migrations in `plan`, so that they render only the models that they need."""
     for migration, is_backwards in plan:
         if migration.app_label in _OWN_APPS and not is_backwards:
             migration.operations = list(_with_limited_rendering(migration.operations))  # type: ignore[misc]
 
 
 def _with_limited_rendering(operations: Sequence[Operation]) -> Iterator[Operation]:
+    """Yields a cheaper copy of each single-table operation, and a full rendering before each of the others."""
     for operation in operations:
         adds_primary_key = isinstance(operation, migrations.AddField) and operation.field.primary_key
         if _model_attribute(operation) and not adds_primary_key:
@@ -54,6 +56,7 @@ def _model_attribute(operation: Operation) -> str:
 
 
 def _change_one_model(operation: Operation, app_label: str, state: ProjectState) -> None:
+    """Replaces `operation.state_forwards`: applies the operation to the state, and renders only its model again."""
     model_name = getattr(operation, _model_attribute(operation))
     apps = state.apps
     del state.apps  # Django renders nothing for a state that has no classes yet.
@@ -65,6 +68,8 @@ def _change_one_model(operation: Operation, app_label: str, state: ProjectState)
 
 
 class _RenderAllModels(Operation):
+    """Brings all model classes up to date, for a next operation that may use any of them."""
+
     def state_forwards(self, app_label: str, state: ProjectState) -> None:
         state.clear_delayed_apps_cache()
         state.is_delayed = False

@@ -8,21 +8,21 @@ IDLE_SECONDS_BEFORE_PING = 3.0
 
 
 class PingingWrapper(PooledWrapper):
+    """The base class of the PostgreSQL and MySQL backends, whose connections can break while they are idle."""
+
     _used_at = 0.0
 
     def get_autocommit(self) -> bool:
-        """Answered without the server, so that a request that needs no database does not wait during an outage."""
+        """Returns the mode without a ping, so that a request that needs no database does not wait during an outage."""
         if self.connection is None:
             self.ensure_connection()
         return bool(self.autocommit)
 
     def ensure_connection(self) -> None:
         now = time.monotonic()
-        if (
-            self.connection is not None
-            and not self.in_atomic_block
-            and (self.is_lost or (now - self._used_at > IDLE_SECONDS_BEFORE_PING and not self.is_usable()))
-        ):
-            self.close()
+        if self.connection is not None and not self.in_atomic_block:
+            needs_ping = now - self._used_at > IDLE_SECONDS_BEFORE_PING
+            if self.is_lost or (needs_ping and not self.is_usable()):
+                self.close()
         self._used_at = now
         super().ensure_connection()

@@ -11,7 +11,10 @@ Parameters: TypeAlias = Sequence[object] | Mapping[str, object] | None
 
 def with_plain_values(query: str, args: Parameters) -> tuple[str, Parameters]:
     """Returns an equivalent query, and the values that are left to the driver."""
-    if type(args) is not list or not query.count("%") == query.count("%s") == len(args):
+    if type(args) is not list:
+        return query, args
+    each_percent_is_a_placeholder = query.count("%") == query.count("%s") == len(args)
+    if not each_percent_is_a_placeholder:
         return query, args
     written: list[object] = []
     left = []

@@ -2,6 +2,12 @@
 
 One connection is reserved for lease renewals. Each of the others goes to the waiting key (usually an application) that
 holds the fewest, and no key gets more than its share. `pooled_wrapper` borrows, opens and checks the connections.
+
+A *loan* is a thread's right to use one connection. A *session* here is an open database connection, not a worker's
+session. The *reserve* is the connection for renewals. `tasks_app/shares.py` defines a key's share.
+
+A server calls `shrink` periodically. While little happens, the pool is then *shrunken*: it lends one connection at a
+time, and closes the others. It grows again when requests *overlap* (find a connection in use) too often.
 """
 
 import math
@@ -46,6 +52,8 @@ class Loan:
 
 
 class _Borrower(threading.local):
+    """For whom the current thread borrows, whether it may use the reserve, and how long it may wait."""
+
     key: Hashable = None
     may_use_reserve = False
     deadline = math.inf  # in `time.monotonic()` seconds; see `transactions.transaction_deadline`
@@ -74,15 +82,15 @@ class ConnectionPool:
         return len(self._waiting)
 
     def acquire(self, seconds: float, *, may_use_reserve: bool = False) -> Loan:
-        """Waits for this thread's turn. Raises PoolTimeout after `seconds`."""
+        """Waits for a loan, and returns it. Raises PoolTimeout if the pool has none for this thread after `seconds`."""
         loan = Loan(borrower.key, may_use_reserve or borrower.may_use_reserve)
         with self._lock:
             self._waiting.append(loan)
             self._count_overlaps_and_lend(1 if self._is_in_use() else 0)
-            waits_for_turn = self._is_shrunken
-        if waits_for_turn and not loan.granted.wait(min(seconds, TURN_SECONDS_MAX)):
+            was_shrunken = self._is_shrunken
+        if was_shrunken and not loan.granted.wait(min(seconds, TURN_SECONDS_MAX)):
             with self._lock:
-                self._count_overlaps_and_lend(OVERLAPS_MAX + 1)
+                self._count_overlaps_and_lend(OVERLAPS_MAX + 1)  # This many make the pool grow at once.
         if not loan.granted.wait(seconds):
             with self._lock:
                 if not loan.granted.is_set():
@@ -125,26 +133,29 @@ class ConnectionPool:
                 self._idle.pop().close()
 
     def _is_in_use(self) -> bool:
+        """Whether any connection is lent, apart from the one that listens for notifications."""
         return bool(self._held.keys() - {LISTENER_KEY}) or self._reserve is not None
 
     def _may_lend(self) -> bool:
         return not (self._is_shrunken and self._is_in_use())
 
     def _count_overlaps_and_lend(self, count: int) -> None:
-        """Also lends what has become available."""
+        """Adds to the overlaps, and lets a shrunken pool grow if there are too many. Then lends what it can."""
         self._overlaps += count
         if self._overlaps > OVERLAPS_MAX:
             self._is_shrunken = False
         self._lend()
 
     def _lend(self) -> None:
+        """Grants waiting loans: first the reserve, then the other connections. The caller holds the lock."""
         if self._reserve is None and self._may_lend():
             self._reserve = next((loan for loan in self._waiting if loan.may_use_reserve), None)
             if self._reserve is not None:
                 self._grant(self._reserve)
         while self._waiting and self._may_lend():
             loan = min(self._waiting, key=lambda loan: self._held[loan.key])
-            if not may_take(self._held[loan.key], self.size - 1 - self._held.total()):
+            free = self.size - 1 - self._held.total()  # without the reserve
+            if not may_take(self._held[loan.key], free):
                 return
             self._held[loan.key] += 1
             self._grant(loan)

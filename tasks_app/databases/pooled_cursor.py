@@ -15,6 +15,8 @@ Row = tuple[Any, ...]
 
 
 class _Result(NamedTuple):
+    """The rows and the cursor's attributes after one statement."""
+
     rows: Iterator[Row] = iter(())
     rowcount: int = -1
     description: Sequence[Sequence[object]] | None = None
@@ -22,7 +24,10 @@ class _Result(NamedTuple):
 
 
 class PooledCursor:
-    """`no_rows` is the value by which Django recognizes the end of the driver's `fetchmany()`."""
+    """A DB-API cursor that borrows a connection for each `execute`, and serves the results from memory.
+
+    `no_rows` is the value by which Django recognizes the end of the driver's `fetchmany()`.
+    """
 
     def __init__(
         self,

@@ -2,6 +2,9 @@
 
 Each thread still has its own wrapper, whose `connection` is None between loans. A thread never holds two connections,
 so threads cannot deadlock on the pool. Outside `pool.pooling()`, this class changes nothing.
+
+Uses of a connection nest: a statement may run in a transaction, inside `borrowed()`. The outermost use takes a loan
+from the pool (`pool.py`), and returns it when it ends.
 """
 
 import time
@@ -23,6 +26,8 @@ login_refused = Signal()
 
 
 class PooledWrapper(BaseDatabaseWrapper):
+    """The base class of every engine's `DatabaseWrapper`, which borrows its connection if there is a pool."""
+
     session_attributes: ClassVar[tuple[str, ...]] = ()  # describe the driver's connection, and move with it
     has_result_sets: ClassVar[bool] = False  # whether cursors support `nextset()`
     is_lost = False  # if set, the connection is not used again
@@ -32,7 +37,7 @@ class PooledWrapper(BaseDatabaseWrapper):
         self._lender: ConnectionPool | None = settings_dict.get(POOL_SETTING)
         self._loan: Loan | None = None
         self._uses = 0  # nested uses of the loan
-        self._transaction_has_use = False
+        self._transaction_has_use = False  # whether one of those uses is an open transaction
         self._must_reconnect = False
 
     @contextmanager
@@ -46,6 +51,7 @@ class PooledWrapper(BaseDatabaseWrapper):
             self._end_use()
 
     def ensure_connection(self) -> None:
+        """Connects as Django does, except between loans, where the next use will borrow a connection."""
         if self._lender is None or self._uses or self.in_atomic_block:
             super().ensure_connection()
         else:
@@ -61,6 +67,7 @@ class PooledWrapper(BaseDatabaseWrapper):
 
     @contextmanager
     def _borrow_cursor(self) -> Iterator[CursorWrapper]:
+        """Yields a real cursor, and keeps the connection until the block ends."""
         self._begin_use()
         try:
             with super()._cursor() as cursor:  # type: ignore[misc]
@@ -70,11 +77,15 @@ class PooledWrapper(BaseDatabaseWrapper):
 
     @contextmanager
     def temporary_connection(self) -> Iterator[CursorWrapper]:
-        with super().temporary_connection() if self._lender is None else self._borrow_cursor() as cursor:
+        cursor_context = super().temporary_connection() if self._lender is None else self._borrow_cursor()
+        with cursor_context as cursor:
             yield cursor
 
     def set_autocommit(self, autocommit: bool, force_begin_transaction_with_broken_autocommit: bool = False) -> None:
-        """Django calls this at both ends of a transaction, and when it connects."""
+        """Borrows a connection when a transaction begins, and returns it when the transaction ends.
+
+        Django calls this at both ends of a transaction, and when it connects.
+        """
         self.validate_no_atomic_block()
         if not self._transaction_has_use:
             self._begin_use()
@@ -95,6 +106,7 @@ class PooledWrapper(BaseDatabaseWrapper):
             raise
 
     def connect(self) -> None:
+        """Connects, and sends `login_refused` if the database refuses the login."""
         try:
             super().connect()
         except Exception as error:  # Django has not translated the driver's error yet.
@@ -104,7 +116,10 @@ class PooledWrapper(BaseDatabaseWrapper):
         self._must_reconnect = False
 
     def close(self) -> None:
-        """This thread's next statement gets a new connection, because the idle ones may be as broken as its last."""
+        """Closes the connection, and makes this thread's next statement open a new one.
+
+        The pool's idle connections may be as broken as this one.
+        """
         self._must_reconnect = True
         try:
             super().close()
@@ -114,6 +129,7 @@ class PooledWrapper(BaseDatabaseWrapper):
                 self._end_use()
 
     def _begin_use(self, *, may_use_reserve: bool = False) -> None:
+        """Counts a use of the connection. The outermost use waits for a loan from the pool."""
         if self._lender is not None and not self._uses and not self.in_atomic_block:
             seconds = max(1.0, min(RESPONSE_TIMEOUT_SECONDS, borrower.deadline - time.monotonic()))
             loan = self._lender.acquire(seconds, may_use_reserve=may_use_reserve)
@@ -126,6 +142,7 @@ class PooledWrapper(BaseDatabaseWrapper):
         self._uses += 1
 
     def _end_use(self) -> None:
+        """Ends a use of the connection. The outermost use returns the loan to the pool."""
         if self._lender is None or self._loan is None or self._uses > 1:
             self._uses -= 1
             return
@@ -137,6 +154,7 @@ class PooledWrapper(BaseDatabaseWrapper):
             self._loan, self._uses = None, 0
 
     def _attach(self, session: Session | None) -> None:
+        """Resets this wrapper for a new loan, and gives it the loan's open connection, if there is one."""
         self.autocommit = True
         self.closed_in_transaction = self.needs_rollback = self.errors_occurred = self.is_lost = False
         if session is not None:

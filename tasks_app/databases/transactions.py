@@ -125,6 +125,7 @@ class Tx:
         return self._one(sql, params, lambda: self._cursor.fetchone())
 
     def _one(self, sql: str, params: Sequence[Any], read: Callable[[], T]) -> T:
+        """Executes one statement and returns `read()`. It remembers an error for `raise_if_failed`."""
         try:
             self._cursor.execute(sql, params)
             return read()
@@ -178,6 +179,7 @@ class Tx:
             self.execute(*insert_statement(table, columns, rows))
 
     def after_commit(self, action: Callable[[], None]) -> None:
+        """Registers `action` to run once this transaction has committed. A rollback or a retry discards it."""
         self._after_commit.append(action)
 
     def set_rollback(self) -> None:
@@ -229,7 +231,7 @@ def run_transaction(
     connection = connections[DATABASE]
     backend = backend_of(connection)
     ends_at = time.monotonic() + min(seconds_left(), within_seconds)
-    for attempt in range(1, TRIES_MAX + 1):
+    for try_number in range(1, TRIES_MAX + 1):
         committing = False
         end_sql = None
         tx: Tx | None = None
@@ -247,7 +249,7 @@ def run_transaction(
                 end_sql = backend.transaction_end_sql()
                 committing = True
         except Restart as restart:
-            if attempt == TRIES_MAX:
+            if try_number == TRIES_MAX:
                 raise
             with transaction_deadline(ends_at):
                 restart.prepare()
@@ -255,7 +257,7 @@ def run_transaction(
             code = error_code(error)
             if code in ROLLED_BACK_CODES or any(engine.is_busy(error) for engine in ENGINES):
                 telemetry.database_retried(code)
-                if attempt == TRIES_MAX or time.monotonic() >= ends_at:
+                if try_number == TRIES_MAX or time.monotonic() >= ends_at:
                     raise
             elif committing or is_lost(error):
                 _drop(connection)
@@ -266,11 +268,11 @@ def run_transaction(
                     return _resolve(on_unknown, error, end_sql)
                 telemetry.database_retried(code)
                 # Do not wait here for a database that is down: the caller has its own timeout.
-                if attempt >= 2:
+                if try_number >= 2:
                     raise
             else:
                 raise
-            time.sleep(_backoff_seconds(attempt))
+            time.sleep(_backoff_seconds(try_number))
         else:
             # Outside the `try`: the commit has happened, so a failure from here on must not cause a retry.
             for action in tx._after_commit:
@@ -298,6 +300,11 @@ def run_verified_transaction(
 
 
 def _resolve(on_unknown: Callable[[], T] | None, cause: Exception, end_sql: str | None) -> T:
+    """Finds out with `on_unknown` whether a COMMIT took effect, and returns its answer.
+
+    `end_sql` waits for the lost transaction to end. Raises CommitOutcomeUnknown if there is no `on_unknown`, or if the
+    database fails again.
+    """
     if on_unknown is None:
         raise CommitOutcomeUnknown(str(cause)) from cause
     try:
@@ -311,7 +318,11 @@ def _resolve(on_unknown: Callable[[], T] | None, cause: Exception, end_sql: str 
 
 def error_code(error: Exception) -> ErrorCode:
     """Returns the error code from the server or client library, or 0 if there is none."""
-    return next((code for engine in ENGINES if (code := engine.code(error))), 0)
+    for engine in ENGINES:
+        code = engine.code(error)
+        if code:
+            return code
+    return 0
 
 
 def run_insert_transaction(fn: Callable[[Tx], T], *, unique: str, on_unknown: Callable[[], T] | None = None) -> T:
@@ -335,11 +346,15 @@ def violated(error: Exception, *constraints: str) -> bool:
     """
     if not isinstance(error, IntegrityError):
         return False
-    name = next(filter(None, (engine.constraint(error) for engine in ENGINES)), None)
-    return name is not None and (not constraints or name in constraints)
+    for engine in ENGINES:
+        name = engine.constraint(error)
+        if name:
+            return not constraints or name in constraints
+    return False
 
 
 def is_lost(error: Exception) -> bool:
+    """Whether the error means that the connection is unusable, so that only a new one can recover."""
     return isinstance(error, InterfaceError) or any(engine.is_lost(error) for engine in ENGINES)
 
 
@@ -353,14 +368,15 @@ def is_database_unavailable(error: BaseException) -> bool:
 
 
 def _drop(connection: Any) -> None:
+    """Closes a lost connection, and ignores a database error in doing so."""
     try:
         connection.close()
     except DatabaseError:
         logger.debug("closing a lost connection failed", exc_info=True)
 
 
-def _backoff_seconds(attempt: int) -> float:
-    ceiling = min(BACKOFF_SECONDS_MAX, BACKOFF_SECONDS_MIN * 2**attempt)
+def _backoff_seconds(try_number: int) -> float:
+    ceiling = min(BACKOFF_SECONDS_MAX, BACKOFF_SECONDS_MIN * 2**try_number)
     return random.uniform(BACKOFF_SECONDS_MIN, ceiling)  # noqa: S311 - jitter
 
 

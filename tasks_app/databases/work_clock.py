@@ -1,4 +1,7 @@
-"""Measures how long database work takes, without the round trips that it would need for any number of rows."""
+"""Measures how long database work takes, without the round trips that it would need for any number of rows.
+
+Retention uses it to time its batches, so that the latency of a distant database does not count as work.
+"""
 
 import statistics
 import time

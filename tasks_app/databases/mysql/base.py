@@ -54,6 +54,7 @@ class CursorWrapper(mysql_base.CursorWrapper):
         self._connection = connection
 
     def execute(self, query: Any, args: Any = None) -> Any:
+        """Executes a statement. Retries a plain read outside a transaction if its connection was lost."""
         try:
             return self._execute(query, args)
         except OperationalError:
@@ -96,6 +97,7 @@ class CursorWrapper(mysql_base.CursorWrapper):
                 raise
 
     def _call(self, call: Callable[..., Any], *args: Any) -> Any:
+        """Calls the driver. Turns constraint violations into IntegrityError, and notes a lost connection."""
         try:
             return call(*args)
         except OperationalError as error:
@@ -114,7 +116,8 @@ class DatabaseWrapper(PingingWrapper, mysql_base.DatabaseWrapper, Backend):
     session_attributes = ("_used_at", "_lock_wait")
     SchemaEditorClass = DatabaseSchemaEditor
     _begin_pending = False  # a transaction has begun, and has sent no statement yet
-    _lock_wait = _lock_wait_wanted = ROW_LOCK_SECONDS  # as set in the session; for the next transaction
+    _lock_wait = ROW_LOCK_SECONDS  # the lock timeout that is set in the session
+    _lock_wait_wanted = ROW_LOCK_SECONDS  # the one that the next transaction needs
 
     def get_connection_params(self) -> dict[str, Any]:
         params = super().get_connection_params()
@@ -155,13 +158,13 @@ class DatabaseWrapper(PingingWrapper, mysql_base.DatabaseWrapper, Backend):
             self.settings_dict["OPTIONS"] = default
 
     def _set_autocommit(self, autocommit: bool) -> None:
-        """Deferred to the next statement; see `take_preamble`."""
+        """Does nothing, because `take_preamble` sends the setting with the next statement."""
 
     def _start_transaction_under_autocommit(self) -> None:
         self._begin_pending = True
 
     def take_preamble(self) -> list[str]:
-        """Pending session settings, which the caller must send ahead of its statement."""
+        """Returns the pending SET statements, and counts them as sent. The caller must send them ahead of its own."""
         preamble = []
         # The driver knows the server's flag from the last response.
         if bool(self.connection.get_autocommit()) != self.autocommit:

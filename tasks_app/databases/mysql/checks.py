@@ -15,6 +15,7 @@ PACKET_BYTES_ADVISED = 16 * 1024 * 1024
 
 
 def setting_faults(connection: BaseDatabaseWrapper) -> list[str]:
+    """Returns a message for each version, setting or character set that would break a guarantee."""
     # MariaDB renamed tx_isolation in 11.1 and keeps both for now; MySQL 8 has only the new name.
     sql = "SHOW SESSION VARIABLES WHERE Variable_name IN ('transaction_isolation', 'tx_isolation')"
     _, isolation = first_row(connection, sql)
@@ -45,7 +46,7 @@ def setting_faults(connection: BaseDatabaseWrapper) -> list[str]:
 
 
 def _fixed_setting_faults(connection: BaseDatabaseWrapper) -> list[str]:
-    """Settings that only an administrator can change. Not every server has all of them."""
+    """Checks the settings that only an administrator can change. Not every server has all of them."""
     with connection.cursor() as cursor:
         cursor.execute("SHOW SESSION VARIABLES")
         variables = dict(cursor.fetchall())
@@ -72,7 +73,10 @@ def _fixed_setting_faults(connection: BaseDatabaseWrapper) -> list[str]:
 
 
 def _character_set_faults(connection: BaseDatabaseWrapper) -> list[str]:
-    """Columns take the database's character set when they are created; anything but utf8mb4 refuses some text."""
+    """Reports a database or columns whose character set is not utf8mb4, and so refuses some text.
+
+    Columns take the database's character set when they are created.
+    """
     faults: list[str] = []
     quoted = connection.ops.quote_name
     (database, character_set) = first_row(connection, "SELECT DATABASE(), @@character_set_database")

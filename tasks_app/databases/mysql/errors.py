@@ -70,5 +70,9 @@ class MySQLErrors(Errors):
         return self.code(error) in LOST_CODES
 
     def constraint(self, error: Exception) -> str | None:
-        found = _VIOLATED_CONSTRAINT.search(str(error.args[-1])) if self.code(error) else None
-        return found[found.lastindex or 0] if found else None
+        if not self.code(error):
+            return None
+        match = _VIOLATED_CONSTRAINT.search(str(error.args[-1]))
+        if match is None:
+            return None
+        return match[match.lastindex or 0]  # Each alternative of the pattern has one group.

@@ -39,9 +39,8 @@ class DatabaseSchemaEditor(mysql_schema.DatabaseSchemaEditor):
         with self.connection.cursor() as cursor:
             cursor.execute(f"SHOW COLUMNS FROM {self.quote_name(table)}")
             found = {name for name, *_ in cursor.fetchall()}
-        if missing := [
-            field.column for field in model._meta.local_fields if field.column and field.column not in found
-        ]:
+        missing = [field.column for field in model._meta.local_fields if field.column and field.column not in found]
+        if missing:
             raise DatabaseError(
                 TABLE_EXISTS, f"Table '{table}' already exists, without the columns {', '.join(missing)}"
             )

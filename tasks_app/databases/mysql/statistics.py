@@ -14,6 +14,7 @@ _MYSQL_ANALYZES_WITHOUT_BLOCKING: Final = (8, 0, 24)
 
 
 def refresh(server: Any, tables: Collection[str], rows_when_analyzed: dict[tuple[str, str], int]) -> None:
+    """Updates the planner's statistics of `tables`. `server` is Django's connection."""
     with server.cursor() as cursor:
         if server.mysql_is_mariadb:
             for table in tables:
@@ -23,6 +24,7 @@ def refresh(server: Any, tables: Collection[str], rows_when_analyzed: dict[tuple
 
 
 def _analyze_doubled(cursor: Any, tables: Collection[str], rows_when_analyzed: dict[tuple[str, str], int]) -> None:
+    """Analyzes each table that has twice as many rows as when it was last analyzed on this server."""
     cursor.execute("SELECT @@server_uuid")
     (server_id,) = cursor.fetchone()
     for table in tables:
@@ -33,7 +35,7 @@ def _analyze_doubled(cursor: Any, tables: Collection[str], rows_when_analyzed: d
 
 
 def _estimated_rows(cursor: Any, table: str) -> int:
-    """MySQL caches the row counts in information_schema for a day, but EXPLAIN shows InnoDB's current estimate."""
+    """Returns InnoDB's current estimate from EXPLAIN, because MySQL caches information_schema's counts for a day."""
     cursor.execute(f"EXPLAIN FORMAT=TRADITIONAL SELECT 1 FROM {table}")  # noqa: S608
     plan = dict(zip([column[0] for column in cursor.description], cursor.fetchone(), strict=True))
     return int(plan["rows"] or 0)

@@ -42,7 +42,10 @@ class MySQLUpkeep(Upkeep):
                 raise
 
     def _close_outdated_session(self, run: Callable[[str], Rows]) -> None:
-        """A global `transaction_read_only` affects only new sessions, so an older one would hide it."""
+        """Closes the connection if the server is set to read-only, so that the probe uses a new one.
+
+        A global `transaction_read_only` affects only new sessions, so an older one would hide it.
+        """
         # MariaDB calls it tx_read_only before 11.1.
         sql = "SHOW GLOBAL VARIABLES WHERE Variable_name IN ('transaction_read_only', 'tx_read_only')"
         variables = run(sql)
@@ -75,10 +78,10 @@ class MySQLUpkeep(Upkeep):
         statistics.refresh(self.connection, tables, rows_when_analyzed)
 
     def old_snapshots(self, before_us: int) -> dict[str, int]:
-        """InnoDB shows transactions only to users with the PROCESS privilege."""
+        """Reports none, because InnoDB shows transactions only to users with the PROCESS privilege."""
         return {}
 
     def size(self) -> Size:
-        """This is InnoDB's estimate, which MySQL caches for up to a day."""
+        """Returns InnoDB's estimate, which MySQL caches for up to a day."""
         sql = "SELECT SUM(data_length + index_length) FROM information_schema.tables WHERE table_schema = DATABASE()"
         return Size(int(first_row(self.connection, sql)[0]))

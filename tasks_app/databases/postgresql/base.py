@@ -1,9 +1,10 @@
 """The PostgreSQL backend. Unlike Django's, it keeps no state in a shared session, so it works behind PgBouncer.
 
 The driver is always in autocommit mode. BEGIN and the transaction's settings (`session`) travel in the packet of the
-first statement. A statement outside a transaction gets the same settings, because the server runs a packet as one
-transaction. A direct connection keeps the usual settings in its session, so its plain reads are sent alone. There are
-no prepared statements and no server-side cursors.
+first statement, as its *preamble*. A packet is several statements, joined by semicolons and sent at once. A statement
+outside a transaction gets the same settings, because the server runs a packet as one transaction. A direct connection
+(one without a pooler) keeps the usual settings in its session, so its plain reads are sent alone. There are no prepared
+statements and no server-side cursors.
 
 A connection that has been idle is pinged before its next use outside a transaction. It is discarded if its server is
 gone or refuses writes, and the next one may reach another server.
@@ -44,7 +45,7 @@ class DatabaseOperations(operations.DatabaseOperations):
         return cast.replace("UPPER(%s::text)", 'UPPER(%s::text COLLATE "default")')
 
     def bulk_insert_sql(self, fields: Any, placeholder_rows: Any) -> str:
-        """Django casts the values to arrays of the columns' types, and a cast cannot name a collation."""
+        """Removes the collation from Django's casts to arrays of the columns' types, because a cast cannot name one."""
         return super().bulk_insert_sql(fields, placeholder_rows).replace(' COLLATE "C"[]', "[]")
 
     def compose_sql(self, sql: str, params: Any) -> str:
@@ -91,9 +92,13 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
         self._require_one_server()
 
     def _require_one_server(self) -> None:
-        """A standby lacks the session's settings and the latest commits. Pgpool-II chooses one per connection."""
+        """Refuses a connection whose reads go to a standby while its writes go to the primary.
+
+        A standby lacks the session's settings and the latest commits. Pgpool-II chooses one per connection.
+        """
         # The last question rules out a promotion between the first two.
-        if all(map(self._send, (session.READS_FROM_STANDBY, session.WRITES_TO_PRIMARY, session.READS_FROM_STANDBY))):
+        questions = (session.READS_FROM_STANDBY, session.WRITES_TO_PRIMARY, session.READS_FROM_STANDBY)
+        if all(self._send(question) for question in questions):
             self.close()
             raise OperationalError(
                 "a proxy sends reads to a standby, but Orbit must read from the primary."
@@ -101,8 +106,11 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
             )
 
     def _configure_session(self) -> None:
+        """Applies the usual settings to the session, if the connection is direct."""
         info = self.connection.info
-        if self._send(session.session_settings(announced_pid=info.backend_pid, server_version=info.server_version)):
+        statement = session.session_settings(announced_pid=info.backend_pid, server_version=info.server_version)
+        is_direct = self._send(statement)
+        if is_direct:
             self._session_settings = session.USUAL
 
     @contextmanager
@@ -121,15 +129,15 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
             self._send(f"SET ROLE {self.ops.quote_name(role)}")
 
     def _configure_timezone(self, connection: drivers.Connection) -> bool:
-        """Left to `preamble`."""
+        """Does nothing, because `preamble` sets the time zone."""
         return False
 
     def _configure_role(self, connection: drivers.Connection) -> bool:
-        """Left to `preamble`."""
+        """Does nothing, because `preamble` sets the role."""
         return False
 
     def _set_autocommit(self, autocommit: bool) -> None:
-        """Left to `preamble`."""
+        """Does nothing, because `preamble` begins transactions."""
 
     @contextmanager
     def writing(self, seconds: float) -> Iterator[None]:
@@ -140,8 +148,11 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
             self._lock_wait = ROW_LOCK_SECONDS
 
     def transaction_end_sql(self) -> str:
-        """A wait for a standby that is canceled or terminated leaves the commit visible but unreplicated.
-        Locking any row writes to the log, so the waiter's own COMMIT returns only once the standby has both."""
+        """Returns SQL that waits for the current transaction's advisory lock, and then for its replication.
+
+        A wait for a standby that is canceled or terminated leaves the commit visible but unreplicated. Locking any row
+        writes to the log, so the waiter's own COMMIT returns only once the standby has both.
+        """
         return f"SELECT {self._transaction_lock}; SELECT FROM django_migrations LIMIT 1 FOR KEY SHARE"
 
     @contextmanager

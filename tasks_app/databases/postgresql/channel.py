@@ -18,6 +18,12 @@ SESSION_NAME: Final = "orbit listener "  # followed by the node's incarnation
 
 
 class PostgreSQLChannel(Channel):
+    """Implements `Channel` with LISTEN and NOTIFY.
+
+    A listener puts its server's incarnation into its `application_name`, where other servers can see it. It also
+    listens on a channel of that name, on which it gets its own echo.
+    """
+
     def __init__(self, connection: DatabaseWrapper) -> None:
         self._connection = connection
 
@@ -54,7 +60,10 @@ class PostgreSQLChannel(Channel):
         return self._count(sql, SESSION_NAME, payload, silence_seconds * US_PER_SECOND, SESSION_NAME)
 
     def _count(self, sql: str, *params: object) -> int:
-        """Returns the number of rows. Django's cursor would replace a lost session with one that does not listen."""
+        """Executes `sql` on the driver's connection, and returns the number of rows.
+
+        Django's cursor would replace a lost session with one that does not listen.
+        """
         connection = self._connection
         with connection.wrap_database_errors, connection.round_trip(), connection.connection.cursor() as cursor:
             cursor.execute(sql, params)

@@ -49,6 +49,8 @@ _BACKUP_ROLES: Final = f"""
 
 @dataclass(frozen=True, slots=True)
 class Server:
+    """The row of the query `_SERVER`: what the checks need to know about the server and the login."""
+
     database: str  # The three names are quoted for SQL.
     role: str
     login: str
@@ -60,10 +62,12 @@ class Server:
     default_search_path: str
 
     def set_default(self, assignment: str) -> str:
+        """Returns the statement that makes a setting this login's default in this database."""
         return f"ALTER ROLE {self.login} IN DATABASE {self.database} SET {assignment}"
 
 
 def faults(connection: BaseDatabaseWrapper) -> list[str]:
+    """Returns a message for each fault that keeps Orbit from using this database."""
     try:
         server = Server(*first_row(connection, _SERVER))
     except (DataError, ProgrammingError) as error:
@@ -81,7 +85,10 @@ def faults(connection: BaseDatabaseWrapper) -> list[str]:
 
 
 def warnings(connection: BaseDatabaseWrapper) -> list[str]:
-    """pg_dump fails at a schema that it cannot read. The tables hold secrets, so Orbit grants nothing by itself."""
+    """Warns of logins that can read everything except Orbit's schema, at which their pg_dump would fail.
+
+    The tables hold secrets, so Orbit grants nothing by itself.
+    """
     (roles,) = first_row(connection, _BACKUP_ROLES)
     if roles is None:
         return []
@@ -139,7 +146,10 @@ def _setting_faults(server: Server) -> list[str]:
 
 
 def _search_path_faults(connection: BaseDatabaseWrapper, server: Server) -> list[str]:
-    """The default path starts with the role's name, so a project that logs in as `orbit` would see Orbit's tables."""
+    """Reports a search path in which Orbit's schema would hide the tables of a Django project.
+
+    The default path starts with the role's name, so a project that logs in as `orbit` would see Orbit's tables.
+    """
     path = [entry.strip(' "').replace("$user", server.role) for entry in server.default_search_path.split(",")]
     if SCHEMA not in path:
         return []
@@ -156,6 +166,7 @@ def _search_path_faults(connection: BaseDatabaseWrapper, server: Server) -> list
 
 
 def _schema_faults(connection: BaseDatabaseWrapper, server: Server) -> list[str]:
+    """Reports a role that may not use Orbit's schema, or may not create it if it is missing."""
     may_create, may_use, may_create_tables, is_empty = first_row(
         connection,
         "SELECT has_database_privilege(current_database(), 'CREATE'), has_schema_privilege(id, 'USAGE'),"
@@ -174,6 +185,7 @@ def _schema_faults(connection: BaseDatabaseWrapper, server: Server) -> list[str]
 
 
 def _table_faults(connection: BaseDatabaseWrapper, server: Server) -> list[str]:
+    """Reports a role that may not read and write all of Orbit's tables."""
     (count,) = first_row(
         connection,
         "SELECT count(DISTINCT oid) FROM pg_class, unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) AS privilege"
@@ -189,7 +201,7 @@ def _table_faults(connection: BaseDatabaseWrapper, server: Server) -> list[str]:
 
 
 def _sharing_faults(connection: BaseDatabaseWrapper) -> list[str]:
-    """In a shared schema, another project's superusers would become Orbit's operators."""
+    """Reports another Django project's tables in Orbit's schema. Its superusers would become Orbit's operators."""
     if first_row(connection, f"SELECT to_regclass('{SCHEMA}.django_migrations') IS NULL")[0]:
         return []
     with connection.cursor() as cursor:

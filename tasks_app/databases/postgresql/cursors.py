@@ -27,18 +27,20 @@ _NUL_IN_SEARCHES: Final = "\x01\uffff"  # sorts next to NUL, and is neither prin
 def _searchable(query: str, args: Parameters) -> Parameters:
     """Lets a search for text with NUL find nothing. PostgreSQL cannot store NUL, and the drivers refuse to send it."""
     values = args if isinstance(args, Sequence) else ()
-    if any(isinstance(one, str) and "\0" in one for one in values) and _PLAIN_READ.match(query):
-        return [one.replace("\0", _NUL_IN_SEARCHES) if isinstance(one, str) else one for one in values]
+    if any(isinstance(value, str) and "\0" in value for value in values) and _PLAIN_READ.match(query):
+        return [value.replace("\0", _NUL_IN_SEARCHES) if isinstance(value, str) else value for value in values]
     return args
 
 
 class CursorWrapper:
+    """Wraps the driver's cursor. It puts the connection's preamble (see `base.py`) before a statement."""
+
     def __init__(self, cursor: Cursor, connection: DatabaseWrapper) -> None:
         self.cursor = cursor
         self._connection = connection
 
     def execute(self, query: str, args: Parameters = None) -> None:
-        """Retries a plain read outside a transaction on a new connection, if its connection was lost."""
+        """Executes a statement. Retries a plain read outside a transaction if its connection was lost."""
         query, args = with_plain_values(query, args)
         args = _searchable(query, args)
         try:
@@ -71,7 +73,7 @@ class CursorWrapper:
         return None if IS_PSYCOPG2 else self.cursor.nextset()
 
     def fetchall(self) -> list[tuple[Any, ...]]:
-        """As on the other engines, a statement without a result has no rows."""
+        """Returns the remaining rows. As on the other engines, a statement without a result has none."""
         has_result = self.cursor.description is not None if IS_PSYCOPG2 else self.cursor.rownumber is not None
         return self.cursor.fetchall() if has_result else []
 

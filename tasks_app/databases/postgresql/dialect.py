@@ -64,8 +64,10 @@ class PostgreSQLDialect(Dialect):
         if len(row_ids) <= count:
             return super().lock_first(columns, table, key, row_ids, where, count)
         # A lateral join follows the list, and stops at the limit.
-        one = f"SELECT {columns} FROM {table} WHERE {key} = listed_id AND {where} FOR UPDATE SKIP LOCKED"
-        sql = f"SELECT found.* FROM unnest(ARRAY[{placeholders(row_ids)}]) listed_id, LATERAL ({one}) found LIMIT %s"
+        lock_row = f"SELECT {columns} FROM {table} WHERE {key} = listed_id AND {where} FOR UPDATE SKIP LOCKED"
+        sql = (
+            f"SELECT found.* FROM unnest(ARRAY[{placeholders(row_ids)}]) listed_id, LATERAL ({lock_row}) found LIMIT %s"
+        )
         return sql, [*row_ids, count]
 
     def null_order(self, column: str) -> str:
@@ -78,6 +80,7 @@ class PostgreSQLDialect(Dialect):
         return f"{column} IS NULL ORDER BY {key} DESC"
 
     def key_locks(self, keys: Collection[str]) -> list[Query]:
+        """Takes an advisory lock for each key, on two 32-bit numbers from the key's hash."""
         # Sorted, so that overlapping batches cannot deadlock. Pairs never collide with locks on a single number.
         pairs = sorted({struct.unpack_from(">ii", hashlib.sha256(key.encode()).digest()) for key in keys})
         rows = ", ".join(f"({high}, {low})" for high, low in pairs)

@@ -2,6 +2,9 @@
 
 The planner expects one row for a queue, tenant or state that its statistics lack, and then all indexes look equally
 good. These definitions take the bad choices away: a query can use a partial index only if it implies the condition.
+
+PostgreSQL has no index hints, so Orbit imitates them. `schema.py` creates some indexes with a condition that is always
+true, and `hint` adds that condition to the queries that should use the index.
 """
 
 from typing import Final

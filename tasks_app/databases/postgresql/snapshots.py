@@ -56,7 +56,10 @@ def held_since(connection: BaseDatabaseWrapper, before_us: int) -> dict[str, int
 
 
 def _date(cursor: CursorWrapper, horizon: str, before_us: int) -> int | None:
-    """Returns when the first audit entry after `horizon` was written, or None if that was after `before_us`."""
+    """Returns when the first audit entry after `horizon` was written, or None if that was after `before_us`.
+
+    It does a binary search over the seconds, because an audit entry's id begins with its time.
+    """
     seconds = range(before_us - DATED_SECONDS_MAX * US_PER_SECOND, before_us + 1, US_PER_SECOND)
 
     def existed_at(at_us: int) -> bool:

@@ -35,7 +35,7 @@ class PostgreSQLUpkeep(Upkeep):
         return f"PostgreSQL {version}, schema {SCHEMA}, READ COMMITTED, UTF8, {'durable' if durable else 'fsync off'}"
 
     def probe(self, run: Callable[[str], object]) -> None:
-        """The UPDATE matches no row, but is refused whenever a submit would be."""
+        """Runs an UPDATE that matches no row, but is refused whenever a submit would be."""
         try:
             run("UPDATE orbit_application SET running = running WHERE application_id = ''")
         except ProgrammingError as error:
@@ -44,7 +44,7 @@ class PostgreSQLUpkeep(Upkeep):
 
     @contextmanager
     def migration_lock(self, waiting: Callable[[], None]) -> Iterator[None]:
-        """The first holder also creates the schema."""
+        """Takes the lock, and creates Orbit's schema if it is missing. Explains a migration's lack of privileges."""
         with migration_lock(self.connection, waiting):
             # IF NOT EXISTS would need the privilege even if the schema exists.
             if first_row(self.connection, f"SELECT to_regnamespace('{SCHEMA}') IS NULL")[0]:

@@ -55,10 +55,10 @@ class SQLiteUpkeep(Upkeep):
             yield
 
     def refresh_statistics(self, tables: Collection[str], rows_when_analyzed: dict[tuple[str, str], int]) -> None:
-        """SQLite plans Orbit's queries without statistics."""
+        """Does nothing, because SQLite plans Orbit's queries without statistics."""
 
     def old_snapshots(self, before_us: int) -> dict[str, int]:
-        """SQLite keeps no old rows in its tables."""
+        """Reports none, because SQLite keeps no old rows in its tables."""
         return {}
 
     def size(self) -> Size:

@@ -28,7 +28,10 @@ _cache: dict[bytes, tuple[Principal, float]] = {}  # token digest -> (principal,
 
 
 def authenticate(request: HttpRequest) -> Principal:
-    """Raises Unauthenticated, or RateLimited after too many failures from one address."""
+    """Returns the principal of the request's token, from the database, and caches it for `cached_principal`.
+
+    Raises Unauthenticated, or RateLimited after too many failures from one address.
+    """
     token = _token(request)
     try:
         if token is None:
@@ -69,12 +72,17 @@ class AuthFailures:
         """Counts one failure. Returns None if the address is within its limit, otherwise the milliseconds to wait."""
         now, per_second = self._clock(), self._per_minute / 60
         with self._lock:
-            left, at = self._buckets.pop(address, (self._per_minute, now))
-            left = min(self._per_minute, left + (now - at) * per_second)
-            self._buckets[address] = (left - 1 if left >= 1 else left, now)
+            left, counted_at = self._buckets.pop(address, (self._per_minute, now))
+            left = min(self._per_minute, left + (now - counted_at) * per_second)
+            is_within_limit = left >= 1
+            if is_within_limit:
+                left -= 1
+            self._buckets[address] = (left, now)
             if len(self._buckets) > ADDRESSES_MAX:
                 self._buckets.popitem(last=False)
-        return None if left >= 1 else int((1 - left) / per_second * 1000) + 1
+        if is_within_limit:
+            return None
+        return int((1 - left) / per_second * 1000) + 1
 
 
 @functools.cache

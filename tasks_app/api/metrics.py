@@ -30,6 +30,8 @@ _QUEUE = ("application", "namespace", "queue")
 
 
 class ObservationCollector(Collector):
+    """Reads the stored observation at each scrape, and turns it into gauges."""
+
     def describe(self) -> Iterable[Metric]:
         return []  # otherwise the registry would call collect() at import time
 
@@ -116,8 +118,8 @@ def _gauges(found: Observation) -> Iterable[Metric]:
         ("counter",),
     )
     for prefix, drifts in (("", found.drifts), ("application_", found.application_drifts)):
-        drift.add_metric([f"{prefix}unfinished"], sum(one.unfinished for one in drifts))
-        drift.add_metric([f"{prefix}running"], sum(one.running for one in drifts))
+        drift.add_metric([f"{prefix}unfinished"], sum(off_by.unfinished for off_by in drifts))
+        drift.add_metric([f"{prefix}running"], sum(off_by.running for off_by in drifts))
     yield drift
     if found.check_at is not None and found.check_faults is not None:
         yield _unlabeled_gauge("orbit_check_faults", "Faults that the last orbit_check found", found.check_faults)

@@ -30,6 +30,7 @@ class RequestContextMiddleware:
             return response
 
     def _in_context(self, request: HttpRequest) -> HttpResponse:
+        """Handles the request with its ids bound to the log, and adds them to the response's headers."""
         context = context_of(request)
         client_id = header_once(request, "x-request-id")  # logged alongside the server's id, never used in its place
         logged = log_fields(request_id=context.request_id, traceparent=context.traceparent, client_id=client_id)
@@ -41,6 +42,7 @@ class RequestContextMiddleware:
         return response
 
     def _respond(self, request: HttpRequest) -> HttpResponse:
+        """Calls the next handler. An API request needs an allowed host, in `Host` or else in `Orbit-Host`."""
         if is_api(request):
             try:
                 request.get_host()

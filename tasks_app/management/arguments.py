@@ -17,7 +17,9 @@ from tasks_app.limits import QUOTA_MAX, START_RATE_PER_MS_MAX, START_RATE_STARTS
 from tasks_app.states import Action
 
 NONE: Final = "none"
-DEFAULT_ACTIONS: Final = tuple(a for a in Action.values if a.startswith(("tasks:", "queues:", "plans:", "operations:")))
+DEFAULT_ACTIONS: Final = tuple(
+    action for action in Action.values if action.startswith(("tasks:", "queues:", "plans:", "operations:"))
+)
 WORKER_ACTIONS: Final = (Action.WORKERS_CONNECT.value, Action.WORKERS_CONSUME.value)
 _NO_SUCH_TABLE: Final = ("no such table", "1146", "doesn't exist", "42P01")
 _UNIT_MS: Final = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}
@@ -52,7 +54,7 @@ def seconds(text: str) -> int:
 
 
 def overlap_seconds(text: str) -> int:
-    """With 0, the old credential expires immediately."""
+    """Reads how long a rotated credential stays valid. With 0, it expires immediately."""
     return _bounded_int(text, 0, QUOTA_MAX // 1_000_000)
 
 

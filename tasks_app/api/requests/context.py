@@ -18,6 +18,8 @@ _CLIENT_ID_LENGTH_MAX: Final = 128
 
 @dataclass(frozen=True)
 class RequestContext:
+    """The ids by which a request is known in logs and traces."""
+
     request_id: str
     own_span: str | None  # the `traceparent` of this request in its caller's trace
     # The parent of the tasks that the request creates. It is the caller's span if this node records none.
@@ -29,7 +31,11 @@ def context_of(request: HttpRequest, *, traceparent: str | None = None) -> Reque
     context: RequestContext | None = getattr(request, _ATTRIBUTE, None)
     if context is None:
         caller = read_traceparent(header_once(request, "traceparent"))
-        context = RequestContext(secrets.token_hex(16), traceparent or child_traceparent(caller), traceparent or caller)
+        context = RequestContext(
+            request_id=secrets.token_hex(16),
+            own_span=traceparent or child_traceparent(caller),
+            traceparent=traceparent or caller,
+        )
         setattr(request, _ATTRIBUTE, context)
     return context
 

@@ -1,4 +1,9 @@
-"""Signed page cursors, valid only for the list and the filters that they were issued for."""
+"""Signed page cursors, valid only for the list and the filters that they were issued for.
+
+A cursor has a *position*, which says where the next page starts, and a hash of its *binding*. The binding is a list of
+JSON values that identifies the list: its name, the namespace and the filters. Servers of different releases accept each
+other's cursors only while they build equal bindings.
+"""
 
 import contextlib
 import hashlib
@@ -14,7 +19,10 @@ _LENGTH_MAX: Final = 1024  # a position can be a fairness key of 512 bytes
 
 
 class _Utf8Json:
-    """Django's serializer escapes a character to as many as 12 bytes, which makes some cursors too long for a query."""
+    """Serializes a cursor as UTF-8 JSON.
+
+    Django's serializer escapes a character to as many as 12 bytes, which makes some cursors too long for a query.
+    """
 
     def dumps(self, value: Any) -> bytes:
         return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode()

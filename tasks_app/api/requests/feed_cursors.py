@@ -1,4 +1,8 @@
-"""Converts between places in a namespace's event feed and their cursors."""
+"""Converts between places in a namespace's event feed and their cursors.
+
+A cursor stores one of three things: a position, the text `position:since` (the two fields of a `Place`), or the id of
+an event that had no position yet.
+"""
 
 import re
 from typing import Final

@@ -65,7 +65,7 @@ def refusal_response(request: HttpRequest, error: errors.OrbitError) -> HttpResp
     response["Cache-Control"] = "no-store"
     response._has_been_logged = True  # type: ignore[attr-defined]  # or Django logs a warning for each refusal
     if error.retry_after_ms is not None and status in (429, 503):
-        response["Retry-After"] = str(-(-error.retry_after_ms // 1000))
+        response["Retry-After"] = str(-(-error.retry_after_ms // 1000))  # in seconds, rounded up
     if status == 401:  # RFC 6750: no error code where no credential was given at all
         has_credential = "HTTP_AUTHORIZATION" in request.META
         response["WWW-Authenticate"] = 'Bearer error="invalid_token"' if has_credential else "Bearer"
@@ -117,7 +117,7 @@ def unknown_path(request: HttpRequest) -> HttpResponse:
 
 @csrf_exempt
 def unserved_socket(request: HttpRequest) -> HttpResponse:
-    """A node that serves a WebSocket's path answers before Django, so this runs only on other servers."""
+    """Explains that a WebSocket's path is not served here. A server with the matching role answers before Django."""
     message = "this server does not serve this WebSocket: connect to `manage.py orbit_serve` with the matching role"
     return refusal_response(request, errors.NotFound(message))
 

@@ -103,12 +103,13 @@ def plans(principal: Principal, page: tuple[list[PlanView], str | None]) -> tupl
     following = later.values_list("plan_id", flat=True).first()
     if following is None:
         return found, None
+    # Keep only as much of the hidden id as it takes to sort before the next plan's.
     shared = len(os.path.commonprefix([last, following]))
     return found, last[: shared + 1].ljust(len(last), "f")
 
 
 def _with_readable_definition(principal: Principal, document: Document, raw: str) -> Document:
-    """Without `plans:read` the definition's `task.payload` is null."""
+    """Returns the document, with the definition's `task.payload` set to null unless the caller has `plans:read`."""
     if principal.may(Action.PLANS_READ):
         return document
     members = parse_document(raw).members()
@@ -128,7 +129,11 @@ def _tasks_in_scope(principal: Principal, task_ids: Collection[str]) -> set[str]
 
 def _versions_in_scope(principal: Principal, versions: QuerySet[PlanVersion]) -> set[tuple[str, int]]:
     """(plan_id, version) of those whose task is for a queue in the scope."""
-    return {(one.plan_id, one.version) for one in versions.iterator() if _is_for_scope(principal, one.definition)}
+    return {
+        (version.plan_id, version.version)
+        for version in versions.iterator()
+        if _is_for_scope(principal, version.definition)
+    }
 
 
 def _is_for_scope(principal: Principal, definition: str) -> bool:

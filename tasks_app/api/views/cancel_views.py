@@ -56,7 +56,10 @@ class TasksCancel(Endpoint):
             # This comes first, so that the selection includes the tasks that arrive until it is stored.
             before = _end_of_selection(task_filter)
             bulk_cancellation.cancel_on_arrival(self.principal, task_filter, cancel, before=before)
-        created_to, after = (_end_of_selection(task_filter), None) if cursor is None else unsign_cursor(cursor, binding)
+        if cursor is None:
+            created_to, after = _end_of_selection(task_filter), None
+        else:
+            created_to, after = unsign_cursor(cursor, binding)
         start = Position.decode(after)
         task_filter = replace(task_filter, created_to=created_to)
         if is_dry_run:
@@ -87,7 +90,9 @@ class TasksCancel(Endpoint):
         *filters, fairness_key, tag = astuple(task_filter)
         if fairness_key is not None:  # only if set, so that nodes of earlier releases share other cursors
             filters.append(fairness_key)
-        descendants = "tree" if scope is Scope.TREE else scope is Scope.CHILDREN
+        descendants: str | bool = scope is Scope.CHILDREN
+        if scope is Scope.TREE:
+            descendants = "tree"
         return ["cancel", self.principal.namespace_id, *filters, descendants, is_dry_run, *tag_binding(tag)]
 
 
@@ -99,7 +104,7 @@ def _scope(fields: Fields) -> Scope:
 
 
 def _end_of_selection(task_filter: TaskFilter) -> int:
-    """Excludes tasks accepted from now on, so that the run ends even while new tasks keep arriving."""
+    """Returns the filter's `created_to`, but at most now, so that the run ends even while new tasks keep arriving."""
     just_after_now = database_now_us() + 1
     return just_after_now if task_filter.created_to is None else min(task_filter.created_to, just_after_now)
 
@@ -130,6 +135,7 @@ def _filter(fields: Fields) -> TaskFilter:
 
 
 def name_filter(fields: Fields, member: str, *, length_max: int = _NAME_LENGTH_MAX) -> str | None:
+    """Returns the optional member of a filter. Raises InvalidArgument unless it is a printable name."""
     name = fields.string(member)
     if name is not None and (reason := printable_fault(name, length_max=length_max)):
         raise InvalidArgument.field(member, reason)

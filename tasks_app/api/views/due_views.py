@@ -40,7 +40,7 @@ class TasksDue(Endpoint):
             self.principal,
             _name(fields, "worker_name"),
             [read_identity(node) for node in queues],
-            [(_name(one, "handler"), _name(one, "handler_version")) for one in handlers],
+            [(_name(handler, "handler"), _name(handler, "handler_version")) for handler in handlers],
             resource_keys=fields.boolean("resource_keys") is not False,
         )
         return self.respond({"due": due.value})

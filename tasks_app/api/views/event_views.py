@@ -91,7 +91,10 @@ class Feed(_Events):
         return response
 
     def _start(self) -> Place:
-        """After a wait, the request continues where it was. A second `now` would skip the event that woke it."""
+        """Returns the place from which to read the feed.
+
+        After a wait, the request continues where it was. A second `now` would skip the event that woke it.
+        """
         earlier = long_polling.earlier_wait(self.http)
         if "position" in earlier:
             return Place(earlier["position"], earlier["since"])

@@ -56,7 +56,8 @@ class OutboxCancel(Endpoint):
 
 def _request(task: Fields) -> CancelRequest:
     scope, defer = task.string("scope"), bool(task.boolean("defer"))
-    if scope not in SCOPES and (scope is not None or defer):
+    needs_valid_scope = scope is not None or defer
+    if needs_valid_scope and scope not in SCOPES:
         raise InvalidArgument.field("scope", f"must be one of {', '.join(SCOPES)}")
     return CancelRequest(reason_of(task), scope or "TASK", defer)
 
@@ -78,4 +79,6 @@ class OutboxRelease(Endpoint):
     def post(self, request: Request) -> HttpResponse:
         keys = map(read_string, self.fields().required_elements("keys", at_most=KEYS_MAX))
         # No other key can exist, and MySQL refuses to compare one with the column.
-        return self.respond(short_history.release(self.principal, [key for key in keys if key.isascii()])._asdict())
+        ascii_keys = [key for key in keys if key.isascii()]
+        released = short_history.release(self.principal, ascii_keys)
+        return self.respond(released._asdict())

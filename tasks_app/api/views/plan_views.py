@@ -124,11 +124,11 @@ class PlansSync(Endpoint):
         nodes = fields.required_elements("plans", at_most=syncing.PLANS_MAX)
         items = [read_object(node, required=("name", "definition"), optional=("aliases",)) for node in nodes]
         declared = [(item.required_string("name"), read_definition(item.required_node("definition"))) for item in items]
-        aliases = {
-            item.required_string("name"): [read_string(node) for node in former]
-            for item in items
-            if (former := item.elements("aliases", at_most=syncing.ALIASES_MAX))
-        }
+        aliases = {}
+        for item in items:
+            former_names = item.elements("aliases", at_most=syncing.ALIASES_MAX)
+            if former_names:
+                aliases[item.required_string("name")] = [read_string(node) for node in former_names]
         tasks = [_declared_task(node) for node in fields.elements("tasks", at_most=syncing.TASKS_MAX) or ()]
         if fields.boolean("stopping"):
             synced = syncing.withdraw(self.principal, worker_id)

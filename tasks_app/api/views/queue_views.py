@@ -191,7 +191,7 @@ class QueueKeys(Endpoint):
         fields = self.fields()
         given, defaults = _settings(fields), KeySettings()._asdict()
         if given:
-            del defaults["paused"]
+            del defaults["paused"]  # Changing another setting must not resume a paused key.
         return self._change(queue_id, fields.required_string("key"), defaults | given)
 
     @operation(

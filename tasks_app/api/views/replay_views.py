@@ -72,9 +72,9 @@ class TasksReplay(TaskEndpoint):
         error_statuses=[404, 409],
     )
     def post(self, request: Request) -> HttpResponse:
-        key, order = self.idempotency_key(), _selection(self.fields())
+        key, criteria = self.idempotency_key(), _selection(self.fields())
         with self.batch_budget() as is_over:
-            items = replays.replay_many(self.principal, order, key=key, is_over=is_over, actor=self.actor)
+            items = replays.replay_many(self.principal, criteria, key=key, is_over=is_over, actor=self.actor)
         sources = [item.source_task_id for item in items]
         return self.respond(batch_document([item.result for item in items], "source_task_id", sources))
 
@@ -99,7 +99,7 @@ class TaskDismiss(TaskEndpoint):
 
 
 def _selection(fields: Fields) -> ReplayCriteria:
-    """Checks the structure; the domain checks the values."""
+    """Reads which tasks to replay. It checks the structure; the domain checks the values."""
     nodes = fields.elements("states", at_least=1, at_most=len(_STATES))
     states = [TaskState.FAILED.value] if nodes is None else [read_string(node) for node in nodes]
     if not set(states) <= set(_STATES):

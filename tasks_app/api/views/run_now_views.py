@@ -76,6 +76,7 @@ class TasksRunNow(Endpoint):
 
 
 def _as_of(fields: Fields) -> int:
+    """Returns the time after which new and newly failed tasks are left out: `as_of` if given, but at most now."""
     given, now_us = fields.instant("as_of"), database_now_us()
     return now_us if given is None else max(0, min(given, now_us))
 

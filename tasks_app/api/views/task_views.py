@@ -192,6 +192,7 @@ class Tasks(TaskEndpoint):
     )
     def get(self, request: Request) -> HttpResponse:
         filters = _filter(self.query)
+        # What a cursor is valid for; see `requests/cursors.py`.
         binding = [
             filters.parent_task_id or "tasks", self.principal.namespace_id, filters.queue_id,
             [state.value for state in filters.states], filters.handler, filters.priority, filters.resource_key,
@@ -302,9 +303,11 @@ class Task(Endpoint):
         document = visibility.task(self.principal, task, wait_reason=reason, reveal=reveal)
         if task.attempts and (progress := history.latest_progress(task_id)):
             percent, message = progress
-            document["progress"] = {"percent": percent} | ({} if message is None else {"message": message})
+            document["progress"] = {"percent": percent}
+            if message is not None:
+                document["progress"]["message"] = message
         response = self.respond_with_etag({"task": document})
-        if seen is None:
+        if seen is None:  # Use the revision that the task had when the request first ran, before any wait.
             seen = long_polling.earlier_wait(self.http).get("baseline", task.revision)
         if task.revision <= seen:
             watched = {"task_id": task_id, "revision": task.revision, "baseline": seen}
@@ -346,11 +349,7 @@ class TaskAttempts(Endpoint):
     @accepts_reference
     def get(self, request: Request, task_id: str) -> HttpResponse:
         return self.respond_with_page(
-            [
-                "task attempts",
-                self.principal.namespace_id,
-                self.kwargs["task_id"],
-            ],  # as sent: it may be a reference
+            ["task attempts", self.principal.namespace_id, self.kwargs["task_id"]],  # as sent: it may be a reference
             lambda limit, after: history.page(self.principal, task_id, limit=limit, after=after),
             partial(attempt_document, now_us=database_now_us()),
         )

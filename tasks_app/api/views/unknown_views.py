@@ -57,7 +57,8 @@ class UnknownTasks(Endpoint):
                 and incident_id in (None, task.incident_id)
             )
             found = list(islice(matching, limit + 1))
-            return found[:limit], found[limit - 1].task_id if len(found) > limit else None
+            last_id = found[limit - 1].task_id if len(found) > limit else None
+            return found[:limit], last_id
 
         binding = ["unknown", principal.namespace_id, incident_id, queue_id, handler, *tag_binding(tag)]
         return self.respond_with_page(binding, read, _document)

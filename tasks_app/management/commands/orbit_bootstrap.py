@@ -97,19 +97,19 @@ class Command(ServerCommand):
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
-        order = _order(options)
-        for warning in _likely_mistakes(order):
+        request = _bootstrap_request(options)
+        for warning in _likely_mistakes(request):
             self.stderr.write(f"warning: {warning}")
         with arguments.as_command_errors():
-            made = write_credential_file(options["output"], lambda: bootstrap(order, actor=ACTOR), actor=ACTOR)
+            made = write_credential_file(options["output"], lambda: bootstrap(request, actor=ACTOR), actor=ACTOR)
         self.stdout.write(
-            f"application {order.application}, namespace {order.namespace} ({made['policy']}),"
-            f" queues: {', '.join(sorted({*made['queues'], *order.queues})) or 'none yet'}\n"
+            f"application {request.application}, namespace {request.namespace} ({made['policy']}),"
+            f" queues: {', '.join(sorted({*made['queues'], *request.queues})) or 'none yet'}\n"
             f"credential {made['credential_id']} → {options['output']} (mode 0600)"
         )
 
 
-def _order(options: dict[str, Any]) -> BootstrapRequest:
+def _bootstrap_request(options: dict[str, Any]) -> BootstrapRequest:
     actions = list(options["actions"] or arguments.DEFAULT_ACTIONS)
     if options["worker_access"]:
         actions += arguments.WORKER_ACTIONS
@@ -128,14 +128,14 @@ def _order(options: dict[str, Any]) -> BootstrapRequest:
     )
 
 
-def _likely_mistakes(order: BootstrapRequest) -> list[str]:
+def _likely_mistakes(request: BootstrapRequest) -> list[str]:
     """Values that are valid, but probably not what was meant."""
     mistakes = [
         f"--queue {name!r} is one queue with a comma in its name; repeat --queue to create several"
-        for name in order.queues
+        for name in request.queues
         if "," in name
     ]
-    if order.superuser is not None and order.superuser.password != order.superuser.password.strip():
+    if request.superuser is not None and request.superuser.password != request.superuser.password.strip():
         mistakes.append("the password begins or ends with a space, which must also be typed when logging in")
     return mistakes
 

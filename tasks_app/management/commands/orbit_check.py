@@ -45,31 +45,35 @@ class Command(ServerCommand):
                 found[name] = list(checks.run_check(name))
                 if not options["json"]:
                     self._print(name, found[name])
-            findings = [one for of_check in found.values() for one in of_check]
+            findings = [finding for of_check in found.values() for finding in of_check]
             if options["repair"]:
-                repaired = [one for one in findings if one.drift and checks.repair(one.drift, actor=ACTOR)]
-            unrepaired = [one for one in findings if not one.is_note and one not in repaired]
-            notes, seconds = sum(one.is_note for one in findings), time.monotonic() - began
+                for finding in findings:
+                    if finding.drift and checks.repair(finding.drift, actor=ACTOR):
+                        repaired.append(finding)
+            unrepaired = [finding for finding in findings if not finding.is_note and finding not in repaired]
+            notes, seconds = sum(finding.is_note for finding in findings), time.monotonic() - began
             if not options["only"]:
                 checks.record_run(
                     faults=len(unrepaired), notes=notes, repaired=len(repaired), seconds=seconds, actor=ACTOR
                 )
         if options["json"]:
-            shown = {name: [_serialize(one, repaired) for one in of_check] for name, of_check in found.items()}
+            shown = {name: [_serialize(finding, repaired) for finding in of_check] for name, of_check in found.items()}
             self.stdout.write(json.dumps(shown, indent=2))
         else:
-            for one in repaired:
-                self.stdout.write(f"repaired: {one.object_id}")
+            for finding in repaired:
+                self.stdout.write(f"repaired: {finding.object_id}")
         if unrepaired:
-            raise CommandError(f"{len(unrepaired)} faults ({', '.join(sorted({one.check for one in unrepaired}))})")
+            failed_checks = sorted({finding.check for finding in unrepaired})
+            raise CommandError(f"{len(unrepaired)} faults ({', '.join(failed_checks)})")
         if not options["json"]:
             self.stdout.write(f"everything holds ({seconds:.1f} s)")
 
     def _print(self, name: str, findings: list[Finding]) -> None:
-        faults = sum(not one.is_note for one in findings)
-        self.stdout.write(f"{name}: {'OK' if not faults else f'{faults} faults'}")
-        for one in findings[:SHOWN_MAX]:
-            self.stdout.write(f"  {'note: ' if one.is_note else ''}{one.object_id}: {one.text}")
+        faults = sum(not finding.is_note for finding in findings)
+        verdict = f"{faults} faults" if faults else "OK"
+        self.stdout.write(f"{name}: {verdict}")
+        for finding in findings[:SHOWN_MAX]:
+            self.stdout.write(f"  {'note: ' if finding.is_note else ''}{finding.object_id}: {finding.text}")
         if len(findings) > SHOWN_MAX:
             self.stdout.write(f"  … and {len(findings) - SHOWN_MAX} more")
 

@@ -107,7 +107,10 @@ class Command(ServerCommand):
             self.stdout.write(subcommand(options))
 
     def _confirm_lockout(self) -> None:
-        """Only a person is asked. A script that blocks a leaked key must not be held up."""
+        """Warns that revoking locks a Django project out, and asks for confirmation at a terminal.
+
+        A script is not asked, because one that blocks a leaked key must not be held up.
+        """
         self.stderr.write(PROJECT_WARNING)
         if sys.stdin.isatty():
             self.stderr.write("This cannot be undone. Type 'yes' to revoke the credential:")
@@ -138,7 +141,9 @@ def _list(options: dict[str, Any]) -> str:
             found = found.filter(**{column: options[option]})
     with reading() as tx:
         listed = [_serialize(credential, to_datetime(tx.now_us)) for credential in found.order_by("credential_id")]
-    return tables.as_json(listed) if options["json"] else tables.table(HEADINGS, [_row(one) for one in listed])
+    if options["json"]:
+        return tables.as_json(listed)
+    return tables.table(HEADINGS, [_row(credential) for credential in listed])
 
 
 def _revoke(options: dict[str, Any]) -> str:
@@ -165,30 +170,40 @@ def _write(path: Path, issue: Callable[[Tx], dict[str, Any]]) -> str:
     return f"credential {members['credential_id']} → {path} (mode 0600)"
 
 
-def _serialize(one: Credential, now: datetime) -> dict[str, Any]:
+def _serialize(credential: Credential, now: datetime) -> dict[str, Any]:
     columns = ("created_at", "expires_at", "revoked_at", "last_used_at", "rotated_to")
-    has_expired = one.expires_at is not None and one.expires_at <= now
+    queues = None
+    if not credential.all_queues:
+        queues = sorted(scoped.queue.name for scoped in credential.queue_scope.all())
     return {
-        "credential_id": one.credential_id,
-        "token_prefix": one.token_prefix,
-        "application": one.namespace.application.name,
-        "namespace": one.namespace.name,
-        "actions": one.actions.split(),
-        "queues": None if one.all_queues else sorted(scoped.queue.name for scoped in one.queue_scope.all()),
-        "status": "revoked" if one.revoked_at is not None else "expired" if has_expired else "active",
-        **{name: getattr(one, name) for name in columns},
+        "credential_id": credential.credential_id,
+        "token_prefix": credential.token_prefix,
+        "application": credential.namespace.application.name,
+        "namespace": credential.namespace.name,
+        "actions": credential.actions.split(),
+        "queues": queues,
+        "status": _status(credential, now),
+        **{name: getattr(credential, name) for name in columns},
     }
 
 
-def _row(one: dict[str, Any]) -> tuple[str, ...]:
+def _status(credential: Credential, now: datetime) -> str:
+    if credential.revoked_at is not None:
+        return "revoked"
+    if credential.expires_at is not None and credential.expires_at <= now:
+        return "expired"
+    return "active"
+
+
+def _row(credential: dict[str, Any]) -> tuple[str, ...]:
     return (
-        one["credential_id"],
-        f"{one['token_prefix']}…",
-        one["application"],
-        one["namespace"],
-        one["status"] + (f", rotated to {one['rotated_to']}" if one["rotated_to"] else ""),
-        tables.timestamp(one["expires_at"]),
-        tables.timestamp(one["last_used_at"]),
-        "all" if one["queues"] is None else ", ".join(one["queues"]),
-        " ".join(one["actions"]),
+        credential["credential_id"],
+        f"{credential['token_prefix']}…",
+        credential["application"],
+        credential["namespace"],
+        credential["status"] + (f", rotated to {credential['rotated_to']}" if credential["rotated_to"] else ""),
+        tables.timestamp(credential["expires_at"]),
+        tables.timestamp(credential["last_used_at"]),
+        "all" if credential["queues"] is None else ", ".join(credential["queues"]),
+        " ".join(credential["actions"]),
     )

@@ -96,10 +96,9 @@ def _table() -> str:
     rows = []
     for user in get_user_model().objects.filter(is_staff=True).order_by("username"):
         allowed_ids = rights.application_ids_of(user.pk)
-        shown = (
-            "every application"
-            if allowed_ids is None
-            else ", ".join(sorted(names.get(one, one) for one in allowed_ids))
-        )
+        if allowed_ids is None:
+            shown = "every application"
+        else:
+            shown = ", ".join(sorted(names.get(application_id, application_id) for application_id in allowed_ids))
         rows.append((user.get_username(), shown))
     return tables.table(("user", "applications"), rows)

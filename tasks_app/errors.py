@@ -143,6 +143,8 @@ class AlreadyExists(OrbitError):
 
 
 class Exhausted(OrbitError):
+    """The base class of refusals at a limit that frees up over time, so that the caller can retry later."""
+
     default_retry_after_ms = RETRY_AFTER_MS
 
 

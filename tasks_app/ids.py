@@ -20,13 +20,14 @@ def new_id(at_us: int) -> str:
     skewed clocks still sort by one shared clock. The next 12 time bits are the fraction of that millisecond.
     """
     global _last
-    stamp = at_us * 4096 // 1000
+    stamp = at_us * 4096 // 1000  # in 4096ths of a millisecond
     with _lock:
         # A clock that was once far ahead must not freeze the order, so restart if the time is over a second behind.
         if 0 <= _last - stamp <= 1000 * 4096:
             stamp = _last + 1
         _last = stamp
     random_bits = int.from_bytes(os.urandom(8), "big") & ((1 << 62) - 1)
+    # 48 bits of milliseconds, the version (7), 12 bits of the fraction, the variant (0b10) and 62 random bits.
     value = ((stamp >> 12) % (1 << 48)) << 80 | 0x7 << 76 | (stamp & 0xFFF) << 64 | 0b10 << 62 | random_bits
     return f"{value:032x}"
 

@@ -1,4 +1,7 @@
-"""The model of debounced bursts (docs/internals/decisions/debounce.md)."""
+"""The model of debounce groups (docs/internals/decisions/debounce.md).
+
+A debounce group is the calls with one debounce key, of which only the last runs. The database calls it a burst.
+"""
 
 from django.db import models
 

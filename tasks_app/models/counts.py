@@ -53,6 +53,8 @@ class CountField(models.BigIntegerField):
 
 
 class _WholeCount(Col):
+    """A column reference that compiles to the column plus its parts."""
+
     def as_sql(self, compiler: Any, connection: BaseDatabaseWrapper) -> Any:
         column, params = super().as_sql(compiler, connection)
         alias, _, name = column.rpartition(".")

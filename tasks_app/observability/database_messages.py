@@ -43,21 +43,33 @@ def safe_message(error: BaseException) -> str:
 
 def without_data(text: str, error: BaseException) -> str:
     """Replaces the drivers' messages in a text about `error`, such as its traceback. Wrappers repeat them."""
-    chain = [error]
-    for one in chain:
-        chain += {one.__cause__ or one, one.__context__ or one}.difference(chain)
-    for one in sorted(chain, key=lambda one: len(str(one)), reverse=True):  # One message may contain another.
-        if type(one).__module__.startswith(_DRIVERS) and (message := str(one).strip()):
-            text = text.replace(message, _safe_part(one))
+    # One message may contain another, so the longest is replaced first.
+    longest_first = sorted(_with_causes(error), key=lambda cause: len(str(cause)), reverse=True)
+    for cause in longest_first:
+        is_from_driver = type(cause).__module__.startswith(_DRIVERS)
+        message = str(cause).strip()
+        if is_from_driver and message:
+            text = text.replace(message, _safe_part(cause))
     return text
 
 
+def _with_causes(error: BaseException) -> list[BaseException]:
+    """Returns `error` and every exception that it reaches through `__cause__` and `__context__`, each once."""
+    chain = [error]
+    for link in chain:  # The loop also visits what it appends.
+        chain += {link.__cause__ or link, link.__context__ or link}.difference(chain)
+    return chain
+
+
 def _safe_part(error: BaseException) -> str:
+    """Returns what may be logged of a driver's error: its message, or a note that the message is withheld."""
     code, diagnostics = code_of(error), getattr(error, "diag", None)
     if not code:  # The driver itself failed. Only SQLite's reports a value that it cannot decode as operational.
-        is_about_connection = any(one.__name__ in ("OperationalError", "InterfaceError") for one in type(error).__mro__)
+        class_names = {base.__name__ for base in type(error).__mro__}
+        is_about_connection = "OperationalError" in class_names or "InterfaceError" in class_names
         return str(error).strip() if is_about_connection and type(error).__module__ != "sqlite3" else WITHHELD
     if code in _SAFE_NUMBERS or (isinstance(code, str) and code.startswith(_SAFE_PREFIXES)):
         return str(error if diagnostics is None else diagnostics.message_primary)  # The other parts quote data.
     constraint = getattr(diagnostics, "constraint_name", None)
-    return f"error {code}{f' of {constraint}' if constraint else ''}: {WITHHELD}"
+    of_constraint = f" of {constraint}" if constraint else ""
+    return f"error {code}{of_constraint}: {WITHHELD}"

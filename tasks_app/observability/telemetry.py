@@ -85,13 +85,16 @@ def database_failed(what: str, error: BaseException) -> None:
 
 
 def shared_transaction_failed(what: str, error: BaseException) -> None:
-    """A bug on a hot path can fail every transaction, so it is logged at intervals."""
+    """Logs an internal error in a transaction that several requests share.
+
+    A bug on a hot path can fail every transaction, so it is logged at intervals.
+    """
     if should_log(what, type(error).__name__):
         logger.error("internal error; retrying the work in separate transactions", extra={"what": what}, exc_info=error)
 
 
 def loop_failing(loop: str, error: BaseException) -> None:
-    """Logged once per outage, not once per retry. Database errors are logged without a traceback."""
+    """Logs the first failure of a periodic loop in an outage. Database errors are logged without a traceback."""
     is_database_error = isinstance(error, Error)
     extra = {"loop": loop, **error_fields(error)}
     logger.warning(
@@ -106,7 +109,8 @@ def loop_recovered(loop: str) -> None:
 def database_retries() -> dict[str, int]:
     """How often this process retried a transaction, by the database's error code."""
     samples = (sample for metric in DATABASE_RETRIES.collect() for sample in metric.samples)
-    return {one.labels["code"]: int(one.value) for one in samples if one.name.endswith("_total") and one.value}
+    totals = (sample for sample in samples if sample.name.endswith("_total"))
+    return {total.labels["code"]: int(total.value) for total in totals if total.value}
 
 
 def commit_outcome_unknown() -> None:
@@ -115,13 +119,16 @@ def commit_outcome_unknown() -> None:
 
 
 def api_refused(code: str) -> None:
-    """The ids of the request are bound by the middleware."""
+    """Counts and logs a refused request. The middleware adds the request's ids to the log line."""
     API_REFUSALS.labels(code=code).inc()
     logger.info("request refused", extra={"code": code})
 
 
 def batch_item_failed(error: Exception, *, is_outage: bool) -> None:
-    """A database outage fails every batch, so it is logged at intervals and without a traceback."""
+    """Logs an unexpected error in one item of a batch.
+
+    A database outage fails every batch, so it is logged at intervals and without a traceback.
+    """
     if is_outage:
         database_failed("batch item", error)
     else:
@@ -149,7 +156,7 @@ def plan_fired(statuses: Mapping[str, int]) -> None:
 
 
 def counters_drifted(object_id: str, *, unfinished: int, running: int) -> None:
-    """The counters of a queue or an application are wrong. Logged once, by one node."""
+    """Logs that the counters of a queue or an application are wrong. One server calls it, once."""
     extra = {"id": object_id, "unfinished_off_by": unfinished, "running_off_by": running}
     logger.warning("counters are wrong: run manage.py orbit_check --repair", extra=extra)
 
@@ -160,7 +167,7 @@ def counters_corrected(queue_id: str, *, unfinished: int, running: int) -> None:
 
 
 def due_change_failed(kind: str, error: BaseException, *, failures: int, pause_seconds: float, **names: Any) -> None:
-    """Maintenance failed on one row and continues with the others."""
+    """Counts and logs that maintenance failed on one row. It continues with the others."""
     DUE_FAILURES.labels(kind=kind).inc()
     extra = {"kind": kind, "failures": failures, "pause_seconds": pause_seconds, **names}
     logger.error("scheduled state change failed and will be retried", extra=extra, exc_info=error)
@@ -177,8 +184,11 @@ def lateness_ended() -> None:
 
 
 def starvation(*, began: bool, **extra: Any) -> None:
-    """The oldest due task of a priority has waited longer than `ORBIT_STARVATION_ALERT_MS`, or no longer does (then
-    `oldest_seconds` is what was last seen). Logged once, by one node."""
+    """Logs that a priority has begun or ceased to starve. One server calls it, once.
+
+    A priority starves while its oldest due task has waited longer than `ORBIT_STARVATION_ALERT_MS`. When that ends,
+    `oldest_seconds` is what was last seen.
+    """
     if began:
         logger.warning("priority is starving", extra=extra)
     else:

@@ -65,9 +65,10 @@ def call_once(
     more_headers: Mapping[str, str] | None = None,
     may_reach: Callable[[str], bool] = lambda address: True,
 ) -> CallResult:
-    """Never raises for peer or network errors; never sends twice.
+    """Sends the request and returns the response, or why there is none. It never raises for peer or network errors.
 
-    `may_reach` filters the numeric addresses that the host resolves to; no other address is tried.
+    It never sends twice. `may_reach` filters the numeric addresses that the host resolves to; no other address is
+    tried.
     """
     started = time.monotonic()
     backend = _DeadlineBackend(started + timeout_ms / 1000, may_reach)
@@ -135,15 +136,18 @@ def _timestamp(http_date: str) -> float | None:
 
 
 class _DeadlineBackend(httpcore2.NetworkBackend):
+    """Opens the connection of one call within its deadline, and records how far the call got."""
+
     def __init__(self, deadline: float, may_reach: Callable[[str], bool]) -> None:
         self._inner = httpcore2.SyncBackend()
         self._deadline = deadline
         self._may_reach = may_reach
-        self.refused = False
-        self.connected = False
-        self.ended = False  # by the peer
+        self.refused = False  # whether `may_reach` refused every address
+        self.connected = False  # whether sending has begun
+        self.ended = False  # whether the peer has closed the connection
 
     def remaining(self, error: type[httpcore2.TimeoutException]) -> float:
+        """Returns the seconds until the deadline. Raises `error` if it has passed."""
         seconds = self._deadline - time.monotonic()
         if seconds <= 0:
             raise error("the call timed out")
@@ -179,6 +183,8 @@ class _DeadlineBackend(httpcore2.NetworkBackend):
 
 
 class _DeadlineStream(httpcore2.NetworkStream):
+    """A connection whose reads and writes time out at the call's deadline."""
+
     def __init__(self, inner: httpcore2.NetworkStream, backend: _DeadlineBackend) -> None:
         self._inner, self._backend = inner, backend
 

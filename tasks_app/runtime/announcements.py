@@ -18,16 +18,23 @@ WORK_SILENCE_SECONDS: Final = 0.1  # between two notifications of ready tasks
 
 
 class Announcer:
-    """It has no lock, because a race between threads costs only one more notification."""
+    """Sends database notifications, and limits how often it does.
+
+    It has no lock, because a race between threads costs only one more notification.
+    """
 
     def __init__(self) -> None:
         self._send: Callable[[], None] = _send_on_own_connection
         self._silent_until = self._work_silent_until = 0.0
 
     def announce(self, *, adds_work: bool) -> None:
-        """Call it after the commit."""
+        """Notifies the servers, unless this process has just done so. Call it after the commit.
+
+        `adds_work` says that tasks have become ready, which is announced at shorter intervals.
+        """
         now = time.monotonic()
-        if now < (self._work_silent_until if adds_work else self._silent_until) or not settings.ORBIT.database_notify:
+        silent_until = self._work_silent_until if adds_work else self._silent_until
+        if now < silent_until or not settings.ORBIT.database_notify:
             return
         self._silent_until = now + SILENCE_SECONDS
         if adds_work:
@@ -36,7 +43,10 @@ class Announcer:
 
     @contextmanager
     def sending_with(self, send: Callable[[], None]) -> Iterator[None]:
-        """A server leaves the statement to its listener, so that no request waits for it."""
+        """Sends the notifications with `send` during the block.
+
+        A server leaves the statement to its listener, so that no request waits for it.
+        """
         before, self._send = self._send, send
         try:
             yield

@@ -30,31 +30,34 @@ class FailureBackoff(Generic[T]):
         self._kind = kind
         self._failures: dict[T, tuple[int, float]] = {}  # id -> (consecutive failures, time until which it is skipped)
 
-    def __contains__(self, one: T) -> bool:
-        """Whether its last try failed."""
-        return one in self._failures
+    def __contains__(self, item_id: T) -> bool:
+        """Whether the last try of this item failed."""
+        return item_id in self._failures
 
     def skipped(self) -> set[T]:
         """Returns the items that are currently skipped."""
         now = time.monotonic()
         known = list(self._failures.items())
-        for one, (_, until) in known:
+        for item_id, (_, until) in known:
             if until + PAUSE_SECONDS_MAX < now:  # it has not come up again, so another node has processed it
-                self.succeeded(one)
-        return {one for one, (_, until) in known if until > now}
+                self.succeeded(item_id)
+        return {item_id for item_id, (_, until) in known if until > now}
 
-    def failed(self, one: T, error: BaseException, **names: Any) -> None:
-        """Logs the failure; after the first one the next try may come at once. Raises `error` if this row is not its
-        cause: the database is unreachable, or everything fails."""
+    def failed(self, item_id: T, error: BaseException, **names: Any) -> None:
+        """Records and logs a failure, so that the item is skipped for a while. The first retry may come at once.
+
+        Raises `error` if this row is not its cause: the database is unreachable, or everything fails. `names` are added
+        to the log line.
+        """
         if not may_be_caused_by_a_row(error) or len(self._failures) >= KEPT_MAX:
             raise error
-        count = self._failures.get(one, (0, 0.0))[0] + 1
+        count = self._failures.get(item_id, (0, 0.0))[0] + 1
         pause = min(PAUSE_SECONDS_MAX, 2.0 ** min(count, _DOUBLINGS_MAX) - 2)
-        self._failures[one] = (count, time.monotonic() + pause)
+        self._failures[item_id] = (count, time.monotonic() + pause)
         telemetry.due_change_failed(self._kind, error, failures=count, pause_seconds=pause, **names)
 
-    def succeeded(self, one: T) -> None:
-        self._failures.pop(one, None)
+    def succeeded(self, item_id: T) -> None:
+        self._failures.pop(item_id, None)
 
 
 def short_lock_timeout() -> AbstractContextManager[None]:

@@ -1,6 +1,6 @@
-"""Holds back the periodic work of a process that finds its database empty, until `migrate` has finished.
+"""Delays the periodic work of a process that finds its database empty, until `migrate` has finished.
 
-A process that finds Orbit's tables is never held, even if later migrations are missing.
+A process that finds Orbit's tables is never delayed, even if later migrations are missing.
 """
 
 import logging
@@ -51,7 +51,10 @@ class FirstStart:
         return self._schema is _Schema.MISSING
 
     def holds_work(self) -> bool:
-        """Like `is_pending`, but False after an error, so that the work handles and reports the outage as usual."""
+        """Whether periodic work must still wait for the first migration.
+
+        Unlike `is_pending`, it returns False after an error, so that the work handles and reports the outage as usual.
+        """
         try:
             return self.is_pending()
         except Exception as error:  # The caller's thread must survive any error.

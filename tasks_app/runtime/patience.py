@@ -1,7 +1,8 @@
-"""Tells a blocked transaction from a slow one, by how long recent ones took.
+"""Decides how long requests wait for a running group commit before they start a transaction of their own.
 
-A second transaction beside a slow one only competes with it for the processor and the queue's row, and makes both
-batches smaller. Beside a blocked one, it lets unrelated work go on.
+The wait follows how long recent transactions took, which tells a blocked transaction from a slow one. A second
+transaction beside a slow one only competes with it for the processor and the queue's row, and makes both batches
+smaller. Beside a blocked one, it lets unrelated work go on.
 """
 
 from typing import Final

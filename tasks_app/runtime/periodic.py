@@ -65,19 +65,22 @@ class Loop:
         self._thread.start()
 
     def set_idle(self, is_idle: bool) -> None:
-        """An idle loop sleeps unless it is woken. When it has work again, it catches up at once."""
+        """Tells the loop whether there is nothing for it to do. The caller repeats this while that lasts.
+
+        An idle loop skips its runs unless it is woken. When it has work again, it catches up at once.
+        """
         seconds = max(IDLE_SECONDS_MAX, IDLE_INTERVALS_MAX * self.seconds)
         self._idle_until = time.monotonic() + seconds if is_idle else 0.0
         if self._has_skipped and not is_idle:
             self._wake.set()
 
     def ask_to_stop(self) -> None:
-        """No further batch begins, except the one that `runs_at_stop` asks for."""
+        """Tells the loop to stop, without waiting. No further batch begins, except the one for `runs_at_stop`."""
         self._stopping.set()
         self._wake.set()
 
     def stop(self, *, wait_seconds: float = 1.0) -> None:
-        """Waits for the current batch; one that hangs is left behind, as in a crash."""
+        """Stops the loop and waits for the current batch. One that hangs is left behind, as in a crash."""
         self.ask_to_stop()
         self._thread.join(wait_seconds)
 
@@ -97,7 +100,8 @@ class Loop:
                 self._wake.clear()
             if self._stopping.is_set():
                 break
-            self._has_skipped = may_skip and time.monotonic() < self._idle_until and not is_woken
+            is_idle = time.monotonic() < self._idle_until
+            self._has_skipped = may_skip and is_idle and not is_woken
             if not self._has_skipped and not first_start.holds_work():
                 failures = self._run_batches(failures)
                 may_skip = not failures
@@ -107,19 +111,22 @@ class Loop:
         connections.close_all()
 
     def _run_batches(self, failures: int) -> int:
-        """Takes and returns the number of consecutive runs that have failed."""
+        """Does one run: calls `work` until it has no more to do, or the run has had its limit of batches.
+
+        Takes and returns the number of consecutive runs that have failed.
+        """
         try:
             close_old_connections()
-            for _ in itertools.count() if self._paces_itself else range(BATCHES_MAX):
+            batches = itertools.count() if self._paces_itself else range(BATCHES_MAX)
+            for _ in batches:
                 began = time.monotonic()
                 with watchdog.watched():
                     has_more = self._work()
                 if not has_more or self._stopping.is_set():
                     break
                 if self._load.is_heavy:
-                    self._stopping.wait(
-                        min(OVERLOAD_PAUSE_RATIO * (time.monotonic() - began), OVERLOAD_PAUSE_SECONDS_MAX)
-                    )
+                    batch_seconds = time.monotonic() - began
+                    self._stopping.wait(min(OVERLOAD_PAUSE_RATIO * batch_seconds, OVERLOAD_PAUSE_SECONDS_MAX))
         except Exception as error:  # the loop must survive any error; the next run may succeed
             telemetry.LOOP_ERRORS.labels(loop=self.name).inc()
             if not failures:

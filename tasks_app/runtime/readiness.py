@@ -57,7 +57,10 @@ def _database() -> str | None:
 
 
 def _server() -> str | None:
-    """Checked until it passes, since a node may start before its database. The details are not for a public page."""
+    """Checks the database's version and settings. Once that has passed, it is not repeated.
+
+    It runs here because a server may start before its database. The details are not for a public page.
+    """
     if not _server_checked.is_set():
         try:
             require_supported_database(connections[DATABASE])
@@ -68,7 +71,7 @@ def _server() -> str | None:
 
 
 def _migrations() -> str | None:
-    """Checked until it passes: migrations are not reverted under a running node."""
+    """Checks that all migrations are applied, until it passes. They are not reverted under a running server."""
     if not _migrated.is_set():
         missing = count_missing_migrations()
         if missing:

@@ -151,6 +151,7 @@ class BoundedPool:
         return not any(worker.is_alive() for worker in workers)
 
     def _withdraw(self, job: _Job, queue: _KeyQueue) -> None:
+        """Removes a canceled job, unless a thread has already taken it."""
         with self._lock:
             if job in queue.waiting:
                 queue.waiting.remove(job)
@@ -158,6 +159,7 @@ class BoundedPool:
                 self._remove_if_empty(queue)
 
     def _serve(self, inbox: _Inbox) -> None:
+        """Runs in each thread: performs the jobs that arrive in its inbox, until it gets None."""
         while (taken := inbox.get()) is not None:
             job, queue = taken
             began = time.thread_time()
@@ -193,7 +195,7 @@ class BoundedPool:
             self._free.pop().put((job, queue))
 
     def _add_thread(self) -> bool:
-        """Returns False if the system refuses another thread. Jobs then wait for the existing ones."""
+        """Starts a thread. Returns False if the system refuses one; jobs then wait for the existing threads."""
         inbox: _Inbox = SimpleQueue()
         name = f"{self.name}-{len(self._workers)}"
         worker = threading.Thread(target=self._serve, args=[inbox], name=name, daemon=True)
@@ -210,22 +212,21 @@ class BoundedPool:
         """The queue that gets the next free thread. The search ends at the first that runs nothing."""
         free = self.threads - self._running
         best: _KeyQueue | None = None
-        for queue in self._queues.values() if free else ():
-            if (
-                queue.running >= THROTTLED_THREADS
-                and self._billed_as is Use.REQUESTS
-                and queue.key in self._load.throttled
-            ):
+        if not free:
+            return None
+        for queue in self._queues.values():
+            if queue.running >= THROTTLED_THREADS and self._is_throttled(queue.key):
                 continue  # hundreds may have been queued before the overload was noticed
-            if (
-                queue.waiting
-                and (best is None or queue.running < best.running)
-                and queue.may_take_one(queue.running, free)
-            ):
+            runs_fewest = best is None or queue.running < best.running
+            if queue.waiting and runs_fewest and queue.may_take_one(queue.running, free):
                 best = queue
                 if not queue.running:
                     break
         return best
+
+    def _is_throttled(self, key: Hashable) -> bool:
+        """Whether this pool serves requests, and the key has sent more than its share during an overload."""
+        return self._billed_as is Use.REQUESTS and key in self._load.throttled
 
     def _remove_if_empty(self, queue: _KeyQueue) -> None:
         if not queue.running and not queue.waiting and self._queues.get(queue.key) is queue:

@@ -30,6 +30,8 @@ EXIT_STATUS: Final = 1
 
 @dataclass(eq=False, slots=True)
 class _Batch:
+    """A batch of work in progress, and the number of checks that have seen it."""
+
     thread: threading.Thread
     checks: int = 0
 
@@ -55,7 +57,7 @@ def watched() -> Iterator[None]:
 
 
 def exit_if_failed(task: asyncio.Task[None]) -> None:
-    """The done callback of a task that must run until it is canceled."""
+    """Ends the process if `task` has raised. Use it as the done callback of a task that runs until it is canceled."""
     if not task.cancelled() and (error := task.exception()) is not None:
         _exit(f"the task {task.get_name()} died", error)
 

@@ -9,20 +9,23 @@ from tasks_app.wire import hosts
 
 
 def has_foreign_origin(scope: Mapping[str, Any]) -> bool:
-    """Programs send no Origin; a browser always does, and is refused unless the settings list it."""
+    """Whether the handshake has an Origin that the settings do not list. Browsers always send one; programs do not."""
     return any(origin not in settings.ORBIT.ws_origins for origin in _header(scope, b"origin"))
 
 
 def bearer_token(scope: Mapping[str, Any]) -> str:
     """Returns the bearer token, or "" unless there is exactly one Authorization header and it contains one."""
     authorization = _header(scope, b"authorization")
-    scheme, _, token = (authorization[0] if len(authorization) == 1 else "").partition(" ")
+    if len(authorization) != 1:
+        return ""
+    scheme, _, token = authorization[0].partition(" ")
     return token.strip() if scheme.lower() == "bearer" else ""
 
 
 def host_refusal(scope: Mapping[str, Any]) -> str | None:
     """Why the API would refuse a request with the same headers, or None if it would accept their host."""
-    host, original_host = (",".join(_header(scope, name)) for name in (b"host", hosts.HEADER.lower().encode()))
+    host = ",".join(_header(scope, b"host"))
+    original_host = ",".join(_header(scope, hosts.HEADER.lower().encode()))
     return None if hosts.is_allowed(host) or hosts.is_allowed(original_host) else hosts.refusal(host)
 
 

@@ -114,7 +114,7 @@ def read_array(node: JsonNode, *, at_least: int = 0, at_most: int) -> list[JsonN
 
 
 def read_string(node: JsonNode) -> str:
-    """A string that Orbit interprets: U+0000 is refused here."""
+    """Reads a string that Orbit interprets, and so must not contain U+0000."""
     _require(node, "string", "must be a string")
     if "\0" in node.text:
         raise InvalidArgument.field(node.path, "must not contain U+0000")
@@ -122,7 +122,10 @@ def read_string(node: JsonNode) -> str:
 
 
 def read_integer(node: JsonNode) -> int:
-    """No point, exponent or quotes. A huge integer is clamped to 31 digits, which every range check refuses."""
+    """Reads an integer without a point, exponent or quotes.
+
+    A huge integer is clamped to 31 digits, which every range check refuses.
+    """
     _require(node, "number", "must be an integer")
     written = node.raw
     if not written.lstrip("-").isdigit():

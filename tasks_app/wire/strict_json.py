@@ -45,6 +45,7 @@ class _Fault(ValueError):
 
 
 def _object_of(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Builds an object from its members, and refuses a duplicate key."""
     members = dict(pairs)
     if len(members) != len(pairs):
         seen: set[str] = set()
@@ -145,9 +146,9 @@ def parse_document(body: bytes | str, *, depth_max: int = JSON_DEPTH_MAX) -> Jso
     start = _after_white_space(text, 0)
     if start == len(text):
         raise InvalidArgument.field("", "the body is required and must not be empty")
-    without_pairs = encoded.replace(rb"\\", b"") if b"\\" in encoded else encoded
-    _check_surrogates(without_pairs)
-    _check_depth(without_pairs, depth_max)
+    without_escaped_backslashes = encoded.replace(rb"\\", b"") if b"\\" in encoded else encoded
+    _check_surrogates(without_escaped_backslashes)
+    _check_depth(without_escaped_backslashes, depth_max)
     node = _read(text, start)
     end = _after_white_space(text, node._end)
     if end != len(text):
@@ -237,6 +238,7 @@ def _read(text: str, start: int) -> JsonNode:
 
 
 def _parse_root_members(text: str, start: int) -> dict[str, JsonNode] | None:
+    """Returns the root object's members, or None if it has too many to build their nodes eagerly."""
     pairs: list[tuple[str, JsonNode]] = []
     for pair in _members(text, start, "", None):
         pairs.append(pair)
@@ -324,7 +326,10 @@ def _faulty_path(text: str, start: int) -> str:
 
 
 def _first_faulty_child(text: str, start: int, path: str) -> tuple[int, str] | None:
-    """Checks no syntax: the scanner has read the text up to the fault."""
+    """Returns the offset and path of the first member or element that the scanner refuses, or None.
+
+    It checks no syntax, because the scanner has read the text up to the fault.
+    """
     opening = text[start]
     if opening not in "[{":
         return None

@@ -70,13 +70,16 @@ def id_of(principal: Principal, name: str) -> str | None:
 
 
 def ids_of(principal: Principal, name: str, *, renamed: bool) -> list[str]:
-    """With `renamed`, this also finds a schedule that has followed its task to another name."""
-    found = [plan_id] if (plan_id := id_of(principal, name)) else []
+    """Returns the IDs of the plans with this name.
+
+    With `renamed`, this also finds a schedule that has followed its task to another name (`following.py`).
+    """
+    plan_id = id_of(principal, name)
+    found = [plan_id] if plan_id else []
     if renamed:
         own = Plan.objects.filter(namespace_id=principal.namespace_id, source=None)
-        found += own.filter(name__in=task_history.later_names(principal.namespace_id, name)).values_list(
-            "pk", flat=True
-        )
+        later_names = task_history.later_names(principal.namespace_id, name)
+        found += own.filter(name__in=later_names).values_list("pk", flat=True)
     return found
 
 
@@ -88,7 +91,10 @@ def _fire_due(principal: Principal, plan_id: str) -> None:
 def replace_definition(
     tx: Tx, actor: Actor, plan: Plan, before: PlanDefinition | None, definition: PlanDefinition
 ) -> None:
-    """A plan that its source has removed starts again, and no longer belongs to that source."""
+    """Activates the definition on a locked plan, unless it is active already. `before` is the active one.
+
+    A plan that its source has removed starts again, and no longer belongs to that source.
+    """
     if plan.removed or before is None or before.raw != definition.raw:
         changes = plans.switch_definition(tx, plan, before, definition) | {"source": None, "removed": False}
         data = {"version": changes["active_version"], "previous_version": plan.active_version}

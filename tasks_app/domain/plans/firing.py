@@ -103,7 +103,8 @@ def fire_due(load: Load = UNLOADED, *, limit: int = PLANS_PER_PASS) -> int:
                     stuck.add(namespace_id)
             else:
                 _failing.succeeded(plan_id)
-                fired += not is_limited
+                if not is_limited:
+                    fired += 1
         if flooding:
             break
     return fired
@@ -194,7 +195,8 @@ def _fire(plan: _DuePlan, *, seconds: float) -> None:
     not_fired: list[_NotFired] = []
     try:
         for number, at in enumerate(found.fire):
-            if 0 < number >= len(found.fire) - deferrable and time.monotonic() > end:
+            can_wait = number > 0 and number >= len(found.fire) - deferrable
+            if can_wait and time.monotonic() > end:
                 found = replace(found, next_fire_at=at)  # the rest waits until other plans have had their turn
                 break
             result = _fire_one(principal, plan, at, then=found if is_only_one else None)
@@ -243,6 +245,7 @@ def _fire_one(principal: Principal, plan: _DuePlan, at: int, *, then: Due | None
 
 
 def _record_fired(tx: Tx, plan: _DuePlan, at: int, task: TaskView, then: Due | None) -> None:
+    """Records a firing in the transaction that accepts its task. Raises _Superseded or _Overlapping."""
     version, next_fire_at = _lock(tx, plan.plan_id)
     if version != plan.version or next_fire_at is None or next_fire_at > at:
         raise _Superseded
@@ -325,6 +328,7 @@ def trigger(
 
 
 def _record_triggered(plan: Plan, tx: Tx, task: TaskView) -> None:
+    """Records a manual firing in the transaction that accepts its task. Raises _Superseded or NotFound."""
     current = Plan.objects.select_for_update().get(pk=plan.plan_id)
     require_not_deleted(current)
     if current.active_version != plan.active_version:

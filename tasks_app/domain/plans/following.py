@@ -1,5 +1,7 @@
 """Moves the schedules that were set at run time to their task's current name and queue.
 
+`syncing.py` calls this when a worker declares its tasks, because a deploy may have renamed one or changed its queue.
+
 Such a plan has no source, and is named `<handler>:<schedule>`. It keeps its id, its pause and its fire times.
 """
 
@@ -25,28 +27,36 @@ MOVES_MAX: Final = 250  # in one sync, which holds the namespace's lock; the nex
 
 
 def follow_tasks(tx: Tx, caller: Principal, actor: Actor, tasks: Sequence[DeclaredTask], history: History) -> list[str]:
-    """Returns the names of the plans that have changed. The caller holds the lock on the namespace's row."""
+    """Updates the plans whose tasks have another name or queue now.
+
+    Returns the names of the plans that have changed. The caller holds the lock on the namespace's row.
+    """
     changed = {name: past for name, past in history.items() if past.handler != name or len(past.queues) > 1}
     if not changed:
         return []
     outdated = _outdated(caller, {task.handler: task.queue for task in tasks}, changed)
-    return [_move(tx, caller, actor, *one) for one in islice(outdated, MOVES_MAX)]
+    moved = []
+    for plan_id, new_name, definition in islice(outdated, MOVES_MAX):
+        moved.append(_move(tx, caller, actor, plan_id, new_name, definition))
+    return moved
 
 
 def _outdated(
     caller: Principal, queue_of: Mapping[str, str | None], changed: History
 ) -> Iterator[tuple[str, str, PlanDefinition]]:
     """Yields the id, the new name and the new definition of each plan that must move."""
-    by_name = queues_by_name(caller.namespace_id)
-    ids = {key: one for name, one in by_name.items() if caller.in_scope(one) for key in (name, one)}
+    queue_ids = {}  # by name and by ID, because a task may declare either
+    for queue_name, queue_id in queues_by_name(caller.namespace_id).items():
+        if caller.in_scope(queue_id):
+            queue_ids[queue_name] = queue_ids[queue_id] = queue_id
     own = Plan.objects.filter(namespace_id=caller.namespace_id, source=None, deleted_at=None)
     active = own.filter(version_set__version=F("active_version")).annotate(text=F("version_set__definition"))
     prefixes = {name.partition(":")[0] for name in own.values_list("name", flat=True)}
     for name, past in changed.items():
         if name.partition(":")[0] not in prefixes:
             continue
-        target = ids.get(queue_of[past.handler] or "")
-        new_queues = {ids[queue]: target for queue in past.queues if queue in ids and target}
+        target = queue_ids.get(queue_of[past.handler] or "")
+        new_queues = {queue_ids[queue]: target for queue in past.queues if queue in queue_ids and target}
         candidates = active.filter(name__startswith=f"{name}:")
         if past.handler == name:  # This keeps every later sync from reading the plans that have moved.
             candidates = candidates.exclude(text__contains=f'"queue_id":"{target}"')
@@ -61,38 +71,49 @@ def _outdated(
 
 
 def _move(tx: Tx, caller: Principal, actor: Actor, plan_id: str, name: str, definition: PlanDefinition) -> str:
-    """A plan that cannot have the new name keeps its own, and still submits the right task."""
+    """Gives the plan its new name and definition, and returns the name that it has then.
+
+    If a plan with that name already runs the same task, the two are merged into that one. A plan that cannot have the
+    new name keeps its own, and still submits the right task.
+    """
     plan, before = plans.find(caller, plan_id, lock=True)
     others = Plan.objects.filter(namespace_id=caller.namespace_id).exclude(pk=plan_id)
-    holder = others.select_for_update().filter(name=name).first()
-    if holder is not None and (held := _same_schedule(caller, holder, definition)) is not None:
-        if holder.removed or plan.updated_at > holder.updated_at:  # Old code has set it again during the deploy.
-            editing.replace_definition(tx, actor, holder, held, definition)
+    namesake = others.select_for_update().filter(name=name).first()
+    its_definition = None if namesake is None else _same_schedule(caller, namesake, definition)
+    if namesake is not None and its_definition is not None:
+        if namesake.removed or plan.updated_at > namesake.updated_at:  # Old code has set it again during the deploy.
+            editing.replace_definition(tx, actor, namesake, its_definition, definition)
         plans.mark_deleted(tx, actor, plan, reason=f"replaced by {name}")
         return name
     changes = plans.switch_definition(tx, plan, before, definition)
-    if holder is None and len(name) <= NAME_LENGTH_MAX:
+    if namesake is None and len(name) <= NAME_LENGTH_MAX:
         changes["name"] = name
     data = {"version": changes["active_version"], "previous_name": plan.name}
     plans.write(tx, actor, "plan.sync", plan, changes, data=data)
     return plan.name
 
 
-def _same_schedule(caller: Principal, holder: Plan, definition: PlanDefinition) -> PlanDefinition | None:
-    """The holder's definition, if it runs the same task and `set_schedule()` could replace it."""
-    held = plans.active_definition(holder)
-    if held is None or (holder.source is not None and not holder.removed):
+def _same_schedule(caller: Principal, plan: Plan, definition: PlanDefinition) -> PlanDefinition | None:
+    """Returns the plan's definition if it runs the same task and `set_schedule()` could replace it."""
+    active = plans.active_definition(plan)
+    if active is None or (plan.source is not None and not plan.removed):
         return None
-    return held if held.task.handler == definition.task.handler and caller.in_scope(held.task.queue_id) else None
+    if active.task.handler == definition.task.handler and caller.in_scope(active.task.queue_id):
+        return active
+    return None
 
 
 def _redirected(definition: PlanDefinition, handler: str, queue_id: str) -> PlanDefinition:
+    """Returns the definition with another handler and queue."""
     task = parse_document(definition.raw).members()["task"].raw
     task = _with_members(task, handler=json.dumps(handler, ensure_ascii=False), queue_id=json.dumps(queue_id))
     return stored_definition(_with_members(definition.raw, task=task))
 
 
 def _with_members(text: str, **changes: str) -> str:
-    """The other members keep their text, so that the numbers in a payload keep every digit."""
+    """Replaces members of a JSON object. The new values are JSON text too.
+
+    The other members keep their text, so that the numbers in a payload keep every digit.
+    """
     members = {name: node.raw for name, node in parse_document(text).members().items()} | changes
     return "{" + ",".join(f"{json.dumps(name)}:{raw}" for name, raw in members.items()) + "}"

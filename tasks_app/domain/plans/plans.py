@@ -1,5 +1,8 @@
 """Creates plans, adds versions, activates, pauses and reads them. `firing.py` submits their tasks.
 
+A plan is a schedule, and each of its versions has one definition. Its source is the program that declares it in code,
+if any. It is `removed` once that program no longer does.
+
 A version never changes. Everything that decides whether and what a plan fires locks the plan's row.
 """
 
@@ -247,7 +250,10 @@ def mark_deleted(tx: Tx, actor: Actor, plan: Plan, *, reason: str | None) -> Non
 
 
 def require_queue(principal: Principal, definition: PlanDefinition) -> None:
-    """Lock the namespace first if the definition becomes active, so that its queue cannot be deleted meanwhile."""
+    """Raises NotFound or PermissionDenied unless the principal can submit to the definition's queue.
+
+    Lock the namespace first if the definition becomes active, so that its queue cannot be deleted meanwhile.
+    """
     queue_id, field = definition.task.queue_id, f"{definition.task.path}.queue_id"
     own = Queue.objects.filter(queue_id=queue_id, namespace_id=principal.namespace_id)
     queue = first_or_not_found(own, "no such queue", field=field)
@@ -290,7 +296,10 @@ def _require_below_paused_limit(namespace_id: str, max_plans: int | None) -> Non
 
 
 def next_fire_at(definition: PlanDefinition, now_us: int, anchor: int) -> datetime | None:
-    """Raises FailedPrecondition for a stored schedule that is invalid on this node."""
+    """Returns the first fire time after `now_us`, or None. Intervals count from `anchor`.
+
+    Raises FailedPrecondition for a stored schedule that is invalid on this node.
+    """
     try:
         at = next(definition.timing().schedule.times_after(now_us, anchor=anchor), None)
     except BadSchedule as error:
@@ -339,7 +348,7 @@ def require_not_deleted(plan: Plan) -> None:
 
 
 def active_definition(plan: Plan) -> PlanDefinition | None:
-    """None if it cannot be read."""
+    """Returns the definition of the active version, or None if it cannot be read."""
     return _definition(plan.plan_id, plan.active_version)
 
 

@@ -53,6 +53,7 @@ def is_running(tx: Tx, namespace_id: str, source: str) -> bool:
 
 
 def _make_room(tx: Tx, namespace_id: str) -> None:
+    """Deletes the workers that have expired. Raises FailedPrecondition if there is still no room for another."""
     workers = PlanSetWorker.objects.filter(namespace_id=namespace_id)
     workers.filter(expires_at__lte=to_datetime(tx.now_us)).delete()
     if (count := workers.count()) >= WORKERS_MAX:

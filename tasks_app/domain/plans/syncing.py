@@ -1,5 +1,7 @@
 """Makes the plans of a source equal to the set that its code declares, in one transaction.
 
+A source is a program that declares its plans in code. Its workers send the whole set of them, again and again.
+
 `sources.py` decides which set is in effect while workers with different code run side by side.
 """
 
@@ -68,7 +70,8 @@ def sync(
         _check_tasks(tasks)
         digest = _digest(wanted, tasks)
         max_plans = plans.lock_max_plans(caller.namespace_id)
-        for definition in {definition.task.queue_id: definition for definition in wanted.values()}.values():
+        one_per_queue = {definition.task.queue_id: definition for definition in wanted.values()}
+        for definition in one_per_queue.values():
             plans.require_queue(caller, definition)
         if not sources.declare(tx, caller.namespace_id, source, worker_id, digest):
             return Synced(in_effect=False)
@@ -149,6 +152,11 @@ def _apply(
     max_plans: int | None,
     fire_first: bool,
 ) -> Synced:
+    """Removes, updates and creates plans so that the source has exactly the `wanted` ones.
+
+    A plan that was renamed takes over the pause and fire times of its former name. With `fire_first`, this raises
+    _MustFireFirst instead if a plan that would change is due.
+    """
     of_namespace = Plan.objects.filter(namespace_id=caller.namespace_id)
     active = of_namespace.filter(source=source, removed=False, version_set__version=F("active_version"))
     stored = dict(active.values_list("name", "version_set__definition"))
@@ -159,8 +167,10 @@ def _apply(
     free = set(of_namespace.filter(name__in=differing, removed=True).values_list("name", flat=True))
     conflicts = sorted(existing.keys() - stored.keys() - free)
     locked = {name: plans.find(caller, existing[name], lock=True) for name in sorted(existing.keys() - set(conflicts))}
-    if fire_first and (due := [plan.plan_id for plan, _ in locked.values() if plans.is_due(tx, plan)]):
-        raise _MustFireFirst(due)
+    if fire_first:
+        due = [plan.plan_id for plan, _ in locked.values() if plans.is_due(tx, plan)]
+        if due:
+            raise _MustFireFirst(due)
 
     predecessors = {
         name: renames.predecessor(of_namespace.filter(source=source, name__in=aliases.get(name, ())))

@@ -1,5 +1,8 @@
 """Remembers the names and queues that the tasks of a source have had, in the row of its latest set in effect.
 
+A source is a program that declares tasks and plans in code, and a set is what one version of it declares
+(`sources.py`). `following.py` uses the history to move schedules along with their tasks.
+
 Former queues tell a schedule that has its task's queue from one that was given another. Former aliases reveal a
 rollback, whose code does not know the newer name.
 """
@@ -33,19 +36,24 @@ History = Mapping[str, Past]
 def record(namespace_id: str, source: str, digest: str, tasks: Sequence[DeclaredTask]) -> History:
     """Adds the tasks of the set in effect. The caller holds the lock on the namespace's row."""
     sets = PlanSet.objects.filter(namespace_id=namespace_id, source=source)
-    holder = sets.exclude(tasks=None)
-    stored = holder.values_list("digest", "tasks").first()
-    before = _read(stored[1]) if stored else {}
-    history = _with_tasks(before, tasks)
-    if stored is None or stored[0] != digest:
-        holder.update(tasks=None)
+    with_history = sets.exclude(tasks=None)
+    stored_digest, stored_text = with_history.values_list("digest", "tasks").first() or (None, None)
+    history = _with_tasks(_read(stored_text), tasks)
+    if stored_digest != digest:
+        with_history.update(tasks=None)
         sets.filter(digest=digest).update(tasks=json.dumps(history))
     return history
 
 
 def _with_tasks(before: History, tasks: Sequence[DeclaredTask]) -> History:
+    """Returns the history after these declarations. Names that lead to no declared task are dropped."""
     declared = {task.handler: task for task in tasks}
-    current = {name: alias for name, past in before.items() for alias in past.aliases if alias in declared}
+    # This maps every known name to the task's current one. Each rule overrides those before it.
+    current = {}
+    for name, past in before.items():  # After a rollback, a former alias is the task's name again.
+        for alias in past.aliases:
+            if alias in declared:
+                current[name] = alias
     current |= {alias: task.handler for task in tasks for alias in task.aliases}
     current |= {name: name for name in declared}
     queues = {task.handler: [task.queue] if task.queue else [] for task in tasks}

@@ -11,7 +11,7 @@ from tasks_app.models.nodes import DatabaseIdentity, Node
 
 
 def has_lost(task_id: str) -> bool:
-    """Whether Orbit accepted this task after the last moment that the database records.
+    """Returns whether a restore has lost this task: Orbit accepted it after the last moment on record.
 
     An older task proves nothing: it may have been pruned, or sent to the database that the project used before.
     """

@@ -1,4 +1,8 @@
-"""Recovers the tasks that are in the backup, and that may have run or been replayed after it."""
+"""Recovers the tasks that are in the backup, and that may have run or been replayed after it.
+
+Each gets the recovery's fencing token, which fences off the attempts of the lost period and marks the task as
+recovered.
+"""
 
 from collections import Counter
 from collections.abc import Mapping
@@ -36,6 +40,7 @@ _AFFECTED: Final = (
 
 
 def recover(period: LostPeriod, *, dry_run: bool) -> Counter[Fate]:
+    """Recovers the affected tasks in batches, and returns how many had each fate."""
     counts: Counter[Fate] = Counter()
     rows = walk(_AFFECTED, period.token, period.ended_at, period.ended_at)
     while fates := {task_id: _fate(*columns) for task_id, *columns in islice(rows, BATCH_TASKS)}:
@@ -49,10 +54,13 @@ def recover(period: LostPeriod, *, dry_run: bool) -> Counter[Fate]:
 def _fate(state: str, retry_mode: str, steps: int) -> Fate:
     if state in FINAL_STATES:
         return Fate.ENDED
-    return Fate.UNKNOWN if state == TaskState.UNKNOWN or steps == Steps.OPEN else fate_if_due(retry_mode)
+    if state == TaskState.UNKNOWN or steps == Steps.OPEN:
+        return Fate.UNKNOWN
+    return fate_if_due(retry_mode)
 
 
 def _recover_in(tx: Tx, *, fates: Mapping[str, Fate], token: int) -> None:
+    """Raises the tasks' fencing tokens, and makes each UNKNOWN or ready again, as its fate requires."""
     rows = [row for row in lock(tx, fates).values() if row.fencing_token < token]
     ledger = Ledger(tx)
     for row in rows:
@@ -62,7 +70,7 @@ def _recover_in(tx: Tx, *, fates: Mapping[str, Fate], token: int) -> None:
     Step.objects.filter(task_id__in=[row.task_id for row in rows], state=StepState.UNDONE).update(begun_at=None)
     for row in rows:
         if is_behind(row):
-            continue  # A sweep sees its raised token when its turn has come.
+            continue  # It waits in a sequence. A sweep sees its raised token once it is the head.
         if fates[row.task_id] is Fate.UNKNOWN:
             details = open_step_as_details(row.task_id) if row.steps == Steps.OPEN else None
             make_unknown(ledger, row, step_details=details)
@@ -74,11 +82,15 @@ def _recover_in(tx: Tx, *, fates: Mapping[str, Fate], token: int) -> None:
 
 
 def _restart(ledger: Ledger, row: TaskRow) -> None:
-    """The restore is not the task's failure, so it does not use up an attempt."""
+    """Ends the attempt of a running task, and makes the task ready again unless it was being canceled.
+
+    The restore is not the task's failure, so it does not use up an attempt.
+    """
     if row.cancel_requested_at is not None:
         expire_lease(ledger, row)
         return
     assert row.attempt_id is not None
     ledger.end_attempt(row.attempt_id, AttemptState.LOST)
-    data, changes = {"attempt": row.attempts, "error_code": RESTORED}, {"max_attempts": row.max_attempts + 1}
+    data = {"attempt": row.attempts, "error_code": RESTORED}
+    changes = {"max_attempts": row.max_attempts + 1}
     ledger.move(row, TaskState.READY, event=EventType.RETRY_SCHEDULED, data=data, changes=changes)

@@ -2,6 +2,9 @@
 
 A sent entry's task gets its old id. A pending entry may have been sent too: the outbox may come from the same backup,
 or its relay may have stopped before it recorded the receipt. That relay later finds the task by its idempotency key.
+
+Calls with one unique key share a task: the first creates it, and the others join it. The ID of such a task ends with a
+mark, a few digits derived from the creating call's idempotency key.
 """
 
 from collections import Counter, defaultdict
@@ -35,6 +38,8 @@ BATCH_ENTRIES: Final = 100
 
 
 class Entry(NamedTuple):
+    """An outbox entry, as `orbit_recover` has read it. `key` is its idempotency key, and `request` is JSON."""
+
     namespace_id: str
     key: str
     request: str
@@ -56,26 +61,39 @@ class Entry(NamedTuple):
 def missing(entries: Iterable[Entry]) -> Iterator[Entry]:
     """The entries of which Orbit has no record, except those whose records retention may have deleted."""
     kept_from = cutoff_of(settings.ORBIT.retain_receipts_days)
-    for namespace_id, batch in _batches(one for one in entries if not one.task_id or one.submitted_at > kept_from):
+    recent = (entry for entry in entries if not entry.task_id or entry.submitted_at > kept_from)
+    for namespace_id, batch in _batches(recent):
         records = IdempotencyRecord.objects.filter(
-            namespace_id=namespace_id, operation=Operation.TASK_SUBMIT, idempotency_key__in=[one.key for one in batch]
+            namespace_id=namespace_id,
+            operation=Operation.TASK_SUBMIT,
+            idempotency_key__in=[entry.key for entry in batch],
         )
-        keys = set(records.values_list("idempotency_key", flat=True))
-        if unknown := [entry for entry in batch if entry.key not in keys]:
-            tasks = with_ids(Task, [entry.task_id for entry in unknown]).values_list("pk", "namespace_id", "unique_key")
-            can_be_joined = {pk: owner == namespace_id and unique_key is not None for pk, owner, unique_key in tasks}
-            deleted_until = short_history.deleted_until()
-            for entry in unknown:
-                if entry.task_id not in can_be_joined:
-                    was_released = entry.task_id and entry.task_id <= deleted_until and is_outbox_key(entry.key)
-                    if not was_released:
-                        yield entry
-                elif can_be_joined[entry.task_id] and not entry.created_unique_task:
-                    yield entry._replace(has_task=True)
+        recorded_keys = set(records.values_list("idempotency_key", flat=True))
+        unrecorded = [entry for entry in batch if entry.key not in recorded_keys]
+        if unrecorded:
+            yield from _lost_among(namespace_id, unrecorded)
+
+
+def _lost_among(namespace_id: str, unrecorded: Sequence[Entry]) -> Iterator[Entry]:
+    """Yields the entries whose task is lost, and those that joined a unique task that still exists."""
+    tasks = with_ids(Task, [entry.task_id for entry in unrecorded]).values_list("pk", "namespace_id", "unique_key")
+    can_be_joined = {pk: owner == namespace_id and unique_key is not None for pk, owner, unique_key in tasks}
+    deleted_until = short_history.deleted_until()
+    for entry in unrecorded:
+        task_exists = entry.task_id in can_be_joined
+        if not task_exists:
+            was_released = entry.task_id and entry.task_id <= deleted_until and is_outbox_key(entry.key)
+            if not was_released:  # Otherwise retention may have deleted the task, and then its key.
+                yield entry
+        elif can_be_joined[entry.task_id] and not entry.created_unique_task:
+            yield entry._replace(has_task=True)
 
 
 def recover(period: LostPeriod, entries: Sequence[Entry], *, dry_run: bool) -> tuple[Counter[Fate], list[str]]:
-    """Returns the fates of the tasks, and a line for each entry that Orbit refuses. Raises Unavailable."""
+    """Submits the entries that `missing` has found.
+
+    Returns the fates of the tasks, and a line for each entry that Orbit refuses. Raises Unavailable.
+    """
     fates: Counter[Fate] = Counter()
     failures = []
     counted = {entry.task_id for entry in entries if entry.has_task}  # Calls with one unique key can share a task.
@@ -108,24 +126,41 @@ def recover(period: LostPeriod, entries: Sequence[Entry], *, dry_run: bool) -> t
 
 
 def _creators_first(entries: Sequence[Entry]) -> list[Entry]:
-    """A shared task gets the content of the first call that is submitted, and relays do not keep an outbox's order."""
+    """Orders the entries so that those that created a unique task come before those that joined it.
+
+    A shared task gets the content of the first call that is submitted, and relays do not keep an outbox's order.
+    """
     by_mark: defaultdict[str, list[Entry]] = defaultdict(list)
     for entry in entries:
         by_mark[entry.task_id[-MARK_DIGITS:]].append(entry)
-    entries = [one if one.task_id else _with_id_of_created_task(one, by_mark[mark_of(one.key)]) for one in entries]
-    created = {entry.task_id for entry in entries if entry.created_unique_task}
-    return sorted(entries, key=lambda entry: entry.task_id in created and not entry.created_unique_task)
+    with_task_ids = []
+    for entry in entries:
+        if entry.task_id:
+            with_task_ids.append(entry)
+        else:
+            with_task_ids.append(_with_id_of_created_task(entry, by_mark[mark_of(entry.key)]))
+    created = {entry.task_id for entry in with_task_ids if entry.created_unique_task}
+
+    def has_joined(entry: Entry) -> bool:
+        return entry.task_id in created and not entry.created_unique_task
+
+    return sorted(with_task_ids, key=has_joined)
 
 
 def _with_id_of_created_task(pending: Entry, marked: Iterable[Entry]) -> Entry:
-    """If a relay did not record the receipt of a unique task, the calls that joined the task still name its id."""
+    """Returns the pending entry, with the ID of the task that it created if a `marked` entry reveals that.
+
+    If a relay did not record the receipt of a unique task, the calls that joined the task still name its id.
+    """
     for joined in marked:
-        if (scope := _unique_scope(pending)) is not None and scope == _unique_scope(joined):
+        scope = _unique_scope(pending)
+        if scope is not None and scope == _unique_scope(joined):
             return pending._replace(task_id=joined.task_id)
     return pending
 
 
 def _unique_scope(entry: Entry) -> tuple[str, str, str] | None:
+    """Returns what calls must have in common to share a task, or None if the entry has no unique key."""
     try:
         request = _without_queue(entry)
     except OrbitError:  # `recover` reports the entry.
@@ -134,6 +169,7 @@ def _unique_scope(entry: Entry) -> tuple[str, str, str] | None:
 
 
 def _without_queue(entry: Entry) -> SubmitRequest:
+    """Parses the entry's request with a dummy queue ID, because its queue may not exist yet."""
     return read_request(entry.request, queue_id_of=lambda name: ids.id_floor(0))
 
 
@@ -146,13 +182,16 @@ def _batches(entries: Iterable[Entry]) -> Iterator[tuple[str, list[Entry]]]:
 
 def _fate(period: LostPeriod, entry: Entry) -> Fate:
     request = _without_queue(entry)
-    # A debounced call can be due at once, if its burst has reached the longest wait.
+    # A debounced call can be due at once, if its debounce group has reached the longest wait.
     due_at, _ = resolve_times(replace(request, debounce=None), entry.submitted_at, enqueued_at=entry.enqueued_at)
     return fate_if_due(request.retry.mode) if due_at <= period.ended_at else Fate.NOT_DUE
 
 
 def _resubmission(original: Submission, entry: Entry, fate: Fate, period: LostPeriod, now_us: int) -> Submission:
-    """It keeps the digest of the original request, so that a repeat of that request is a duplicate."""
+    """Returns the submission that recreates the entry's task.
+
+    It keeps the digest of the original request, so that a repeat of that request is a duplicate.
+    """
     request = replace(original.request, parent_task_id=None, parent_fencing_token=None)  # That attempt has ended.
     if fate is Fate.UNKNOWN:
         request = replace(request, debounce=None)
@@ -171,7 +210,10 @@ def _resubmission(original: Submission, entry: Entry, fate: Fate, period: LostPe
 
 
 def _with_remaining_periods(request: SubmitRequest, entry: Entry, now_us: int) -> SubmitRequest:
-    """Keeps the times of the first acceptance. The deadline of a pending entry has not been set yet."""
+    """Returns the request with its delay and deadline counted from the first acceptance instead of now.
+
+    Keeps the times of the first acceptance. The deadline of a pending entry has not been set yet.
+    """
     available_at, deadline_at = resolve_times(request, entry.submitted_at)
     if deadline_at is not None and entry.task_id:
         request = replace(request, expires_in_ms=max(0, deadline_at - now_us) // US_PER_MS + 1)
@@ -179,7 +221,7 @@ def _with_remaining_periods(request: SubmitRequest, entry: Entry, now_us: int) -
 
 
 def _submit(principal: Principal, submissions: Sequence[Submission]) -> dict[str, OrbitError]:
-    """Returns the refusals by key."""
+    """Accepts the submissions, and returns the refusals by idempotency key."""
     refusals = {}
     while submissions:
         outcomes = accept_some(principal, submissions)

@@ -1,4 +1,4 @@
-"""The time between a backup and its restore, of which Orbit has no record."""
+"""Defines the lost period: the time between a backup and its restore, of which Orbit has no record."""
 
 from enum import Enum, auto
 from typing import Final, NamedTuple
@@ -10,7 +10,10 @@ ACTOR: Final = audit.command("orbit_recover")
 
 
 class LostPeriod(NamedTuple):
-    """No task started after `ended_at`. `token` is the time of the recovery, to which fencing tokens are raised."""
+    """The end of the lost period, and the fencing token that marks the tasks that may have run in it.
+
+    No task started after `ended_at`. `token` is the time of the recovery, to which fencing tokens are raised.
+    """
 
     ended_at: int
     token: int
@@ -26,4 +29,5 @@ class Fate(Enum):
 
 
 def fate_if_due(retry_mode: str) -> Fate:
+    """Returns the fate of a task that was due in the lost period, and so may have run."""
     return Fate.REPEATED if retry_mode == RetryMode.SAFE else Fate.UNKNOWN

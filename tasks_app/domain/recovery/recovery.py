@@ -46,7 +46,10 @@ class Report:
 def recover(
     lost: Sequence[Entry], *, stopped_at: int | None = None, again: bool = False, dry_run: bool = False
 ) -> Report:
-    """`lost` is the result of `lost_tasks.missing`. Raises FailedPrecondition if no new restore is evident."""
+    """Starts a recovery, continues an interrupted one, or adds outbox entries to the one that has just finished.
+
+    `lost` is the result of `lost_tasks.missing`. Raises FailedPrecondition if no new restore is evident.
+    """
     identity = DatabaseIdentity.objects.first() or DatabaseIdentity()
     if identity.recovering_since is not None:
         started_at = from_datetime(identity.recovering_since)
@@ -90,6 +93,7 @@ def resume() -> int:
 
 
 def held_queues() -> QuerySet[Queue]:
+    """Returns the queues that a recovery has paused."""
     return Queue.objects.filter(paused=True, pause_reason=PAUSE_REASON)
 
 
@@ -98,15 +102,18 @@ def _period(started_at: int, stopped_at: int | None) -> LostPeriod:
 
 
 def _is_restored_since(recovered_at: int, lost: Sequence[Entry]) -> bool:
-    """A backup contains the record of every earlier recovery, so that record alone proves nothing."""
+    """Returns whether the database was restored again after that recovery.
+
+    A backup contains the record of every earlier recovery, so that record alone proves nothing.
+    """
     first_id = ids.id_floor(recovered_at)
     return CopyGuard().is_copy() or any(entry.task_id > first_id for entry in lost)
 
 
 def _add_entries(period: LostPeriod, lost: Sequence[Entry], *, dry_run: bool) -> Report:
     """Repeats a finished recovery. Only an outbox that it did not read can have anything left to recover."""
-    is_held = held_queues().exists() and not Attempt.objects.filter(pk__gt=ids.id_floor(period.token)).exists()
-    if not is_held:
+    is_still_paused = held_queues().exists() and not Attempt.objects.filter(pk__gt=ids.id_floor(period.token)).exists()
+    if not is_still_paused:
         raise FailedPrecondition(
             f"nothing was changed: the database was recovered at {format_rfc3339(period.token)}, and work has resumed. "
             "If you have restored it again since then, or have left out an outbox, add --again"

@@ -12,7 +12,10 @@ from tasks_app.models import Plan, PlanVersion
 
 
 def recover(period: LostPeriod, *, dry_run: bool) -> tuple[Counter[Fate], list[str]]:
-    """Returns the fates of the due runs, of which an overlap rule may skip some, and a line for each broken plan."""
+    """Fires the schedules that became due in the lost period.
+
+    Returns the fates of the due runs, of which an overlap rule may skip some, and a line for each broken plan.
+    """
     fates: Counter[Fate] = Counter()
     failures = []
     overdue = Plan.objects.filter(next_fire_at__lte=period.ended_at)
@@ -29,9 +32,12 @@ def recover(period: LostPeriod, *, dry_run: bool) -> tuple[Counter[Fate], list[s
 
 
 def _due_runs(plan: Plan, definition: PlanDefinition, period: LostPeriod) -> list[Fate]:
+    """Returns one fate for each run that the plan's misfire rule would fire."""
     next_at = None if plan.next_fire_at is None else from_datetime(plan.next_fire_at)
-    anchor, runs = from_datetime(plan.activated_at), 0
+    anchor = from_datetime(plan.activated_at)
+    runs = 0
     while next_at is not None and next_at <= period.ended_at:
         found = due(definition.timing(), anchor=anchor, next_fire_at=next_at, now_us=period.ended_at)
-        runs, next_at = runs + len(found.fire), found.next_fire_at
+        runs += len(found.fire)
+        next_at = found.next_fire_at
     return [fate_if_due(definition.task.retry.mode)] * runs

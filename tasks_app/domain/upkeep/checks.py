@@ -67,7 +67,10 @@ def run_check(name: str) -> Iterator[Finding]:
 def walk(
     sql: str, *values: Any, table: str = "orbit_task", key: str = "task_id", after: Any = "", size: int | None = None
 ) -> Iterator[Row]:
-    """Runs a query over a table, a chunk of keys at a time. Its first two parameters are `key > %s` and `key <= %s`."""
+    """Runs a query over a table, a chunk of keys at a time, and yields its rows.
+
+    The query's first two parameters must be for `key > %s` and `key <= %s`. `values` are the further ones.
+    """
     size = size or CHUNK
     chunk = f"SELECT {key} FROM {table} WHERE {key} > %s ORDER BY {key} LIMIT {size}"
     count = size
@@ -84,15 +87,15 @@ def walk_resource_keys(sql: str) -> Iterator[Row]:
 
 
 def sql_list(words: Iterable[str]) -> str:
-    """Our own enum values as an SQL list: only a constant list lets a subquery use the index."""
+    """Formats Orbit's own enum values as an SQL list. Only a constant list lets a subquery use the index."""
     return "(" + ", ".join(f"'{word}'" for word in sorted(words)) + ")"
 
 
 def counters() -> Iterator[Finding]:
-    """Counters of queues and applications equal their tasks; permits held equal the tasks that hold the key."""
+    """Checks the stored counts of applications, queues and resource keys against their tasks."""
     for application_id in Application.objects.order_by("pk").values_list("pk", flat=True):
         queue_ids = Queue.objects.filter(application_id=application_id).order_by("pk").values_list("pk", flat=True)
-        for kind, identity in [("application", application_id), *(("queue", one) for one in queue_ids)]:
+        for kind, identity in [("application", application_id), *(("queue", queue_id) for queue_id in queue_ids)]:
             with reading() as tx:
                 drift = drift_of(tx, kind, identity)
             if drift is not None:
@@ -115,22 +118,23 @@ def counters() -> Iterator[Finding]:
 def drift_of(tx: Tx, kind: str, identity: Any) -> CounterDrift | None:
     """Compares the counters of one row with its tasks; None if they agree or the row is gone."""
     index = tx.dialect.force_index("task_to_claim")
-    tasks = {
+    of_row = {
         "application": f"{index} WHERE queue_id IN (SELECT queue_id FROM orbit_queue WHERE application_id = %s)",
         "queue": f"{index} WHERE queue_id = %s",
         RESOURCE_KEY: " WHERE resource_ref = %s",
     }[kind]
     columns = {"held": HOLDS_RESOURCE_KEY} if kind == RESOURCE_KEY else {"unfinished": UNFINISHED, "running": LEASED}
     key = _PRIMARY_KEYS[kind]
-    whole = {name: name if kind == RESOURCE_KEY else count_sql(tx.connection, "o", key, name) for name in columns}
+    stored_sql = {name: name if kind == RESOURCE_KEY else count_sql(tx.connection, "o", key, name) for name in columns}
     pairs = ", ".join(
-        f"{whole[column]}, (SELECT COUNT(*) FROM orbit_task{tasks} AND state IN {sql_list(states)})"
+        f"{stored_sql[column]}, (SELECT COUNT(*) FROM orbit_task{of_row} AND state IN {sql_list(states)})"
         for column, states in columns.items()
     )
     row = tx.row(f"SELECT {pairs} FROM orbit_{kind} o WHERE {key} = %s", [identity] * (len(columns) + 1))
     if row is None:
         return None
-    stored, counted = (dict(zip(columns, values, strict=True)) for values in (row[::2], row[1::2]))
+    stored = dict(zip(columns, row[::2], strict=True))
+    counted = dict(zip(columns, row[1::2], strict=True))
     return None if stored == counted else CounterDrift(kind, identity, stored, counted)
 
 

@@ -1,5 +1,8 @@
 """Keeps a server from working on a copy of Orbit's database until someone confirms it, or during a recovery.
 
+A copy, such as a staging database loaded from a dump, would run the original's tasks again. The database stores a
+fingerprint of where it lives, and is a copy if the current fingerprint disagrees with that.
+
 Every claim, firing and delivery begins with a transaction, so a process that starts none does nothing.
 """
 
@@ -27,7 +30,10 @@ UNFINISHED_RECOVERY = "a recovery is unfinished: wait for orbit_recover, or run 
 
 
 class CopyGuard:
-    """`previous_keys` are secret keys that are being replaced. Without `adopts`, an unmarked database stays so."""
+    """Refuses this process's transactions while the database is a copy or is being recovered.
+
+    `previous_keys` are secret keys that are being replaced. With `adopts`, a database that has no fingerprint gets one.
+    """
 
     def __init__(self, previous_keys: Sequence[str] = (), *, adopts: bool = True) -> None:
         self._keys = [key.encode() for key in (settings.ORBIT.secret_key, *previous_keys)]
@@ -42,7 +48,7 @@ class CopyGuard:
         readiness.register("identity", self.require_original)
 
     def require_original(self) -> None:
-        """Raises DatabaseHeld."""
+        """Raises DatabaseHeld if the database must not be used. A passed check counts for `CHECK_SECONDS`."""
         now = time.monotonic()
         if now - self._passed_at >= CHECK_SECONDS:
             self._compare()
@@ -66,6 +72,7 @@ class CopyGuard:
         return row.exists()
 
     def _compare(self) -> None:
+        """Compares the stored fingerprint with the current one, and stores what is new in that. Raises DatabaseHeld."""
         if first_start.is_pending():
             raise DatabaseHeld(NOT_MIGRATED)
         identity = _stored()
@@ -80,10 +87,12 @@ class CopyGuard:
         if current.is_copy_of(stored):
             self._log_copy()
             raise DatabaseHeld("the database is a copy: see the node's log for the command that confirms it")
-        if (known := current.added_to(stored)) != stored:
+        known = current.added_to(stored)
+        if known != stored:
             DatabaseIdentity.objects.filter(fingerprint=text).update(fingerprint=known.to_json())
 
     def _adopt(self) -> None:
+        """Stores the first fingerprint, unless this process has already seen one. Raises DatabaseHeld."""
         if self._was_marked:  # A dump may be loading, and a new row would take the place of its fingerprint.
             raise DatabaseHeld("the database is being replaced: restart the node when that is complete")
         if self._adopts:

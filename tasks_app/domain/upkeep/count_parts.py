@@ -1,4 +1,8 @@
-"""Periodic work for the parts of counts: decides when a node opens, folds and closes them."""
+"""Periodic work for the parts of counts: decides when a node opens, folds and closes them.
+
+A part is one server's own row for a queue's counts (`limits/count_parts.py`). Folding adds the parts to the queue's
+row. Closing also removes them, so that transactions write the queue's row again.
+"""
 
 import time
 from collections import defaultdict
@@ -23,7 +27,7 @@ QUEUES_PER_TRANSACTION: Final = 50
 
 
 class PartUpkeep:
-    """Runs in every node. Whichever first finds a queue due folds the parts of all."""
+    """Maintains the parts. It runs in every server, and whichever first finds a queue due folds the parts of all."""
 
     def __init__(self, incarnation: str) -> None:
         count_parts.writer.incarnation = incarnation
@@ -31,9 +35,12 @@ class PartUpkeep:
         self._has_seen_parts = False
 
     def step(self) -> None:
-        now, written = time.monotonic(), count_parts.writer.take_written()
+        """Folds the parts that are due, and opens parts for the queues that this server wrote and that need one."""
+        now = time.monotonic()
+        written = count_parts.writer.take_written()
         without_part = [queue_id for queue_id in written if queue_id not in count_parts.writer.parts]
-        if len(without_part) < len(written):
+        has_written_parts = len(without_part) < len(written)
+        if has_written_parts:
             self._busy_until = now + 2 * FOLD_SECONDS
         if now < self._busy_until or now >= self._next_check_at:
             self.fold_due()
@@ -48,12 +55,18 @@ class PartUpkeep:
         with reading() as tx:
             found = tx.rows(*self._queues_with_parts)
         self._has_seen_parts = bool(found)
-        self._in_batches(count_parts.close, [(owner, pk) for owner, pk, recount, _ in found if recount])
-        self._in_batches(count_parts.fold, [(owner, pk) for owner, pk, recount, due in found if due and not recount])
+        to_close, to_fold = [], []
+        for application_id, queue_id, needs_recount, is_due in found:
+            if needs_recount:
+                to_close.append((application_id, queue_id))
+            elif is_due:
+                to_fold.append((application_id, queue_id))
+        self._in_batches(count_parts.close, to_close)
+        self._in_batches(count_parts.fold, to_fold)
 
     @cached_property
     def _queues_with_parts(self) -> Query:
-        """Building this query costs more than running it."""
+        """Returns the query for `fold_due`. It is cached, because building it costs more than running it."""
         with reading() as tx:
             has_changes = Exists(CountPart.objects.filter(queue=OuterRef("pk")).exclude(unfinished=0, running=0))
             is_due = Q(has_changes, parts_folded_at__lte=count_parts.seconds_ago(tx, FOLD_SECONDS))
@@ -62,13 +75,19 @@ class PartUpkeep:
         return queues.values_list("application_id", "pk", "needs_recount", "is_due").query.sql_with_params()
 
     def close_all(self) -> None:
-        """Leaves whole counts in the rows, in case an older release starts next. Remaining nodes open new parts."""
+        """Closes the parts of all queues when this server stops.
+
+        Leaves whole counts in the rows, in case an older release starts next. Remaining nodes open new parts.
+        """
         if self._has_seen_parts or count_parts.writer.parts:
             queues = Queue.objects.exclude(parts_folded_at=None)
             self._in_batches(count_parts.close, queues.values_list("application_id", "pk"))
 
     def _in_batches(self, change: Callable[..., None], queues: Iterable[tuple[str, str]]) -> None:
-        """Each transaction has one application's queues, so that a tenant's lock does not hold up the others."""
+        """Applies `change` to the queues, which are given as (application ID, queue ID).
+
+        Each transaction has one application's queues, so that a tenant's lock does not hold up the others.
+        """
         by_application: dict[str, list[str]] = defaultdict(list)
         for application_id, queue_id in queues:
             by_application[application_id].append(queue_id)

@@ -35,8 +35,12 @@ def erase_due() -> bool:
 
 
 def _check(tx: Tx, erasure: Erasure) -> None:
-    """Reads without a lock, because a claim would skip a locked task."""
-    task, pending = _find(erasure.task_id), Erasure.objects.filter(pk=erasure.task_id)
+    """Erases the task's payload if nothing needs it any more, and otherwise schedules the next check.
+
+    The task is read without a lock, because a claim would skip a locked task.
+    """
+    task = _find(erasure.task_id)
+    pending = Erasure.objects.filter(pk=erasure.task_id)
     if task is None or task.erased_at is not None:
         pending.delete()
         return
@@ -59,10 +63,11 @@ def _find(task_id: str | None) -> Task | None:
 
 
 def _mark_copies(tx: Tx, task: Task) -> None:
-    """An older node creates the replay or the children of a sensitive task as ordinary tasks."""
+    """Marks the task's replay and children as sensitive. An older server creates them as ordinary tasks."""
     sql = f"SELECT t.task_id FROM {children_sql(tx)} WHERE c.parent_id = %s AND t.is_sensitive IS NULL"
     copies = [task_id for (task_id,) in tx.rows(sql, [task.pk])] if task.attempts else []
-    if (replay := _find(task.replayed_as)) is not None and not replay.is_sensitive:
+    replay = _find(task.replayed_as)
+    if replay is not None and not replay.is_sensitive:
         copies.append(replay.pk)
     for task_id in sorted(copies):
         if Task.objects.filter(pk=task_id, is_sensitive=None).update(is_sensitive=True):
@@ -70,7 +75,10 @@ def _mark_copies(tx: Tx, task: Task) -> None:
 
 
 def _needs_payload(tx: Tx, task: Task) -> bool:
-    """A parent that resumes a gather may compare its children's payloads, and follow-up tasks get the task's."""
+    """Returns whether a run, a replay or a follow-up task may still read the payload.
+
+    A parent that resumes a gather may compare its children's payloads, and follow-up tasks get the task's.
+    """
     if _may_run(task) or _may_run(_find(task.parent_task_id)):
         return True
     if task.state != TaskState.SUCCEEDED and Failure.objects.filter(pk=task.pk).exclude(watch_id=CONFIRMED).exists():
@@ -85,11 +93,17 @@ def _may_run(task: Task | None) -> bool:
         task = _find(task.replayed_as)
     if task is None or task.state == TaskState.SUCCEEDED:
         return False
-    return task.state not in FINAL_STATES or not (task.dismissed_at or task.superseded_by or was_undone(task))
+    if task.state not in FINAL_STATES:
+        return True
+    is_given_up = task.dismissed_at or task.superseded_by or was_undone(task)
+    return not is_given_up
 
 
 def _erase_reports(task: Task) -> None:
-    """The SDK masks the payload's values in these, but not values derived from them. Other workers mask nothing."""
+    """Erases what workers reported about the task: errors, progress messages, logs and the results of steps.
+
+    The SDK masks the payload's values in these, but not values derived from them. Other workers mask nothing.
+    """
     attempts = list(Attempt.objects.filter(task_id=task.pk))
     for attempt in attempts:
         if attempt.error or attempt.progress_message or attempt.late_report:
@@ -109,7 +123,8 @@ def _erase_reports(task: Task) -> None:
 def _erase_progress_messages(task: Task) -> None:
     by_percent: defaultdict[int, list[str]] = defaultdict(list)
     for event in Event.objects.filter(task_id=task.pk, type=EventType.PROGRESS):
-        if (progress := json.loads(event.data or "{}")).get("message"):
+        progress = json.loads(event.data or "{}")
+        if progress.get("message"):
             by_percent[progress["percent"]].append(event.pk)
     for percent, event_ids in by_percent.items():
         data = json.dumps({"percent": percent, "message": None})
@@ -118,4 +133,5 @@ def _erase_progress_messages(task: Task) -> None:
 
 
 def _code_only(error: str | None) -> str | None:
+    """Returns the stored error with its code, but without its message and details."""
     return None if error is None else error_json(json.loads(error, parse_int=str)["code"], ERASED_MESSAGE, None)

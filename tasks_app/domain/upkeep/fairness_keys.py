@@ -1,5 +1,7 @@
 """Periodic work for fairness keys: removes the rows of idle keys, and corrects the rows that claims read.
 
+Claims read backlog rows (`KeyBacklog`), which summarize the claimable tasks of each key. See `fairness/backlogs.py`.
+
 A row can outlast its tasks, for example when they begin to wait for a resource key. Its share is wrong if a node has
 crashed before writing it, and it can be missing if an older release has changed the tasks. Every step compares one page
 of keys with their tasks, without locks, and continues where the last ended.
@@ -36,7 +38,7 @@ _CLAIMABLE: Final = (Lane.OPEN, Lane.KEYED)
 
 
 class KeyUpkeep:
-    """Remembers where the last step ended."""
+    """Checks the keys of a few queues in each step, and remembers where the step ended."""
 
     def __init__(self) -> None:
         self._last_queue = ""
@@ -151,11 +153,13 @@ def _read_page(tx: Tx, queue_id: str, after: str) -> tuple[KeyChanges, str | Non
     stored_keys = list(stored.values_list("fairness_key", flat=True)[:PAGE_ROWS])
 
     task_keys = [str(key) for key, *_ in tasks]
-    last_key = min((keys[-1] for keys in (task_keys, stored_keys) if len(keys) == PAGE_ROWS), default=None)
+    # If a read was cut off, the page ends there, so that both reads cover the same keys.
+    cut_off_at = [keys[-1] for keys in (task_keys, stored_keys) if len(keys) == PAGE_ROWS]
+    last_key = min(cut_off_at, default=None)
     changes = KeyChanges()
     for key in {*task_keys, *stored_keys}:
         if last_key is None or key <= last_key:
-            changes.of(queue_id, key)
+            changes.of(queue_id, key)  # This adds the key to those that are compared.
     for key, (_, lane, handler_ref, tier) in zip(task_keys, tasks, strict=True):
         if lane in _CLAIMABLE and (last_key is None or key < last_key):
             changes.note_claimable(queue_id, key, Group(lane, handler_ref, tier))
@@ -179,7 +183,8 @@ def _groups_of(tx: Tx, queue_id: str, key: str) -> Iterator[Group]:
                 (sql.format("handler_ref = %s AND tier > %s"), [*base, group.handler_ref, group.tier]),
                 (sql.format("handler_ref > %s"), [*base, group.handler_ref]),
             )
-            if not (found := next_tier or next_handler):
+            found = next_tier or next_handler
+            if not found:
                 break
             group = Group._make(found[0])
             yield group

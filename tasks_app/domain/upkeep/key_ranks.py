@@ -1,4 +1,9 @@
-"""Writes the shares and turns of fairness keys that this node's transactions have left in `fairness/deferred.py`."""
+"""Writes the fairness ranks that this server's transactions have left unwritten in `fairness/deferred.py`.
+
+A key's rank decides which key of a queue is served next. It consists of the key's share of the running tasks and its
+turn among equals. If several servers serve a queue, they write ranks in batches, so that claims need not wait for the
+queue's lock.
+"""
 
 import time
 from functools import partial
@@ -15,6 +20,8 @@ PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX = 0.02, 2.0
 
 
 class RankWriter:
+    """The periodic job that writes the batches. A queue that keeps failing is skipped for a while."""
+
     def __init__(self) -> None:
         self._failing_queues: FailureBackoff[str] = FailureBackoff("queue")
 
@@ -27,6 +34,7 @@ class RankWriter:
             deferred.unwritten.wakeup.set()
 
     def write(self) -> None:
+        """Writes the batch of each queue, in a transaction of its own."""
         for queue_id in deferred.unwritten.queue_ids() - self._failing_queues.skipped():
             try:
                 with short_lock_timeout():
@@ -38,8 +46,12 @@ class RankWriter:
 
 
 def _write_batch(queue_id: str) -> None:
-    """The keys' slots are counted again, because another node's count may include the batch already."""
-    batch, changes = deferred.unwritten.of(queue_id), KeyChanges()
+    """Stores the queue's unwritten turns and shares, and then forgets them.
+
+    The keys' slots are counted again, because another node's count may include the batch already.
+    """
+    batch = deferred.unwritten.of(queue_id)
+    changes = KeyChanges()
     changes.queues[queue_id].turns.extend(batch.turns)
     for key in batch.keys:
         changes.of(queue_id, key)

@@ -1,5 +1,8 @@
 """Periodically measures the state of the whole system on one node, and stores it for every node's `/metrics`.
 
+A tier here is the due tasks of one priority in one queue. Only some queues and applications are "named", which gives
+them metric series of their own.
+
 A scrape only reads the single row of `orbit_observation`. The first maintenance process to run after `due_at` takes the
 next observation, so the cluster measures once and logs each change once. An observation takes no locks and has a
 bounded cost: it reads stored counters, counts at most `ROWS_MAX` index entries, and is followed by a pause of at least
@@ -88,7 +91,10 @@ class StoredSummary:
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """Stored as JSON that nodes of other versions also read, so do not rename its fields, including nested ones."""
+    """One measurement of the whole system.
+
+    Stored as JSON that nodes of other versions also read, so do not rename its fields, including nested ones.
+    """
 
     taken_at: int
     seconds: float
@@ -126,7 +132,9 @@ def latest() -> Observation | None:
 
 def _parsed(text: str) -> Observation:
     members = json.loads(text)
-    parts = {name: tuple(part(**one) for one in members.get(name, ())) for name, part in _PARTS.items()}
+    parts = {
+        name: tuple(part_class(**fields) for fields in members.get(name, ())) for name, part_class in _PARTS.items()
+    }
     return Observation(**members | parts)
 
 
@@ -140,9 +148,12 @@ def observe_if_due() -> bool:
         return then if ours.update(due_at=then, **columns) else None
 
     def begin(tx: Tx) -> tuple[datetime | None, str | None]:
+        """Returns the end of this server's lease on the observation, or None, and the previous one's JSON."""
         row, _ = models.Observation.objects.get_or_create(pk=_ROW, defaults={"due_at": to_datetime(0)})
         is_due = from_datetime(row.due_at) <= tx.now_us
-        return reschedule(tx, row.due_at, LEASE_SECONDS) if is_due else None, row.data
+        if not is_due:
+            return None, row.data
+        return reschedule(tx, row.due_at, LEASE_SECONDS), row.data
 
     lease_until, stored = run_transaction(begin)
     if lease_until is None:
@@ -156,11 +167,15 @@ def observe_if_due() -> bool:
     _log_starvation(_not_among(found.starving, before.starving), began=True)
     _log_starvation(_not_among(before.starving, found.starving), began=False)
     _log_lateness(before, found)
-    known = {one.queue_id for one in (*before.drifts, *before.application_drifts)}
-    for drift in (*found.drifts, *found.application_drifts):
+    _log_new_drifts(before, found)
+    return True
+
+
+def _log_new_drifts(before: Observation, now: Observation) -> None:
+    known = {drift.queue_id for drift in (*before.drifts, *before.application_drifts)}
+    for drift in (*now.drifts, *now.application_drifts):
         if drift.queue_id not in known:
             telemetry.counters_drifted(drift.queue_id, unfinished=drift.unfinished, running=drift.running)
-    return True
 
 
 def _not_among(tiers: Iterable[Tier], others: Iterable[Tier]) -> list[Tier]:
@@ -178,8 +193,13 @@ def _log_starvation(tiers: Sequence[Tier], *, began: bool) -> None:
         telemetry.starvation_log_truncated(began=began, count=len(tiers) - STARVING_LOGGED)
 
 
+def _lateness_in(observation: Observation) -> StoredSummary | None:
+    """Returns the summary of the applications whose maintenance is late, or None if there are none."""
+    return next((summary for summary in observation.needs if summary.kind == LATE and summary.count), None)
+
+
 def _log_lateness(before: Observation, now: Observation) -> None:
-    was, late = (next((one for one in seen.needs if one.kind == LATE and one.count), None) for seen in (before, now))
+    was, late = _lateness_in(before), _lateness_in(now)
     if late is not None and was is None:
         telemetry.lateness_began(late.names, late.count, round(late.oldest_seconds, 1))
     if late is None and was is not None:
@@ -219,17 +239,21 @@ def _chosen_queues() -> tuple[list[QueueLoad], set[str]]:
     """The queues to inspect, longest first, and the ids of those that get series of their own."""
     existing = Queue.objects.filter(deleted_at=None)
     named = attention.loads_of(_round_robin(existing)[: min(QUEUES_NAMED, QUEUES_MAX)])
-    named_ids = {one.queue_id for one in named}
+    named_ids = {load.queue_id for load in named}
     others = existing.exclude(queue_id__in=named_ids)
-    chosen = {one.queue_id: one for one in named}
+    chosen = {load.queue_id: load for load in named}
     for queues in (others.filter(unfinished__gt=0), others.filter(unfinished=0)):
-        chosen |= {one.queue_id: one for one in attention.loads_of(_round_robin(queues)[: QUEUES_MAX - len(chosen)])}
-    return sorted(chosen.values(), key=lambda one: (-one.unfinished, one.queue_id)), named_ids
+        room = QUEUES_MAX - len(chosen)
+        for load in attention.loads_of(_round_robin(queues)[:room]):
+            chosen[load.queue_id] = load
+    return sorted(chosen.values(), key=lambda load: (-load.unfinished, load.queue_id)), named_ids
 
 
 def _round_robin(queues: QuerySet[Queue]) -> QuerySet[Queue]:
-    """The longest queue of every application, then the second longest of each, and so on: however many queues an
-    application has, it cannot displace those of one that has fewer."""
+    """Orders the queues: the longest of every application, then the second longest of each, and so on.
+
+    However many queues an application has, it cannot displace those of one that has fewer.
+    """
     longest_first = ("-unfinished", "queue_id")
     rank = Window(RowNumber(), partition_by="application_id", order_by=longest_first)
     return queues.order_by(rank, *longest_first)
@@ -238,19 +262,21 @@ def _round_robin(queues: QuerySet[Queue]) -> QuerySet[Queue]:
 def _count_left_out(inspected: Sequence[QueueLoad]) -> int:
     if len(inspected) < QUEUES_MAX:
         return 0
-    return max(0, Queue.objects.filter(unfinished__gt=0).count() - sum(1 for one in inspected if one.unfinished))
+    return max(0, Queue.objects.filter(unfinished__gt=0).count() - sum(1 for queue in inspected if queue.unfinished))
 
 
 def _tiers(tx: Tx, queues: Sequence[QueueLoad]) -> tuple[list[Tier], dict[str, int]]:
     """The tiers, and for each queue that was too long to be counted to its end, how many tasks were left out."""
-    left, found, uncounted = ROWS_MAX, [], {}
+    rows_left, found, uncounted = ROWS_MAX, [], {}
     # Short queues first, so that a long one cannot hide them.
-    for queue in reversed([one for one in queues if one.unfinished]):
-        is_too_long = queue.unfinished > left
-        tiers = attention.tiers_of(tx, queue, rows_max=left if is_too_long else None)
+    for queue in reversed(queues):
+        if not queue.unfinished:
+            continue
+        is_too_long = queue.unfinished > rows_left
+        tiers = attention.tiers_of(tx, queue, rows_max=rows_left if is_too_long else None)
         if is_too_long:
-            uncounted[queue.queue_id] = max(0, queue.unfinished - queue.running - sum(one.waiting for one in tiers))
-        left = max(1, left - queue.unfinished)
+            uncounted[queue.queue_id] = max(0, queue.unfinished - queue.running - sum(tier.waiting for tier in tiers))
+        rows_left = max(1, rows_left - queue.unfinished)
         found += tiers
     return found, uncounted
 
@@ -266,19 +292,29 @@ def _with_scheduled(tx: Tx, queues: Sequence[QueueLoad]) -> list[QueueLoad]:
 
 
 def _with_others_summed(queues: Sequence[QueueLoad], named_ids: set[str]) -> list[QueueLoad]:
-    """A queue that is itself named `OTHER` goes into the sum too: a metric series must be unique."""
-    named = [
-        one for one in queues if one.queue_id in named_ids and {one.application, one.namespace, one.queue} != {OTHER}
-    ]
-    if rest := [one for one in queues if one not in named]:
-        unfinished, running = sum(one.unfinished for one in rest), sum(one.running for one in rest)
-        paused = any(one.paused for one in rest)
-        delayed, backing_off = sum(one.delayed for one in rest), sum(one.backing_off for one in rest)
+    """Returns the named queues, followed by one entry with the sums of all others.
+
+    A queue that is itself named `OTHER` goes into the sum too: a metric series must be unique.
+    """
+    named, rest = [], []
+    for queue in queues:
+        is_called_other = queue.application == queue.namespace == queue.queue == OTHER
+        if queue.queue_id in named_ids and not is_called_other:
+            named.append(queue)
+        else:
+            rest.append(queue)
+    if rest:
+        unfinished = sum(queue.unfinished for queue in rest)
+        running = sum(queue.running for queue in rest)
+        paused = any(queue.paused for queue in rest)
+        delayed = sum(queue.delayed for queue in rest)
+        backing_off = sum(queue.backing_off for queue in rest)
         named.append(QueueLoad("", OTHER, OTHER, OTHER, unfinished, running, paused, delayed, backing_off))
     return named
 
 
 def _named_tiers(tiers: Sequence[Tier], named: set[str]) -> tuple[Tier, ...]:
+    """Returns the tiers of the named queues, followed by the sum of the other queues' tiers for each priority."""
     found = [tier for tier in tiers if tier.queue_id in named]
     rest = [tier for tier in tiers if tier.queue_id not in named]
     for priority in sorted({tier.priority for tier in rest}, reverse=True):
@@ -293,9 +329,9 @@ def _named_tiers(tiers: Sequence[Tier], named: set[str]) -> tuple[Tier, ...]:
 def _applications() -> tuple[ApplicationLoad, ...]:
     busiest = Application.objects.order_by("-running", "-unfinished", "application_id")
     found = [ApplicationLoad(*row) for row in busiest.values_list("name", "unfinished", "running")]
-    named = {one.name: one for one in found[:APPLICATIONS_NAMED] if one.name != OTHER}
-    if rest := [one for one in found if one.name not in named]:
-        named[OTHER] = ApplicationLoad(OTHER, sum(one.unfinished for one in rest), sum(one.running for one in rest))
+    named = {load.name: load for load in found[:APPLICATIONS_NAMED] if load.name != OTHER}
+    if rest := [load for load in found if load.name not in named]:
+        named[OTHER] = ApplicationLoad(OTHER, sum(load.unfinished for load in rest), sum(load.running for load in rest))
     return tuple(named.values())
 
 
@@ -319,7 +355,11 @@ def _application_drifts() -> tuple[Drift, ...]:
     differences = ", ".join(f"a.{name} - ({of_queues.format(name)})" for name in ("unfinished", "running"))
     with reading() as tx:  # Parts count for both sides, so they are left out.
         rows = tx.rows(f"SELECT a.application_id, {differences} FROM orbit_application a")
-    return tuple(Drift(pk, *(abs(int(one)) for one in off)) for pk, *off in rows if any(off))
+    drifts = []
+    for application_id, unfinished, running in rows:
+        if unfinished or running:
+            drifts.append(Drift(application_id, abs(int(unfinished)), abs(int(running))))
+    return tuple(drifts)
 
 
 def _stored_summary(kind: str, summary: AttentionSummary, now_us: int) -> StoredSummary:

@@ -22,7 +22,10 @@ ROWS_PER_STATEMENT: Final = 200
 
 
 def change_policy(namespace_id: str, policy: Policy, *, actor: Actor) -> None:
-    """Under AGED, negative priorities and the namespace's default become 0. Raises FailedPrecondition."""
+    """Sets the policy, which requires that no server is running.
+
+    Under AGED, negative priorities and the namespace's default become 0. Raises FailedPrecondition.
+    """
 
     def change(tx: Tx) -> None:
         namespace = Namespace.objects.filter(pk=namespace_id)
@@ -45,7 +48,10 @@ def change_policy(namespace_id: str, policy: Policy, *, actor: Actor) -> None:
 
 
 def _require_stopped_nodes() -> None:
-    """A node keeps the policy in its workers' sessions, and reads it without a lock when it accepts a task."""
+    """Raises FailedPrecondition if a server is running.
+
+    A node keeps the policy in its workers' sessions, and reads it without a lock when it accepts a task.
+    """
     alive = Node.objects.filter(heartbeat_at__gte=seconds_ago(SILENT_NODE_SECONDS)).exclude(state=NodeState.STOPPED)
     if names := sorted(alive.values_list("pk", flat=True)):
         raise FailedPrecondition(
@@ -73,6 +79,7 @@ def _require_no_strict_settings(namespace_id: str) -> None:
 
 
 def _reorder(tx: Tx, queue_id: str, policy: Policy) -> None:
+    """Rewrites the dispatch order of the queue's unfinished tasks, and the backlog rows that depend on it."""
     order = {"tier": -F("priority")} if policy is Policy.STRICT else {"tier": 0, "priority": Greatest("priority", 0)}
     tasks = using_index(Task.objects.all(), "task_to_claim").filter(queue_id=queue_id, state__in=sorted(UNFINISHED))
     task_ids = list(tasks.exclude(priority=0).values_list("pk", flat=True))

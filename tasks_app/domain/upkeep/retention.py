@@ -87,7 +87,10 @@ Expired = tuple[Sequence[Any], Any]  # keys to delete, and the key to continue a
 
 
 class Found(NamedTuple):
-    """An `Expired` for a kind whose rows lie among many that have a longer period."""
+    """The result of `Kind.find`: the keys to delete, and the key to continue after (None at the end).
+
+    A kind whose rows lie among many with a longer period also sets `is_final`. The others return a plain pair.
+    """
 
     keys: Sequence[Any]
     after: Any
@@ -187,13 +190,14 @@ def _find_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
     replay_ids = [replay_id for *_, replay_id in rows if replay_id is not None]
     replays = set(with_ids(Task, replay_ids).values_list("pk", flat=True)) if replay_ids else set()
     dead_ids = [task_id for task_id, *_, attention, sequence_key, _ in rows if attention and sequence_key]
-    halting = set(with_ids(SequencePlace, dead_ids).values_list("pk", flat=True)) if dead_ids else set()
+    halting_a_sequence = set(with_ids(SequencePlace, dead_ids).values_list("pk", flat=True)) if dead_ids else set()
     expired: list[str] = []
     attempts = 0
     for task_id, finished_at, starts, attention, _, replay_id in rows:
-        if replay_id in replays or task_id in halting:
+        if replay_id in replays or task_id in halting_a_sequence:
             continue
-        if finished_at is None or finished_at >= (cutoff if attention is None else dead_cutoff):
+        own_cutoff = cutoff if attention is None else dead_cutoff
+        if finished_at is None or finished_at >= own_cutoff:
             continue
         attempts += starts
         if attempts > ROWS_MAX and expired:
@@ -209,7 +213,10 @@ def _find_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
 
 def _parents_of_replays(task_ids: Sequence[str]) -> dict[str, str]:
     """Maps the replays of children to the parents. A replay has no link of its own if the parent had ended."""
-    first_originals = {task_id: chain[-1] for task_id, chain in chains(task_ids, "replayed_from").items() if chain[1:]}
+    first_originals = {}
+    for task_id, chain in chains(task_ids, "replayed_from").items():
+        if len(chain) > 1:
+            first_originals[task_id] = chain[-1]
     parents = dict(Child.objects.filter(child_id__in=first_originals.values()).values_list("child_id", "parent_id"))
     return {task_id: parents[original] for task_id, original in first_originals.items() if original in parents}
 
@@ -229,7 +236,10 @@ def _without_children_of_kept_workflows(expired: Sequence[str], parents: dict[st
 
 
 def _find_overdue_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
-    """Leaves out replayed tasks, because the replay that kept one may have been deleted only just now."""
+    """Like `_find_tasks`, for `is_behind`.
+
+    Leaves out replayed tasks, because the replay that kept one may have been deleted only just now.
+    """
     expired, last = _find_tasks(tx, after, cutoff, size)
     return list(with_ids(Task, expired).filter(replayed_as=None).values_list("pk", flat=True)), last
 
@@ -259,7 +269,7 @@ def _delete_locked_tasks(tx: Tx, tags_by_task: dict[str, str | None], others: Se
 
 
 def _find_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    """Leaves out those that are old enough for `_find_tasks`."""
+    """Finds the succeeded tasks that `short_history` covers, except those old enough for `_find_tasks`."""
     if (days := short_history.days()) is None:
         return Found([], None)
     tasks_cutoff = cutoff - (settings.ORBIT.retain_tasks_days - days) * US_PER_DAY
@@ -277,7 +287,10 @@ def _find_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
 
 
 def _find_overdue_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    """Starts after the newest deleted one. Before it lie weeks of failures, and tasks that had a reason to stay."""
+    """Like `_find_succeeded`, for `is_behind`.
+
+    Starts after the newest deleted one. Before it lie weeks of failures, and tasks that had a reason to stay.
+    """
     return _find_succeeded(tx, after or short_history.deleted_until(), cutoff, size)
 
 
@@ -295,7 +308,10 @@ def _delete_succeeded(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
 
 
 def _find_generated_keys(tx: Tx, after: str, cutoff: int, size: int) -> Found:
-    """Those of outbox entries stay until their relay calls `short_history.release`."""
+    """Finds the idempotency records of generated keys whose tasks have been deleted.
+
+    Those of outbox entries stay until their relay calls `short_history.release`.
+    """
     if (days := short_history.key_days()) is None:
         return Found([], None)
     first, columns = short_history.successes_from(days), "idempotency_key, task_id"
@@ -307,7 +323,7 @@ def _find_generated_keys(tx: Tx, after: str, cutoff: int, size: int) -> Found:
 
 
 def _find_firings(tx: Tx, after: int, cutoff: int, size: int) -> Expired:
-    """Their ids are numbers that rise with time."""
+    """Finds the old firings whose tasks have ended. Their IDs are numbers that rise with time."""
     rows = PlanFiring.objects.filter(id__gt=after).order_by("id").values_list("id", "task_id", "created_at")[:size]
     old = [(firing_id, task_id) for firing_id, task_id, created_at in rows if from_datetime(created_at) < cutoff]
     as_of = cutoff + settings.ORBIT.retain_tasks_days * US_PER_DAY
@@ -345,6 +361,7 @@ def _ended_keys(rows: Sequence[Row], cutoff: int) -> list[str]:
 
 
 def _find_joined_calls(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
+    """Finds the old records of calls that joined an existing task, if that task has been deleted."""
     rows, last = _oldest(tx, "orbit_joined_call", "call_id", "task_id", after, cutoff, size)
     kept = set(with_ids(Task, {task_id for _, task_id in rows}).values_list("pk", flat=True))
     return [call_id for call_id, task_id in rows if task_id not in kept], last
@@ -355,7 +372,9 @@ def _delete_joined_calls(tx: Tx, keys: Sequence[str], cutoff: int) -> int:
 
 
 def _find_submissions(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
-    """Continues from the stored position. Even a short batch returns its last key, so that the key is stored.
+    """Finds the old audit entries of submissions whose tasks have ended.
+
+    Continues from the stored position. Even a short batch returns its last key, so that the key is stored.
 
     No entry is read twice, so that of an unfinished task stays as long as the rest of the audit log.
     """

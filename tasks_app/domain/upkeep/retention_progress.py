@@ -20,7 +20,10 @@ _ROW: Final = 1
 
 @dataclass
 class Progress:
-    """Stored as JSON that nodes of other versions also read, so do not rename its fields."""
+    """How far retention has got with each kind of row. A revisit starts over, to read the rows that had to stay.
+
+    Stored as JSON that nodes of other versions also read, so do not rename its fields.
+    """
 
     periods: dict[str, int | None] = field(default_factory=dict)  # the settings under which the rows had to stay
     revisit_at: int = 0
@@ -65,7 +68,10 @@ class Lease:
         self._renewed_at = 0.0
 
     def take(self, *, from_others: bool = False) -> Progress | None:
-        """Returns the stored progress, or None if another process holds the lease."""
+        """Takes the lease and returns the stored progress, or None if another process holds the lease.
+
+        With `from_others`, it takes the lease from that process.
+        """
         row = RetentionProgress.objects.filter(pk=_ROW).first() or self._create_row()
         now_us = database_now_us()
         # A lease that ends much too late was written before the clock was set back.

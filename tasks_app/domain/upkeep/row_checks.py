@@ -48,7 +48,7 @@ def _attempt_faults(rows: list[_TaskAttempt]) -> Iterator[str]:
     if numbers != list(range(1, starts + 1)):
         yield f"was started {starts} times, but its attempt numbers are {numbers}"
     tokens = [row.token for row in attempt_rows]
-    if tokens != sorted(set(tokens)) or any(one > token for one in tokens):
+    if tokens != sorted(set(tokens)) or any(attempt_token > token for attempt_token in tokens):
         yield f"has the fencing token {token}, but its attempts have {tokens}"
     live = [row.attempt_id for row in attempt_rows if row.state == AttemptState.RUNNING]
     if live != ([attempt_id] if state == TaskState.RUNNING else []):
@@ -87,14 +87,16 @@ def ownership() -> Iterator[Finding]:
     )
     # The columns after the task's id are pairs: the actual owner, and the expected one.
     owned = ("application", "queue", "queue's application", "handler", "resource key")
-    for task_id, *owners, new, source in rows:
+    for task_id, *owners, replay_id, original_of_replay in rows:
         found_and_wanted = zip(owned, owners[::2], owners[1::2], strict=True)
         if wrong := [what for what, found, wanted in found_and_wanted if found != wanted]:
             yield Finding("ownership", f"task {task_id}", f"does not match its namespace in: {', '.join(wrong)}")
         # Retention may have deleted the replay: then only its id is left.
-        if new is not None and source is not None and source != task_id:
+        if replay_id is not None and original_of_replay is not None and original_of_replay != task_id:
             yield Finding(
-                "ownership", f"task {task_id}", f"was replayed as {new}, but that task is a replay of {source}"
+                "ownership",
+                f"task {task_id}",
+                f"was replayed as {replay_id}, but that task is a replay of {original_of_replay}",
             )
 
 
@@ -154,11 +156,14 @@ def receipts() -> Iterator[Finding]:
     )
     for key, created_at, task_id, found, fits, has_event, has_entry, deleted_until in rows:
         if found is None:
-            missing = ["its task"] if created_at > tasks_from and task_id > (deleted_until or "") else []
+            may_be_pruned = created_at <= tasks_from or task_id <= (deleted_until or "")
+            missing = [] if may_be_pruned else ["its task"]
         else:
             missing = [] if fits else ["a task of its namespace and queue"]
-            missing += [] if has_event or created_at <= events_from else ["the event ACCEPTED"]
-            missing += [] if has_entry or created_at <= audit_from else ["the audit entry"]
+            if not has_event and created_at > events_from:
+                missing.append("the event ACCEPTED")
+            if not has_entry and created_at > audit_from:
+                missing.append("the audit entry")
         if missing:
             yield Finding("receipts", f"task {task_id}", f"its receipt (key {key}) lacks {', '.join(missing)}")
 
@@ -180,17 +185,19 @@ def lanes() -> Iterator[Finding]:
         " WHERE k.resource_ref > %s AND k.resource_ref <= %s"
         " GROUP BY k.resource_ref, n.resource_limit, k.held, k.recheck_at, t.queue_id, t.handler_ref"
     )
-    for ref, queue_id, handler_ref, left, recheck_at, open_, held, open_with_fairness_key in groups:
+    for ref, queue_id, handler_ref, left, recheck_at, claimable, blocked, claimable_with_fairness_key in groups:
         free = max(0, left)
         name = f"resource key {ref}, queue {queue_id}, handler {handler_ref}"
-        if held and open_ < free and recheck_at is None:
-            text = f"{free} permits are free and {held} tasks wait, but only {open_} can be claimed"
+        if blocked and claimable < free and recheck_at is None:
+            text = f"{free} permits are free and {blocked} tasks wait, but only {claimable} can be claimed"
             yield Finding("lanes", name, text)
-        if open_with_fairness_key:
+        if claimable_with_fairness_key:
             continue  # If its key is held back, later tasks are claimable too.
-        if open_ > free:
-            yield Finding("lanes", name, f"{open_} tasks are claimable, but only {free} permits are free", is_note=True)
-        if open_ and held and recheck_at is None and (fault := _order_fault(ref, queue_id, handler_ref)):
+        if claimable > free:
+            yield Finding(
+                "lanes", name, f"{claimable} tasks are claimable, but only {free} permits are free", is_note=True
+            )
+        if claimable and blocked and recheck_at is None and (fault := _order_fault(ref, queue_id, handler_ref)):
             yield Finding("lanes", name, fault)
 
 
@@ -208,7 +215,7 @@ class _Waiter(NamedTuple):
 
 
 def _order_fault(ref: int, queue_id: str, handler_ref: int) -> str | None:
-    """Whether a waiter that is held comes before one that is open, seen in one statement."""
+    """Describes the fault if a blocked task of the key comes before a claimable one. One statement reads both."""
     arm = (
         "SELECT t.lane, t.tier, t.dispatch_at, t.available_at, t.task_id, k.recheck_at FROM orbit_task t"
         " JOIN orbit_resource_key k ON k.resource_ref = t.resource_ref WHERE t.resource_ref = %s AND t.state = 'READY'"

@@ -1,4 +1,8 @@
-"""Finds the sequences that disagree with their tasks, for `orbit_check`, for retention and during an upgrade."""
+"""Finds the sequences that disagree with their tasks, for `orbit_check`, for retention and during an upgrade.
+
+A sequence's head is its first task, the only one that may run. A place is the row that gives a task its position. A
+recheck makes a sweep look at the head again, and move on if that has ended.
+"""
 
 from collections.abc import Iterator, Sequence
 from functools import partial
@@ -28,13 +32,13 @@ def check() -> Iterator[Finding]:
         " LEFT JOIN orbit_sequence s ON s.sequence_id = p.sequence_id"
         " WHERE t.task_id > %s AND t.task_id <= %s AND t.sequence_key IS NOT NULL"
     )
-    for task_id, state, needs_place, head_id, is_held, recheck_at in tasks:
+    for task_id, state, needs_place, head_id, cannot_start, recheck_at in tasks:
         if task_id == head_id and recheck_at is not None:
             continue  # It may have ended while its code still runs.
         if bool(needs_place) != (head_id is not None):
             text = f"is {state}, but has {'no' if needs_place else 'a'} place in its sequence"
             yield Finding("sequences", f"task {task_id}", text)
-        elif head_id not in (None, task_id) and not is_held:
+        elif head_id not in (None, task_id) and not cannot_start:
             yield Finding("sequences", f"task {task_id}", f"is {state}, and does not wait for the head {head_id}")
     heads = walk(
         f"SELECT s.sequence_key, s.head_id, t.state, {_IS_OUTDATED}, (SELECT p.task_id FROM orbit_sequence_place p"
@@ -70,7 +74,9 @@ def find_outdated(tx: Tx, after: str, cutoff: int, size: int) -> tuple[list[str]
         f" ORDER BY sequence_id LIMIT {size}) s {_WITH_HEAD} ORDER BY s.sequence_id",
         [after],
     )
-    return [sequence_id for sequence_id, is_outdated in rows if is_outdated], rows[-1][0] if len(rows) == size else None
+    outdated = [sequence_id for sequence_id, is_outdated in rows if is_outdated]
+    continue_after = rows[-1][0] if len(rows) == size else None
+    return outdated, continue_after
 
 
 def request_rechecks(tx: Tx, sequence_ids: Sequence[str], cutoff: int) -> int:

@@ -1,5 +1,8 @@
 """Decides what `ORBIT_RETAIN_SUCCEEDED` covers: tasks that succeeded without an operator, and generated keys.
 
+Retention deletes these sooner than other rows. A generated key is an idempotency key that the SDK made up, because the
+caller gave none.
+
 Whatever it does not cover is left to the other periods. See docs/internals/decisions/retention.md.
 """
 
@@ -67,7 +70,10 @@ def still_needed(tx: Tx, parents: dict[str, str | None], cutoff: int) -> set[str
 
 
 def _needed_by_relatives(tx: Tx, parents: dict[str, str | None], cutoff: int) -> list[str]:
-    """Parents and children go together: a parent may read results again, and children are canceled through it."""
+    """Returns the tasks with a parent or a child that has not succeeded before the cutoff.
+
+    Parents and children go together: a parent may read results again, and children are canceled through it.
+    """
     others = with_ids(Task, set(parents.values()) - {None}).exclude(state=TaskState.SUCCEEDED, finished_at__lt=cutoff)
     needing = set(others.values_list("pk", flat=True))
     with_other_children = tx.rows(
@@ -80,6 +86,7 @@ def _needed_by_relatives(tx: Tx, parents: dict[str, str | None], cutoff: int) ->
 
 
 def _needed_by_webhooks(task_ids: Collection[str]) -> list[str]:
+    """Returns the tasks whose success a webhook has yet to report."""
     if not Webhook.objects.exists():
         return []
     successes = list(_events(task_ids).filter(state=TaskState.SUCCEEDED).defer("data"))
@@ -111,7 +118,11 @@ def history_ids(tx: Tx, task_ids: Sequence[str]) -> tuple[list[str], list[str]]:
     event_ids = [event_id for (event_id,) in events]
     audit_ids = [audit_id for audit_id, action in entries if action in SUBMISSION_ACTIONS]
     keeps_audit = _is_set("retain_audit_days", "retain_submission_audit_days")
-    return [] if _is_set("retain_events_days") else event_ids, [] if keeps_audit else audit_ids
+    if _is_set("retain_events_days"):
+        event_ids = []
+    if keeps_audit:
+        audit_ids = []
+    return event_ids, audit_ids
 
 
 def _events(task_ids: Collection[str]) -> QuerySet[Event]:
@@ -129,6 +140,7 @@ def successes_from(period: int) -> str:
 
 
 def deleted_tasks(task_ids: Collection[str], *, above: str) -> set[str]:
+    """Returns those IDs greater than `above` whose tasks no longer exist."""
     recent = {task_id for task_id in task_ids if task_id > above}
     return recent - set(with_ids(Task, recent).values_list("pk", flat=True))
 
@@ -145,7 +157,8 @@ def release(principal: Principal, keys: Sequence[str]) -> Release:
     named = IdempotencyRecord.objects.filter(
         namespace_id=principal.namespace_id, operation=Operation.TASK_SUBMIT, idempotency_key__in=keys
     )
-    records = [one for one in using_index(named, "idempotency_key_unique") if principal.in_scope(one.queue_id or "")]
+    found = using_index(named, "idempotency_key_unique")
+    records = [record for record in found if principal.in_scope(record.queue_id or "")]
     deleted = deleted_tasks([record.task_id or "" for record in records], above=successes_from(period))
     released = [record for record in records if record.task_id in deleted]
     generated = sorted(record.pk for record in released if is_outbox_key(record.idempotency_key))
@@ -166,7 +179,7 @@ def deleted_until() -> str:
 
 
 def note_deleted(task_id: str) -> None:
-    """Call it in the transaction that deletes the task or its key."""
+    """Raises `deleted_until` to this ID. Call it in the transaction that deletes the task or its key."""
     if not ShortHistory.objects.exists():
         ShortHistory.objects.bulk_create([ShortHistory(history_id=1)], ignore_conflicts=True)
     ShortHistory.objects.filter(history_id=1).exclude(deleted_until__gte=task_id).update(deleted_until=task_id)

@@ -1,5 +1,7 @@
 """Completes the rows of `orbit_task_tag` that a server before 1.10.0 wrote, or whose tasks it ended.
 
+A complete row repeats its task's handler and final state, so that a search can filter by them in the index.
+
 Searches find these rows anyway, but must read the task of each.
 """
 
@@ -52,7 +54,8 @@ def _rows_after(tx: Tx, after: tuple[str, ...]) -> list[tuple[str, str, str, boo
     )
     rows: list[tuple[str, str, str, bool]] = []
     # MariaDB cannot seek with a comparison of rows. So this reads the rest of the tag, of the namespace, and of all.
-    for equal in range(len(_KEY) - 1, -1, -1) if after else [0]:
+    equal_column_counts = list(reversed(range(len(_KEY)))) if after else [0]
+    for equal in equal_column_counts:
         where = "".join(f" AND {column} = %s" for column in _KEY[:equal]) + f" AND {_KEY[equal]} > %s"
         sql = f"{select}{where} ORDER BY {', '.join(_KEY[equal:])} LIMIT {BATCH_ROWS - len(rows)}"
         rows += tx.rows(sql, after[: equal + 1] or [""])
@@ -60,7 +63,7 @@ def _rows_after(tx: Tx, after: tuple[str, ...]) -> list[tuple[str, str, str, boo
 
 
 def _complete(task_ids: Sequence[str], tx: Tx) -> None:
-    """A task that is locked is left for the next pass."""
+    """Copies the tasks' handlers and final states to their tag rows. A locked task is left for the next pass."""
     tasks = with_ids(Task, task_ids).select_for_update(skip_locked=True).values_list("pk", "handler_id", "state")
     columns = {
         task_id: {"handler_ref": handler_ref, "final_state": state if state in FINAL_STATES else NOT_ENDED}

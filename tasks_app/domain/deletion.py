@@ -69,7 +69,10 @@ def delete_queue(principal: Principal, queue_id: str, *, actor: Actor, reason: s
 
 
 def _plans_in_the_way(caller: Principal, queue: Queue) -> Iterator[FailedPrecondition]:
-    """A paused plan counts, because it can be resumed. The sync that brings back a removed one checks its queue."""
+    """Yields objections to deleting the queue if plans submit to it.
+
+    A paused plan counts, because it can be resumed. The sync that brings back a removed one checks its queue.
+    """
     in_use = Plan.objects.filter(namespace_id=queue.namespace_id, deleted_at=None, removed=False)
     active = PlanVersion.objects.filter(plan__in=in_use, version=F("plan__active_version"))
     submitting = []
@@ -87,7 +90,10 @@ def _plans_in_the_way(caller: Principal, queue: Queue) -> Iterator[FailedPrecond
 
 
 def _tasks_in_the_way(queue: Queue) -> Iterator[FailedPrecondition]:
-    """The queue must be locked and have no parts, so that no transaction can add or end a task."""
+    """Yields objections to deleting the queue if it has unfinished tasks or dead letters.
+
+    The queue must be locked and have no parts, so that no transaction can add or end a task.
+    """
     if queue.unfinished:
         message = "the queue has unfinished tasks; wait for them, or cancel or resolve them"
         yield FailedPrecondition.about("queue_id", "has unfinished tasks", message, current=queue.unfinished)

@@ -1,5 +1,8 @@
 """Decides which problems are due for an alert, and lets one process send it.
 
+A channel is one kind of problem in one namespace, sent to one destination. Its row records what was last sent about
+each problem, and a token bucket that limits its rate: the bucket is full again at `refilled_at`.
+
 A sender claims an alert, sends it and confirms it. Without a confirmation, the claim ends after `CLAIM_SECONDS`, and
 the next one describes the problems as they are then. So an outage loses no alert and leaves no backlog of stale ones.
 """
@@ -18,7 +21,7 @@ from tasks_app.instants import US_PER_SECOND, from_datetime, to_datetime
 from tasks_app.models import AlertChannel
 
 CLAIM_SECONDS: Final = 120
-BURST_ALERTS: Final = 10
+BUCKET_ALERTS: Final = 10  # how many alerts a channel may send at once
 SLOW_SEARCH_SECONDS: Final = 1.0  # A slower search is followed by a pause of `PAUSE_RATIO` times its duration.
 PAUSE_RATIO: Final = 20
 _NOTHING_SENT: Final = "{}"
@@ -30,7 +33,7 @@ class Channel:
     kind: Kind
     destination: str
     repeat_seconds: int = 3600  # between two alerts about a problem that keeps growing
-    refill_seconds: int = 900  # between any two alerts, after a burst
+    refill_seconds: int = 900  # between any two alerts, once the bucket is empty
 
     @property
     def channel_id(self) -> str:
@@ -44,6 +47,8 @@ class Claim:
 
 
 class _Sent(NamedTuple):
+    """The last alert about a problem: the time of the newest item that it covered, and when it was claimed."""
+
     newest_item_at: int = 0
     at: int = 0
 
@@ -52,7 +57,7 @@ def claim(channel: Channel, find: Callable[[], Sequence[Problem]]) -> Claim | No
     """Claims the next alert. It covers one problem, or all that are due if they would exceed the rate limit."""
     row, now_us = _row_of(channel), database_now_us()
     refilled_at = max(now_us, from_datetime(row.refilled_at))
-    allowed = BURST_ALERTS + (now_us - refilled_at) // (channel.refill_seconds * US_PER_SECOND)
+    allowed = BUCKET_ALERTS + (now_us - refilled_at) // (channel.refill_seconds * US_PER_SECOND)
     if from_datetime(row.next_at) > now_us or allowed < 1:
         return None
     began = time.monotonic()
@@ -60,14 +65,15 @@ def claim(channel: Channel, find: Callable[[], Sequence[Problem]]) -> Claim | No
     seconds = time.monotonic() - began
     repeat_before = now_us - channel.repeat_seconds * US_PER_SECOND
     sent = _still_relevant(row.sent, problems, repeat_before)
-    due = [one for one in problems if _is_due(one, sent.get(one.key, _Sent()), now_us, repeat_before)]
+    due = [problem for problem in problems if _is_due(problem, sent.get(problem.key, _Sent()), now_us, repeat_before)]
     if not due:
         pause = PAUSE_RATIO * seconds if seconds > SLOW_SEARCH_SECONDS else 0
         if pause or json.dumps(sent) != row.sent:
             _update(row, pause, sent=json.dumps(sent))
         return None
-    found = Claim(ids.new_id(now_us), due if len(due) > allowed else [_next_problem(row, due)])
-    claimed = json.dumps(sent | {one.key: _Sent(max(one.times), now_us) for one in found.problems})
+    covered = due if len(due) > allowed else [_next_problem(row, due)]
+    found = Claim(ids.new_id(now_us), covered)
+    claimed = json.dumps(sent | {problem.key: _Sent(max(problem.times), now_us) for problem in found.problems})
     is_ours = _update(row, CLAIM_SECONDS, claim_id=found.claim_id, claimed=claimed, refilled_at=refilled_at)
     return found if is_ours else None
 
@@ -110,7 +116,10 @@ def _row_of(channel: Channel) -> AlertChannel:
 
 
 def _still_relevant(stored: str, problems: Sequence[Problem], repeat_before: int) -> dict[str, _Sent]:
-    """A problem that has ended keeps only the time of a recent alert, which delays the next one if it returns."""
+    """Returns the stored records of sent alerts, without those that no longer matter.
+
+    A problem that has ended keeps only the time of a recent alert, which delays the next one if it returns.
+    """
     current = {problem.key for problem in problems}
     return {
         key: _Sent(newest_item_at if key in current else 0, at)
@@ -120,12 +129,13 @@ def _still_relevant(stored: str, problems: Sequence[Problem], repeat_before: int
 
 
 def _is_due(problem: Problem, sent: _Sent, now_us: int, repeat_before: int) -> bool:
+    """Whether the problem has a new item that has waited for others, and its last alert is old enough."""
     has_news = any(sent.newest_item_at < at <= now_us - problem.gather_us for at in problem.times)
     return has_news and sent.at <= repeat_before
 
 
 def _update(row: AlertChannel, wait_seconds: float, **columns: str | int) -> bool:
-    """Returns False if another process has written the row since it was read."""
+    """Writes the columns, and blocks the channel for that long. Returns False if another process wrote first."""
 
     def write(tx: Tx) -> int:
         unchanged = AlertChannel.objects.filter(pk=row.pk, next_at=row.next_at, refilled_at=row.refilled_at)

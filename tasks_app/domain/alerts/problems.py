@@ -1,5 +1,7 @@
 """Finds and describes the problems that alerts report.
 
+An incident is a group of tasks whose outcomes became unknown for the same cause.
+
 A description has only names, counts and times. Payloads, results and errors may contain secrets.
 """
 
@@ -48,6 +50,8 @@ _WORDING: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Problem:
+    """Something to alert about. `key` identifies it from one search to the next, and `facts` become the text."""
+
     key: str
     count: int
     facts: Mapping[str, str]
@@ -109,6 +113,7 @@ def incidents_needing_person(namespace_id: str, queue_scope: Collection[str] | N
 
 
 def _incident_problem(incident: Incident, times: Collection[int], *, resolving: int = 0) -> Problem:
+    """Describes an incident. `resolving` counts its other tasks, which need no person yet."""
     facts = {
         "cause": _CAUSES[incident.cause],
         "handler": _listed(Counter(task.handler for task in incident.tasks)),
@@ -121,22 +126,28 @@ def _incident_problem(incident: Incident, times: Collection[int], *, resolving: 
         facts["other tasks that may resolve themselves"] = str(resolving)
     # The leases of a lost worker expire at different times, but all within one lease period.
     lease_us, gather_us = settings.ORBIT.lease_ms * US_PER_MS, GATHER_SECONDS * US_PER_SECOND
-    if resolving or _worker_holds_more(incident, lease_us):
+    if resolving or _worker_has_more_attempts(incident, lease_us):
         gather_us += lease_us
     path = f"{PAGE_PATH}?incident={incident.incident_id}"
     return Problem(incident.incident_id, len(incident.tasks), facts, path, times, gather_us)
 
 
-def _worker_holds_more(incident: Incident, lease_us: int) -> bool:
+def _worker_has_more_attempts(incident: Incident, lease_us: int) -> bool:
+    """Whether a recently lost worker still has running tasks, which will soon join the incident."""
     if incident.cause is not Cause.WORKER_LOST or incident.last_at + 2 * lease_us < database_now_us():
         return False
     queue_ids = list(Queue.objects.filter(namespace_id=incident.namespace_id).values_list("pk", flat=True))
-    held = Task.objects.filter(queue_id__in=queue_ids, state=TaskState.RUNNING, session_id__in=list(incident.workers))
-    return using_index(held, "task_to_claim").exists()
+    running = Task.objects.filter(
+        queue_id__in=queue_ids, state=TaskState.RUNNING, session_id__in=list(incident.workers)
+    )
+    return using_index(running, "task_to_claim").exists()
 
 
 def dead_letters(namespace_id: str, queue_scope: Collection[str] | None = None) -> list[Problem]:
-    """Those that halt a sequence are a separate problem, so that a recent alert about others does not delay it."""
+    """Returns the namespace's dead letters as at most two problems.
+
+    Those that halt a sequence are a separate problem, so that a recent alert about others does not delay it.
+    """
     tasks = Task.objects.all() if queue_scope is None else Task.objects.filter(queue_id__in=queue_scope)
     dead = using_index(tasks.filter(namespace_id=namespace_id, attention="DEAD"), "task_needing_attention")
     halted = halts.of_namespace(namespace_id, queue_scope)
@@ -146,7 +157,7 @@ def dead_letters(namespace_id: str, queue_scope: Collection[str] | None = None) 
 
 
 def _halt_problems(halted: QuerySet[TaskSequence]) -> list[Problem]:
-    """Leaves out the keys, which are made from the tasks' arguments."""
+    """Describes the halted sequences as one problem. It omits their keys, which are made from tasks' arguments."""
     heads = list(halted.values_list(halts.of_head("handler__handler"), "halted_at"))
     if not heads:
         return []

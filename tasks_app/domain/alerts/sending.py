@@ -61,8 +61,8 @@ def _log_incidents(namespace_id: str) -> None:
     channel = Channel(namespace_id, Kind.INCIDENTS, "log", repeat_seconds=LOG_REPEAT_SECONDS, refill_seconds=1)
     while claim := channels.claim(channel, partial(problems.all_incidents, namespace_id)):
         tenant = problems.tenant_name(namespace_id)
-        for one in claim.problems:
-            extra = {"tenant": tenant, "count": one.count, **one.facts, "link": problems.link_to(one.path)}
+        for problem in claim.problems:
+            extra = {"tenant": tenant, "count": problem.count, **problem.facts, "link": problems.link_to(problem.path)}
             logger.warning("tasks have an unknown outcome", extra=extra)
         channels.confirm(channel, claim.claim_id)
 
@@ -76,11 +76,15 @@ def _backlog_searches() -> Iterator[_Search]:
 
 
 def _stalled_queues_of(namespace_id: str) -> list[Problem]:
-    """Reads them again, because another node may have reported a newer stall since this step began."""
+    """Returns the namespace's stalled queues.
+
+    Reads them again, because another node may have reported a newer stall since this step began.
+    """
     return problems.stalled_queues().get(namespace_id, [])
 
 
 def _send_due(destination: str, send: Send, searches: Sequence[_Search]) -> None:
+    """Sends the due alerts to one destination, for up to `TURN_SECONDS`."""
     ends_at = time.monotonic() + TURN_SECONDS
     for namespace_id, kind, find in searches:
         channel = Channel(namespace_id, kind, destination)
@@ -97,7 +101,10 @@ def _send_due(destination: str, send: Send, searches: Sequence[_Search]) -> None
 
 
 def _namespaces_with(attention: str) -> list[str]:
-    """Takes one index seek for each namespace. The planner could turn EXISTS into a scan of all tasks."""
+    """Returns the namespaces that have an `UNKNOWN` or a `DEAD` task, as `attention` says.
+
+    Takes one index seek for each namespace. The planner could turn EXISTS into a scan of all tasks.
+    """
     tasks = using_index(Task.objects.filter(namespace_id=OuterRef("pk"), attention=attention), "task_needing_attention")
     firsts = Namespace.objects.values_list("pk", Subquery(tasks.order_by("task_id").values("task_id")[:1]))
     return [namespace_id for namespace_id, task_id in firsts if task_id]

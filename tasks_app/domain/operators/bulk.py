@@ -8,6 +8,9 @@ except by a cancellation.
 A large selection is stored in several rows, called parts, so that storing a batch never rewrites all results. The first
 part has the form's key and gives the operation its ID. The keys of the other parts add a colon and a number.
 The first part of RUN_NOW has a number too, which hides it from the lists of nodes before 1.8.0.
+
+A cancellation passes over the selection twice. The first pass may defer a task (`Cancel.is_final`), and the second
+handles the tasks that have no result yet.
 """
 
 import json
@@ -179,18 +182,21 @@ def confirm(
 
 def _run_by(operator: Operator) -> dict[str, str | None]:
     """The columns from which a node works out the operator's permissions."""
-    application_id = min(operator.application_ids) if operator.project_role and operator.application_ids else None
+    application_id = None
+    if operator.project_role and operator.application_ids:
+        application_id = min(operator.application_ids)  # A project's user has exactly one.
     return {"run_by": operator.name, "run_role": operator.project_role, "run_application_id": application_id}
 
 
 def _create_parts(tx: Tx, key: str, items: Sequence[_Item], **columns: Any) -> str:
-    """Returns the ID of the first part."""
+    """Stores the selection in rows of up to `PART_MAX` tasks, and returns the ID of the first."""
     now, part_ids = to_datetime(tx.now_us), []
     for number, start in enumerate(range(0, len(items), PART_MAX)):
         selection = items[start : start + PART_MAX]
+        is_numbered = number > 0 or columns["verb"] is BulkVerb.RUN_NOW
         part = BulkOperation.objects.create(
             bulk_id=ids.new_id(tx.now_us),
-            form_key=f"{key}{PART_SEPARATOR}{number:04}" if number or columns["verb"] is BulkVerb.RUN_NOW else key,
+            form_key=f"{key}{PART_SEPARATOR}{number:04}" if is_numbered else key,
             selection=json.dumps(selection),
             results="{}",
             selected=len(selection),
@@ -234,7 +240,10 @@ def columns_of(task_ids: Sequence[str], *columns: str | Expression) -> Iterator[
 
 
 def get(operator: Operator, bulk_id: str) -> Progress:
-    """Raises PermissionDenied without the action's permission, and NotFound if it is missing or another tenant's."""
+    """Returns the operation's progress.
+
+    Raises PermissionDenied without the action's permission, and NotFound if it is missing or another tenant's.
+    """
     keys = BulkOperation.objects.filter(pk=bulk_id).values_list("form_key", flat=True)
     progress = progress_of(first_or_not_found(keys, "no such bulk operation"))
     operator.require(RIGHTS[BulkVerb(progress.operation.verb)])
@@ -339,6 +348,7 @@ def _batches(items: Iterable[_Item]) -> Iterator[tuple[str, list[_Item]]]:
 def _apply_one_by_one(
     part: BulkOperation, principal: Principal, items: Sequence[_Item], actor: Actor, is_over: Callable[[], bool]
 ) -> tuple[dict[str, Result], int]:
+    """Dismisses, resolves or replays the tasks. Returns their results and, to match `_cancel`, 0 descendants."""
     results: dict[str, Result] = {}
     for task_id, _, revision in items:
         if is_over():

@@ -30,7 +30,10 @@ def admit(application_name: str, login: Login) -> Operator:
 
 
 def project_operator(name: str, role: str, application_id: str) -> Operator:
-    """A role has the permissions of the group with its name, except those that concern the whole server."""
+    """Returns an operator with this role who is restricted to one application.
+
+    A role has the permissions of the group with its name, except those that concern the whole server.
+    """
     granted = Permission.objects.filter(group__name=role, content_type__app_label__in=_ORBIT_APPS).order_by()
     names = granted.exclude(content_type__model__in=_SERVER_MODELS).values_list("content_type__app_label", "codename")
     rights = frozenset(f"{app}.{codename}" for app, codename in names) - _SERVER_RIGHTS
@@ -42,7 +45,7 @@ def _name(application_name: str, login: Login) -> str:
 
     A project cannot imitate the ending of another's names, and the names of accounts cannot contain spaces.
     """
-    user_name = "".join(one if one.isprintable() else ascii(one)[1:-1] for one in login.user_name)
+    user_name = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in login.user_name)
     identity = f"{application_name}/{quote(login.user_id, safe='@', errors='surrogatepass')}"
     if len(identity) > NAME_LENGTH_MAX * 2 // 3:
         identity = f"{application_name[:32]}…{hashlib.sha256(identity.encode()).hexdigest()[:32]}"

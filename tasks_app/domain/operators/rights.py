@@ -95,7 +95,7 @@ def require_own_namespace(operator: Operator, namespace_id: str, message: str) -
 
 
 def clean_reason(reason: str) -> str:
-    """Raises InvalidArgument."""
+    """Returns the reason without surrounding whitespace. Raises InvalidArgument if it is empty or too long."""
     reason = reason.strip()
     errors.require_length("reason", reason, 1, REASON_LENGTH_MAX)
     return reason
@@ -123,7 +123,7 @@ def restrict_to_applications(user_id: int, user_name: str, application_ids: froz
         if before == after:
             return
         OperatorTenant.objects.filter(user_id=user_id).delete()
-        OperatorTenant.objects.bulk_create(OperatorTenant(user_id=user_id, application_id=one) for one in after)
+        OperatorTenant.objects.bulk_create(OperatorTenant(user_id=user_id, application_id=pk) for pk in after)
         data = {"user": user_name, "before": before, "after": after}
         audit.write(tx, actor, "operator.tie", "operator", str(user_id), data=data)
 
@@ -131,7 +131,9 @@ def restrict_to_applications(user_id: int, user_name: str, application_ids: froz
 
 
 def change_quotas(operator: Operator, seen: Application, quotas: Mapping[str, Any]) -> None:
-    """Raises RevisionConflict if the quotas are no longer those of `seen`: an application has no revision.
+    """Sets the quotas of an application, which the operator last saw as `seen`.
+
+    Raises RevisionConflict if the quotas are no longer those of `seen`: an application has no revision.
 
     Quotas protect tenants from each other, so an operator who is restricted to applications gets PermissionDenied.
     """

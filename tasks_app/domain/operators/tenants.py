@@ -62,7 +62,10 @@ def change_namespace_limits(operator: Operator, namespace: Namespace, changes: M
 
 
 def _require_unrestricted(operator: Operator, right: Right) -> None:
-    """The limits on plans and queues apply per namespace, so a tenant that could add namespaces would have none."""
+    """Raises PermissionDenied unless the operator has the right and is not restricted to some applications.
+
+    The limits on plans and queues apply per namespace, so a tenant that could add namespaces would have none.
+    """
     operator.require(right)
     if operator.application_ids is not None:
         raise PermissionDenied("you do not have permission for this action")

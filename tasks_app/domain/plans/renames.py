@@ -15,7 +15,10 @@ Aliases = Mapping[str, Sequence[str]]  # the name of a plan -> its former names
 
 
 def predecessor(former: Iterable[Plan]) -> Plan | None:
-    """Prefers a plan that is still in use, then a paused one."""
+    """Chooses the plan to inherit from, among those with a former name.
+
+    Prefers a plan that is still in use, then a paused one.
+    """
     return min(former, key=lambda plan: (plan.removed, not plan.paused, plan.name), default=None)
 
 
@@ -34,9 +37,10 @@ def copy_pause(tx: Tx, actor: Actor, origin: Plan, removed: Plan) -> None:
 
 
 def prepare_rollback(tx: Tx, actor: Actor, namespace_id: str, source: str, aliases: Aliases) -> None:
-    """Lets former plans follow the pauses of their successors."""
+    """Copies each plan's pause to the removed plans with its former names, so that a rollback keeps it."""
     of_source = Plan.objects.filter(namespace_id=namespace_id, source=source)
-    for removed in of_source.filter(removed=True, name__in={one for names in aliases.values() for one in names}):
+    former_names = {alias for names in aliases.values() for alias in names}
+    for removed in of_source.filter(removed=True, name__in=former_names):
         successors = [name for name, former in aliases.items() if removed.name in former]
         successor = of_source.filter(name__in=successors).order_by("-paused", "name").first()
         if successor is not None and successor.paused != removed.paused:

@@ -133,7 +133,7 @@ def late(tenants: Tenants = None) -> AttentionSummary:
     for application_id, at in plans.annotate(Min("next_fire_at")):
         since[application_id] = min(from_datetime(at), since.get(application_id, from_datetime(at)))
     names = dict(Application.objects.values_list("application_id", "name")) if since else {}
-    found = sorted((at, names[one]) for one, at in since.items() if tenants is None or one in tenants)
+    found = sorted((at, names[late_id]) for late_id, at in since.items() if tenants is None or late_id in tenants)
     return AttentionSummary(len(found), found[0][0] if found else None, tuple(name for _since, name in found))
 
 
@@ -173,6 +173,8 @@ class NamedQueue:
 
 @dataclass(frozen=True, slots=True)
 class QueueLoad(NamedQueue):
+    """A queue's counts. `delayed` and `backing_off` are tasks that are not due; only an observation sets them."""
+
     unfinished: int
     running: int
     paused: bool
@@ -182,7 +184,7 @@ class QueueLoad(NamedQueue):
 
 @dataclass(frozen=True, slots=True)
 class Tier(NamedQueue):
-    """The due tasks of one priority of a queue that no worker holds."""
+    """The due tasks of one priority of a queue that no worker has claimed."""
 
     priority: int
     waiting: int
@@ -195,7 +197,7 @@ def loads_of(queues: QuerySet[Queue]) -> list[QueueLoad]:
 
 
 def tiers_of(tx: Tx, queue: QueueLoad, *, rows_max: int | None = None) -> list[Tier]:
-    """Highest priority first."""
+    """Returns the queue's tiers, highest priority first. `rows_max` limits how many index entries are read."""
     names = (queue.queue_id, queue.application, queue.namespace, queue.queue)
     found = statistics.backlog(tx, queue.queue_id, tx.now_us, rows_max=rows_max)
     starved = starving_priorities(tx, queue.queue_id, statistics.oldest_of(found))
@@ -210,7 +212,8 @@ def backlog(tenants: Tenants = None) -> list[tuple[QueueLoad, list[Tier]]]:
     """Every queue in which due tasks wait, by full name."""
     queues = filter_by_tenants(Queue.objects.filter(unfinished__gt=0), "application_id", tenants).order_by(*FULL_NAME)
     with reading() as tx:
-        return [(queue, tiers) for queue in loads_of(queues) if (tiers := tiers_of(tx, queue))]
+        with_tiers = [(queue, tiers_of(tx, queue)) for queue in loads_of(queues)]
+    return [(queue, tiers) for queue, tiers in with_tiers if tiers]
 
 
 def starving(tenants: Tenants = None) -> AttentionSummary:

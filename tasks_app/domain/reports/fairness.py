@@ -26,15 +26,17 @@ def shares(tenants: Tenants = None) -> list[Share]:
     hour = throughput.overview(PERIODS[0], by="application")
     figures = {line.identity: line.now for line in hour.lines}
     all_starts = hour.total.now.count_of(EventType.STARTED)
-    all_running = sum(one.running for one in applications)
+    all_running = sum(application.running for application in applications)
 
-    def share(one: Application) -> Share:
-        own = figures.get(one.pk, Figures(60))
+    found = []
+    for application in applications:
+        if tenants is not None and application.pk not in tenants:
+            continue
+        own = figures.get(application.pk, Figures(60))
         starts = own.count_of(EventType.STARTED)
-        return Share(one, _percent(one.running, all_running), starts, _percent(starts, all_starts), own)
-
-    found = [share(one) for one in applications if tenants is None or one.pk in tenants]
-    return sorted(found, key=lambda one: (-one.application.running, -one.starts, one.application.name))
+        running_share = _percent(application.running, all_running)
+        found.append(Share(application, running_share, starts, _percent(starts, all_starts), own))
+    return sorted(found, key=lambda share: (-share.application.running, -share.starts, share.application.name))
 
 
 def _percent(part: int, whole: int) -> int:

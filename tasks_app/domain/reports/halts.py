@@ -1,4 +1,8 @@
-"""Finds the sequences that a failed task has halted, and counts the tasks that wait in them."""
+"""Finds the sequences that a failed task has halted, and counts the tasks that wait in them.
+
+The head of a sequence is its first task. If it fails, the tasks behind it wait until an operator acts. Each task in a
+sequence, including the head, has a `SequencePlace`.
+"""
 
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
@@ -49,16 +53,18 @@ def page(halted: QuerySet[TaskSequence], *, limit: int, after: Position | None) 
         halted = halted.filter(Q(halted_at__gt=at) | Q(halted_at=at, head_id__gt=head_id))
     rows = list(halted[: limit + 1])
     found = with_counts(rows[:limit])
-    return found, (found[-1].halted_at, found[-1].head_id) if len(rows) > limit else None
+    if len(rows) <= limit:
+        return found, None
+    return found, (found[-1].halted_at, found[-1].head_id)
 
 
 def with_counts(sequences: Collection[TaskSequence]) -> list[Halt]:
     """Counts the waiting tasks of each sequence that is halted."""
-    counts = dict(_places([one.pk for one in sequences]).values_list("sequence_id").annotate(n=Count("*")))
+    counts = dict(_places([sequence.pk for sequence in sequences]).values_list("sequence_id").annotate(n=Count("*")))
     return [
-        Halt(one.sequence_key, one.head_id, from_datetime(one.halted_at), counts[one.pk] - 1)
-        for one in sequences
-        if one.halted_at is not None and one.pk in counts
+        Halt(sequence.sequence_key, sequence.head_id, from_datetime(sequence.halted_at), counts[sequence.pk] - 1)
+        for sequence in sequences
+        if sequence.halted_at is not None and sequence.pk in counts
     ]
 
 
@@ -66,7 +72,9 @@ def count_waiting(halted: QuerySet[TaskSequence], *, at_most: int | None = None)
     """Counts the tasks behind the heads."""
     heads = halted.count()
     places = _places(halted.order_by().values_list("pk", flat=True)).values("position")
-    return max(0, (places if at_most is None else places[: heads + at_most]).count() - heads)
+    if at_most is not None:
+        places = places[: heads + at_most]
+    return max(0, places.count() - heads)
 
 
 def _places(sequence_ids: Iterable[str]) -> QuerySet[SequencePlace]:

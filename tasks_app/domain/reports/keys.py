@@ -27,7 +27,10 @@ _ACTIVE: Final = (TaskState.READY.value, TaskState.RESERVED.value, TaskState.RUN
 
 @dataclass(frozen=True, slots=True)
 class KeyReport:
-    """`max_running` and `start_rate` are None if the queue's default applies. `running` includes reserved tasks."""
+    """The settings and the load of one fairness key.
+
+    `max_running` and `start_rate` are None if the queue's default applies. `running` includes reserved tasks.
+    """
 
     key: str
     weight: int
@@ -106,9 +109,8 @@ def busiest(queue: Queue, count: int) -> Busiest:
     ranking, now = _long_queues.get((queue.pk, count)), time.monotonic()
     if ranking is None or not is_long or now >= ranking.valid_until:
         if ranking is not None:
-            ranking.valid_until = (
-                now + statistics.CACHE_FACTOR * ranking.seconds
-            )  # others use it while this call counts
+            # Other callers use the old ranking while this call counts.
+            ranking.valid_until = now + statistics.CACHE_FACTOR * ranking.seconds
         ranking = _rank(queue.pk, count)
     if is_long:
         _long_queues[queue.pk, count] = ranking

@@ -29,7 +29,10 @@ class _Counted(NamedTuple):
 
 
 def of_queues(queues: Sequence[Queue]) -> dict[str, QueueWaits]:
-    """Only a queue with more than `COUNTED_MAX` ready tasks needs queries of its own."""
+    """Returns the waiting tasks of each queue, by its ID.
+
+    Only a queue with more than `COUNTED_MAX` ready tasks needs queries of its own.
+    """
     if not queues:
         return {}
     found, queue_ids = {}, [queue.pk for queue in queues]
@@ -39,7 +42,9 @@ def of_queues(queues: Sequence[Queue]) -> dict[str, QueueWaits]:
         all_retrying = _count(tx, queue_ids, _RETRYING)
         all_waking, cut_applications = _due_but_scheduled(tx, {queue.application_id for queue in queues}, now_us)
         for queue in queues:
-            ready, waking, retrying = (one.get(queue.pk, _Counted()) for one in (all_ready, all_waking, all_retrying))
+            ready = all_ready.get(queue.pk, _Counted())
+            waking = all_waking.get(queue.pk, _Counted())
+            retrying = all_retrying.get(queue.pk, _Counted())
             times = [at for at in (ready.oldest_at, waking.oldest_at) if at is not None]
             if ready.tasks > COUNTED_MAX:  # The count may not have reached the handler with the oldest task.
                 times += statistics.longest_waits(tx, queue.pk, now_us).values()
@@ -71,7 +76,7 @@ def _count(tx: Tx, queue_ids: Sequence[str], condition: str) -> dict[str, _Count
         f" (SELECT queue_id, available_at FROM orbit_task{tx.dialect.force_index('task_to_claim')}"
         f" WHERE queue_id = {{queue}} AND {condition} LIMIT {COUNTED_MAX + 1}) counted GROUP BY queue_id"
     )
-    rows = tx.rows(*tx.dialect.for_each(select, ["queue"], [[one] for one in queue_ids]))
+    rows = tx.rows(*tx.dialect.for_each(select, ["queue"], [[queue_id] for queue_id in queue_ids]))
     return {queue_id: _Counted(tasks, oldest_at) for queue_id, tasks, oldest_at in rows}
 
 
@@ -84,7 +89,7 @@ def _due_but_scheduled(tx: Tx, application_ids: Collection[str], now_us: int) ->
         f" WHERE application_id = {{application}} AND wake_at <= {now_us}{after_bookmark()}"
         f" ORDER BY wake_at LIMIT {COUNTED_MAX + 1}) waking GROUP BY application_id, queue_id"
     )
-    rows = tx.rows(*tx.dialect.for_each(select, ["application"], [[one] for one in application_ids]))
+    rows = tx.rows(*tx.dialect.for_each(select, ["application"], [[pk] for pk in application_ids]))
     by_queue, rows_read = {}, dict.fromkeys(application_ids, 0)
     for application_id, queue_id, seen, due, oldest_at in rows:
         by_queue[queue_id] = _Counted(due, oldest_at)

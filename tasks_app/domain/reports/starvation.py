@@ -1,7 +1,13 @@
 """Decides which priorities of a queue are starving.
 
 A task whose handler is paused, or whose fairness key is paused or at a limit, waits on purpose. It is part of the
-backlog, but raises no alarm.
+backlog, but raises no alarm. Such a task is called blocked here.
+
+The indexes have no column for the priority, so the queries derive it from this equation:
+
+    available_at - dispatch_at = (priority + tier) * STEP_US
+
+Under STRICT, `tier` is the negated priority, and both sides are 0. Under AGED, `tier` is 0.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -19,11 +25,11 @@ from tasks_app.models.counts import count_sql
 
 STEP_US: Final = AGED_STEP_SECONDS * US_PER_SECOND
 SHORT_QUEUE: Final = 10_000  # tasks; up to here, searching all of them is fast enough
-SEEK_ROWS: Final = 500  # old tasks read at a time; the other tasks of a key that is held back are skipped
+SEEK_ROWS: Final = 500  # old tasks read at a time; the other tasks of a blocked key are skipped
 
 
 def starving_priorities(tx: Tx, queue_id: str, oldest_at: Mapping[int, int]) -> list[int]:
-    """Returns the priorities with a task that has waited for `ORBIT_STARVATION_ALERT_MS` and is not held back.
+    """Returns the priorities with a task that has waited for `ORBIT_STARVATION_ALERT_MS` and is not blocked.
 
     `oldest_at` has the oldest `available_at` of each priority, and gives the order of the result.
     """
@@ -39,20 +45,20 @@ def starving_priorities(tx: Tx, queue_id: str, oldest_at: Mapping[int, int]) -> 
     has_keys, tasks = tx.row(sql, [queue_id]) or (False, 0)
     if not has_keys:
         return overdue
-    # Searching a long queue for a rare priority is slow, and its oldest task usually settles the question.
+    # Searching a long queue for a rare priority is slow, and its oldest task usually answers the question.
     groups = list(ready_groups(tx, queue_id)) if tasks > SHORT_QUEUE else []
     return [
         priority
         for priority in overdue
-        if _is_oldest_not_held(tx, queue_id, groups, priority, oldest_at[priority])
-        or _has_task_not_held(tx, queue_id, priority, due_by)
+        if _is_oldest_unblocked(tx, queue_id, groups, priority, oldest_at[priority])
+        or _has_unblocked_task(tx, queue_id, priority, due_by)
     ]
 
 
 def _starves_among(
     tx: Tx, queue_id: str, groups: Sequence[tuple[int, int, int]], priority: int, due_by: int, paused: Collection[int]
 ) -> bool:
-    """Whether one of the `groups` has a starving task. The paused backlog is read only if keys hold tasks back too."""
+    """Whether one of the `groups` has a starving task. The paused backlog is read only if keys block tasks too."""
     sql = (
         f"SELECT fairness_key FROM {ready_tasks_sql(tx)} AND lane = %s AND handler_ref = %s AND tier = %s"
         " AND dispatch_at <= %s AND available_at - dispatch_at = %s ORDER BY dispatch_at LIMIT 1"
@@ -65,13 +71,13 @@ def _starves_among(
     keys = {key for rows in tx.queries(*queries) for (key,) in rows} if queries else set()
     if not keys:
         return False
-    return _is_any_not_held(tx, queue_id, keys) or _has_task_not_held(tx, queue_id, priority, due_by, paused)
+    return _is_any_key_open(tx, queue_id, keys) or _has_unblocked_task(tx, queue_id, priority, due_by, paused)
 
 
-def _is_oldest_not_held(
+def _is_oldest_unblocked(
     tx: Tx, queue_id: str, groups: Sequence[tuple[int, int, int]], priority: int, available_at: int
 ) -> bool:
-    """Whether one of the `ready_groups` has a task of this priority and time whose key does not hold it back."""
+    """Whether one of the `ready_groups` has a task of this priority and time whose key does not block it."""
     if not groups:
         return False
     sql = (
@@ -83,17 +89,20 @@ def _is_oldest_not_held(
         for lane, handler_ref, tier in groups
     ]
     keys = {key for rows in tx.queries(*queries) for (key,) in rows}
-    return _is_any_not_held(tx, queue_id, keys)
+    return _is_any_key_open(tx, queue_id, keys)
 
 
-def _is_any_not_held(tx: Tx, queue_id: str, keys: Collection[str | None]) -> bool:
+def _is_any_key_open(tx: Tx, queue_id: str, keys: Collection[str | None]) -> bool:
+    """Whether one of the fairness keys lets its tasks start. None stands for tasks without a key."""
+    if None in keys:
+        return True
     named = {key for key in keys if key is not None}
-    return None in keys or any(
-        gate.closed_reason(tx.now_us) is None for gate in key_gates.read(tx, queue_id, named).values()
-    )
+    gates = key_gates.read(tx, queue_id, named)
+    return any(gate.closed_reason(tx.now_us) is None for gate in gates.values())
 
 
-def _has_task_not_held(tx: Tx, queue_id: str, priority: int, due_by: int, paused: Collection[int] = ()) -> bool:
+def _has_unblocked_task(tx: Tx, queue_id: str, priority: int, due_by: int, paused: Collection[int] = ()) -> bool:
+    """Searches the whole queue, key by key, for a task of this priority that was due by then and is not blocked."""
     index = tx.dialect.force_index("task_of_fairness_key")
     # The priority is computed from the columns of the index, so that no row is read.
     overdue = (

@@ -29,7 +29,7 @@ Backlog = dict[int, tuple[int, int]]  # priority, highest first -> (waiting task
 
 @dataclass(frozen=True, slots=True)
 class QueueStatistics:
-    """`backlog` and `oldest_waiting_ms` count due tasks that nobody holds, by priority, highest first."""
+    """`backlog` and `oldest_waiting_ms` count due tasks that no worker has claimed, by priority, highest first."""
 
     counts: Mapping[str, int]
     backlog: Mapping[int, int]
@@ -42,7 +42,10 @@ class QueueStatistics:
 
 
 def of_queue(principal: Principal, queue_id: str, *, states: Collection[str] = TaskState.values) -> QueueStatistics:
-    """Tasks of other states are not counted: those that ended may be millions. Raises NotFound, PermissionDenied."""
+    """Returns the queue's statistics, with counts for the given states.
+
+    Tasks of other states are not counted: those that ended may be millions. Raises NotFound, PermissionDenied.
+    """
     budget = budget_of(queues.get(principal, queue_id))
     with reading() as tx:
         now_us = tx.now_us
@@ -86,6 +89,7 @@ _long_queues: dict[tuple[str, frozenset[str]], _Count] = {}
 
 
 def _count(tx: Tx, queue_id: str, states: frozenset[str], now_us: int) -> _Count:
+    """Counts the queue's tasks in these states and its backlog, or returns the cached count of a long queue."""
     cached, began_at = _long_queues.get((queue_id, states)), time.monotonic()
     if cached is not None:
         if began_at < cached.valid_until:
@@ -116,7 +120,7 @@ def _count(tx: Tx, queue_id: str, states: frozenset[str], now_us: int) -> _Count
 
 
 def scheduled(tx: Tx, queue_id: str, *, rows_max: int) -> tuple[int, int]:
-    """(delayed on purpose, in back-off): tasks of a queue that are not due, among at most `rows_max` index entries."""
+    """Counts the tasks that are not due, as (delayed on purpose, in back-off). Reads at most `rows_max` entries."""
     index = tx.dialect.force_index("task_to_claim")
     rows = tx.rows(
         f"SELECT lane, COUNT(*) FROM (SELECT lane FROM orbit_task{index} WHERE queue_id = %s AND state = 'SCHEDULED'"

@@ -177,15 +177,20 @@ def overview(
         groups = tx.rows(grouped, spans)
         old_groups = tx.rows(grouped, [3600, old_begin, old_end, *params])
     empty, old = Figures(period.seconds / 60), Figures((old_end - old_begin) / hour_us * 60)
-    names = {str(one): name for one, name, *_ in (*old_groups, *groups)}
-    now, before = ({str(one): numbers for one, _, *numbers in rows} for rows in (groups, old_groups))
+    names = {str(group_id): name for group_id, name, *_ in (*old_groups, *groups)}
+    now = {str(group_id): numbers for group_id, _, *numbers in groups}
+    before = {str(group_id): numbers for group_id, _, *numbers in old_groups}
 
     def line(identity: str, name: str, members: Collection[str]) -> ReportLine:
-        earlier = old.plus(*(before[one] for one in members if one in before)) if before else None
-        return ReportLine(identity, name, empty.plus(*(now[one] for one in members if one in now)), earlier)
+        earlier = old.plus(*(before[member] for member in members if member in before)) if before else None
+        return ReportLine(identity, name, empty.plus(*(now[member] for member in members if member in now)), earlier)
 
-    lines = [line(one, name, [one]) for one, name in names.items()]
-    lines.sort(key=lambda one: (-one.now.count_of(EventType.ACCEPTED) - one.now.count_of(EventType.STARTED), one.name))
+    def busiest_first(report_line: ReportLine) -> tuple[int, str]:
+        events = report_line.now.count_of(EventType.ACCEPTED) + report_line.now.count_of(EventType.STARTED)
+        return -events, report_line.name
+
+    lines = [line(group_id, name, [group_id]) for group_id, name in names.items()]
+    lines.sort(key=busiest_first)
     idle = Figures(period.span_seconds / 60)
     by_time = {int(at): idle.plus(numbers) for at, *numbers in points}
     every_span = [(at, by_time.get(at, idle)) for at in range(begin, end, span_us)]

@@ -54,7 +54,7 @@ class NamespaceSettings:
 
 
 def ensure_application(tx: Tx, name: str, *, actor: Actor) -> tuple[str, bool]:
-    """(application_id, whether it was created now)."""
+    """Locks the application or creates it. Returns its ID, and whether it was created now."""
     require_name("application", name)
     existing = Application.objects.select_for_update().filter(name=name).first()
     if existing is not None:
@@ -66,7 +66,7 @@ def ensure_application(tx: Tx, name: str, *, actor: Actor) -> tuple[str, bool]:
 
 
 def ensure_namespace(tx: Tx, application_id: str, name: str, settings: NamespaceSettings, *, actor: Actor) -> str:
-    """Returns its id. An existing one is left as it is: the caller compares its values."""
+    """Locks the namespace or creates it, and returns its ID. An existing one keeps its settings."""
     require_name("namespace", name)
     require_name("environment", settings.environment)
     existing = Namespace.objects.select_for_update().filter(application_id=application_id, name=name).first()

@@ -32,7 +32,9 @@ from tasks_app.models import Application, Credential, Namespace
 from tasks_app.runtime.periodic import Loop
 from tasks_app.states import Action, Policy
 
-ACTIONS: Final = tuple(one for one in Action.values if one.startswith(("tasks:", "queues:", "plans:", "workers:")))
+ACTIONS: Final = tuple(
+    action for action in Action.values if action.startswith(("tasks:", "queues:", "plans:", "workers:"))
+)
 OVERLAP_SECONDS: Final = 3_600  # how long the processes of the previous deploy can still use a key that was removed
 RENEWAL_SECONDS: Final = 300
 
@@ -89,7 +91,7 @@ def objections_to_project(
 
 
 def renewal(tokens: Sequence[str], *, actor: Actor) -> Loop:
-    """The loop that a node must run after `set_up_project`."""
+    """Returns the loop that keeps these tokens from expiring. A server must run it after `set_up_project`."""
 
     def run(tx: Tx) -> None:
         namespace = Credential.objects.get(token_digest=token_digest(tokens[0])).namespace

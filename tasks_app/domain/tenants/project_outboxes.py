@@ -14,11 +14,13 @@ from tasks_app.domain.tenants.credentials import derived_credentials, token_dige
 from tasks_app.models import Namespace
 from tasks_app.shared.fingerprints import Fingerprint
 
-RELEASED: Final = ""
+RELEASED: Final = ""  # in `Namespace.outbox`: the next project that starts a server gets the namespace
 
 
 @dataclass(frozen=True, slots=True)
 class ProjectOutbox:
+    """Identifies an outbox by the fingerprint of the database that it is in."""
+
     fingerprint: str
     is_new: bool = False  # whether the project has no record of having used the namespace
 

@@ -25,7 +25,8 @@ def lift(principal: Principal, queue_id: str, key: str | None = None, *, actor: 
 
     def run(tx: Tx) -> Queue:
         queue = queues.get(authorize(tx, principal, Action.QUEUES_MANAGE), queue_id, lock=True)
-        if _lift_from_queue(tx, queue_id) if key is None else _lift_from_key(tx, queue_id, key):
+        was_lifted = _lift_from_queue(tx, queue_id) if key is None else _lift_from_key(tx, queue_id, key)
+        if was_lifted:
             data = None if key is None else {"key": key}
             audit.write(tx, actor, "queue.lift_hold", "queue", queue_id, namespace_id=queue.namespace_id, data=data)
             hint = Hint(HintKind.LIMITS_CHANGED, namespace_id=queue.namespace_id, queue_id=queue_id)

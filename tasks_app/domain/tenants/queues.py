@@ -242,7 +242,10 @@ def _faults_of(changes: Mapping[str, Any], policy: Policy) -> Faults:
 
 
 def get(principal: Principal, queue_id: str, *, lock: bool = False) -> Queue:
-    """Raises NotFound, PermissionDenied. A deleted queue can be read, but not locked for a change."""
+    """Returns a queue of the principal's namespace and scope.
+
+    Raises NotFound, PermissionDenied. A deleted queue can be read, but not locked for a change.
+    """
     rows = Queue.objects.filter(queue_id=queue_id, namespace_id=principal.namespace_id)
     queue = first_or_not_found(rows.select_for_update() if lock else rows, "no such queue", field="queue_id")
     principal.require_queue(queue_id)
@@ -252,7 +255,7 @@ def get(principal: Principal, queue_id: str, *, lock: bool = False) -> Queue:
 
 
 def queue_deleted(field: str = "queue_id") -> NotFound:
-    """Relays recognize this error by the detail `deleted`."""
+    """Returns the error for a deleted queue. Relays recognize it by the detail `deleted`."""
     return NotFound.about(field, "was deleted", "the queue was deleted; create it again to use it", deleted=True)
 
 

@@ -139,10 +139,10 @@ def due() -> list[Due]:
     ]
 
 
-def deliver(one: Due) -> None:
+def deliver(due_hook: Due) -> None:
     """Sends new events in order, until none is left, a request fails or `TURN_SECONDS` have passed."""
-    lease_until = _store(one.webhook_id, one.next_at)
-    hook = Webhook.objects.select_related("namespace__application").filter(webhook_id=one.webhook_id).first()
+    lease_until = _store(due_hook.webhook_id, due_hook.next_at)
+    hook = Webhook.objects.select_related("namespace__application").filter(webhook_id=due_hook.webhook_id).first()
     if lease_until is None or hook is None:
         return
     ends_at = time.monotonic() + TURN_SECONDS
@@ -154,12 +154,13 @@ def deliver(one: Due) -> None:
             columns |= _columns_after(hook, delivery, position)
         if time.monotonic() > ends_at:
             columns.setdefault("wait_ms", 0)
-        lease_until = _store(one.webhook_id, lease_until, **columns)
-        if lease_until is None or "wait_ms" in columns:
+        lease_until = _store(due_hook.webhook_id, lease_until, **columns)
+        has_released_lease = "wait_ms" in columns  # after a failure, or because the time is up
+        if lease_until is None or has_released_lease:
             return
         for name, value in columns.items():
             setattr(hook, name, value)
-    _store(one.webhook_id, lease_until, wait_ms=0)
+    _store(due_hook.webhook_id, lease_until, wait_ms=0)
 
 
 def _columns_after(hook: Webhook, delivery: Delivery, position: int) -> dict[str, Any]:
@@ -184,7 +185,7 @@ def _columns_after(hook: Webhook, delivery: Delivery, position: int) -> dict[str
 
 
 def _store(webhook_id: str, lease_until: int, *, wait_ms: int = LEASE_SECONDS * 1000, **columns: Any) -> int | None:
-    """Records progress and holds the webhook for `wait_ms`; returns the new `next_at`.
+    """Records progress and keeps other servers from the webhook for `wait_ms`; returns the new `next_at`.
 
     Writes nothing and returns None if another node has taken the webhook, or it was paused or removed.
     """
@@ -221,7 +222,10 @@ def _undelivered(hook: Webhook) -> Iterator[tuple[int, Event | None, dict[str, A
 
 
 def _facts_when_unknown(event: Event) -> dict[str, Any]:
-    """UNKNOWN is the only reported state that a task can leave, so its row may no longer have these values."""
+    """Returns the attempts and the error code that an UNKNOWN event recorded, and nothing for other events.
+
+    UNKNOWN is the only reported state that a task can leave, so its row may no longer have these values.
+    """
     recorded = json.loads(event.data or "{}") if event.state == TaskState.UNKNOWN else {}
     if "attempt" not in recorded:
         return {}
@@ -247,9 +251,11 @@ class Deliveries:
         self._pool = BoundedPool("orbit-webhooks", threads=THREADS, waiting_max=0)
 
     def step(self) -> None:
-        for one in due():
+        for due_hook in due():
             try:
-                self._pool.submit(partial(deliver, one), key=one.application_id).add_done_callback(_log_failure)
+                self._pool.submit(partial(deliver, due_hook), key=due_hook.application_id).add_done_callback(
+                    _log_failure
+                )
             except PoolSaturated:
                 continue  # it stays due
 

@@ -13,7 +13,9 @@ _DJANGO_CALL: Final = {"args", "kwargs", "priority"}
 
 
 def result_id_of(task_id: str) -> str | None:
-    """A replay has the ID of its original. None if retention or erasure has removed every record of it.
+    """Returns the ID that the caller got, or None if retention or erasure has removed every record of it.
+
+    A replay has the ID of its original.
 
     The payload comes first, because a replay keeps it after retention has deleted the original.
     """
@@ -27,7 +29,10 @@ def result_id_of(task_id: str) -> str | None:
 
 
 def _in_payload(task: Task) -> str | None:
-    """Only the SDK's own payloads count. An `id` in any other is the user's data, which no message may contain."""
+    """Returns the result ID that the task's payload reveals, if any.
+
+    Only the SDK's own payloads count. An `id` in any other is the user's data, which no message may contain.
+    """
     if task.handler.handler_version == celery_calls.VERSION:
         call = celery_calls.celery_call(task.payload)
         return call.id if call else None
@@ -40,6 +45,7 @@ def _in_payload(task: Task) -> str | None:
 
 
 def _from_key(task: Task) -> str | None:
+    """Derives the result ID from the task's reference and idempotency key, for a payload that does not have it."""
     if task.reference is None:
         return task.task_id
     key = idempotency_keys([task.task_id]).get(task.task_id, "")

@@ -32,7 +32,7 @@ class Subscription:
     queue_ids: Collection[str] = ()
 
     def columns(self, namespace_id: str) -> dict[str, str]:
-        """Raises InvalidArgument."""
+        """Validates the subscription, and returns it as columns of `Webhook`. Raises InvalidArgument."""
         if fault := printable_fault(self.name, length_max=WEBHOOK_NAME_LENGTH_MAX):
             raise InvalidArgument.field("name", fault)
         if fault := url_fault(self.url):

@@ -50,26 +50,30 @@ from tasks_app.domain import audit
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.reports import throughput
 from tasks_app.domain.tasks.ordering.stopping import with_key_of_stopping_task
-from tasks_app.domain.tasks.queries.replay_order import chains, in_batches
-from tasks_app.domain.upkeep import deleted_plans, sequences, short_history
+from tasks_app.domain.tasks.queries.replay_order import in_batches
+from tasks_app.domain.upkeep import (
+    audit_position,
+    deleted_plans,
+    old_throughput,
+    sequences,
+    short_history,
+    workflow_children,
+)
 from tasks_app.domain.upkeep.checks import Row
 from tasks_app.domain.upkeep.retention_progress import LEASE_SECONDS, Lease, Progress
 from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime
 from tasks_app.limits import MS_PER_DAY
 from tasks_app.models import (
-    AuditPosition,
     Burst,
     Child,
     PlanFiring,
-    RunTally,
     SequencePlace,
     Task,
-    Throughput,
     UniqueKey,
 )
 from tasks_app.observability import telemetry
 from tasks_app.shared.generated_keys import is_direct_key
-from tasks_app.states import UNFINISHED, Steps, TaskState
+from tasks_app.states import UNFINISHED, TaskState
 
 ROWS_MAX: Final = 500  # of one statement
 ROWS_MIN: Final = 20  # of one batch
@@ -208,31 +212,8 @@ def _find_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
     parents = dict(Child.objects.filter(child_id__in=expired).values_list("child_id", "parent_id"))
     as_of = cutoff + settings.ORBIT.retain_tasks_days * US_PER_DAY
     of_ended_parents = _of_ended_tasks([(task_id, parents.get(task_id)) for task_id in expired], as_of=as_of)
-    return _without_children_of_kept_workflows(of_ended_parents, _parents_of_replays(expired) | parents), last
-
-
-def _parents_of_replays(task_ids: Sequence[str]) -> dict[str, str]:
-    """Maps the replays of children to the parents. A replay has no link of its own if the parent had ended."""
-    first_originals = {}
-    for task_id, chain in chains(task_ids, "replayed_from").items():
-        if len(chain) > 1:
-            first_originals[task_id] = chain[-1]
-    parents = dict(Child.objects.filter(child_id__in=first_originals.values()).values_list("child_id", "parent_id"))
-    return {task_id: parents[original] for task_id, original in first_originals.items() if original in parents}
-
-
-def _without_children_of_kept_workflows(expired: Sequence[str], parents: dict[str, str]) -> list[str]:
-    """Keeps the children of an unsuccessful workflow for as long as that stays, because its replay reads them."""
-    if not parents:
-        return list(expired)
-    workflows = with_ids(Task, set(parents.values())).exclude(steps=Steps.NONE).exclude(state=TaskState.SUCCEEDED)
-    kept = set(workflows.values_list("pk", flat=True))
-    deletable = []
-    for task_id in sorted(expired):  # A parent's ID is before those of its children.
-        if parents.get(task_id) not in kept:
-            deletable.append(task_id)
-            kept.discard(task_id)
-    return deletable
+    all_parents = workflow_children.parents_of_replays(expired) | parents
+    return workflow_children.deletable_among(of_ended_parents, all_parents), last
 
 
 def _find_overdue_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
@@ -378,7 +359,7 @@ def _find_submissions(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
 
     No entry is read twice, so that of an unfinished task stays as long as the rest of the audit log.
     """
-    after = after or _audit_position()
+    after = after or audit_position.read()
     rows, _ = _oldest(tx, "orbit_audit_entry", "audit_id", "object_id, actor_kind, action", after, cutoff, size)
     submissions = [
         (audit_id, task_id)
@@ -390,40 +371,9 @@ def _find_submissions(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
 
 def submissions_audited_from() -> int:
     """The time after which every submission has its audit entry, even if the period used to be shorter."""
-    position = _audit_position()
+    position = audit_position.read()
     searched_until = ids.time_of(position) + US_PER_MS if position else 0
     return max(searched_until, cutoff_of(settings.ORBIT.retain_submission_audit_days))
-
-
-def _audit_position() -> str:
-    return AuditPosition.objects.values_list("audit_id", flat=True).first() or ""
-
-
-def _save_audit_position(audit_id: str) -> None:
-    """Never moves the position back, because another node may be further ahead."""
-
-    def save(tx: Tx) -> None:
-        if not AuditPosition.objects.filter(position_id=1, audit_id__lt=audit_id).update(audit_id=audit_id):
-            AuditPosition.objects.bulk_create([AuditPosition(position_id=1, audit_id=audit_id)], ignore_conflicts=True)
-
-    run_transaction(save)
-
-
-def _find_spans(tx: Tx, after: Any, cutoff: int, size: int) -> Expired:
-    """Spans of throughput as (length, beginning); each length has its own period."""
-    as_of = cutoff + throughput.KEPT_DAYS * US_PER_DAY  # now, or a day ago for `is_behind`
-    found: list[Row] = []
-    for span, kept in throughput.KEPT_SECONDS.items():
-        old = Throughput.objects.filter(span_seconds=span, began_at__lt=as_of - kept * US_PER_SECOND)
-        found += [(span, at) for at in old.order_by("began_at").values_list("began_at", flat=True).distinct()[:size]]
-    return found[:size], None
-
-
-def _delete_spans(tx: Tx, spans: Sequence[Row], cutoff: int) -> int:
-    for span, at in spans:
-        # Earlier spans are included, because a node of an older release deletes only from the other table.
-        RunTally.objects.filter(span_seconds=span, began_at__lte=at).delete()
-    return sum(Throughput.objects.filter(span_seconds=span, began_at=at).delete()[0] for span, at in spans)
 
 
 register(
@@ -475,12 +425,12 @@ register(
         lambda: settings.ORBIT.retain_submission_audit_days,
         _find_submissions,
         lambda tx, keys, cutoff: _delete(tx, "orbit_audit_entry", "audit_id", keys),
-        save_position=_save_audit_position,
+        save_position=audit_position.advance,
     )
 )
 register(aged("cancels", "orbit_standing_cancel", "cancel_id", lambda: settings.ORBIT.retain_audit_days))
 register(aged("bulk", "orbit_bulk_operation", "bulk_id", lambda: settings.ORBIT.retain_audit_days))
-register(Kind("throughput", lambda: throughput.KEPT_DAYS, _find_spans, _delete_spans))
+register(Kind("throughput", lambda: throughput.KEPT_DAYS, old_throughput.find, old_throughput.delete))
 
 
 def is_behind(kind: Kind) -> bool:

@@ -1,0 +1,18 @@
+"""Stores how far `retention.py` has searched the audit log for submissions, so that it reads each entry only once."""
+
+from tasks_app.databases.transactions import Tx, run_transaction
+from tasks_app.models import AuditPosition
+
+
+def read() -> str:
+    return AuditPosition.objects.values_list("audit_id", flat=True).first() or ""
+
+
+def advance(audit_id: str) -> None:
+    """Stores the position. It never moves back, because another server may be further ahead."""
+
+    def save(tx: Tx) -> None:
+        if not AuditPosition.objects.filter(position_id=1, audit_id__lt=audit_id).update(audit_id=audit_id):
+            AuditPosition.objects.bulk_create([AuditPosition(position_id=1, audit_id=audit_id)], ignore_conflicts=True)
+
+    run_transaction(save)

@@ -1,0 +1,35 @@
+"""Decides which expired child tasks `retention.py` must keep, because a replay of their workflow would read them."""
+
+from collections.abc import Sequence
+
+from tasks_app.databases.index_hints import with_ids
+from tasks_app.domain.tasks.queries.replay_order import chains
+from tasks_app.models import Child, Task
+from tasks_app.states import Steps, TaskState
+
+
+def deletable_among(expired: Sequence[str], parents: dict[str, str]) -> list[str]:
+    """Returns the expired tasks that no workflow needs. `parents` maps task IDs to their parents' IDs.
+
+    Keeps the children of an unsuccessful workflow for as long as that stays, because its replay reads them.
+    """
+    if not parents:
+        return list(expired)
+    workflows = with_ids(Task, set(parents.values())).exclude(steps=Steps.NONE).exclude(state=TaskState.SUCCEEDED)
+    kept = set(workflows.values_list("pk", flat=True))
+    deletable = []
+    for task_id in sorted(expired):  # A parent's ID is before those of its children.
+        if parents.get(task_id) not in kept:
+            deletable.append(task_id)
+            kept.discard(task_id)
+    return deletable
+
+
+def parents_of_replays(task_ids: Sequence[str]) -> dict[str, str]:
+    """Maps the replays of children to the parents. A replay has no link of its own if the parent had ended."""
+    first_originals = {}
+    for task_id, chain in chains(task_ids, "replayed_from").items():
+        if len(chain) > 1:
+            first_originals[task_id] = chain[-1]
+    parents = dict(Child.objects.filter(child_id__in=first_originals.values()).values_list("child_id", "parent_id"))
+    return {task_id: parents[original] for task_id, original in first_originals.items() if original in parents}

@@ -132,7 +132,7 @@ def scheduled(tx: Tx, queue_id: str, *, rows_max: int) -> tuple[int, int]:
 
 
 def backlog(tx: Tx, queue_id: str, now_us: int, *, rows_max: int | None = None) -> Backlog:
-    """The due tasks that no worker holds; of the READY ones at most `rows_max` are counted."""
+    """Counts the due tasks that no worker has claimed. Of the READY ones, at most `rows_max` are counted."""
     found, _ = _backlog_and_ready(tx, queue_id, now_us, rows_max=rows_max)
     return found
 

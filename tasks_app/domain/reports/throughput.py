@@ -75,7 +75,11 @@ def add(tx: Tx, counted: Tallies, *, now_us: int | None = None) -> None:
     # Rows are written in key order, so that nodes that update the same rows cannot deadlock.
     keys = sorted(rows)
     _add_rows(tx, "orbit_throughput", COUNTER_COLUMNS, [(*key, *rows[key][:THROUGHPUT_COUNTERS]) for key in keys])
-    runs = [(*key, *numbers) for key in keys if any(numbers := rows[key][THROUGHPUT_COUNTERS:])]
+    runs = []
+    for key in keys:
+        run_counts = rows[key][THROUGHPUT_COUNTERS:]
+        if any(run_counts):
+            runs.append((*key, *run_counts))
     _add_rows(tx, "orbit_run_tally", RUN_COLUMNS, runs)
 
 

@@ -1,4 +1,7 @@
-"""Authenticates bearer tokens and decides what they may do; issues, rotates and revokes credentials."""
+"""Authenticates bearer tokens and decides what they may do; issues, rotates and revokes credentials.
+
+A derived credential is one whose token a Django project computes from its secret key (`project_credentials.py`).
+"""
 
 import hashlib
 import secrets

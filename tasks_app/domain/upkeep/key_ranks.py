@@ -1,8 +1,7 @@
-"""Writes the fairness ranks that this server's transactions have left unwritten in `fairness/deferred.py`.
+"""Writes the changes to the order of fairness keys that this server keeps in memory (`fairness/deferred.py`).
 
-A key's rank decides which key of a queue is served next. It consists of the key's share of the running tasks and its
-turn among equals. If several servers serve a queue, they write ranks in batches, so that claims need not wait for the
-queue's lock.
+A queue's keys are ordered by their shares of its running tasks, and then take turns. If several servers serve the
+queue, each writes those changes in batches, so that its claims need not wait for the queue's lock.
 """
 
 import time

@@ -1,8 +1,8 @@
 """Moves the schedules that were set at run time to their task's current name and queue.
 
-`syncing.py` calls this when a worker declares its tasks, because a deploy may have renamed one or changed its queue.
-
 Such a plan has no source, and is named `<handler>:<schedule>`. It keeps its id, its pause and its fire times.
+
+`syncing.py` calls this when a worker declares its tasks, because a deploy may have renamed one or changed its queue.
 """
 
 import json

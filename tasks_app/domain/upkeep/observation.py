@@ -1,12 +1,12 @@
 """Periodically measures the state of the whole system on one node, and stores it for every node's `/metrics`.
 
-A tier here is the due tasks of one priority in one queue. Only some queues and applications are "named", which gives
-them metric series of their own.
-
 A scrape only reads the single row of `orbit_observation`. The first maintenance process to run after `due_at` takes the
 next observation, so the cluster measures once and logs each change once. An observation takes no locks and has a
 bounded cost: it reads stored counters, counts at most `ROWS_MAX` index entries, and is followed by a pause of at least
 `PAUSE_RATIO` times its duration.
+
+A tier here is the due tasks of one priority in one queue. Only some queues and applications are "named", which gives
+them metric series of their own.
 """
 
 import json

@@ -1,9 +1,9 @@
 """Decides what `ORBIT_RETAIN_SUCCEEDED` covers: tasks that succeeded without an operator, and generated keys.
 
+Whatever it does not cover is left to the other periods. See docs/internals/decisions/retention.md.
+
 Retention deletes these sooner than other rows. A generated key is an idempotency key that the SDK made up, because the
 caller gave none.
-
-Whatever it does not cover is left to the other periods. See docs/internals/decisions/retention.md.
 """
 
 from collections.abc import Collection, Sequence

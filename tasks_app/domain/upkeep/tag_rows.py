@@ -1,8 +1,8 @@
 """Completes the rows of `orbit_task_tag` that a server before 1.10.0 wrote, or whose tasks it ended.
 
-A complete row repeats its task's handler and final state, so that a search can filter by them in the index.
-
 Searches find these rows anyway, but must read the task of each.
+
+A complete row repeats its task's handler and final state, so that a search can filter by them in the index.
 """
 
 import time

@@ -253,9 +253,8 @@ class Deliveries:
     def step(self) -> None:
         for due_hook in due():
             try:
-                self._pool.submit(partial(deliver, due_hook), key=due_hook.application_id).add_done_callback(
-                    _log_failure
-                )
+                future = self._pool.submit(partial(deliver, due_hook), key=due_hook.application_id)
+                future.add_done_callback(_log_failure)
             except PoolSaturated:
                 continue  # it stays due
 

@@ -103,7 +103,7 @@ class Suspended(BaseException):
     def __init__(self, wait: Mapping[str, Any], *, retry_of: Fail | None = None, is_postponed: bool = False) -> None:
         self.wait = wait
         self.retry_of = retry_of  # The failure that is retried after this wait, if any.
-        self.is_postponed = is_postponed  # The task has not asked for this wait, so it is still due.
+        self.is_postponed = is_postponed  # The worker has imposed this wait, so the task still counts as due.
         super().__init__(f"waits for {dict(wait)}")
 
 
@@ -171,8 +171,8 @@ class Report:
     wait: str | None = None
     retry_requested: bool = False
     is_postponed: bool = False
-    # An older worker drops these from the report of its child process.
-    # Orbit refuses what is left, and the task fails.
+    # These two describe a Snooze. After an upgrade in place, a worker that predates them drops them from the report of
+    # its newer child process. Orbit then refuses the report, and the task fails.
     snooze_ms: int | None = None
     hold: str | None = None
 
@@ -240,7 +240,7 @@ def report_of_result(result: Any) -> Report:
 
 
 def report_of_exception(error: BaseException, *, asked_to_stop: bool, with_traceback: bool) -> Report:
-    """Return the report of a handler that raised. CANCELED is allowed only if Orbit has `asked_to_stop`.
+    """Return the report of a handler that raised. It can be CANCELED only if the attempt was `asked_to_stop`.
 
     This never raises, however broken the exception is.
     """
@@ -327,7 +327,10 @@ def refused_snooze(after_ms: int) -> Report:
 
 
 def lost(code: str, message: str) -> Report:
-    """Return the report of an attempt whose process ended without an outcome. Orbit treats it as an expired lease."""
+    """Return the report of an attempt that ended without an outcome. Orbit treats it as an expired lease.
+
+    Its process died or was stopped, or its handler ended after the lease was lost.
+    """
     return Report("LOST", code=code, message=clean_message(message))
 
 

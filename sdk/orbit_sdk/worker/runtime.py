@@ -45,7 +45,9 @@ from orbit_sdk.worker.workflows.publishing import ChildPublisher
 __all__ = ["Runtime", "RuntimeSettings", "WorkerRefused"]
 
 TICK_SECONDS = 0.2
-KEY_HOLDING_SHARE = 0.5  # The part of the drain timeout in which a task with a resource key still begins steps.
+# During a drain, a task with steps leaves its next step to another worker. That would release a task's resource key, so
+# a task that has one keeps running steps for this share of the drain timeout.
+KEY_HOLDING_SHARE = 0.5
 
 
 @dataclass(frozen=True)
@@ -155,7 +157,8 @@ class Runtime:
             for attempt in unfinished:
                 attempt.fail_pending_steps()
             self._runners.stop(join_threads=not unfinished and not self._attempts.stuck)
-            if not unfinished and not self.has_stuck_handlers:  # Otherwise it kills their subprocesses at exit.
+            # While handlers still run, the guard stays open, so that their subprocesses are killed at the exit.
+            if not unfinished and not self.has_stuck_handlers:
                 orphan_guard.close()
             self._publisher.close()
             self.log_event("stopped", left=len(unfinished))
@@ -266,7 +269,7 @@ class Runtime:
 
     def _collect(self) -> None:
         """Pass on everything that handlers have put into the inbox, and then wake the link to send it."""
-        self._blockages.report_stall()  # While the handler that caused it still counts as running.
+        self._blockages.report_stall()  # First, so that the log can still name the handler that caused a stall.
         self._inbox.forward_updates()
         self._attempts.report_ended()
         self.protocol.slots.unready = sum(pool.unready for pool in self._pools)

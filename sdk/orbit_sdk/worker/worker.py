@@ -164,7 +164,7 @@ class Worker:
     ) -> Callable[[F], F]:
         """Register a function `(ctx, payload)` under a handler name. The decorator returns the function unchanged.
 
-        Async functions run in the worker's event loop and other functions in a thread. With `process=True`, the
+        Async functions share one event loop, and other functions each run in a thread. With `process=True`, the
         function runs in a separate process and must be importable. An annotated payload (dataclass, TypedDict or
         pydantic model) is validated before the call.
 

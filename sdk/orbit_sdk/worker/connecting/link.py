@@ -27,13 +27,15 @@ from orbit_sdk.worker.session.protocol import State, WorkerProtocol
 
 SEND_SECONDS_MAX = 10.0  # If a send blocks for this long, the connection is presumed dead.
 RECONNECT_SECONDS_MIN, RECONNECT_SECONDS_MAX = 0.1, 10.0
-DRAINED_SECONDS = 1.0  # How long an idle worker waits for `drained`, which an abandoned lease can delay.
+# How long a worker with nothing left to do waits for the server's message `drained`. The server would send it only
+# after the lease of an abandoned attempt has expired.
+DRAINED_SECONDS = 1.0
 HANDSHAKE_POLL_SECONDS = 0.2
 _NORMAL_CLOSES = (1000, 1001, 1012)  # The close codes for a normal closure, going away, and a restart.
 
 
 class Link:
-    """One connection after another, for one run of a worker. It belongs to the event loop in which it is created."""
+    """Connects and reconnects during one run of a worker. It belongs to the event loop in which it is created."""
 
     def __init__(
         self,
@@ -51,7 +53,7 @@ class Link:
         self._on_writer_done = on_writer_done
         self._loop = asyncio.get_running_loop()
         self._frames_due = asyncio.Event()  # Wakes the writer.
-        self._review_timer: asyncio.TimerHandle | None = None  # Wakes it to review the reserve.
+        self._review_timer: asyncio.TimerHandle | None = None  # Wakes it to review the number of prefetched tasks.
         self._exiting = asyncio.Event()
         self._connection: ClientConnection | None = None
         self._sending_since: float | None = None

@@ -39,7 +39,8 @@ _inherited: list[Any] = []  # kept after a fork: garbage-collecting one would en
 def fresh_connections(*, keeps_own: bool = False) -> Iterator[None]:
     """Reset this thread's connections before and after the block. A failure to do so is printed, not raised.
 
-    With `keeps_own`, a connection that only Orbit has used outlives CONN_MAX_AGE. The caller closes it when it is idle.
+    With `keeps_own`, a connection that has run only Orbit's own statements stays open even beyond CONN_MAX_AGE. The
+    caller must then close it once no more tasks arrive.
     """
     reset_connections(keeps_own=keeps_own)
     try:
@@ -175,7 +176,7 @@ def known_connections() -> list[Any]:
 def disown(inherited: list[Any]) -> None:
     """In a forked process, leave the parent's connections untouched, so that queries open new ones."""
     _inherited.extend(inherited)
-    _inherited.extend(take_pools())  # New connections would use them.
+    _inherited.extend(take_pools())  # Otherwise new connections would take the parent's sessions from these pools.
     connections = _connections()
     if connections is None:
         return

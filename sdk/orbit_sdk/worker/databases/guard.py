@@ -26,10 +26,12 @@ from orbit_sdk.worker.databases.sockets import watchdog
 from orbit_sdk.worker.reporting.events import logger
 
 RESPONSE_SECONDS = 12  # for a connect, a check, or one of Orbit's own statements
-# That limit doubles after a cut, so that a statement that is only slow ends, and few abandoned ones wait for a lock.
+# The limit for Orbit's own statements doubles after each cut in a row. A statement that is merely slow can then finish,
+# and few abandoned statements pile up in the database while they wait for a lock.
 DOUBLINGS_MAX = 4
 CHECK_SECONDS = 3.0  # how long a session counts as working after its check
-# How long a task waits for a connection. After the default lease or drain timeout, its outcome would be unknown.
+# How long a task waits for a connection. It is below the default lease and drain timeout, because a task that outlasts
+# those can end with an unknown outcome.
 TASK_WAIT_SECONDS = 25.0
 RECONNECT_SECONDS = 0.5
 MAIN_ALIAS = "default"  # Any other database may be a replica, or one that tasks can do without.
@@ -112,7 +114,8 @@ def project_statements() -> Iterator[None]:
 def sparing_first_check() -> Iterator[None]:
     """Keep the block's statements from counting as a task's first query, which is preceded by a check.
 
-    It is for statements that Orbit runs on a task's behalf.
+    It is for statements that Orbit runs on a task's behalf. The session can still die between those and the first query
+    of the task's own code, so that query must keep its check.
     """
     already_served = [guard for guard in _guards() if guard.has_served_task]
     try:
@@ -139,6 +142,7 @@ def last_failure(alias: str) -> float:
 
 
 def has_refused_writes(alias: str) -> bool:
+    """Whether the database has ever refused a write of this process, for instance because it was read-only."""
     return alias in _write_refused_at
 
 
@@ -176,7 +180,7 @@ class Guard:
         self._requests: list[Request] = []  # the running calls of the driver, which can be nested
         self._useless_session: Any = None  # It is closed at the next opportunity outside an atomic block.
         self._is_check_due = False  # before the next statement, whether Orbit's or a task's
-        self.has_served_task = connection.connection is not None  # If not, the project's next query needs a check.
+        self.has_served_task = connection.connection is not None  # If False, a task's next query needs a check.
         self._was_cut = False  # since the last `end_work`
         self._doublings = 0  # of RESPONSE_SECONDS
         self.is_used_by_project = True  # False while the session has run only Orbit's own statements.
@@ -320,7 +324,7 @@ class Guard:
     def _may_wait(self, until: float) -> bool:
         """Whether the caller is a task that may keep waiting for the main database. See `waiting_for_database`.
 
-        With a pool it may not, because the pool has waited already, for as long as the project wants.
+        With a pool it may not, because the pool has already waited for the timeout that the project has configured.
         """
         if _is_own.get() or self._connection.alias != MAIN_ALIAS or self._pool is not None:
             return False
@@ -345,7 +349,7 @@ class Guard:
             return session
         pools.limit_health_check(pool, RESPONSE_SECONDS)
         session = connect()
-        if _is_own.get() and not self._is_check_due:  # A background job tries again, so it can save the check.
+        if _is_own.get() and not self._is_check_due:  # A background job needs no check: it retries after an error.
             return session
         # While the whole database is read-only, tasks can still read, and must not keep emptying the pool.
         accepts_read_only = pools.seconds_since_drain(pool) < CHECK_SECONDS

@@ -21,7 +21,11 @@ def is_suspected(alias: str) -> bool:
 
 
 def is_unusable(alias: str) -> bool:
-    """Whether the database has an outage. After a failure this connects, and trusts a bad result for a moment."""
+    """Whether the database has an outage.
+
+    If a connection has failed since the last check, this opens a new one to find out. An outage that it finds is
+    assumed to last for CHECK_SECONDS, so that not every task tries to connect.
+    """
     if not is_suspected(alias):
         return False
     now = time.monotonic()
@@ -59,8 +63,8 @@ def _accepts_work(alias: str) -> bool:
                 if guard.has_refused_writes(alias) and drivers.is_read_only(session, connection.vendor):
                     return False
         pool = guard.empty_pool(alias)
-        if pool is not None:  # Its backoff can outlast the outage by minutes.
+        if pool is not None:  # Tasks need the pool too, and it may reconnect only minutes after the outage.
             pool.putconn(pool.getconn(timeout=_POOL_SECONDS))
     except (connection.Database.Error, sys.modules["django.db"].Error) as error:
-        return drivers.has_no_free_connection(error)  # The open connections still work.
+        return drivers.has_no_free_connection(error)  # A full server has no outage: its open connections work.
     return True

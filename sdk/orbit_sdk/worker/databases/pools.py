@@ -31,7 +31,10 @@ def note_user(connection: Any) -> None:
 
 
 def is_in_use(pool: Any) -> bool:
-    """Whether any thread uses one of the pool's sessions. Its statistics also count those that it has yet to open."""
+    """Whether any thread uses one of the pool's sessions.
+
+    The pool's own statistics cannot tell, because they also count the sessions that it has yet to open.
+    """
     for reference in _users.keyrefs():
         user = reference()
         if user is not None and user.connection is not None and _users[user] is pool:

@@ -16,7 +16,8 @@ from orbit_sdk.worker.databases import drivers, sockets
 from orbit_sdk.worker.databases.guard import guard_of
 
 WAIT_SECONDS_MAX = 0.25
-AGE_SECONDS_MAX = 30.0  # Only a new connection shows that the database refuses the login of tasks.
+# The connection is replaced at this age. An open one would hide that the database now refuses logins, which tasks need.
+AGE_SECONDS_MAX = 30.0
 
 
 class SharedConnection:
@@ -47,7 +48,7 @@ class SharedConnection:
 
     @contextmanager
     def returned(self) -> Iterator[None]:
-        """Inside `borrowed`, leave the connection to other jobs during the block. The caller is in no transaction."""
+        """Inside `borrowed`, leave the connection to other jobs during the block. Do not use it in a transaction."""
         own = self._give_back()
         yield
         if own is not None:

@@ -24,8 +24,8 @@ from orbit_sdk.worker.workflows.step_limits import require_room
 from orbit_sdk.worker.workflows.step_options import StepFunction
 from orbit_sdk.worker.workflows.steps import Steps, Store
 
-# A task that waits for its database still counts as due for this many attempts. Their pauses add up to about a minute,
-# after which `--burst` leaves a task that cannot start.
+# For this many attempts, a task that waits for its database still counts as due, so a worker with `--burst` waits for
+# it. Their pauses add up to about a minute. After that, such a worker exits without the task.
 DUE_ATTEMPTS_MAX = 10
 PAUSE_SECONDS_MAX = 30
 
@@ -90,7 +90,8 @@ def run_atomic_task(
 ) -> object:
     """Return the task's result, and call `function` for it unless it is committed already.
 
-    `may_repeat` decides whether the task waits or fails if an outage interrupts that call.
+    If an outage interrupts that call, the task waits and runs again if `may_repeat()` is true, and fails otherwise. A
+    rollback undoes only its writes to the database, so not every task is safe to repeat.
     """
     has_begun = False
 

@@ -30,7 +30,7 @@ class ChildKeys:
         self._lock = threading.Lock()
 
     def next_key(self, task_id: str, given: str | None, steps: Steps | None) -> str:
-        """Return `child:{task id}:{number or given}`."""
+        """Return the idempotency key of the next child: from the caller's `given` key, or else from a counter."""
         if given is not None:
             return f"child:{task_id}:={given}"
         # Later attempts skip a recorded step, so the calls inside it must not shift the numbers of those after it.

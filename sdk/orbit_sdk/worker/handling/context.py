@@ -91,8 +91,8 @@ class Context:
         self._cancel_reason: str | None = None
         self._cancelled: threading.Event | None = None  # created by the first `wait_cancelled`
         self._child_keys = ChildKeys()
-        self._conflicts: list[IdempotencyConflict] = []  # of calls of `publish` without a key
-        self._ungathered: str | None = None  # the handler of a `child` that no `gather` has followed
+        self._conflicts: list[IdempotencyConflict] = []  # raised by calls of `publish` without a key
+        self._ungathered: str | None = None  # the handler of a `ctx.child` not yet gathered, for a warning
         self._lock = threading.Lock()
 
     def __repr__(self) -> str:
@@ -259,7 +259,7 @@ class Context:
         """Check a step's function and options, and run the step. This implements `step` and `using(…).step`."""
         steps = self._require_steps()
         if isinstance(name, str) and name in steps.done:
-            self._ungathered = None  # The skipped function may have gathered it.
+            self._ungathered = None  # The step is skipped, and its function may have gathered that child.
         elif not callable(function):
             raise _not_callable(name, function)
         if inspect.iscoroutinefunction(function) and not steps.in_coroutine:

@@ -64,9 +64,11 @@ class Handler:
     reader: Reader | None  # checks and converts the payload, if that is annotated
     steps: bool = False  # records steps
     reconciler: Reconciler | None = None
-    # This applies even to a task that was submitted without the option, or that an older server offers.
+    # Its payloads are masked in logs and errors, even if a task was submitted without the option `sensitive`, or an
+    # older server leaves that option out of its offer.
     sensitive: bool = False
-    outlives_lease: bool = False  # A lost lease neither kills it nor frees its slot, if its offer allows that.
+    # A lost lease neither kills it nor frees its slot, unless its `OfferedTask` is `repeatable` or `exclusive`.
+    outlives_lease: bool = False
     # The worker calls this after it has killed the handler's process at the request of an overseer
     # (`running/overseers.py`), such as for a time limit.
     on_kill: Callable[[Context, Report], None] | None = None

@@ -4,7 +4,8 @@ A *flow* is a chain, a group or a chord, whose ordinary form `flows.py` describe
 `{"templates": [task, …], "short": part}`. Each task in `part` is `[template's index, args, members]`, where the
 optional `members` differ from the template's. A worker that predates this form fails the flow.
 
-The short result of a group is `{"$orbit.results_of": ids}`. Its handle reads the results from those tasks.
+The short result of a group is `{"$orbit.results_of": ids}`. Whoever reads the flow's result gets the parts'
+results from those tasks, with `full_result`.
 """
 
 from collections.abc import Callable, Mapping, Sequence

@@ -2,7 +2,7 @@
 
 *Observers* are the code that runs in a handler's thread once its outcome is known: log handlers, signal receivers and
 cleanup. If they block, the outcome is reported without them, and the attempt *lingers*. A handler is *stuck* if it
-keeps running after its attempt has ended. Either way, another thread is started for the slot.
+keeps running after its attempt has ended. Either way, its slot is reused, and a blocked thread is replaced.
 """
 
 from orbit_sdk.worker.handling.context import Context

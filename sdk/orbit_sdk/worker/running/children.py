@@ -106,7 +106,8 @@ class Child:
         """Send the job and wait for its report. Raises EOFError or OSError when the child is gone.
 
         Meanwhile, tell the child about a cancellation, a renewed lease or new credentials, and pass on its log lines
-        and progress. Kill it if it outlasts its lease or its deadline, or if its overseer says so (see `overseers.py`).
+        and progress. Kill it if it outlasts its timeout, or if its overseer says so (see `overseers.py`). Also kill it
+        soon after its lease is lost, unless the attempt may outlive its lease and the server lets it continue.
         """
         self._pipe.send(replace(job, outlives_lease=attempt.outlives_lease))
         sent_cancel_reason: str | None = None
@@ -138,7 +139,8 @@ class Child:
                         context.progress(*progress)
 
             if overseer is None:
-                continue  # For a handler that uses overseers, its function is not running, and its hooks may finish.
+                # A Celery task without an overseer is not in its function, and the code around that may finish.
+                continue
             if attempt.is_awaited and attempt.must_stop:
                 break
             if context.cancel_reason != sent_cancel_reason:

@@ -3,8 +3,9 @@
 An exception refers to its frames, and one of them usually refers back to it, in the SDK, asgiref or asyncio. Only a
 garbage collection would free such a cycle, and its timing ignores how large the objects are.
 
-`traceback.clear_frames` would close a suspended generator that passed the exception on. Dropping `__traceback__` frees
-nothing while a log handler keeps the record, and takes the traceback from code that kept the exception.
+The two usual remedies do not work here. `traceback.clear_frames` would close a suspended generator that passed the
+exception on. Dropping `__traceback__` frees nothing while a log handler keeps the record, and takes the traceback from
+code that kept the exception.
 """
 
 import gc
@@ -16,7 +17,10 @@ _SUSPENDABLE = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GE
 
 
 def release_locals(*errors: BaseException, keep: BaseException | None = None) -> None:
-    """Clear the finished frames of these exceptions and of their causes. Their tracebacks can still be printed."""
+    """Clear the finished frames of these exceptions and of their causes. Their tracebacks can still be printed.
+
+    `keep` is an exception that the caller is still handling. It is left alone, even if it is among the causes.
+    """
     unvisited: list[BaseException | None] = list(errors)
     seen = {id(keep)}
     cleared: set[FrameType] = set()

@@ -1,8 +1,8 @@
 """Runs the coroutines of attempts that have a thread, such as async Django tasks, in one event loop per process.
 
-A module-level client binds its connections to a loop, so attempts must share one that lasts as long as the process. But
-a task that blocks that loop delays the others. Such a task gets a new loop for each attempt instead, unless it keeps
-connections open. A watching thread finds such tasks by probing the loop.
+A module-level client, such as an HTTP client, binds its network connections to a loop, so attempts must share one that
+lasts as long as the process. But a task that blocks that loop delays the others. Such a task gets a new loop for each
+attempt instead, unless it keeps such connections open. A watching thread finds blocking tasks by probing the loop.
 """
 
 import asyncio
@@ -113,7 +113,7 @@ class _LastingLoop:
 
         If it returns the loop, the lock `_entry` stays locked until `_await` runs there.
         """
-        if _current.get() is not None or is_in_event_loop():  # The loop may wait for the caller.
+        if _current.get() is not None or is_in_event_loop():  # Waiting for the loop could deadlock.
             return None
         blocked_seconds_max = WAIT_SECONDS_MAX
         if task.attempt_timeout_ms is not None:

@@ -11,8 +11,8 @@ from orbit_sdk.worker.session.lease_clock import LeaseClock, elapsed
 
 WAIT_SECONDS = 1.0  # How long an outcome waits for its observers.
 RECEIVERS_SECONDS = 30.0  # The same if they include a project's signal receivers, which are documented to come first.
-REPORT_SECONDS = 3.0  # It does not wait if its lease or the drain ends within this time.
-HANG_SECONDS = 60.0  # After this long, they are not expected to end.
+REPORT_SECONDS = 3.0  # An outcome stops waiting this long before its lease or the drain ends.
+HANG_SECONDS = 60.0  # Observers that still run this long after the report are not expected to end.
 
 
 class LingeringAttempts:

@@ -48,7 +48,7 @@ from orbit_sdk.worker.workflows.publishing import ChildPublisher
 IDLE_SECONDS = 5.0  # without a job, after which a child calls `Routine.on_idle`
 PROGRESS_SECONDS = 0.2  # between two progress messages of a child
 KILL_SECONDS = 5.0  # for a child to stop after it has lost its lease
-FROZEN_SECONDS = 10.0  # for a worker to notice that a lease has expired
+FROZEN_SECONDS = 10.0  # A worker that is silent for this long after a lease has expired counts as frozen.
 EXIT_SECONDS = 5.0  # for an idle child to run its exit handlers, which send buffered events and spans
 
 
@@ -64,7 +64,9 @@ class _Job:
     with_traceback: bool
     credentials: Credentials
     wants_outcome: bool = False  # After an upgrade in place, the worker may be too old to read an `_Outcome`.
-    outlives_lease: bool = False  # A pickled handler omits this, so that a child of another release can load it.
+    # A lost lease does not kill the child. This is not part of the pickled `handler`, whose form must stay the same so
+    # that a child of another release can load it.
+    outlives_lease: bool = False
 
 
 @dataclass(frozen=True)
@@ -122,7 +124,10 @@ def is_spawned_child() -> bool:
 
 
 def _serve(pipe: Connection, credentials: Credentials, routine: Routine | None = None, index: int = 0) -> bool:
-    """Run jobs until the worker asks this child to exit, and return whether that is because the worker stops."""
+    """Run jobs until the worker asks this child to exit.
+
+    Return True if that is because the worker stops, and False if the child has reached a limit and is being replaced.
+    """
     inherit_json_output()
     for number in STOP_SIGNALS:  # a service manager sends them to every process of the worker
         # Not SIG_IGN, which programs that a handler starts would inherit.

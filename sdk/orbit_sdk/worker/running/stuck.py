@@ -8,7 +8,7 @@ GRACE_SECONDS = 5.0  # How long a handler has to stop after its attempt has ende
 
 
 class WorkerStuck(OrbitError):
-    """The worker drained because too many handlers did not stop. Only restarting the process ends them."""
+    """The worker drained because handlers, their cleanup or an event loop stayed blocked. Only a restart helps."""
 
 
 class StuckHandlers:

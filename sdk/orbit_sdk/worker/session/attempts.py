@@ -61,8 +61,10 @@ class Attempt:
     expired: bool = False  # The lease expired by the worker's clock, and the handler was cancelled.
     lost: bool = False  # The lease is lost for certain, so the handler's result is a late one.
     outlives_lease: bool = False  # A lost lease neither kills its handler nor frees its slot.
-    is_awaited: bool = False  # Even without a lease, the server delays the task's next run until this one ends.
-    must_stop: bool = False  # The server has refused a renewal, and has not let it continue.
+    # It is a Celery task that is not safe to repeat. Even after its lease is lost, the server delays the task's next
+    # run until this one ends.
+    is_awaited: bool = False
+    must_stop: bool = False  # The server has refused a renewal without saying `may_continue`.
     open_step: str | None = None  # The latest step with `once=True` that has begun.
     has_reconciled_step: bool = False  # A step has declared a reconcile function.
 

@@ -84,7 +84,7 @@ class Offers:
             self._outgoing.releases.append(attempt)
 
     def hold_queue_of(self, attempt: Attempt) -> None:
-        """Release the offers from the queue of an attempt that reports a hold.
+        """Release the offers from the queue of an attempt that has snoozed with a `hold`, which pauses that queue.
 
         This also applies to the hold of a single fairness key, because offers do not name their key.
         """
@@ -99,7 +99,7 @@ class Offers:
         return any(attempt.task["queue_id"] == offer.task["queue_id"] for attempt in self._holding)
 
     def release_started(self) -> None:
-        """Release the offers that were started ahead. The node never revokes those."""
+        """Release the waiting offers that the server has already started. It never takes those back by itself."""
         self.release([attempt for attempt in self._slots if attempt.phase is Phase.STARTED_AHEAD])
 
     def drop_all(self) -> None:

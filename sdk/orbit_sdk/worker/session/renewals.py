@@ -60,7 +60,8 @@ class Renewals:
     def _renew_frame(self, attempts: list[Attempt], now: float) -> str:
         """Return one `renew` for these attempts, and schedule their next renewals."""
         for attempt in attempts:
-            # Only the reply tells such a handler to stop, so it is renewed at every scan.
+            # An attempt that runs on without a lease is renewed at every scan, because only the reply to a renewal
+            # tells the worker that it must stop.
             is_polling = attempt.lost and attempt.is_awaited
             attempt.renew_at = now if is_polling else now + self._leases.lease_seconds / 3
         return self._requests.frame("renew", attempts, map(renewal_item, attempts), sent_at=now)

@@ -37,7 +37,8 @@ class Slots:
         self.starting = 0  # Attempts whose `start` is not acknowledged yet.
         self.running = 0  # Running handlers, including those that lost their lease.
         self.running_without_lease = 0
-        self.unready = 0  # Slots whose child process is being replaced. That time must not count as a task's.
+        # Slots whose child process is still starting. They get no task, whose timeout would run while it waited.
+        self.unready = 0
         self._attempts: dict[str, Attempt] = {}
         self._offers: list[_QueuedOffer] = []
         self._offer_count = 0

@@ -80,7 +80,7 @@ class Shutdown:
             await asyncio.sleep(OBSERVER_POLL_SECONDS)
 
     def unfinished(self) -> set[Attempt]:
-        """Return the attempts that the end of the drain has interrupted, and those that have no outcome yet."""
+        """Return the attempts that the end of the drain has interrupted, and those without an acknowledged outcome."""
         return self._interrupted.union(self._protocol.slots.unreported)
 
     def _begin_drain(self) -> None:
@@ -109,7 +109,7 @@ class Shutdown:
         self._exit_once_reported(elapsed() + INTERRUPT_SECONDS)
 
     def _exit_once_reported(self, latest: float) -> None:
-        """Exit as soon as the interrupted attempts have left their slots, but no later than `latest`."""
+        """Exit once the protocol has finished with the interrupted attempts, but no later than `latest`."""
         if elapsed() >= latest or self._interrupted.isdisjoint(self._protocol.slots):
             self._link.exit()
         else:

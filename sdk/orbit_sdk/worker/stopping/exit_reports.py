@@ -1,4 +1,6 @@
-"""Reports the attempts that outlast a drain, once this process has exited. Nothing else stops a thread's code.
+"""Reports the attempts that outlast a drain, once this process has exited.
+
+Only that exit stops a handler's thread. After an earlier report, a retry could run alongside the handler.
 
 The worker starts the program `exit_reporter` (the *reporter*), which waits for that exit. A container or a service
 manager would kill the reporter along with the command that runs the worker. So that command does not exit, but replaces

@@ -19,7 +19,7 @@ from orbit_sdk.worker.worker import Worker
 _log = logging.getLogger("orbit_sdk.worker")
 POLL_SECONDS = 0.25
 UPDATE_SECONDS = 2.0
-PATIENCE_SECONDS = 60.0  # for anything but tasks
+PATIENCE_SECONDS = 60.0  # The longest wait for errors to end, and for due work other than tasks.
 QUIET_ROUNDS = 2  # The second finds what the chores of the first have enqueued, or another relay has sent.
 _NAME_VARIABLE = "_ORBIT_BURST_WORKER"
 
@@ -31,8 +31,9 @@ class Burst:
     It is *quiet* when Orbit has nothing due for the worker and the outbox has nothing to send. The command is done when
     it is still quiet after QUIET_ROUNDS rounds of chores. All these functions raise OrbitError:
 
-    - `send` relays the outbox, and returns whether it sent or still expects to send anything.
-    - `chores` run when no task is left, and do what the background jobs may not have got to.
+    - `send` relays the outbox. It is told whether Orbit has work left, and returns whether it sent or still expects to
+      send anything.
+    - `chores` run when no task is left, and do what the background jobs may not have got to, such as sending mail.
     - `updates` are the chores that also run between tasks.
     - `finish` runs once, last.
     """
@@ -90,7 +91,9 @@ class Burst:
         is_overdue = time.monotonic() - self._worked_at >= PATIENCE_SECONDS
         if is_overdue and due == "MAINTENANCE":
             raise JobFailed("Orbit does not queue due tasks or schedules; check the log of its maintenance role")
-        return not is_overdue  # This code may be unable to answer an inquiry, which is then left to an operator.
+        # The other kind of due work is an inquiry about an UNKNOWN task. This worker may be unable to answer it, so an
+        # overdue one is left to an operator.
+        return not is_overdue
 
     def _ask(self) -> str:
         """Ask Orbit what is due for this worker, and return its answer, such as TASKS, MAINTENANCE or NOTHING."""
@@ -123,7 +126,7 @@ class Burst:
 
 
 def share_name(worker: Worker) -> None:
-    """Offer the worker's name to supervised processes. Orbit recognizes the command's running tasks by it."""
+    """Pass the worker's name to supervised processes. Orbit recognizes the command's running tasks by it."""
     os.environ[_NAME_VARIABLE] = worker.name
 
 

@@ -19,7 +19,8 @@ _RELOADER_PID = "_ORBIT_RELOADER_PID"
 def run_reloading(command: Sequence[str], folder: Path, environ: Mapping[str, str], *, is_service: bool = False) -> int:
     """Run `command`, with `environ` added to this process's own, until a signal. Returns the last child's exit code.
 
-    A service whose code has never changed ends with its child, so that a process manager can restart it.
+    With `is_service`, this also returns when the child exits by itself, so that a process manager can restart the
+    command. That applies only until the code first changes, and not to a child that a signal has killed.
     """
     code = 0
     environ = {**environ, _RELOADER_PID: str(os.getpid())}

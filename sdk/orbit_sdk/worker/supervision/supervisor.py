@@ -169,7 +169,8 @@ class Supervisor:
     def _may_replace(self, position: _Position) -> bool:
         """Whether another process may start while the position's predecessors still drain.
 
-        This bounds the number of processes. No slot is wasted once the predecessors alone run `concurrency` tasks.
+        None may start while the predecessors together run `concurrency` tasks, each counting as at least one. That
+        bounds the number of processes, and wastes no capacity, because the position's share of tasks is running.
         """
         return sum(max(1, child.running) for child in position.predecessors) < self.worker.concurrency
 

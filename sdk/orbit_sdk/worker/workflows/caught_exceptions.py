@@ -84,7 +84,11 @@ class CaughtExceptions:
                 self._numbers[step] += 1
 
     def task_continues(self, step: str | None = None, *, is_sleep: bool = False) -> list[Future[None]]:
-        """Record the exceptions so far. The caller waits for the returned commits before it does anything else."""
+        """Record the exceptions that the task has caught, because it continues with a step, a wait or a child.
+
+        `step` names the step with which it continues, if any. The caller waits for the returned commits before it does
+        anything else.
+        """
         with self._lock:
             seen = [raised for raised in self._raised if raised.is_seen_by_current_branch()]
             for raised in seen:

@@ -15,7 +15,7 @@ from orbit_sdk.worker.outcomes import clean_message
 VALUE_BYTES_MAX: Final = 4096
 _VALUE_LEVEL: Final = 12  # in a `step` message, with room for nested exception groups
 _OS_ERROR_FIELDS: Final = ("errno", "strerror", "filename")  # `vars` does not list them
-_STAND_IN: Final = "_orbit_stand_in"  # the attribute that marks the classes which `_stand_in` creates
+_STAND_IN: Final = "_orbit_stand_in"  # marks a class that only has the name of a real exception class
 
 
 class ExceptionRecord(TypedDict):
@@ -96,7 +96,7 @@ def _stand_in(kinds: tuple[type[Exception], ...], message: str) -> type[Exceptio
 
 
 def _subclasses(kind: type[Exception]) -> Iterator[type[Exception]]:
-    """Yield `kind` and all its loaded subclasses, except those that `_stand_in` has created."""
+    """Yield `kind` and all its loaded subclasses, except the stand-ins from `_stand_in` and from log masking."""
     if _STAND_IN not in vars(kind):
         yield kind
         for subclass in kind.__subclasses__():

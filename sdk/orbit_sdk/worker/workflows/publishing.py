@@ -64,7 +64,8 @@ class ChildPublisher:
         self._credentials = credentials
         self._client = client
         self._creates_queues = False
-        self.declared_priorities: set[tuple[str, int | None]] = set()  # of App tasks that became children, by name
+        # The name and the declared priority of each App task that became a child. `publish` needs them.
+        self.declared_priorities: set[tuple[str, int | None]] = set()
         self._lock = threading.Lock()
 
     @property
@@ -105,7 +106,7 @@ class ChildPublisher:
         try:
             return _retry_until_known(lambda: self.client.submit_task(key, task))
         except IdempotencyConflict:
-            # An earlier attempt may have run under release 5c42f5a, which did not mark the Decimals of a payload.
+            # An earlier attempt may have run under 1.0.0 (5c42f5a), which did not mark the Decimals of a payload.
             plain = replace(task, payload=unmarked(task.payload))
             return _retry_until_known(lambda: self.client.submit_task(key, plain))
 
@@ -188,7 +189,7 @@ class ChildPublisher:
         return found
 
     def use(self, credentials: Credentials) -> None:
-        """Switch to a rotated token."""
+        """Switch to another server or a rotated token."""
         with self._lock:
             client, self._client, self._credentials = self._client, None, credentials
         if client is not None:

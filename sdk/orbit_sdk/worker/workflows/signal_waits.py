@@ -61,7 +61,8 @@ class SignalWaits:
             if received is not None:
                 return received
             until = yield from self._deadline(name, signals, seconds)
-            # Only an attempt that was woken after the deadline has all signals.
+            # The wait times out only in an attempt that was woken after the deadline. An attempt gets the signals at
+            # its start, so an earlier one could miss a signal that arrived in time.
             if until is None or self._waits.woken_at < until:
                 if len(signals) > 1:
                     self._alternatives.update(signals)

@@ -1,6 +1,6 @@
 """Defines the names and formats under which waits, gathers, failed tries and caught exceptions are stored as steps.
 
-Workers of different releases share tasks during a deploy, and those of release 5c42f5a reject a record with an
+Workers of different releases share tasks during a deploy, and those of release 1.0.0 (5c42f5a) reject a record with an
 additional member. So the kind of a wait is stored as the UTC offset of its deadline, and the fingerprint of a gather
 follows the id in `parent`. Records written by that release have the offset Z and no fingerprint.
 

@@ -1,6 +1,7 @@
 """Checks the limits on the number and the size of a task's steps in advance.
 
-A gather uses this so that it submits no children whose record Orbit would then refuse.
+A gather checks before it submits its children, and an atomic step before it commits. Otherwise Orbit could refuse the
+record of work that has already taken effect.
 """
 
 from collections.abc import Mapping

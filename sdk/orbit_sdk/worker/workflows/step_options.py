@@ -76,8 +76,10 @@ def take_options(
 ) -> StepOptions:
     """Return the step's options, and leave in `kwargs` what its function receives.
 
-    A keyword that the function cannot receive is an option. One that its `**kwargs` would receive is an option if it
-    can mean one. Whenever a keyword that might ask for protection only reaches the function, the task's log says so.
+    The keywords `atomic`, `reconcile` and `reconcile_after` can be meant for the step or for its function. Each is an
+    option if the function cannot receive it. So is an `atomic` that selects a database and that only `**kwargs` would
+    receive, unless the step has `once`. The other two are options whenever `reconcile` is a reconcile function.
+    If a keyword looks like an option but is passed on as an argument, the task's log gets a warning.
     """
     atomic = _take_atomic(function, kwargs, once=once)
     reconcile, reconcile_after = _take_reconcile(function, kwargs)

@@ -431,7 +431,10 @@ class Steps:
 
 
 def _is_in_transaction() -> bool:
-    """Whether an exception would roll back a Django transaction, with the queries of steps that are recorded."""
+    """Whether this thread is in a Django transaction.
+
+    A hand-back would roll it back, and so undo the queries of steps that are already recorded as done.
+    """
     if "django.db" not in sys.modules or not sys.modules["django.conf"].settings.configured:
         return False
     connections = sys.modules["django.db"].connections.all(initialized_only=True)

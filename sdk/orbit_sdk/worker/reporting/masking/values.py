@@ -11,7 +11,8 @@ from orbit_sdk.encoding.safe_text import text_of
 from orbit_sdk.encoding.text_forms import printed_forms
 from orbit_sdk.models import attempt_scope
 
-MASK = "***"  # Shorter values stay: they would match by chance, and masking them would make a text longer.
+# Values that are shorter than this are not masked: they would match by chance, and the text would grow.
+MASK = "***"
 _DISTINCT_LENGTH = 8  # A value of this length is masked even inside a word.
 _TOKEN = re.compile(rf"[\w-]{{{_DISTINCT_LENGTH},}}")  # such as the secret part of a link
 _CUT_TOKEN = re.compile(rf"(?<![\w-]){_TOKEN.pattern}(?=\.\.\.)")  # Sentry and Celery shorten long texts.

@@ -15,12 +15,13 @@ def main(worker: int, session: int, mark: int) -> None:
 
 
 def kill_orphans(worker: int, session: int, mark: int) -> None:
-    """Kill every process in the worker's session that has its mark, except the worker itself."""
+    """Kill every process in the worker's POSIX session that has its mark, except the worker itself."""
     seen = {worker}  # A worker that restarts itself keeps its id and its mark.
     # A process may start another one before it is killed.
     while found := [pid for pid in _all_processes() if pid not in seen and _is_orphan(pid, session, mark)]:
         seen.update(found)
-        for number in (signal.SIGSTOP, signal.SIGKILL):  # A script must not go on to its next command in between.
+        # All are stopped first. Otherwise a shell script would go on to its next command when its child is killed.
+        for number in (signal.SIGSTOP, signal.SIGKILL):
             for pid in found:
                 with suppress(ProcessLookupError, PermissionError):
                     os.kill(pid, number)

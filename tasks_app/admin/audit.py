@@ -57,7 +57,7 @@ class AuditEntryAdmin(OrbitModelAdmin):
     search_help_text = _("Exact object ID, username, credential ID, action or request ID")
     unindexed_search = ("=actor", "=action", "=request_id")
     indexed_search_label = _("Object ID, or changes by users and commands")
-    payload_members = {"data": "answer"}  # the response of the lifecycle upstream
+    payload_members = {"data": "answer"}  # the response of the external service that `lifecycle_app` calls
     list_before_template = "orbit/audit_export.html"
 
     def get_changelist_instance(self, request: HttpRequest) -> Any:

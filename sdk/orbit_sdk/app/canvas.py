@@ -235,7 +235,10 @@ class Flow:
             look_up_queue(app.client, queue, seconds=app.config.submit_seconds)
 
     def _own_priority(self, priority_of: PriorityOf) -> int | None:
-        """The highest priority of any part. None if a part has no priority, because that part would inherit it."""
+        """Return the priority of the flow's own task, which is the highest of any part.
+
+        It is None if a part has no priority, because that part would inherit the flow's instead of the default.
+        """
         priorities = [priority_of(task) for task in self.tasks]
         return None if None in priorities else max(priority for priority in priorities if priority is not None)
 
@@ -249,7 +252,10 @@ def _payload(flow: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _common_fairness_key(flow: Mapping[str, Any]) -> str | None:
-    """The key that all parts share, if any. Without it, the flow's task would queue behind the flows of other keys."""
+    """Return the fairness key that all parts share, if any.
+
+    The flow's own task gets this key, so that it does not queue behind the flows of other keys.
+    """
     keys = set(_fairness_keys(flow))
     return keys.pop() if len(keys) == 1 else None
 

@@ -143,7 +143,9 @@ def policy_of_app(app: App) -> Policy | None:
     if app.config.outbox:
         return _registered_outbox().find_policy()
     if in_memory.orbit is None and app._client is None and not app._has_own_credentials:
-        return None  # `manage.py check` may run without the variables that lead the App to another server.
+        # `manage.py check` may run without the environment variables that name the App's real server. The Django
+        # project's credentials could then give the policy of the wrong namespace.
+        return None
     try:
         return app.credentials.policy
     except ConfigError:  # `manage.py check` needs no credentials.

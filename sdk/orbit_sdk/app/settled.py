@@ -1,4 +1,4 @@
-"""Submits an App task's `on_settled` task when an operator has reconciled it.
+"""Submits an App task's `on_settled` task when an operator or a worker has resolved its unknown outcome.
 
 Every worker of the App reads Orbit's event feed, and an idempotency key prevents duplicates. An App has no database for
 its position in the feed, so a worker saves it in Orbit periodically, as the payload of a canceled task. A new worker
@@ -47,7 +47,9 @@ _log = logging.getLogger("orbit_sdk.settled")
 WAIT_MS = 1000
 FAILURE_SECONDS = 5.0
 EVENTS_PER_CHECKPOINT = 20_000
-LOOK_BACK_EVENTS = 20_000  # A worker before 1.10.0 has saved no position until it has read this many.
+# Without a checkpoint, a worker starts this many events before the end. A worker before 1.10.0 saved its first
+# checkpoint only after that many, so its successor must look back as far.
+LOOK_BACK_EVENTS = 20_000
 _CHECKPOINT_DELAY_MS = 86_400_000  # so that it is never queued
 
 
@@ -74,7 +76,8 @@ class SettledAppTasks:
         """Read events until `stopping` is set. A persistent failure is logged once, and retried."""
         for warning in signature_warnings(self._app):
             _log.warning("%s", warning)
-        self._saves_first_position = True  # After a long stop, the next worker would not look back far enough.
+        # Without an early checkpoint, a worker that starts after a long stop could miss events beyond its look-back.
+        self._saves_first_position = True
         pause = 0.0
         last_failure = None
         while self._followers and not stopping.wait(pause):
@@ -101,10 +104,11 @@ class SettledAppTasks:
                 self._postponed.attempt(f"on_settled task of task {event.task_id}", follow)
         self._cursor = page.next_cursor
         self._unsaved_events += len(page.items)
+        # `restarted` means that Orbit rejected the cursor, so the saved checkpoint must be replaced.
         needs_checkpoint = self._saves_first_position if cursor is None else restarted
         needs_checkpoint |= self._unsaved_events >= EVENTS_PER_CHECKPOINT
         if needs_checkpoint and not self._postponed:  # A new worker must read the events of postponed followers again.
-            self._unsaved_events = 0  # If saving fails, reading continues.
+            self._unsaved_events = 0  # This is reset first, so that a failed save is not repeated for every page.
             self._save_cursor(client)
         return len(page.items)
 

@@ -112,5 +112,7 @@ def offer_of(store: Store, task: TaskRow) -> dict[str, Any]:
     while first.replayed_from is not None:
         first = store.tasks[first.replayed_from]
     offer = {name: value for name, value in as_json(task, Task).items() if name in _OFFERED}
-    origin = f"{first.task_id}:0"  # No task is submitted again under a new id, so the id is its digest.
+    # An origin, `<digest>:<seconds>`, identifies a task's work across replays. A server derives the digest from the
+    # idempotency key, because a restore can give a task a new ID. There are no restores here, so the ID is enough.
+    origin = f"{first.task_id}:0"
     return offer | {"payload": task.document["payload"], "attempt": task.attempts, "origin": origin}

@@ -29,7 +29,8 @@ def cancel_matching(store: Store, matching: Sequence[TaskRow], document: Mapping
     if "created_to" in document:
         created_to = min(created_to, datetime.fromisoformat(document["created_to"]))
     selected = [task for task in matching if task.state in _CANCELABLE]
-    # The `on_failure` and `on_settled` tasks that such a cancel has caused are spared, and so are their children.
+    # Canceling a matching task may have caused an `on_failure` or `on_settled` task. Those and their children are
+    # spared, so that repeating the cancel does not stop them.
     caused = {
         receipt["task_id"]
         for (_, key), (_, receipt) in store.records.items()
@@ -90,9 +91,9 @@ def enqueue_times(headers: Mapping[str, str]) -> dict[int, datetime]:
 
 
 def _covering(store: Store, filters: Mapping[str, Any], end: datetime) -> Callable[[TaskRow, str, datetime], bool]:
-    """Return a standing cancel: a test of whether a task that arrives later was enqueued in time and matches.
+    """Return a standing cancel: a test of whether a task that arrives later matches and was enqueued before `end`.
 
-    The store's clock is ahead of the enqueue times by its offset.
+    Enqueue times come from the real clock, and `end` from the store's, so the test adds the store's offset.
     """
     start = datetime.fromisoformat(filters["created_from"]) if "created_from" in filters else None
     offset = store.clock_offset

@@ -37,9 +37,10 @@ class _Bucket:
 
 
 class QueueKeys:
-    """Decides which key starts a task next. Ties are broken by stride scheduling, as on the server.
+    """Decides which key starts a task next, as on the server: the one with the fewest running tasks for its weight.
 
-    A key's pass is the virtual time of its next start. Its stride is 1 / weight.
+    Ties are broken by stride scheduling. A key's *pass* is the virtual time of its next start, and the lowest goes
+    first. Each start moves the pass on by the key's *stride*, which is 1 / weight.
     """
 
     def __init__(self) -> None:
@@ -104,7 +105,7 @@ class QueueKeys:
                 self._passes[key] = next_pass
 
     def choose(self, competing: Collection[Key], running: Mapping[Key, int]) -> Key:
-        """The key with the fewest slots for its weight, and among those the one with the lowest pass."""
+        """The key with the fewest running tasks for its weight, and among those the one with the lowest pass."""
         candidates = (key for key in self._passes if key in competing)
         return min(candidates, key=lambda key: (running[key] * self._stride(key), self._passes[key], key is not None))
 

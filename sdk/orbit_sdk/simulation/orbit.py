@@ -13,7 +13,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
 
-from orbit_sdk import stand_ins  # noqa: F401 (for a process of 1.8.0)
+from orbit_sdk import stand_ins  # noqa: F401 (lets a running 1.8.0 process import this module after an upgrade)
 from orbit_sdk.app import App
 from orbit_sdk.app.schedules import app_schedules
 from orbit_sdk.app.settled import SettledAppTasks
@@ -328,7 +328,8 @@ class _MemoryTransport:
             case "POST /v1/outbox:release":
                 return {"days": None, "keys": []}
             case "GET /v1/events":
-                after = query.get("after", "")  # A negative number sorts first, and so keeps every event.
+                # `after=-N` asks for the last N events. As text it sorts before every cursor, so all are returned.
+                after = query.get("after", "")
                 if after == "now":
                     after = store.events[-1]["cursor"] if store.events else ""
                 events = [event for event in store.events if event["cursor"] > after][: int(query.get("limit", 50))]

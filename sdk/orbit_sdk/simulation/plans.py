@@ -60,7 +60,10 @@ class _StoredPlan:
 
 
 class StoredPlans:
-    """The schedules that were set at run time. They fire during `advance`, so a later change keeps those runs."""
+    """The schedules that were set at run time, with `set_schedule`.
+
+    They fire during `advance` itself, so changing or deleting one afterwards does not affect the runs that were due.
+    """
 
     def __init__(self, store: Store) -> None:
         self._store = store

@@ -52,6 +52,7 @@ def run_matching_now(store: Store, scheduled: Sequence[TaskRow], document: Mappi
 def _is_retrying(task: TaskRow) -> bool:
     """Whether a scheduled task that has run before waits for a retry, and not for a time, signal or children.
 
-    A snooze counts as a retry. So does a wait after an error, which is a retry that the task's own library counts.
+    A snooze counts as a retry. So does a wait with an error, which is how Celery's retries and those of a step are
+    stored.
     """
     return task.wait is None or task.is_snoozed or "error" in task.history[-1]

@@ -208,7 +208,8 @@ class Store:
     def _is_full(self, queue: QueueRow, *, parent_id: str | None) -> bool:
         """Whether the queue has reached its `max_unfinished`.
 
-        Tasks that wait in the sequences of the new task's parent and its ancestors do not count.
+        Tasks that wait in the sequences of the new task's parent and its ancestors do not count. Otherwise they could
+        fill the queue, and the ancestor for which they wait could never submit its children and finish.
         """
         unfinished = sum(task.state not in ENDS for task in self.tasks.values() if task.queue_id == queue.queue_id)
         unfinished -= waiting_for_ancestors(self.tasks, parent_id, queue.queue_id)
@@ -239,7 +240,8 @@ class Store:
     def _holder(self, document: dict[str, Any], *, may_borrow: bool = False) -> TaskRow | None:
         """Return the unfinished task that has the document's unique key, unless it is being canceled.
 
-        The replay of a task that halts its sequence may borrow the key from a task that waits in a sequence.
+        With `may_borrow`, tasks that wait in a sequence are ignored. This is for the replay of a task that halts its
+        sequence: the holder may be waiting for that replay, so refusing it as a duplicate would be a deadlock.
         """
         scope = unique_scope_of(document)
         if scope is None:
@@ -430,7 +432,10 @@ class Store:
         return [child for child in self.tasks.values() if child.parent_task_id == task.task_id]
 
     def run_maintenance(self) -> None:
-        """Make due tasks READY, and expire queued tasks whose deadline has passed, as the server does."""
+        """Apply the changes that are due by now, as the server's periodic jobs do.
+
+        It ends holds, cancels placeholders, expires queued tasks, makes due tasks READY and erases sensitive payloads.
+        """
         now = self.now()
         for queue in self.queues.values():
             queue.drop_ended_holds(now)

@@ -76,6 +76,7 @@ def digest_of(submission: dict[str, Any]) -> bytes:
 
     It is equal for submissions with the same content, also if they come from different attempts of a parent.
     """
+    # Two releases can derive different `unique=True` keys from one call, so such keys are not compared.
     if is_derived(submission.get("unique_key")):
         submission = {**submission, "unique_key": True}
     available_at = str(submission["available_at"])

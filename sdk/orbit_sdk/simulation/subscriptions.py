@@ -49,7 +49,8 @@ def async_client(orbit: OrbitClient, transport: AsyncTransport) -> AsyncOrbitCli
 def _new_frames(orbit: OrbitClient, subscription: "Subscription", depths: dict[str, object]) -> Iterator[bytes]:
     """Yield the next events, and each backlog that differs from the last one in `depths`."""
     page = orbit.events(after=subscription.cursor)
-    if getattr(subscription, "events", True):  # A running process of 1.9.0 can load this module late.
+    # After an upgrade, a running 1.9.0 process can import this module, and its Subscription has no `events`.
+    if getattr(subscription, "events", True):
         for event in page.items:
             yield _frame("task.event", **event.raw)
     for queue_id in subscription.queue_ids:

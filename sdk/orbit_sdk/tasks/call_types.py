@@ -69,14 +69,17 @@ class CallTypes:
         return _choices(value, restored(value, self._annotations[name]))
 
     def stored_result(self, value: Any, *, decimals_are_json: bool = True) -> Any:
-        """Return the result in the form in which it is sent. Raises Fail, not retryable, if it has none."""
+        """Return the result in the form in which it is sent. Raises Fail, not retryable, if it cannot be sent."""
         try:
             return self._stored(value, "return", "result", decimals_are_json)
         except InvalidRequest as error:
             raise Fail("INVALID_RESULT", f"the result cannot be sent: {error.reason}") from None
 
     def declares_decimals_of(self, result: Any, name: str = "return") -> bool:
-        """For a result that is otherwise JSON: whether it has Decimals, and `name` is annotated with them all."""
+        """Whether `result` contains Decimals, and the annotation of `name` would restore all of them.
+
+        Callers use this to choose between Decimals and plain numbers. The rest of `result` must already be JSON.
+        """
         try:
             return is_wrapped(self._stored(result, name, "result", decimals_are_json=False))
         except InvalidRequest:
@@ -138,7 +141,8 @@ def _names_an_enum(annotation: Any) -> bool:
 def _choices(value: Any, typed: Any) -> Any:
     """Return `value` with the enum members from `typed`, which is the same value restored from its annotation.
 
-    Only members that print as their values do are taken, because the caller may have passed the plain value.
+    A member is taken only if `str()` gives the same text as for its value, as with Django's choices. The caller may
+    have passed the plain value, and any other member would then change what the task prints.
     """
     if isinstance(value, list):
         return list(map(_choices, value, typed))

@@ -44,7 +44,10 @@ async def arun_or_wait(ctx: Context, options: TaskOptions, call: Callable[[], Aw
 
 
 def may_repeat_atomic(ctx: Context, options: TaskOptions) -> bool:
-    """Whether an atomic task may run again after an outage. A rollback undoes only its writes."""
+    """Whether an atomic task may run again after an outage has interrupted it.
+
+    That needs the retry mode SAFE, because the rollback undoes the task's database writes, but not its other effects.
+    """
     return _has_safe_policy(ctx, if_unreadable=options.retry is None or options.retry.mode == RetryMode.SAFE)
 
 
@@ -63,7 +66,10 @@ def wait_after_error(ctx: Context, options: TaskOptions, error: Exception) -> No
 
 
 def _is_in_worker() -> bool:
-    """Whether a real worker runs the attempt. The in-memory Orbit skips waits, so a wait would spin there."""
+    """Whether a real worker runs the attempt.
+
+    An in-memory Orbit may advance its clock to the end of each wait, so waiting for the database would be a busy loop.
+    """
     return borrowed_blocks(MAIN_ALIAS) is None
 
 

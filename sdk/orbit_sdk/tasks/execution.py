@@ -39,8 +39,9 @@ def attempt(
 ) -> Iterator[None]:
     """Wrap the call of a task's function, which takes its arguments from `ctx.args` and `ctx.kwargs`.
 
-    Middleware receives `task_context`, or else `ctx`. It sees every exception except a plain wait. It can replace one,
-    but it cannot suppress one or replace Unknown: the task would succeed without a result, or repeat its work.
+    Middleware receives `task_context`, or else `ctx`. It sees every exception except Suspended, which only means that
+    the task waits. Of those, it sees only the snooze of a task without steps. It can replace an exception, but it
+    cannot suppress one or replace Unknown: the task would succeed without a result, or repeat its work.
     """
     ctx.args, ctx.kwargs = list(args), dict(kwargs)
     ctx._step_retry, ctx._retry_on = options.step_retry, options.retry_on
@@ -94,7 +95,10 @@ class _Unsuppressed:
 
 
 def require_explicit_retry(ctx: Context, error: BaseException) -> None:
-    """Withdraw a request for a retry that is due only to `retry_on`. Only the mode ON_REQUEST is affected."""
+    """Make the attempt request a retry only if `error` is `Retry`, and not because `retry_on` lists it.
+
+    This matters only in the retry mode ON_REQUEST, in which Orbit retries no other failure.
+    """
     ctx._retry_requested &= _requests_retry(error, ())
 
 

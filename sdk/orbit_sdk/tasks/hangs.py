@@ -20,7 +20,8 @@ from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.reporting.observers import errors_printed
 from orbit_sdk.worker.running.event_loops import is_in_event_loop
 
-# An attempt has 5 seconds to stop, and its process is killed after 6. That leaves time to deliver the record.
+# After its timeout, an attempt has 5 seconds to stop, and its process is killed after 6. Reporting earlier leaves time
+# to deliver the log record.
 REPORT_AFTER_SECONDS = 4.0
 _POLL_SECONDS = 0.2
 

@@ -64,7 +64,7 @@ class TaskPlan:
     def definition(self, client: OrbitClient) -> dict[str, Any]:
         """The definition of its plan.
 
-        Runs may overlap, because with SKIP one task with an unknown outcome would stop the schedule indefinitely.
+        Runs may overlap. With `overlap="SKIP"`, one task with an unknown outcome would stop the schedule indefinitely.
         """
         return client.plan_definition(self.run, **self.times)
 

@@ -63,8 +63,8 @@ def read_to_end(read_page: Callable[[], int]) -> None:
 
 
 def settled_task(client: OrbitClient, event: Event) -> Task | None:
-    """The task that an operator has settled with this event. None for any other event, or if the task was pruned."""
-    # The operator may instead have chosen to retry the task.
+    """Return the task that this event has settled. None for any other event, or if the task was pruned."""
+    # A reconciliation can also queue the task again, which does not settle it.
     if event.type is not EventType.RECONCILED or event.state not in ENDS:
         return None
     try:

@@ -19,7 +19,7 @@ class _Inherited(str):
 
 
 def inherited(tags: Iterable[str]) -> list[str]:
-    """Mark another task's tags for `using(tags=...)`, so that the limit cannot fail the call."""
+    """Mark another task's tags for `using(tags=...)`, so that those beyond TAGS_MAX are dropped, not refused."""
     return [_Inherited(tag) for tag in tags]
 
 

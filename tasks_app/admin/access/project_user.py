@@ -19,7 +19,7 @@ class ProjectUser:
 
     @property
     def pk(self) -> str:
-        """The theme caches search results under this value, which cannot be an account's ID."""
+        """The key under which the theme caches this user's search results. It never equals a real account's ID."""
         return f"{self.operator.project_role} {self.operator.name}"
 
     def get_username(self) -> str:

@@ -43,6 +43,7 @@ def payload_start(*, may_read: bool, among: Sequence[str] | None = None) -> Expr
     # With LEFT, PostgreSQL would fetch the whole value.
     start = Substr("payload", 1, READ_CHARACTERS_MAX + 1)
     is_celery = Q(handler__in=Handler.objects.filter(handler_version=VERSION))
+    # A Celery message with hidden or encoded arguments is read whole, because its call comes from its headers.
     is_plain = Q(payload__startswith='{"args":', payload__contains=SHOWN_MARK)
     of_celery = Case(When(is_plain, then=start), default="payload", output_field=TextField())
     return Case(
@@ -122,7 +123,10 @@ def _described(text: str, brackets: tuple[str, ...]) -> Iterator[str]:
 
 
 def _arguments(members: dict[str, list[str]], *, is_cut: bool) -> tuple[list[str], bool]:
-    """Returns the arguments, and whether there may be more. Any object but a call is shown as keyword arguments."""
+    """Returns the arguments, and whether there may be more.
+
+    If the payload is not a call, with `args` and `kwargs`, its own members are shown as keyword arguments.
+    """
     found = [name for name, bracket in _CALL_BRACKETS.items() if members.get(name, [])[:1] == [bracket]]
     has_both = len(found) == len(_CALL_BRACKETS)
     positional: list[str] = []

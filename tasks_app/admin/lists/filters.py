@@ -138,7 +138,10 @@ def sessions_named(request: HttpRequest, worker_name: str) -> list[str]:
 
 
 def handlers_named(request: HttpRequest, name: str, *, in_any_module: bool = False) -> list[int]:
-    """Returns every version of a handler, or one for `name@version`, in every namespace that the user may see."""
+    """Returns the IDs of a handler's versions, or of one for `name@version`, in the namespaces that the user may see.
+
+    With `in_any_module`, `send` also finds `shop.tasks.send`.
+    """
     handler, at, version = name.rpartition("@")
     named = Q(handler=name) | (Q(handler=handler, handler_version=version) if at else Q())
     if in_any_module:

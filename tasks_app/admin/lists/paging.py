@@ -38,7 +38,7 @@ BEFORE: Final = "_before"  # the page ends before this key
 OLDEST: Final = "_oldest"  # "1" lists the oldest rows first
 SEARCH_MODE: Final = "_by"  # how to interpret the search term (see `search.py`)
 SCANNED_ROWS_MAX: Final = 20_000
-CANDIDATES_MAX: Final = 5_000  # per page, in place of `SCANNED_ROWS_MAX`
+CANDIDATES_MAX: Final = 5_000  # the most rows that a page reads if its list has `Candidates`
 BATCH_ROWS: Final = 500
 _ID_TIME_DIGITS: Final = 16  # the rest of an ID is random
 
@@ -71,21 +71,21 @@ class Scanned:
     index: str | None = None  # forced, because the optimizer may read past the range or sort all matches
     scope: Q = field(default_factory=Q)  # the condition on the index's first column
     parts: Sequence[Q] = ()  # conditions that divide `rows`, if the index sorts each part separately
-    has_other_tenants: bool = False
+    has_other_tenants: bool = False  # `rows` include some that the user may not see, so links must hide their IDs
 
 
 @dataclass(slots=True)
 class Scan:
     """Hints on how to query the list, set by the filters and the search of one request."""
 
-    is_indexed: bool = False  # an index finds the rows, so the scan needs no limit
+    is_indexed: bool = False  # an index finds the rows, so only a `narrowed` or `search_in_range` scan has a limit
     narrowed: Scanned | None = None  # the part of an index that has every match; other filters are applied to it
     key_range: Q = field(default_factory=Q)  # no row outside this range of primary keys matches
     candidates: Candidates | None = None  # replaces the scan
     search_mode: str | None = None
     search_modes: dict[str, Any] = field(default_factory=dict)  # name -> label
     unsearched: QuerySet[Any] | None = None  # the filtered rows before the search is applied
-    search_in_range: RangeCondition | None = None
+    search_in_range: RangeCondition | None = None  # a cheaper form of the search, for one window of `unsearched`
     notes: list[str] = field(default_factory=list)  # limits that the page must state
     errors: list[str] = field(default_factory=list)  # invalid filter values; the list is empty
 

@@ -234,7 +234,10 @@ class BulkSelectionPages(OrbitModelAdmin):
     def _store(
         self, request: HttpRequest, listing: KeysetChangeList, selection: Selection, form: BulkForm
     ) -> str | None:
-        """Stores the confirmed operation and returns its ID, or None if a repeated cancel has nothing to do."""
+        """Stores the confirmed operation and returns its ID, or None if a cancel spares every selected task.
+
+        An operation covers at most `bulk.SELECTED_MAX` tasks, and `left_out` counts the matches beyond those.
+        """
         revisions, left_out = selection.revisions, 0
         if selection.query is not None:
             tasks = self._large_selection(request, listing, selection)
@@ -261,7 +264,7 @@ class BulkSelectionPages(OrbitModelAdmin):
         if selection.query is None:
             counts = Counter(rows)
         else:
-            # The time limit is left out here, so that an index alone can count a backlog.
+            # Unlike `_large_selection`, this ignores when the page was rendered, so that an index alone can count.
             counted = self._eligible(request, listing, form.verb).values_list(*columns).annotate(tasks=Count("*"))
             counts = Counter({tuple(group): tasks for *group, tasks in counted})
         groups, interrupted, unsafe = _without_risks(counts) if have_ended else (counts, 0, 0)
@@ -309,8 +312,8 @@ def _store_cancel_by_filter(
 ) -> str | None:
     """Stores a cancel of the selected tasks, and a standing cancel for the matching calls that are still in outboxes.
 
-    It spares the tasks that the same cancel has caused before. If that leaves none, it stores no operation and returns
-    None.
+    It spares the `on_failure` and `on_settled` tasks that were submitted because a matching task was canceled, so that
+    repeating a cancel does not stop them. If that leaves no task, it stores only the standing cancel and returns None.
     """
     actor, reason = operator_of_request(request).actor, form.cleaned_data["reason"]
     namespaces, order = arrival_order(request, before=selection.rendered_at_us, actor=actor, reason=reason)

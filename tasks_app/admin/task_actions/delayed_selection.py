@@ -1,5 +1,7 @@
 """Makes delayed tasks a separate choice on the page that runs tasks now.
 
+A *delayed* task is scheduled for later and has never started, unlike one that waits for a retry.
+
 The page has two URLs. One leaves delayed tasks out, and the other includes them. Both show when they are due.
 """
 

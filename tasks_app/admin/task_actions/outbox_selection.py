@@ -37,7 +37,7 @@ def covers_outboxes(request: HttpRequest) -> bool:
 
 
 def arrival_order(request: HttpRequest, *, before: int, actor: Actor, reason: str) -> tuple[list[str], Order]:
-    """Returns the namespaces and the standing cancel for the task list's filters, which must cover outboxes.
+    """Returns the namespaces and the standing cancel for the task list's filters. Check `covers_outboxes` first.
 
     The cancel covers the tasks that were enqueued before the time `before`.
     """

@@ -64,7 +64,8 @@ def check_priority(priority: int | None, namespace: Namespace) -> None:
 def lacks_celery_message(handler_version: str | None, payload: str | None) -> bool:
     """Returns whether the handler is a Celery task and the payload is not a Celery message.
 
-    A Celery worker would fail such a task with INVALID_PAYLOAD. It does run a copy of another task's message.
+    A Celery worker would fail such a task with INVALID_PAYLOAD. A message that an operator has copied from another task
+    does run, so forms accept it.
     """
     if handler_version != celery_calls.VERSION:
         return False

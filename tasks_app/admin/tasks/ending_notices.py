@@ -38,7 +38,7 @@ def cancellation(task: Task, children: Children) -> Cancellation | None:
 def failed_child_address(task: Task, children: Children) -> str | None:
     """Returns the URL of the failed child to retry before this task, if any.
 
-    A replay has the children of its original.
+    A replay is checked even without children of its own, because it can inherit those of its original.
     """
     if not is_dead_letter(task) or not (children.total or task.replayed_from):
         return None

@@ -23,6 +23,7 @@ def inquiry_notice(task_id: str, *, may_read: bool) -> InquiryNotice | None:
 
     Returns None if no worker has been or will be asked about the current unknown outcome.
     """
+    # An inquiry without `due_at` is over. It is shown only if a worker was asked, and then left it to an operator.
     current = Inquiry.objects.exclude(due_at=None, asked_at=None).exclude(due_at=None, kind=InquiryKind.RESTORED)
     inquiry = current.filter(pk=task_id).first()
     if inquiry is None:

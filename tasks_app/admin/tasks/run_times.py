@@ -22,5 +22,6 @@ def with_run_time(tasks: QuerySet[Any]) -> QuerySet[Any]:
 
 
 def run_time_text(task: Any, now_us: int) -> str:
+    """Formats the run time of a task from `with_run_time`. Only a running task has `started_at`, and counts to now."""
     run_us = task.run_us if task.started_at is None else now_us - from_datetime(task.started_at)
     return EMPTY if run_us is None else duration_text(max(0, run_us))

@@ -1,7 +1,7 @@
 """Serves the page of halted sequences, and builds what a task's page shows of its sequence.
 
 The *head* of a sequence is its first task. If the head fails, the sequence is *halted* until an operator replays or
-dismisses it.
+dismisses it, unless the task has `sequence_on_failure="continue"`.
 """
 
 from collections.abc import Mapping, Sequence

@@ -160,7 +160,10 @@ class TaskPage(OrbitModelAdmin):
         return super().render_change_form(request, context, *args, **kwargs)
 
     def document_view(self, request: HttpRequest, object_id: str, name: str) -> HttpResponse:
-        """Returns a whole payload, result or error exactly as it is stored. Pages shorten long ones."""
+        """Returns a whole payload, result or error, because pages shorten long ones.
+
+        The text is exactly as it is stored, except that the arguments that a Celery caller has hidden are left out.
+        """
         self.authorize(request, Right.READ_PAYLOAD)
         task = self.get_object(request, object_id)
         if task is None or _is_hidden(task, name):

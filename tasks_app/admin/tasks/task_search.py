@@ -125,6 +125,7 @@ def _by_handler(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match 
 
 
 def _by_argument(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
+    """Matches a whole argument if the operator chose this mode. Otherwise `_by_argument_key_or_error` covers it."""
     if request.GET.get(SEARCH_MODE) != _ARGUMENT_MODE:
         return None
     if len(term) > argument_search.TERM_CHARACTERS_MAX:

@@ -59,7 +59,7 @@ def error_message(error: str | None) -> str:
     """Returns the message in a stored JSON error, or "" if it has none."""
     try:
         members = json.loads(error or "{}")
-        if members.get("code") == WORKER_LOST:  # The worker's own report says how.
+        if members.get("code") == WORKER_LOST:  # Its cause, if the worker reported one, says how it was lost.
             members = members.get("cause") or members
         return members.get("message") or ""
     except (ValueError, AttributeError):

@@ -150,7 +150,11 @@ def _query(incident: Incident, **filters: str) -> str:
 
 
 def list_details(rows: Sequence[Task]) -> dict[str, str]:
-    """Describes the UNKNOWN tasks that are resolving themselves, or have no error that names the cause."""
+    """Returns the text of the task list's Details column for UNKNOWN tasks, by task ID.
+
+    It says that the task is being resolved automatically, or else that it is still running, or else, if it has no
+    error code, how its attempt was lost. Other tasks are left out.
+    """
     unknown = [task for task in rows if task.state == TaskState.UNKNOWN]
     if not unknown:
         return {}

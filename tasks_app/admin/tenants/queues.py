@@ -319,7 +319,8 @@ class QueueAdmin(CreatingAdmin, BacklogPage):
                 for priority, count in found.backlog.items()
             ],
             "head_why": None if why is None else reasons.sentence(why),
-            "fairness_keys": partial(key_summary.of_queue, target),  # The pages of actions do not show them.
+            # The template calls this, so the pages of actions, which do not show the keys, skip its queries.
+            "fairness_keys": partial(key_summary.of_queue, target),
             "charts": charts(hour),
         }
 

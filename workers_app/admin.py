@@ -196,7 +196,10 @@ DRAIN = AdminAction(
 
 
 def _handlers(session: WorkerSession) -> list[tuple[str, str]]:
-    """Returns the worker's handlers and versions, by name. The SDK's own comes last, and Celery's are left out."""
+    """Returns the worker's handlers and versions, sorted by name.
+
+    The built-in handler for workflows comes last, and Celery's built-in tasks are left out.
+    """
     pairs = [(name, version) for name, version in json.loads(session.handlers) if not _is_celerys_own(name, version)]
     return sorted(pairs, key=lambda pair: (pair[0] == FLOW_HANDLER, pair))
 

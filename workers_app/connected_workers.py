@@ -66,7 +66,10 @@ class _Silent(NamedTuple):
 
 
 def silent_workers(tenants: Tenants = None) -> AttentionSummary:
-    """Returns these applications' sessions that are marked as connected but have no recent heartbeat."""
+    """Returns these applications' sessions that are marked as connected but have no recent heartbeat.
+
+    The admin site calls them unresponsive. They are unrelated to the silent workers of `claiming/silent_workers.py`.
+    """
     with reading() as tx:
         silent = WorkerSession.objects.filter(seen_at__lt=tx.now_us - SILENT_NODE_SECONDS * US_PER_SECOND)
     silent = filter_by_tenants(silent.filter(connection_id__isnull=False), "namespace__application_id", tenants)

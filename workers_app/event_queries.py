@@ -64,7 +64,7 @@ class Window(NamedTuple):
 
     events: list[TailEvent]  # oldest first
     newest_id: str  # also of the events that were left out; empty if there are none
-    is_busy: bool  # there were at least `BUSY_EVENTS`, including those that were left out
+    is_busy: bool  # there were at least `BUSY_EVENTS` events, including those that were left out
 
 
 def read_all(tx: Tx, after: str, *, with_details: bool) -> Window:
@@ -98,7 +98,8 @@ def read_matching(tx: Tx, after: str, interest: Interest) -> Window:
 def _by_task(tx: Tx, after: str, interest: Interest) -> list[Query]:
     """Returns the selects for the events of owned tasks, and of those that long polls wait for.
 
-    Planning the details costs more than the read, and stopping an attempt needs none of them.
+    Owned tasks' events come without details: stopping an attempt needs none, and the database would take longer to plan
+    their subqueries than to read the events.
     """
     reads = [(interest.owned_tasks, _NO_DETAILS, _STOPS_ATTEMPT), (interest.polled_tasks, _WITH_DETAILS, "TRUE")]
     return [_of_tasks(tx, after, task_ids, columns, condition) for task_ids, columns, condition in reads if task_ids]

@@ -1,7 +1,7 @@
 """Polls the events that other servers committed, and publishes them as hints.
 
 A hint never authorises anything, so the poll can be cheap and incomplete. It may miss an event that commits after newer
-events were read, which delays work by at most one scan cycle.
+events were read, which delays work by at most one scan cycle (the interval at which idle workers' claims poll anyway).
 
 This process's own commits have already published their hints, so their events are skipped. They are matched by task and
 state. The task alone is not enough: a task accepted here often finishes on another server a moment later, and a local
@@ -36,7 +36,7 @@ class EventTail:
     """The newest events of all namespaces. Call `read` in a thread, and the rest in the event loop."""
 
     def __init__(self, load: Load = UNLOADED) -> None:
-        self.is_busy = False  # whether the next read should be given an `Interest`
+        self.is_busy = False  # The last read found many events, so the next should be given an `Interest`.
         self._load = load
         self._after: str | None = None  # the newest event id that was read
         self._needs_details = False

@@ -9,7 +9,8 @@ connections. There are three timers:
   inquiries;
 - `_scan`, every scan cycle: room for urgent tasks, and queues that were skipped.
 
-When the server shuts down, the hub notifies every worker, waits, and then closes the connections with 1012.
+When the server shuts down, the hub notifies every worker, waits, and then closes the connections with
+the code 1012 (service restart).
 """
 
 import asyncio
@@ -162,8 +163,8 @@ class WorkersHub:
     def make_room_for(self, application_id: str) -> bool:
         """Returns whether the application may open another connection.
 
-        One application may use all connections. On a full server it loses one to any application that has fewer.
-        The connection that owns the fewest attempts is closed, and the newest one breaks a tie.
+        One application may use all connections. On a full server, the application with the most loses one to any that
+        has at least two fewer. Its connection that owns the fewest attempts is closed, and the newest breaks a tie.
         """
         connections = [connection for connection in self._connections.values() if not connection.has_started_closing]
         if len(connections) < settings.ORBIT.max_connections:
@@ -231,7 +232,8 @@ class WorkersHub:
         """Handles a hint about a commit of this process."""
         self._tail.record_local(hint)
         if hint.kind is HintKind.CAME_DUE:
-            # Another server may have swept a lease since the last tick. Its task must not return to the same worker.
+            # The task may be due because another server has expired its lease since the last tick. Ticking first marks
+            # the worker that lost the lease as silent, so that the claim does not give it the same task again.
             for session in self._sessions():
                 if session.offers.claimant.application_id == hint.application_id:
                     session.tick(self.clock.now_us())
@@ -271,7 +273,7 @@ class WorkersHub:
     async def _keep_ticking(self) -> None:
         while True:
             if self._tail.is_busy and self._connections:
-                await asyncio.sleep(TICK_SECONDS)  # Notifications must not add reads to a busy fleet.
+                await asyncio.sleep(TICK_SECONDS)  # With many events, notifications must not cause extra reads.
             else:
                 quiet_seconds = QUIET_TICK_SECONDS if self._may_pause() else None
                 await self._tick_timer.wait(TICK_SECONDS, quiet_seconds=quiet_seconds)
@@ -298,7 +300,11 @@ class WorkersHub:
             await self._follow_events(now_us)
 
     def _take_poll(self) -> bool:
-        """Returns whether to read the event tail now. A busy server may skip ticks, unless a client is waiting."""
+        """Returns whether to read the event tail now.
+
+        While there are many events, a server whose claims keep losing to other servers skips some ticks
+        (`claiming/races.py`), unless a client's long poll is waiting.
+        """
         is_requested = self.pace.take_read()
         if not self._tail.is_busy:
             return is_requested
@@ -326,7 +332,8 @@ class WorkersHub:
     def _queues_to_skip(self) -> set[str]:
         """Returns the queues for which this server needs no events about new tasks, because they have a backlog."""
         if index_bookmarks.current() is not None:
-            return set()  # Any new task may lie before its bookmark.
+            # Claims start at a remembered position in the index, and only a hint moves that back for a new task.
+            return set()
         skipped = self.dispatcher.backlogged_queues()
         for session in self._sessions():
             if session.offers.reservations_that_could_yield():  # A new urgent task would replace one of them.

@@ -13,8 +13,10 @@ from typing import Final
 
 from tasks_app.runtime.announcements import SILENCE_SECONDS
 
-ACTIVE_SECONDS: Final = 2 * SILENCE_SECONDS  # This also covers the event tail's look-back.
-DISTRUST_SECONDS: Final = 300.0
+# After a notification, its sender sends none for `SILENCE_SECONDS`, so polling must continue for longer than that. This
+# also covers the time for which the event tail looks back for events that committed late.
+ACTIVE_SECONDS: Final = 2 * SILENCE_SECONDS
+DISTRUST_SECONDS: Final = 300.0  # How long polling continues after events that no notification announced.
 OWN_SECONDS: Final = 2.5  # Events that are found this soon after its own notification may be this server's.
 LATE_SECONDS: Final = 0.25  # A poll can find an event just before its notification arrives.
 

@@ -1,9 +1,9 @@
 """Opens, resumes, closes and deletes worker sessions. `session_checks.py` checks the open ones.
 
 A *session* is a worker's record in the database. It outlives a connection, so a worker that reconnects can resume it
-and keep its attempts. A session's row names the one connection that owns it. The previous owner is closed with 4409,
-immediately on the same server and within a second on another. A session's attempts are recorded in the task rows until
-they are released, finish or expire.
+and keep its attempts. A session's row names the one connection that owns it. The previous owner is closed as taken
+over (code 4409), immediately on the same server and within a second on another. A session's attempts are recorded in
+the task rows until they are released, finish or expire.
 """
 
 import json
@@ -94,9 +94,10 @@ def open_session(principal: Principal, hello: Hello, *, node_id: str, connection
 
 
 def _register_handlers(namespace_id: str, hello: Hello) -> dict[int, Capability]:
-    """Returns the worker's handlers by reference. One that supports steps has two references for each.
+    """Returns the worker's handlers by reference, which is the id of a handler's row.
 
-    Handlers without tasks are created too, so that the first submit finds a claimant.
+    A worker that supports steps gets two references for each handler: one for tasks with steps, and one for the others.
+    Missing rows are created now, so that the worker can claim a handler's first task.
     """
     capabilities = {}
     step_variants = (False, True) if hello.steps else (False,)

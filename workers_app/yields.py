@@ -1,7 +1,7 @@
 """Makes room for urgent tasks in a STRICT namespace by revoking unstarted reservations of full sessions.
 
-A reservation that is revoked for this reason *yields*, and its task is queued again after a short delay. The hub has a
-session checked when an urgent task is accepted, and on each scan. The transaction decides which reservations yield
+A reservation that is revoked for this reason *yields*, and its task is queued again after a short delay. The hub asks
+for a check when an urgent task is accepted, and in each scan cycle. A transaction decides which reservations yield
 (`tasks_app/domain/tasks/claims/yields.py`).
 """
 
@@ -98,7 +98,7 @@ class Yields:
 
 
 def _may_replace(new_priority: int | None, reserved_priority: int) -> bool:
-    """Whether a new task is urgent enough to replace a reservation. It may be if its hint has no priority."""
+    """Whether a new task is urgent enough to replace a reservation. An unknown priority counts as enough."""
     return new_priority is None or new_priority - reserved_priority >= settings.ORBIT.yield_min_delta
 
 

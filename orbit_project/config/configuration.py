@@ -459,7 +459,8 @@ def load(environ: Mapping[str, str], *, base: Path | None = None) -> Configurati
 def _complete(given: Mapping[str, Any], **overrides: Any) -> Configuration:
     """Add the defaults, and check that nothing required is missing and that the relations hold."""
     defaults = {variable.attribute: variable.default_value for variable in VARIABLES}
-    for period in ("retain_tasks_days", "retain_events_days", "retain_receipts_days"):  # These cover successes too.
+    # These periods apply to succeeded tasks too, so their defaults must not be shorter than ORBIT_RETAIN_SUCCEEDED.
+    for period in ("retain_tasks_days", "retain_events_days", "retain_receipts_days"):
         defaults[period] = max(defaults[period], given.get("retain_succeeded_days", 0))
     known = {**defaults, **given, **overrides}
     address, debug = known["http_addr"], known["debug"]

@@ -1,4 +1,4 @@
-"""Asks in one statement which maintenance loops have work, so that the others send none.
+"""Asks in one statement which maintenance loops have work, so that idle loops need not query the database.
 
 A loop still finds and checks its own rows. The queries here may therefore report too much, but never too little.
 """
@@ -16,8 +16,10 @@ from tasks_app.domain.tasks.sweeps import sweeps
 from tasks_app.runtime.periodic import Loop
 
 POLL_SECONDS: Final = 0.5  # the shortest interval of any loop, so that none is delayed
-_ALWAYS_POLLED: Final = ("resource keys",)  # Tasks wait for the permits that it frees.
-_SEQUENCES_PERIOD: Final = 10  # in polls; for the rechecks that a stopped process or a command has left
+_ALWAYS_POLLED: Final = ("resource keys",)  # Every poll asks about this loop, because tasks wait for its work.
+# Only every tenth poll reads the table of sequences. A server knows of the rechecks that it has requested itself
+# (`recheck_expected`), so the read is for those that a stopped process or a management command has left.
+_SEQUENCES_PERIOD: Final = 10
 
 
 class IdlePoll:

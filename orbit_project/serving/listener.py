@@ -46,7 +46,10 @@ def should_listen(configuration: Configuration) -> bool:
 
 
 class Listener:
-    """A part of the node. While it is disconnected, it sends nothing, and all servers poll."""
+    """A part of the node. While it is disconnected, it sends nothing, and all servers poll.
+
+    `incarnation` is the id of this run of the process. Its notifications carry it, so that it can ignore its own.
+    """
 
     name = "listener"
     is_drained = True
@@ -78,7 +81,7 @@ class Listener:
         self._cleanup.close()
 
     def _announce(self) -> None:
-        """Has the other servers notified of a commit in this process. Any thread may call it."""
+        """Makes the listener's thread notify the other servers of a commit. Any thread may call it."""
         if not self._is_alone:
             self._request_notification()
         self._in_loop(self._pace.note_own_notification)
@@ -101,7 +104,7 @@ class Listener:
                 continue
             try:
                 with channel.listening(self._incarnation) as subscription:
-                    if subscription is None:
+                    if subscription is None:  # A connection pooler is in between, so the server keeps polling.
                         return
                     self._serve(channel, subscription)
             except Exception as error:  # The server polls until a new connection works.
@@ -112,7 +115,7 @@ class Listener:
 
     def _serve(self, channel: Channel, subscription: Subscription) -> None:
         """Sends the requested notifications, probes, and receives notifications, on one connection."""
-        channel.notify(self._incarnation)  # A server that was alone must begin to notify.
+        channel.notify(self._incarnation)  # Another server that has been alone learns that it must notify this one.
         probe_at = 0.0
         with selectors.DefaultSelector() as selector:
             selector.register(subscription.fileno(), selectors.EVENT_READ)

@@ -1,7 +1,7 @@
 """Lists the periodic work of a node: sweeps, plans, retention and metrics collection.
 
-Each has its own thread, so that a long retention run never delays a sweep. The policy stored with each row decides what
-happens to it. The frequent ones run only while `idle_poll` finds work for them.
+Each has its own thread, so that a long retention run never delays a sweep. What happens to a row depends on the policy
+that is stored with it. The frequent loops run only while `idle_poll` finds work for them.
 """
 
 import threading
@@ -75,6 +75,7 @@ def counting(load: Load = UNLOADED) -> Loop:
 def folding(incarnation: str, load: Load = UNLOADED) -> Loop:
     """Returns the loop that maintains this process's count parts.
 
+    A *count part* is one server's own row for a queue's counts, which spares it a shared lock.
     Stop it after everything that changes tasks, because it closes the parts when it stops.
     """
     upkeep = count_parts.PartUpkeep(incarnation)
@@ -89,7 +90,7 @@ def ranking(load: Load = UNLOADED) -> Loop:
 
 
 def bookmarking(load: Load = UNLOADED) -> Loop:
-    """The loop that refreshes this process's bookmarks."""
+    """The loop that refreshes this process's bookmarks: positions in indexes that let reads skip dead rows."""
     return Loop("bookmarks", settings.ORBIT.scan_cycle_ms / 1000, bookmarks.refresh, load=load)
 
 

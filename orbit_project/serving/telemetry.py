@@ -77,7 +77,7 @@ def refused(refusal: Refusal) -> None:
 
 
 def count_refusal(refusal: Refusal) -> None:
-    """Counts a rejection without logging it, so that a flood of requests adds nothing to their access log lines."""
+    """Counts a rejection without logging it. Its request has an access log line, and a flood should add no more."""
     REFUSED.labels(code=refusal.code).inc()
 
 

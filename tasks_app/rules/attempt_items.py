@@ -35,7 +35,7 @@ class Answer(Enum):
     INVALID = "INVALID"
     RELEASED = "RELEASED"
     LOST = "LOST"
-    LOCKED = "LOCKED"  # never sent to a worker
+    LOCKED = "LOCKED"  # Another transaction has locked the task. The server retries, and never sends this answer.
 
 
 START_REFUSALS: Final = (Answer.LEASE_LOST, Answer.CANCELED, Answer.EXPIRED, Answer.QUEUE_PAUSED, Answer.LIMITED)
@@ -63,8 +63,8 @@ class Claimant:
     policy: Policy
     session_id: str
     queue_ids: tuple[str, ...]
-    handler_refs: tuple[int, ...]
-    resource_keys: bool
+    handler_refs: tuple[int, ...]  # the ids of the rows of its handlers
+    resource_keys: bool  # whether it accepts tasks that have a resource key
 
 
 class Declaration(NamedTuple):
@@ -265,4 +265,4 @@ class Result:
     code: str = "INVALID_ARGUMENT"  # goes with `message`
     steps: tuple[RecordedStep, ...] = ()  # STARTED, for a worker that supports steps
     next: "Result | None" = None  # the answer to `FinishItem.next`
-    may_continue: bool = False  # LOST, for a renewal: no other work is about to take the attempt's place
+    may_continue: bool = False  # With LOST for a renewal: a Celery task may keep running, as nothing replaces it yet.

@@ -4,7 +4,8 @@ This implements the table in docs/reference/task-states.md as a pure function: t
 jitter are arguments. `domain/tasks/attempts/finishing.py` applies the result.
 
 A *loss* is an attempt that ended without an outcome, such as by a crash. An *open step* has begun but not ended, so
-nobody knows whether it took effect.
+nobody knows whether it took effect. An *atomic* task commits a *completion record* together with its work, which shows
+later whether it did. An *inquiry* asks a worker to find that out, from the record or with a *reconcile function*.
 """
 
 from dataclasses import dataclass, replace
@@ -97,10 +98,14 @@ def ending_of(
     retry_requested: bool = False,
     retry_after_ms: int | None = None,
 ) -> Ending:
-    """Looks up `running` and `report` in the table. The last three arguments apply to a FAILED report."""
+    """Looks up `running` and `report` in the table. The last three arguments apply to a FAILED report.
+
+    `random_unit` is a random number from 0 to 1, for the jitter of a retry's delay.
+    """
     reason = stop_reason(running, now_us)
     if running.is_atomic and report in (Report.UNKNOWN, Report.LEASE_ENDED):
-        # The next attempt finds the completion record. If there is no next attempt, `Ledger.move` opens an inquiry.
+        # An atomic task is safe to repeat, because the next attempt finds the completion record if the work was done.
+        # If there is no next attempt, `Ledger.move` opens an inquiry.
         ending = _lease_ended(running, reason, now_us, max_losses, random_unit)
         return replace(ending, attempt_state=AttemptState.UNKNOWN) if report is Report.UNKNOWN else ending
     if report is Report.UNKNOWN:
@@ -145,7 +150,10 @@ _ATTEMPT_WITH_OPEN_STEP = {
 
 
 def _with_open_step(running: Running, report: Report, reason: StopReason) -> Ending:
-    """Makes the task UNKNOWN, regardless of its retry mode, because nobody knows if the open step took effect."""
+    """Makes the task UNKNOWN, regardless of its retry mode, because nobody knows if the open step took effect.
+
+    SUCCEEDED and WAITING are invalid while a step is open, and so is CANCELED if the attempt was not asked to stop.
+    """
     state = _ATTEMPT_WITH_OPEN_STEP.get(report)
     if state is None or (report is Report.CANCELED and reason is StopReason.NOTHING):
         return _invalid(running)

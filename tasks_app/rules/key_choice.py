@@ -78,7 +78,9 @@ def choose(
 def until_slow_key(chosen: Sequence[Key], slow: Sequence[Contender], *, free_slots: int) -> int:
     """Returns how many of the chosen tasks to take, if those beyond `free_slots` have to wait in a worker's reserve.
 
-    A `slow` key that already has a slot gets no place in the reserve. The tasks after its task are left too, so that
+    `slow` has the keys whose latest task on that worker was slow, and the reserve holds its prefetched tasks.
+
+    A slow key that already has a slot gets no place in the reserve. The tasks after its task are left too, so that
     the reserve runs empty and the key gets its turn at a free slot.
     """
     has_a_slot = {contender.key: contender.running > 0 for contender in slow}
@@ -143,10 +145,10 @@ class RoundRobin:
         return ServedKey(key, self.clock)
 
     def replay(self, turns: Sequence[ServedKey], now_us: int) -> None:
-        """Adds the turns that claims took from an earlier copy.
+        """Applies the turns that claims have used. Each claim worked on its own, earlier copy of this round robin.
 
-        If two claims used the same turn, the key pays for both, but the clock moves once. Otherwise it would pass all
-        waiting keys, and their weights would not count in that round.
+        Two claims may therefore have used the same turn. The key then pays for both, but the clock moves once.
+        Otherwise the clock would pass all waiting keys, and their weights would not count in that round.
         """
         for number, (key, clock) in enumerate(turns):
             position = self.positions.get(key)

@@ -21,10 +21,11 @@ def may_have_run(fencing_token: int) -> bool:
 def token_after_ending(
     fencing_token: int, recovered_at: int | None, *, created_at: int, finished_at: int | None, is_canceled: bool
 ) -> int | None:
-    """Returns the token that tasks inherit if this task's ending causes them, or None if they cannot have run.
+    """Returns the raised token for a task's follow-up tasks, such as `on_failure`, or None if they cannot have run.
 
-    A task that ended before the recovery may have had its follow-up tasks after the backup. A task that was not due
-    may have been canceled after the backup, and the manual tells the operator to repeat that.
+    They may have run in the erased time if the task ended before the recovery, or if it has a raised token itself.
+    For a canceled task, the time of its creation counts instead of its end. It may have been canceled in the erased
+    time too, because the manual tells the operator to repeat such cancellations after the recovery.
     """
     if finished_at is None:
         return None

@@ -3,8 +3,8 @@
 Validation has three stages:
 - Structure (`read_task`, `read_batch`): fields, JSON types, `null` and encodings. An error rejects a whole batch.
 - Values (`semantic_fault`): ranges, lengths, characters, enums and cross-field rules. An error rejects one item.
-- Time (`time_fault`): rules that depend on the current time. They are checked after the receipt lookup, so that a
-repeated request gets its receipt however late it arrives.
+- Time (`time_fault`): rules that depend on the current time. They are checked only for a new idempotency key, so that a
+  repeated request gets its first answer however late it arrives.
 """
 
 import hashlib
@@ -207,7 +207,8 @@ def resolve_times(
 ) -> tuple[int, int | None]:
     """Returns `available_at` and `deadline_at` of the task, if it is accepted at `now_us`.
 
-    A start in the past means now. Periods count from `enqueued_at`, if it is given, so the deadline may have passed.
+    A start in the past means now. `enqueued_at` is when the call was written to an outbox. If it is given, the delay
+    and the expiry count from then, so the deadline may already have passed.
     """
     called_at = time_of_call(now_us, enqueued_at)
     available_at = max(called_at + (request.delay_ms or 0) * US_PER_MS, now_us)
@@ -261,7 +262,7 @@ def _normalized(request: SubmitRequest, policy: Policy) -> dict[str, object]:
     """Returns the members that digests cover, in a form that is equal for equivalent requests."""
     payload_digest = request.payload_digest or hashlib.sha256(canonical(parse_document(request.payload))).digest()
     retry, priority = request.retry, request.priority
-    # Elsewhere an omitted priority is that of the queue, the namespace or the parent, so it differs from 0.
+    # An omitted priority means 0 only in this case. Otherwise it is that of the queue, the namespace or the parent.
     if policy == Policy.AGED and request.parent_task_id is None:
         priority = priority or 0
     normalized: dict[str, object] = {

@@ -8,7 +8,8 @@ is waiting for (`claim_for_new_work`).
 After an empty claim, the scheduler suspends a queue until the next scan cycle. The dispatcher remembers why claims came
 back short, and lifts the suspension as soon as that reason is gone.
 
-A worker's *reserve* is its room for prefetched tasks, beyond the slots in which it runs tasks.
+A worker's *reserve* is its room for prefetched tasks, beyond the slots in which it runs tasks. A *hint* is an in-memory
+notification of a commit. A *permit* is one place under a concurrency limit.
 
 Only the claim itself runs in a thread; all other code here runs on the event loop. A connection never waits for a
 claim: it requests tasks with `want` and receives them through `deliver`.
@@ -153,7 +154,10 @@ class Dispatcher:
             self._dispatch_soon()
 
     def want(self, connection_id: str, capacity: int, *, urgent_capacity: int | None = None) -> None:
-        """Records that the connection can take `capacity` more tasks. Call it whenever that number changes."""
+        """Records that the connection can take `capacity` more tasks. Call it whenever that number changes.
+
+        At most `urgent_capacity` of them may have a priority above 0. None means no limit.
+        """
         if connection_id in self._connections:
             connection, claimant = self._connections[connection_id]
             if capacity > connection.reserve:
@@ -193,7 +197,7 @@ class Dispatcher:
         self._dispatch_soon()
 
     def backlogged_queues(self) -> set[str]:
-        """Returns the queues in which the next free slot claims without waiting for a hint."""
+        """Returns the queues whose last claim was full. They need no hint, as the next free slot claims anyway."""
         return self._filling_queues - self._scheduler.suspended_queues()
 
     def interest(self, *, skipped_queues: set[str]) -> Interest:
@@ -340,7 +344,7 @@ class Dispatcher:
             share=share,
         )
         self._claims.spawn(self._run(turn, allocate, connection, claim(request)), "claim")
-        # The throttle delays the next claim, not this one: a delayed claim would occupy one of the few claim slots.
+        # The throttle delays the next claim, not this one, which already counts among the few that may run at once.
         self._scheduler.pause(claimant.application_id, paused=True)
         self._admit(claimant.application_id, partial(self._resume, claimant.application_id))
         return request
@@ -364,8 +368,8 @@ class Dispatcher:
         try:
             outcome = await claim
         finally:
-            # Report a failed claim too, or it would occupy its slot forever. Any reservations that it made expire, and
-            # the next cycle claims again.
+            # Report a failed claim too, or it would count as running forever. Any reservations that it made expire,
+            # and the next cycle claims again.
             if outcome is None:
                 self._filling_queues.difference_update(turn.queue_ids)
                 self._scheduler.finished(turn, None, time.monotonic())
@@ -422,7 +426,10 @@ class Dispatcher:
             )
 
     def _note_limits(self, turn: ClaimTurn, outcome: ClaimOutcome) -> None:
-        """Remembers which limits may have cut the claim short, so that a freed permit triggers a claim at once."""
+        """Remembers which limits may have cut the claim short, so that a freed permit triggers a claim at once.
+
+        If a start rate or a hold allows another start before the next cycle, it also sets a timer to claim then.
+        """
         is_short = 0 < len(outcome.offers) < turn.limit and not outcome.is_unlimited
         # An empty claim across several queues may hide that one of them is at its limit.
         may_hide_limit = turn.claimant.policy is Policy.STRICT and not outcome.offers and not outcome.is_unlimited

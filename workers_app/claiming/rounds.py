@@ -12,6 +12,8 @@ that could not be served for a while joins the current round, and a new one join
 saved up, or gained by reconnecting. While two applications are both waiting, neither gets more than two turns between
 two turns of the other, however many queues and connections they have.
 
+A STRICT namespace always serves higher priorities first, and calls a task *urgent* if its priority is above 0.
+
 `scheduler.py` puts connections on waitlists and suspends waitlists that have no work. This module chooses among the
 *open* waitlists, which are those with a request that can be served now. A queue is open if it has an open waitlist.
 An application is open if it has an open queue, is not paused, and has no running claim.
@@ -59,7 +61,7 @@ class RequestState(Enum):
     IDLE = auto()  # It has no request.
     WAITING = auto()  # It is on its waitlists and has claims left in this cycle.
     PACED = auto()  # It has no claims left in this cycle, so only a waitlist that expects work serves it.
-    UNQUEUED = auto()  # The scheduler has no free slot for its request.
+    UNQUEUED = auto()  # The scheduler has no room for its request (`SchedulerLimits.requests_max`).
     RUNNING = auto()  # Its claim is running.
 
 
@@ -123,7 +125,7 @@ class Waitlist:
     pacing: Pacing
     members: int = 0  # registered connections, waiting or not
     waiting: dict[Connection, int] = field(default_factory=dict)  # -> ticket; tickets rise, so the first is the oldest
-    paced: dict[Connection, int] = field(default_factory=dict)
+    paced: dict[Connection, int] = field(default_factory=dict)  # likewise, for the connections that are PACED
     empty: bool = False  # its last claim found nothing, so it is suspended
     expects_work: bool = False  # a hint announced work, and no claim has exhausted it
     hinted: bool = False  # a hint arrived after its last claim began, so that result may be out of date
@@ -157,7 +159,7 @@ class Waitlist:
 
     @property
     def can_pass_on(self) -> bool:
-        """Whether the last claim left tasks, and a connection with a free slot has not yet had its turn at them."""
+        """Whether the last claim left tasks to other workers, and one with a free slot has not yet had its turn."""
         if not self.passes:
             return False
         with_free_slot = sum(connection.free_slots > 0 for connection in (*self.waiting, *self.paced))

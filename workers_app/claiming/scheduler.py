@@ -16,7 +16,8 @@ module decides who takes part: it keeps the workers' requests for tasks, and lim
 
 Connections for which a claim would return the same tasks share a *waitlist*. A claim that finds nothing suspends its
 waitlist until a hint arrives or the next cycle begins. A connection that has used up its speculative claims for the
-cycle is *paced*: it is served only where work is expected.
+cycle is *paced*: it is served only where work is expected. A worker runs tasks in *slots*, and prefetches more into its
+*reserve*. A *request slot* is something else: one of the scheduler's `requests_max` places for requests.
 """
 
 from collections import OrderedDict
@@ -76,7 +77,7 @@ class ClaimTurn:
 
 @dataclass(frozen=True, slots=True)
 class Occupancy:
-    """Figures for the metrics. `waiting` and `running` requests have a slot; `unqueued` requests do not."""
+    """Figures for the metrics. `waiting` and `running` requests have a request slot; `unqueued` ones do not."""
 
     waiting: int
     running: int
@@ -106,7 +107,7 @@ class ClaimScheduler:
         self._empty: OrderedDict[Waitlist, None] = OrderedDict()  # least recently used first
         self._request_slots: dict[Connection, None] = {}
         self._paced: dict[Connection, None] = {}
-        self._unqueued: OrderedDict[Connection, int] = OrderedDict()  # -> the cycle in which it found no slot
+        self._unqueued: OrderedDict[Connection, int] = OrderedDict()  # -> the cycle when it found no request slot
         self._running: dict[int, tuple[ClaimTurn, Connection, Waitlist]] = {}
         self._tickets = count(1)
         self._cycle = 0
@@ -350,10 +351,7 @@ class ClaimScheduler:
     # -- The server
 
     def next_wake_up(self, now: float) -> float | None:
-        """Returns when to call `next` if no event occurs.
-
-        That is `now`, the start of the next cycle, or None if no request is waiting.
-        """
+        """Returns when to call `next` if no event occurs: `now`, at the next cycle, or None if no request waits."""
         if self._round_robin.any_open and len(self._running) < self.limits.claims_at_once:
             return now
         if self._cycle_began is None or not (self._request_slots or self._unqueued):
@@ -454,7 +452,7 @@ class ClaimScheduler:
             self._enter(connection)
 
     def _queue_unqueued(self) -> None:
-        """Gives slots to the requests that found none in an earlier cycle, oldest first."""
+        """Gives request slots to the requests that found none in an earlier cycle, oldest first."""
         while self._unqueued:
             connection, cycle = next(iter(self._unqueued.items()))
             if cycle == self._cycle or not self._find_request_slot():
@@ -464,7 +462,7 @@ class ClaimScheduler:
             self._enter(connection)
 
     def _find_request_slot(self) -> bool:
-        """Returns whether a slot is free, after evicting a request that cannot be served now if necessary."""
+        """Returns whether a request slot is free. If necessary, evicts a request that cannot be served now."""
         if len(self._request_slots) < self.limits.requests_max:
             return True
         blocked = next((connection for connection in self._request_slots if self._is_blocked(connection)), None)
@@ -475,7 +473,7 @@ class ClaimScheduler:
         return True
 
     def _is_blocked(self, connection: Connection) -> bool:
-        """Returns whether the request cannot be served now, and so must give up its slot if another needs one."""
+        """Returns whether the request cannot be served now, and so must give up its request slot to another."""
         if connection.state is RequestState.RUNNING:
             return False
         paced = connection.state is RequestState.PACED
@@ -487,7 +485,7 @@ class ClaimScheduler:
         self._unqueued[connection] = self._cycle
 
     def _withdraw(self, connection: Connection) -> None:
-        """Withdraws the request and frees its slot, unless its claim is running."""
+        """Withdraws the request and frees its request slot, unless its claim is running."""
         if connection.state is RequestState.RUNNING:
             return
         self._leave(connection)

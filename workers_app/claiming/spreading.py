@@ -84,7 +84,10 @@ class Spreading:
 
 
 def _is_spike(candidates: Sequence[Candidate], owned: int, ended: int) -> bool:
-    """Whether tasks arrive faster than the worker finishes them. `ended` counts its recent finishes."""
+    """Whether tasks arrive faster than the worker finishes them. `ended` counts its recent finishes.
+
+    A single task counts only if it is not urgent and the worker is busy with long tasks (`LONG_TASKS_MIN`).
+    """
     if len(candidates) <= ended:
         return False
     return len(candidates) > 1 or (owned >= LONG_TASKS_MIN and not candidates[0].is_urgent)
@@ -103,7 +106,10 @@ def even_share(own: Slots, demand: Demand) -> int:
 
 
 def prefetch_share(own: Slots, demand: Demand) -> int:
-    """Returns how many of the waiting tasks a worker gets, if every free slot is filled before its reserve."""
+    """Returns how many of the waiting tasks a worker gets, if every free slot is filled before its reserve.
+
+    There is no limit if enough tasks wait to fill all of this worker's slots and the free slots of the others.
+    """
     free_elsewhere = sum(peer.free for peer in demand.peers)
     is_backlog = demand.waiting >= own.total + free_elsewhere
     return CAPACITY_MAX if is_backlog else max(own.free, demand.waiting - free_elsewhere)

@@ -3,6 +3,9 @@
 Each message has a list of *items*, one for each attempt. Malformed items are answered here. The others go to the
 server's commit queues (`commit_queues.py`), and their results update the connection's record of the attempts that it
 owns. `session.py` calls this module and sends the answers.
+
+A *late result* is a success that is reported after its lease has ended. If the task has become UNKNOWN meanwhile, it
+can still resolve the task. An application is *flooding* if it overloads the server with more requests than can wait.
 """
 
 import asyncio
@@ -116,7 +119,9 @@ class AttemptMessages:
 
     def _note_renewal(self, item: RenewItem, attempt: OwnedAttempt, *, lease_until: int, now_us: int) -> None:
         """Records the new lease, and counts the renewal as early or on time."""
-        early_us = settings.ORBIT.lease_ms * US_PER_MS * 3 // 10  # Longer than any delay in `_delay_answer`.
+        # A renewal is early if it extends the lease by less than this. The threshold exceeds every delay in
+        # `_delay_answer`, so that the delay itself cannot make a renewal look on time.
+        early_us = settings.ORBIT.lease_ms * US_PER_MS * 3 // 10
         is_progress_due = self._is_progress_due(item, attempt, now_us)
         if lease_until - attempt.lease_until < early_us and not is_progress_due:
             attempt.early_renewals += 1
@@ -150,9 +155,9 @@ class AttemptMessages:
     async def _delay_answer(self) -> None:
         """Delays the answer to an unnecessary renewal, because an immediate answer triggers the next renewal.
 
-        Only one answer at a time gets the longer delay; more would use up the connection's limit on unanswered
-        messages. A worker measures its lease from the time of its request, so two consecutive delays must be well
-        below one lease.
+        The delay is a tenth of a lease, or a quarter while the application is flooding. Only one answer at a time gets
+        the longer delay; more would use up the connection's limit on unanswered messages. A worker measures its lease
+        from the time of its request, so two consecutive delays must be well below one lease.
         """
         is_longer = self.principal.application_id in self.load.flooding and not self._delayed_answers
         self._delayed_answers += 1
@@ -162,7 +167,7 @@ class AttemptMessages:
             self._delayed_answers -= 1
 
     async def step(self, items: Sequence[StepItem]) -> list[Result]:
-        """Records the events of steps. A step that was done after its lease ended is passed on as a late result."""
+        """Records the events of steps. A step that is reported done after its lease ended may be a late result."""
         results = await self._commit(self.queues.step, items)
         for item, result in zip(items, results, strict=True):
             if result.answer is Answer.LOST:
@@ -173,7 +178,7 @@ class AttemptMessages:
         return results
 
     def _is_late(self, item: Item, result: Result) -> bool:
-        """Whether the item was refused, but may still resolve its task."""
+        """Whether the item was answered LOST, but may still count as a late result."""
         is_known = item.ref.task_id != attempt_items.UNKNOWN_TASK
         return self.accepts_late_results and result.answer is Answer.LOST and is_known
 
@@ -215,7 +220,7 @@ class AttemptMessages:
         return await self._accept_late(items, results)
 
     async def _accept_late(self, items: Sequence[FinishItem], results: list[Result]) -> list[Result]:
-        """Passes on the successes that arrived after their lease ended, and replaces their results."""
+        """Lets the successes that arrived after their lease ended resolve UNKNOWN tasks, and updates their answers."""
         late = {
             number: item
             for number, (item, result) in enumerate(zip(items, results, strict=True))
@@ -288,8 +293,9 @@ class AttemptMessages:
     def _forget(self, ref: AttemptRef, *, running: bool | None = None) -> None:
         """Drops an attempt whose fencing token the database no longer accepts.
 
-        A message with another token says nothing about the attempt that is owned here. Neither does a message for a
-        `running` attempt while it is only reserved, or the other way round: the right message may still come.
+        A message with another token says nothing about the attempt that is owned here. `running` says whether the
+        refused message was for a running or a reserved attempt; None means either. An attempt in the other state is
+        kept, because the message may have been refused only for that reason, and the right one may still come.
         """
         attempt = self.owned.find(ref)
         if attempt is not None and running in (None, attempt.is_running):

@@ -25,7 +25,7 @@ class Capacity(NamedTuple):
         return max(0, owned - self.total)
 
     def free_for_urgent(self, owned_urgent: int) -> int | None:
-        """The free slots for priorities above 0, or None if no slots are reserved for normal priorities."""
+        """How many more tasks above priority 0 the worker may own, or None if no slots are kept for normal ones."""
         if not self.normal_reserved_slots:
             return None
         return max(0, self.total - self.normal_reserved_slots - owned_urgent)

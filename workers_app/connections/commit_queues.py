@@ -4,8 +4,8 @@ Each application has one *dispatch loop*: the finishes, releases and starts that
 form the next one. That also claims tasks, if the scheduler's next turn is for one of the finishing workers.
 
 Steps and renewals are batched separately. No thread waits for a locked task, and each application has a fair share of
-the threads, so a long lock on one application's rows does not delay the others. Renewals have a dedicated thread and
-connection, which never wait for a lock, and may borrow the others.
+the threads, so a long lock on one application's rows does not delay the others. Renewals have a thread and a database
+connection of their own, and may also borrow the threads of the other messages.
 """
 
 import asyncio

@@ -56,7 +56,11 @@ class InquiryMessages:
 
 
 def undeclared_subjects(due: Iterable[Subject], workers: Collection[InquiryMessages]) -> list[Subject]:
-    """Returns the subjects of restored tasks that some of the workers run, but that none of them can check."""
+    """Returns the subjects of inquiries that would never be answered, so that the hub can close them.
+
+    They ask whether a task that was restored from a backup has already run. Some of the workers run its handler, but
+    none has declared a way to find that out.
+    """
     return [
         subject
         for subject in due

@@ -67,7 +67,7 @@ class Offers:
         self._on_released = on_released
         self._capabilities = opened.capabilities
         self._is_strict = self.claimant.policy is Policy.STRICT
-        # In a STRICT namespace a reservation may have to yield until its worker starts it.
+        # In a STRICT namespace a claim only reserves tasks, so that a more urgent one can still replace them.
         self._starts_on_offer = hello.start_on_offer and not self._is_strict
         self._is_stopped = False
         self._unsent = OfferQueue(send=self._send_offer, on_stopped=self.request_tasks)
@@ -98,7 +98,11 @@ class Offers:
         self._dispatcher.want(self.connection_id, wanted, urgent_capacity=self.free_urgent_slots)
 
     def slots_after(self, ended: int) -> int:
-        """The number of tasks to claim once `ended` attempts have finished."""
+        """The number of tasks to claim in the transaction that finishes `ended` attempts.
+
+        It is 0 while the worker reads its offers too slowly, and if it keeps slots for normal priorities. Such a worker
+        gets its tasks from separate claims.
+        """
         if self._unsent.is_backed_up or self.capacity.normal_reserved_slots:
             return 0
         return self.capacity.worth_claiming(len(self._owned) - ended)
@@ -121,7 +125,7 @@ class Offers:
 
     @property
     def free_urgent_slots(self) -> int | None:
-        """The free slots for priorities above 0, or None if `normal_reserved_slots` reserves no slots."""
+        """How many more tasks above priority 0 the worker may own, or None if no slots are kept for normal ones."""
         return self.capacity.free_for_urgent(self._owned.urgent)
 
     @property
@@ -151,9 +155,10 @@ class Offers:
             self._dispatcher.set_silent(self.connection_id, is_silent=False)
 
     def tick(self, now_us: int) -> None:
-        """Releases the offers that have waited too long to be sent, and ends a worker's silence after a while.
+        """Releases the offers that have waited too long to be sent, and lifts the limit on a silent worker's claims.
 
-        A silent worker gets its usual turns again because heartbeats are optional.
+        That limit ends after `SILENCE_US_MAX`, because heartbeats are optional and the worker may just be idle. It
+        still counts as silent until it sends a message, so claims only reserve tasks for it (`starts_at_once`).
         """
         if self._unsent.is_sending:
             stale = [attempt for attempt in self._owned if _is_stale(attempt, now_us)]
@@ -165,7 +170,7 @@ class Offers:
     # -- Offers
 
     def deliver(self, offers: Sequence[Offer]) -> None:
-        """Offers as many claimed tasks as the worker has free slots for, and releases the rest."""
+        """Offers as many claimed tasks as fit the worker's capacity, including its reserve, and releases the rest."""
         free_slots = 0 if self._is_stopped else self.capacity.free(len(self._owned))
         attempts = [OwnedAttempt.of(offer.task, is_delivered=False) for offer in offers]
         for attempt in attempts:
@@ -204,7 +209,7 @@ class Offers:
     def reservations_that_could_yield(self) -> list[OwnedAttempt]:
         """Returns the reservations that an urgent task could replace: the unstarted ones of a full STRICT session.
 
-        If a slot is free, there are none, because an urgent task can use that slot.
+        If the worker has free capacity, there are none, because an urgent task can be claimed without replacing one.
         """
         if not self._is_strict or self._is_stopped or self.capacity.free(len(self._owned)):
             return []
@@ -235,7 +240,10 @@ class Offers:
 
 
 def _is_stale(attempt: OwnedAttempt, now_us: int) -> bool:
-    """Whether the offer is still unsent, and might reach the worker too late to be started or renewed."""
+    """Whether the offer is still unsent, and might reach the worker too late to be started or renewed.
+
+    That is so once half of a reservation has passed, or a sixth of the lease of an attempt that its claim has started.
+    """
     if attempt.is_delivered:
         return False
     if attempt.is_running:

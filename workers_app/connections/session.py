@@ -105,7 +105,10 @@ class Session:
         self.offers.worker_answered()
 
     async def answer(self, message: client_messages.SequencedMessage) -> None:
-        """Sends the answer to a message, or an `error` if it fails."""
+        """Sends the answer to a message, or an `error` if it fails.
+
+        A long answer first waits until the worker has read earlier data, except one to `renew`, as leases depend on it.
+        """
         kind = type(message).__name__.lower()
         telemetry.MESSAGES.labels(type=kind).inc()
         try:
@@ -211,7 +214,8 @@ class Session:
         attempt = self.owned.drop(attempt_id)
         if attempt is not None:
             now_us = self._node.clock.now_us()
-            # An event gives the task's new state as the reason, whether its worker or a sweep ended the attempt.
+            # If the news comes from an event, `reason` is only the task's new state, such as CANCELED, even if the
+            # lease had expired. The lease's time therefore decides too whether the worker counts as silent.
             if reason is RevokeReason.LEASE_LOST or attempt.lease_until <= now_us:
                 self.offers.lease_lost(now_us)
             if attempt.is_delivered and not attempt.is_running:

@@ -69,7 +69,8 @@ def welcome(
 ) -> str:
     """Answers `hello`. `held` lists the attempts that a resumed session still owns.
 
-    `log_bytes_max` is only for a worker that announced `logs`, and allows it to send them.
+    `log_bytes_max` is only for a worker that announced `logs`, and allows it to send them. The members that are always
+    true tell the worker which optional features of the protocol this release supports.
     """
     members = {
         "type": "welcome",

@@ -126,7 +126,11 @@ class Command(DjangoMigrate):
 
 
 def prepare_plan(plan: Sequence[tuple[Migration, bool]], using: str, **kwargs: object) -> None:
-    """Receives `pre_migrate`. Limits the plan's rendering of models, and records each migration in its transaction."""
+    """Receives `pre_migrate`, and adapts the migrations that are about to run.
+
+    For speed, each operation rebuilds only the model classes that it needs. If the database can roll back schema
+    changes, each migration is recorded as applied in the transaction that applies it.
+    """
     limit_rendering(plan)  # This comes first, or it would render all models for the operation added below.
     if connections[using].features.can_rollback_ddl:
         record_atomically(plan)

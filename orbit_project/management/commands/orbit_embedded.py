@@ -128,12 +128,13 @@ def _wait_for_admission(parent: "Parent", setup: dict[str, Any]) -> CopyGuard:
 
     Returns the guard against running on an unconfirmed copy, for the caller to install.
     """
-    # A development database is left unmarked, so that the project's folder can be copied.
+    # Only a production database gets the mark by which copies are detected, so developers can copy their folder.
     guard = CopyGuard(setup.get("old_keys", ()), adopts="tenant" in setup)
     own_id = database_id()
     is_copy = guard.is_copy()
     is_restored = bool(setup.get("last_sent")) and has_lost(setup["last_sent"])
-    obstacles = _obstacles(setup, is_copy=is_copy)  # These come first, or the project would record the database.
+    # Obstacles are reported before the database's id, or the project would record a database that it cannot use.
+    obstacles = _obstacles(setup, is_copy=is_copy)
     if obstacles and not setup.get("obstacles"):
         raise CommandError("\n".join(obstacles))
     for obstacle in obstacles:

@@ -5,9 +5,11 @@ for the GIL. Its work therefore waits here, before it starts. Every caller has t
 
 - There is no limit while the event loop is on time, or while no quiet tenant would benefit from one.
 - If the loop is repeatedly late, the share drops to half a processor and then recovers slowly.
-- If the loop is very late, or many requests are waiting, that half is divided equally among the tenants.
+- If the loop is very late, the share is halved further, down to an equal part of that half for each tenant. If many
+  requests are waiting, it drops that far at once.
 - A caller within its share never waits. Beyond it, work is delayed according to its recent cost.
-- A caller that overflows its queue is flooding. Its rejections count against its share, and `Load` lists it.
+- A caller that overflows its queue while the share is below half a processor is *flooding*. A fixed amount is deducted
+  from its share to pay for its rejections, and `Load` lists it.
 
 Only new work waits. Workers' reports never do, because leases and timeouts keep running. Their cost delays the tenant's
 next claims, which have a separate share. Sockets are always read, because behind a proxy the next request on a

@@ -186,8 +186,8 @@ class HttpFront:
         admitted = asyncio.Event()
         self._admit(exchange, key, Kind.LONG_POLL, admitted.set)
         await admitted.wait()
-        # A change can wake a thousand long polls at once. Each caller's run a few at a time, so that they do not fill
-        # its share of the pool's queue and get rejected.
+        # A change can wake a thousand long polls at once. Only a few of each caller's are rerun at a time, so that they
+        # do not fill its share of the pool's queue and get rejected.
         async with self._reruns.setdefault(key, asyncio.Semaphore(max(1, self.api_pool.threads // 2))):
             while True:
                 try:

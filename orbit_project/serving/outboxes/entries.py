@@ -65,8 +65,8 @@ class EntryTable(Table[Entry]):
         return [Entry(**dict(zip(names, row, strict=True))) for state, *row in rows if state == "PENDING"]
 
     def pending_by_key(self, after: int, limit: int) -> list[tuple[int, int, bool]]:
-        # If the index has all the columns of the query, MariaDB can read its pending entries instead of seeking the
-        # hash. This condition is always true, and its column is not in the index.
+        # If the index has all the columns of the query, MariaDB may scan all pending entries instead of seeking the
+        # hash. To prevent that, this condition, which is always true, uses a column that is not in the index.
         must_seek = " AND LENGTH(task_id) >= 0" if self._database.connection.vendor == "mysql" else ""
         return self._database.execute(
             f"SELECT id, fairness_hash, next_attempt_at <= %s FROM {self._database.by_index(KEY_INDEX)}"

@@ -199,7 +199,10 @@ class Outbox:
         return has_more_to_prune or had_commands or may_have_more_entries
 
     def _due(self, destination_filter: str, order: str) -> list[Entry]:
-        """Return the next batch. Its statement also reveals migration 0006, so waiting for that costs no query."""
+        """Return the next batch of due entries. If it is full, it is shared among the queues and fairness keys.
+
+        It also detects migration 0006 from the columns of the result, so that this needs no query in each round.
+        """
         database = self.connection
         knows_keys = self._schema is Schema.KEYS
         pending = f"WHERE state = 'PENDING' {destination_filter}"
@@ -268,7 +271,7 @@ class Outbox:
         sent = self.execute(f"SELECT id FROM {table} WHERE state = 'SENT' {old}", cutoff, cutoff)
         expired = [entry_id for (entry_id,) in sent]
         if self._schema is Schema.KEYS:
-            # These go first, because they are looked for only while there are old sent entries.
+            # Superseded entries are deleted first, because `Pruner` calls this only while old sent entries remain.
             superseded = self._superseded.expired(table, "", datetime.now(UTC) - age, PRUNE_ENTRIES)
             expired = [*superseded, *expired][:PRUNE_ENTRIES]
         if expired:
@@ -300,6 +303,7 @@ class Outbox:
         queue_ids = queues_by_name(principal.namespace_id)
         valid = []  # the entries whose requests could be parsed
         changes: dict[int, Changes] = {}
+        # This converts the entries' times from this machine's clock to that of Orbit's database.
         correction = clock_correction(from_datetime(datetime.now(UTC)))
         for entry_id, key, request, attempts, created_at, _, traceparent, fairness_hash in entries:
             if self._sequences.must_wait(entry_id):
@@ -337,7 +341,7 @@ class Outbox:
     def _resolve_conflict(
         self, outcome: Outcome, principal: Principal, queue_ids: dict[str, str], key: str, request: str
     ) -> Outcome:
-        """Return `outcome`. If it is a key conflict with another form of the same call, return that call's."""
+        """Return `outcome`, or for a key conflict with another form of the same call (`forms.py`), that call's."""
         if not isinstance(outcome, IdempotencyConflict):
             return outcome
         same_call = self._same_call(principal, queue_ids, key, request)

@@ -81,7 +81,9 @@ class EventConsumer(AsyncWebsocketConsumer):
                 await self.send(message)
             now = time.monotonic()
             if subscription.are_depths_due:
-                was_at_tick = depths_at > 0  # Only the first read is not at a tick.
+                # Depths are read at whole multiples of `DEPTH_SECONDS` (ticks), except for the first time. After that
+                # first read, a full interval must pass. After a later one, half is enough to reach the next tick.
+                was_at_tick = depths_at > 0
                 pause = DEPTH_SECONDS / 2 if was_at_tick else DEPTH_SECONDS
                 depths_at = _next_tick(now + pause, DEPTH_SECONDS)
             if now >= heartbeat_at:

@@ -40,7 +40,8 @@ def read(group: Sequence[Subscription]) -> Outcomes:
 def group_key(subscription: Subscription) -> Hashable:
     """Returns a value that is equal for subscribers who can share a read.
 
-    One that is behind shares only with those at the same place, and one that skips the history never waits for it.
+    One that is behind shares only with those at the same place. One that skips the entries before `since` does not
+    share with those that want them, because it would have to wait while they are read.
     """
     kinds = subscription.with_events, subscription.with_operations
     skips_history = bool(subscription.place.since)

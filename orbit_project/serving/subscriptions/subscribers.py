@@ -25,7 +25,7 @@ from workers_app.hint_relay import HintRelay
 
 DRAINING: Final = "the node is shutting down; connect to another node"
 READ_SECONDS_MIN: Final = 0.1  # between two reads at the end of a busy feed
-_NO_EVENTS: Final = "no events"  # the kind of wait that a task's event does not end
+_NO_EVENTS: Final = "no events"  # the kind of wait for subscribers who do not want the events of tasks
 
 
 class Subscribers:

@@ -10,4 +10,8 @@ These terms are used throughout the package:
     generation    one life of a gid, from its creation to its deletion, identified by an operation id
     tombstone     an intent in the state DELETED, which has no row
     release       the removal of a generation that certainly did not reach the upstream
+    metering      counting a submission toward its requester's weekly usage
+    adoption      the creation of an intent for a row that predates intents
+    legacy        a storage node that uses the old protocol, whose messages have no operation id, or an intent whose
+                  reports may therefore lack one
 """

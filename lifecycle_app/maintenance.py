@@ -1,7 +1,7 @@
 """Runs the lifecycle's periodic work: heartbeat, recovery and notifications.
 
-Heartbeat and recovery belong to every process that may own an intent; notifications to those of the roles `nodes` and
-`maintenance`. The role `maintenance` also retires nodes that stay silent.
+Every process that may own an intent runs the heartbeat and recovery. Those with the role `nodes` or `maintenance` send
+notifications. The role `maintenance` also records Orbit nodes as stopped when they have long had no heartbeat.
 """
 
 import threading
@@ -34,7 +34,7 @@ _owner: Owner | None = None
 
 
 def set_owner(owner: Owner) -> None:
-    """Sets the identity of this process. The caller keeps its heartbeat."""
+    """Sets the identity of this process. The caller is responsible for recording its heartbeats."""
     global _owner
     _owner = owner
 
@@ -58,7 +58,11 @@ def _beat_and_sweep(owner: Owner) -> None:
 
 
 class LifecycleMaintenance:
-    """The periodic loops of a server. Call `recover_first()` once, then `start()`. `order` gets the outcome."""
+    """The periodic loops of a server. Call `recover_first()` once, then `start()`.
+
+    The result of the startup recovery is recorded in `order`, which holds back commands to storage nodes until it has
+    succeeded.
+    """
 
     def __init__(
         self,
@@ -73,7 +77,7 @@ class LifecycleMaintenance:
         self._order = order
         self._roles = " ".join(sorted(roles))
         self._count_workers = count_workers
-        self._has_name = False  # taken by the first heartbeat that reaches the database, however late
+        self._has_name = False  # whether a heartbeat has claimed the node's name for this process yet
         self._refused: str | None = None  # why a reachable database rejects the heartbeat
         self._uncommitted_since: float | None = None
         self._loops = [
@@ -104,7 +108,10 @@ class LifecycleMaintenance:
             self._beat(NodeState.STOPPED)
 
     def problem(self) -> str | None:
-        """For `/readyz`, whose own query commits nothing: reports heartbeats that are refused or hang."""
+        """Returns why the server is not ready, if the database refuses its heartbeats or does not commit them.
+
+        `/readyz` needs this because its own query commits nothing, and so succeeds even then.
+        """
         if self._refused is None and self._is_commit_overdue():
             return f"the database has not committed this node's heartbeat within {COMMIT_SECONDS_MAX:.0f} seconds"
         return self._refused

@@ -25,6 +25,7 @@ class LifecyclePart:
     """
 
     name = "lifecycle"
+    # A server that drains before it stops has nothing to wait for in this part.
     is_drained = True
     attempts_running = 0
 
@@ -49,7 +50,10 @@ class LifecyclePart:
         self._tcp: TcpNodeServer | None = None
 
     async def start(self) -> None:
-        """Binds, recovers, accepts connections and starts delivery. Raises OSError if the address cannot be bound."""
+        """Runs the startup recovery, then accepts storage nodes and starts the periodic work.
+
+        Raises OSError if the TCP address cannot be bound.
+        """
         set_owner(self.owner)
         self.order.bound()
         readiness.register("lifecycle recovery", self.order.problem)

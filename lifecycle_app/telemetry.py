@@ -1,4 +1,7 @@
-"""Log events and metrics of the lifecycle. Labels come from closed sets; nothing that a storage node sent is logged."""
+"""Log events and metrics of the lifecycle.
+
+Labels come from closed sets. Of the text that a storage node sends, only its validated name is logged.
+"""
 
 import logging
 

@@ -1,4 +1,4 @@
-"""Creates an object at the upstream at most once: records the intent, calls once, and stores the outcome.
+"""Submits a download to the upstream at most once: records the intent, calls once, and stores the outcome.
 
     transaction 1  RESERVED + placeholder row       UNIQUE (namespace, gid) lets only one concurrent create succeed
                    upstream.prepare                 read-only; a failure releases the reservation
@@ -6,7 +6,8 @@
                    upstream.submit                  called once per generation
     transaction 3  SUBMITTED + row + metering, or UNKNOWN, or released (an explicit refusal)
 
-Any failure after transaction 2 commits leads to UNKNOWN, here or in recovery. The submission is never repeated.
+If the call may have been made and no certain outcome is stored, the intent becomes UNKNOWN, here or in `recovery.py`.
+The submission is never repeated.
 """
 
 import time
@@ -101,7 +102,7 @@ class Generation:
                 metering.ensure_week(self.namespace_id, self.requester)
                 crash_points.point("lifecycle.create.week_made")
             except CommitOutcomeUnknown as error:
-                raise Unavailable() from error  # swept as an orphan of this process once the database is back
+                raise Unavailable() from error  # If it did commit, recovery releases it once the database is back.
             except IntegrityError as error:
                 # A concurrent create of this gid committed first. The retry finds it and reports its state, unless it
                 # has released the gid by then.
@@ -140,7 +141,11 @@ class Generation:
     # -- Transaction 2 and the call
 
     def _call(self, upstream: Upstream) -> SubmitOutcome | None:
-        """Calls the upstream. Returns None instead if this process stalled so long that the intent may be recovered."""
+        """Prepares the submission, commits SUBMITTING, and submits.
+
+        Returns None without submitting if this process stalled after it began that commit. Another process may by then
+        be about to take it for dead and recover the intent.
+        """
         prepared = upstream.prepare(self.gid)
         crash_points.point("lifecycle.create.prepared")
         began_at = time.monotonic()
@@ -174,7 +179,7 @@ class Generation:
         try:
             self._release(IntentState.RESERVED)
         except DATABASE_ERRORS:
-            # Swept as an orphan of this process once the database is back; the caller gets the first error.
+            # Recovery releases it once the database is back. The caller gets the error that ended the submission.
             logger.warning("a reservation could not be released", extra={"operation_id": self.operation_id})
         crash_points.point("lifecycle.create.released")
 
@@ -244,7 +249,7 @@ class Generation:
             if intent is None:
                 return None
             if intent.state not in CALL_MAY_BE_OPEN:
-                # the commit succeeded but its response was lost, or an operator decided first
+                # `_record_accepted` committed but lost the database's response, or an operator decided first.
                 return IntentState.SUBMITTED
             facts = {"result": outcome.result.value, **outcome.evidence}
             transitions.mark_unknown(
@@ -256,7 +261,7 @@ class Generation:
         try:
             state = run_transaction(run)
         except DATABASE_ERRORS:
-            # The intent stays SUBMITTING; the sweep of this process makes it UNKNOWN when the database is back.
+            # The intent stays SUBMITTING, and recovery makes it UNKNOWN once the database is back.
             logger.warning("UNKNOWN could not be recorded yet", extra={"operation_id": self.operation_id})
             return IntentState.UNKNOWN
         crash_points.point("lifecycle.create.unknown")

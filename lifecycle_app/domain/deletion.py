@@ -1,4 +1,7 @@
-"""Deletes an object: records the intent, waits for the storage node's confirmation, then removes the row."""
+"""Requests the deletion of a download's files, and retries a deletion that has failed.
+
+The row stays until the storage node confirms (`reporting.py`) or an operator does (`reconciliation.py`).
+"""
 
 from lifecycle_app.domain import transitions
 from lifecycle_app.domain.operations import ABSENT
@@ -16,10 +19,10 @@ from tasks_app.errors import FailedPrecondition, NotFound
 
 
 def request_delete(namespace_id: str, gid: int, *, actor: Actor) -> None:
-    """Commits DELETE_PENDING; the command to the storage node follows. A repeat keeps the same delete id.
+    """Marks the intent as DELETE_PENDING. The delete command is sent to the storage node after the commit.
 
-    After a failure a repeat makes the node try again, under that same id. Raises NotFound (no such gid, or deleted),
-    FailedPrecondition (being submitted, or UNKNOWN and to be reconciled first).
+    A repeated request keeps the same delete id, and makes the node try again if it has reported a failure. Raises
+    NotFound for an unknown or deleted gid, and FailedPrecondition if the gid is being submitted or is UNKNOWN.
     """
 
     def run(tx: Tx) -> None:

@@ -1,8 +1,8 @@
 """Selects the commands to send to a storage node, and repeats them until the node responds.
 
-A row is pending delivery from when its outcome is certain until the node's first report about it is applied. It is sent
-once per connection, by the process that holds that connection. It is marked as sent and committed before sending, so
-after a crash in between it is sent on the next connection, with the same operation id.
+A row's `delivery` is WAITING from its submission, reassignment or delete request until the node's report on that is
+applied. Its command is sent once per connection, by the process that holds that connection. The row is marked as sent
+and committed first, so after a crash in between, the command is sent on the next connection with the same operation id.
 """
 
 from collections.abc import Collection
@@ -53,7 +53,7 @@ def _assign(tx: Tx, *, namespace_id: str, gids: list[int]) -> None:
 
 
 def unfinished_rows(tx: Tx, namespace_id: str) -> dict[str, int]:
-    """How many unfinished rows each connected storage node of the namespace has, negotiated or about to be."""
+    """Counts the unfinished rows of each connected storage node, including nodes that still negotiate a protocol."""
     nodes = with_connected(tx, StorageNode.objects.filter(namespace_id=namespace_id)).filter(is_connected=True)
     load = dict.fromkeys(nodes.values_list("pk", flat=True), 0)
     # COMPLETE sorts before every other status. The index can seek this range, whereas `<>` would read all rows.
@@ -92,7 +92,7 @@ def take_commands(connected: Connected, protocol: StorageProtocol) -> list[Comma
 
     def run(tx: Tx, *, include_sent: bool = False) -> list[Command]:
         if not connected.row().exists():
-            return []  # commands marked on a replaced connection would needlessly wait for the newer one
+            return []  # A newer connection has replaced this one, and will send the commands.
         intents = OperationIntent.objects.select_for_update().filter(namespace_id=connected.namespace_id, gid__in=gids)
         commands = []
         for intent in intents.order_by("gid"):
@@ -110,8 +110,8 @@ def take_commands(connected: Connected, protocol: StorageProtocol) -> list[Comma
         crash_points.point("lifecycle.deliver.before_marked")
         return commands
 
-    # If the COMMIT response is lost, the rows were marked here but never sent. Without this check they would wait for
-    # the node's next connection.
+    # If the COMMIT response is lost, the rows may be marked as sent although nothing was sent. The retry includes
+    # them, because they would otherwise wait for the node's next connection.
     commands = run_transaction(run, on_unknown=lambda: run_transaction(partial(run, include_sent=True)))
     crash_points.point("lifecycle.deliver.marked")
     return commands

@@ -33,8 +33,8 @@ def add(
 ) -> None:
     """Stores a notification for each change of status, in order. The intents belong to one namespace.
 
-    Subscribers receive all of them. Unless the webhook asks for all, it gets neither a release nor a status that the
-    generation has had before.
+    Subscribers of the event feed receive all of them. Unless the setting `notify_all_changes` is on, the webhook gets
+    neither a release nor a status that the generation has had before.
 
     A report that names a gid several times can end on the status that it began with. If one of these `unchanged_gids`
     passes through no new status, the report is a repeat, and announces nothing.
@@ -80,7 +80,11 @@ def _history(intents: Sequence[OperationIntent]) -> tuple[set[tuple[str, str]], 
 
 
 def _id_after(previous: str | None, now_us: int) -> str:
-    """Returns a new id that sorts after `previous`. A transaction's time can precede its wait for the intent's lock."""
+    """Returns a new id that sorts after `previous`.
+
+    An id made from `now_us` alone may not. The transaction may have read the time before it waited for the intent's
+    lock, and the lock's holder may have added a notification meanwhile.
+    """
     new_id = ids.new_id(now_us)
     if previous is None or new_id > previous:
         return new_id
@@ -125,7 +129,7 @@ def _postpone_successors(tx: Tx, due: list[Notification]) -> list[Notification]:
     for notification_id, namespace_id, gid in sorted(undelivered.values_list("pk", "namespace_id", "gid")):
         first_ids.setdefault((namespace_id, gid), notification_id)
     successors = {row.pk for row in due if row.pk != first_ids[row.namespace_id, row.gid]}
-    # `_record_delivery` ends this wait sooner, unless a server without the setting delivers the earlier one.
+    # `_record_delivery` ends this wait sooner, unless the earlier one's server has no `notify_all_changes`.
     later = tx.now_us + limits.NOTIFY_BACKOFF_MS_MAX * US_PER_MS
     if Notification.objects.filter(pk__in=successors).update(next_attempt_at=later):
         tx.after_commit(wakeups.NOTIFY.set)  # More may be due, even if nothing of this batch is left.

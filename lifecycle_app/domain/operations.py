@@ -18,7 +18,7 @@ from tasks_app.errors import NotFound
 from tasks_app.instants import to_datetime
 
 ABSENT = "no such operation"
-_OLD_ROW = "-"  # in a cursor; sorts below every operation id
+_OLD_ROW = "-"  # begins a cursor that has reached the rows without an intent; sorts below every operation id
 _FIRST_SEARCH_ROWS = 250
 _NEWEST_FIRST = OperationIntent.objects.select_related("task__storage_node").order_by("-operation_id")
 
@@ -41,7 +41,7 @@ def page(
     """
     intents: QuerySet[OperationIntent] = _NEWEST_FIRST.filter(namespace_id=namespace_id)
     has_intent = Exists(OperationIntent.objects.filter(namespace_id=OuterRef("namespace_id"), gid=OuterRef("gid")))
-    # Nothing is delivered for a row without an intent, so there are few rows to scan.
+    # A row without an intent always has `delivery` NONE, and few others do, so that condition shortens the scan.
     old_rows = LifecycleTask.objects.filter(~has_intent, namespace_id=namespace_id, delivery=Delivery.NONE)
     if states:
         intents = intents.filter(state__in=states)
@@ -68,8 +68,9 @@ def _of_requester(
 ) -> QuerySet[OperationIntent]:
     """Narrows the intents, which are newest first, to a selection that has the requester's first `count`.
 
-    No index has both the requester and the order. This therefore reads either all of the requester's rows or the
-    newest intents, whichever ends first as the number of rows doubles.
+    No index has both the requester and the order. For a requester with few rows, it is cheapest to read them all. For
+    one with many, the namespace's newest intents probably include enough of theirs. This tries both ways with a limit
+    on the rows to read, and doubles the limit until one of them succeeds.
     """
     of_requester = LifecycleTask.objects.filter(namespace_id=namespace_id, requester=requester)
     rows = using_index(of_requester, "lifecycle_task_of_requester")

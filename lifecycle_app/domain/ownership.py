@@ -35,7 +35,9 @@ class Owner:
     incarnation: str = field(default_factory=lambda: ids.new_id(process_now_us()))
 
 
-_in_flight: set[str] = set()  # any other intent of this process was orphaned by an error
+# The operation ids that threads of this process are submitting. Any other RESERVED or SUBMITTING intent of this process
+# was abandoned after an error.
+_in_flight: set[str] = set()
 
 
 def new_process_owner() -> Owner:
@@ -48,7 +50,7 @@ def new_process_owner() -> Owner:
 def beat(
     owner: Owner, *, roles: str, state: NodeState = NodeState.SERVING, connections: int = 0, take_name: bool = False
 ) -> bool:
-    """Records a heartbeat. Returns False if a newer process has taken the node's name, which fences this one.
+    """Records a heartbeat. Returns False, and records nothing, if a newer process has taken the node's name.
 
     Pass `take_name` with the first heartbeat after startup, to supersede an older process of the same name.
     """
@@ -79,7 +81,7 @@ def beat(
 def retire_silent_nodes() -> None:
     """Records nodes that have long been silent as stopped. A crashed process may never return under the same name.
 
-    The rows are kept, because without its successor's row a fenced process would take the name back.
+    The rows are kept, because a superseded process that still runs would take its name back if it found no row.
     """
 
     def run(tx: Tx) -> None:

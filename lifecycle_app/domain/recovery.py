@@ -59,9 +59,14 @@ def _has_open_intents() -> bool:
 def _is_orphan(intent: OperationIntent, owner: Owner) -> bool:
     """Whether no process will ever record the outcome of this intent.
 
-    That is the case if its process has had no heartbeat for 30 s by the database's clock, or is this process and
-    abandoned it after an error, or was superseded: the node of that name has restarted or no longer exists. A
-    superseded process that is still running applies the last rule only to itself, so it cannot harm its successor.
+    That is the case if the process that owns the intent:
+
+    - was superseded, which means that the node of that name has restarted or no longer exists;
+    - is this process, `owner`, and has abandoned the intent after an error; or
+    - has had no heartbeat for 30 s by the database's clock.
+
+    The first rule compares with the node's row, not with `owner`. A superseded process that is still running therefore
+    does not mistake its successor's intents for orphans.
     """
     node = Node.objects.filter(node_id=intent.owner_node_id).first()
     if node is None or node.incarnation != intent.owner_incarnation:

@@ -1,7 +1,8 @@
 """Decides the effect of one entry of a storage node's report, by the rules in docs/lifecycle/node-protocol.md.
 
-Two rules take precedence over the others. An uncertain generation (RESERVED, SUBMITTING, UNKNOWN) shows no progress,
-because every download must be metered. A revision that is not newer changes nothing, whichever node sends it.
+Two rules hold for every report of progress. It is ignored while the generation is uncertain (RESERVED, SUBMITTING,
+UNKNOWN), because every download must be metered first. It is also ignored if its revision is not newer, whichever node
+sends it. An answer to a delete command is recognized by its delete id, and its revision is not checked.
 """
 
 from enum import Enum, auto
@@ -58,7 +59,8 @@ def decide(
 ) -> Decision:
     """Returns the effect of `entry`, sent by `storage_node_id`. `revision` is None for a legacy message.
 
-    `adoptable` is false when the entry's operation id already names a generation of another gid.
+    A row without an intent gets one with the entry's operation id. `adoptable` is false if that is impossible, because
+    another gid's intent has this id.
     """
     if intent is not None and intent.state == IntentState.DELETED:
         return IgnoredBecause.TOMBSTONE

@@ -1,6 +1,7 @@
 """Reads a namespace's event feed together with the status changes of its operations.
 
-A notification gets its position as an event does, after its commit and from the same counter. One cursor covers both.
+A status change is stored as a `Notification`. Like an event, it is *sequenced* after its commit: a reader gives it the
+next position from the namespace's counter. Events use the same counter, so one cursor covers both.
 """
 
 from collections.abc import Sequence
@@ -23,7 +24,10 @@ from tasks_app.models import Event, EventHead
 def read_feed(
     principal: Principal, *, after: int, limit: int, since: int = 0, with_events: bool = True
 ) -> tuple[Sequence[Event | Notification], int]:
-    """Returns up to `limit` entries after position `after` and from `since` on, and the position to continue after."""
+    """Returns up to `limit` entries after position `after`, and the position to continue after.
+
+    Entries from before the time `since`, in microseconds, are left out.
+    """
     namespace_id = principal.namespace_id
     if has_unsequenced(namespace_id, since):
         run_transaction(partial(_sequence, namespace_id, since, limit))
@@ -48,6 +52,7 @@ def start_now(namespace_id: str) -> Place:
         if not has_unsequenced(namespace_id, since):
             break
         run_transaction(partial(_sequence, namespace_id, since, event_feed.SEQUENCE_BATCH))
+    # Older notifications may get their positions later. The reader then needs `since` to skip them.
     has_history = has_unsequenced(namespace_id)
     place = event_feed.start_now(namespace_id)
     return Place(place.position, since) if has_history else place
@@ -79,7 +84,7 @@ def _sequence(namespace_id: str, since: int, limit: int, tx: Tx) -> None:
 def _skipped_before(batch: Sequence[Notification], namespace_id: str) -> list[Notification]:
     """Returns the older notifications of the same gids that have no position, because they must come first."""
     of_gids = Notification.objects.filter(namespace_id=namespace_id, gid__in={change.gid for change in batch})
-    # With conditions on these columns, the database could choose an index that has the whole history.
+    # Position and id are compared in Python. In SQL, they could lead to an index scan of the namespace's whole history.
     found = of_gids.only("pk", "position")
     skipped = [change for change in found if change.position is None and change.pk < batch[0].pk]
     return sorted(skipped, key=attrgetter("pk"))

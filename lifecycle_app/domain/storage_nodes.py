@@ -49,9 +49,11 @@ def authenticate_node(token: str) -> Principal:
 
 
 def connect(principal: Principal, name: str, *, token: str, owner: Owner) -> Connected:
-    """Records a new connection of the node `name` to this process; one that it had before is replaced.
+    """Records a new connection of the storage node `name` to this process, which replaces any earlier one.
 
-    `principal` is what the transport was authenticated with; a token inside the identity must be of the same namespace.
+    `principal` has authenticated the connection. `token` is from the node's identity frame and may be empty. If it is
+    not, it must belong to the same namespace, and its credential is the one that is recorded.
+
     Raises Unauthenticated, PermissionDenied, and FailedPrecondition for a new name at the limit of storage nodes.
     """
     namespace_id = principal.namespace_id
@@ -117,7 +119,7 @@ def clear_stale_connections(owner: Owner, connections: Collection[Connected]) ->
     """
     own = StorageNode.objects.filter(orbit_node_id=owner.node_id, orbit_incarnation=owner.incarnation)
     with reading() as tx:
-        # A newer one may be about to be added to `connections`.
+        # Recent connections are skipped, because one may be committed but not yet added to `connections`.
         old = own.filter(
             connection_id__isnull=False, connected_at__lt=tx.now_us - STALE_CONNECTION_SECONDS * US_PER_SECOND
         )
@@ -148,9 +150,9 @@ def without_credential(connections: Collection[Connected]) -> set[Connected]:
 
 
 def with_connected(tx: Tx, rows: QuerySet[Any]) -> QuerySet[Any]:
-    """Adds `is_connected`: it has a connection, and the Orbit node that holds it is alive.
+    """Annotates storage nodes with `is_connected`: the node has a connection to an Orbit node that is alive.
 
-    A process that was killed did not record the end of its connections.
+    The heartbeat is checked because a process that was killed has not recorded the end of its connections.
     """
     alive_since = tx.now_us - OWNER_SILENCE_SECONDS_MAX * US_PER_SECOND
     holder = Node.objects.filter(

@@ -78,7 +78,11 @@ def reserve(
     operation_id: str,
     owner: Owner,
 ) -> None:
-    """Starts a generation for a new placeholder row. The previous tombstone is saved until the outcome is certain."""
+    """Starts a generation for a new placeholder row.
+
+    If the gid has a tombstone, that intent is reused. Its old values are kept in the column `tombstone` until the
+    outcome is certain, so that `release` can restore them.
+    """
     columns = {"operation_id": operation_id, "owner_node_id": owner.node_id, "owner_incarnation": owner.incarnation}
     if tombstone is None:
         _insert(tx, task, context, state=IntentState.RESERVED, **columns)
@@ -113,7 +117,7 @@ def adopt(tx: Tx, task: LifecycleTask, *, operation_id: str | None = None) -> Op
 
 
 def mark_submitted(tx: Tx, intent: OperationIntent, context: AuditContext) -> None:
-    """A SUBMITTING or UNKNOWN intent was certainly submitted: state, row and metering change together."""
+    """Moves a SUBMITTING or UNKNOWN intent to SUBMITTED, queues its row for a storage node, and records the usage."""
     task = lock_task(intent)
     move(tx, intent, IntentState.SUBMITTED, context, submitted_at=to_datetime(tx.now_us), tombstone=None)
     set_status(tx, intent, task, DisplayStatus.SUBMITTED, delivery=Delivery.WAITING)

@@ -1,7 +1,7 @@
 """Registers the lifecycle's tables with `orbit_check`, retention and the admin home page.
 
 Old report receipts and delivered notifications are deleted. Tombstones, metering and intents are kept. A report that is
-repeated after its receipt was deleted changes nothing, because its revision is not newer.
+repeated after its receipt was deleted cannot undo a download's progress, because its revision is not newer.
 """
 
 from collections import Counter
@@ -43,7 +43,7 @@ def _delivered_notifications() -> retention.Kind:
         " WHERE earlier.operation_id = orbit_notification.operation_id"
         " AND earlier.notification_id <= orbit_notification.notification_id) = 0"
     )
-    # MySQL's DELETE cannot read its own table.
+    # MySQL's DELETE cannot read its own table, so only the query that finds the rows has the full condition.
     return replace(kind(where="next_attempt_at IS NULL"), find=kind(where=all_delivered).find)
 
 

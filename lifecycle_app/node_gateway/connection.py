@@ -54,6 +54,7 @@ class NodeConnection:
     """One connection of a storage node, over either transport.
 
     `principal` authenticated the transport. If it is None, the identity frame authenticates the node.
+    `whole_messages` is true for a WebSocket, where each chunk of data must consist of whole frames.
     """
 
     def __init__(
@@ -246,11 +247,11 @@ class NodeConnection:
             try:
                 await self._run(lambda: storage_nodes.disconnected(connected))
             except UNAVAILABLE_ERRORS as error:
-                # The node's next connection, or the death of this process, also records the disconnect.
+                # The gateway's periodic check records the disconnect once the database is back.
                 telemetry.loop_failed("disconnect", error)
 
     async def _run(self, work: Callable[[], T]) -> T:
-        """Runs `work` in a database thread, counted against the application's share once that is known."""
+        """Runs `work` in the gateway's thread pool. After authentication, it uses the tenant application's share."""
         return await self._gateway.pool.run(work, key=self._application_id)
 
     @property

@@ -32,7 +32,7 @@ TOO_MANY = "too many connections"
 class NodeGateway:
     """The storage node connections of this process, with the thread that delivers their commands.
 
-    Start it with `open()`, after recovery was tried; `order` enforces that.
+    Call `open()` after the startup recovery of intents has run, even if it failed. `order` enforces that.
     """
 
     current: ClassVar[NodeGateway | None] = None  # the open one, which WebSocket connections go to
@@ -41,7 +41,7 @@ class NodeGateway:
         self._load = load
         self.owner = owner
         self.order = order
-        # A connection has at most one job there at a time.
+        # This pool does the connections' database work. Each connection has at most one job in it at a time.
         self.pool = BoundedPool(
             "orbit-nodes",
             threads=POOL_THREADS,
@@ -55,7 +55,8 @@ class NodeGateway:
         self._identified: dict[str, tuple[Connected, NodeConnection]] = {}  # by storage node
         self._buffered: dict[NodeConnection, int] = {}  # bytes of incomplete frames
         self._held_bytes = 0
-        self._delivery_needed = threading.Event()  # Until then, the database lists no connection for this process.
+        # The first connection sets this. Until then, the delivery thread has nothing to send or to clean up.
+        self._delivery_needed = threading.Event()
         self._stopping = threading.Event()
 
     def open(self) -> None:
@@ -80,7 +81,7 @@ class NodeGateway:
 
         At the limit, the oldest unauthenticated connection is closed, so that such connections cannot lock storage
         nodes out. If all are authenticated, `register` picks one to close later, but a connection from the namespace
-        that already has the most is rejected immediately.
+        that would then have the most is rejected immediately.
         """
         with self._lock:
             excess = len(self._open) - self.connections_max
@@ -112,7 +113,7 @@ class NodeGateway:
         return found
 
     def _has_most(self, namespace_id: str | None) -> bool:
-        """Whether one more would give this namespace the most connections."""
+        """Whether this namespace, with one more connection, would have at least as many as any other."""
         nodes = self._by_namespace()
         return namespace_id is not None and len(nodes[namespace_id]) + 1 >= max(map(len, nodes.values()))
 
@@ -204,7 +205,7 @@ class NodeGateway:
                 ready[connected].deliver(commands)
 
     def _close_invalid(self) -> None:
-        """Closes connections that were replaced on another node, or whose credential is no longer valid."""
+        """Closes connections that were replaced on another server, or whose credential is no longer valid."""
         connections = self.identified()
         storage_nodes.clear_stale_connections(self.owner, connections)
         if not connections:

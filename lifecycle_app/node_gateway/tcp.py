@@ -59,7 +59,7 @@ class TcpNodeServer:
     async def listen(self, host: str, port: int, *, is_shared: bool = False) -> tuple[str, int]:
         """Starts listening and returns the address. With `is_shared`, other processes listen on it too.
 
-        Raises OSError if the address cannot be bound, and StartOrderViolation before recovery.
+        Raises OSError if the address cannot be bound, and StartOrderViolation if the gateway has not been opened.
         """
         if not self._gateway.order.may_connect:
             raise StartOrderViolation("storage nodes cannot connect until recovery is complete")

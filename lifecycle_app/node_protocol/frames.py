@@ -104,9 +104,9 @@ class FrameDecoder:
 
 
 def check_whole(message: bytes) -> None:
-    """A WebSocket message holds one or more whole frames. Raises FrameRefused for anything else; looks at headers only.
+    """Raises FrameRefused unless a WebSocket message consists of one or more whole frames.
 
-    It does not check whether the session's state allows the frame types.
+    It reads only the headers, and does not check whether the session's state allows the frame types.
     """
     at = 0
     while at < len(message):

@@ -51,14 +51,15 @@ class Closed:
 
 # What the caller does about an event:
 #   Identity         authenticates the node, then calls `accept` or `close`
-#   StorageProtocol  what was negotiated
+#   StorageProtocol  records the protocol that was negotiated
 #   TaskReport       applies it; then, for a report with an id, `acknowledge`, and only after the commit
-#   FrameType        a reserved legacy message or a late hello was ignored: worth a log line, nothing else
+#   FrameType        logs that a reserved legacy message or a late hello was ignored
+#   Closed           sends the remaining output, and closes the connection
 Event = Identity | StorageProtocol | TaskReport | FrameType | Closed
 
 RESERVED_TYPES = frozenset(FrameType(code) for code in range(FrameType.LEGACY_4, FrameType.LEGACY_9 + 1))
 
-# What a node may send in each state, and how long it may be. Everything else is refused on its header.
+# The frame types that a node may send in each state, with their maximum lengths. Others are refused by their header.
 ALLOWED = {
     SessionState.OPEN: {FrameType.IDENTITY: limits.UNAUTHENTICATED_FRAME_BYTES_MAX},
     SessionState.NEGOTIATING: dict.fromkeys(
@@ -83,7 +84,7 @@ class NodeSession:
         self.deadline: float | None = now + limits.IDENTITY_SECONDS
 
     def receive(self, data: bytes) -> list[Event]:
-        """Takes bytes in. The events are in the order of the frames; a fault ends them with Closed."""
+        """Returns the events of the frames that `data` completes, in order. After a fault, the last one is Closed."""
         if self.state is SessionState.CLOSED:
             return []
         if self._whole_messages:
@@ -97,14 +98,14 @@ class NodeSession:
         return self._read()
 
     def accept(self, *, now: float) -> list[Event]:
-        """The identity was authenticated: reading resumes, with the frames that were held meanwhile."""
+        """Resumes reading once the node is authenticated. Returns the events of the frames buffered meanwhile."""
         if self.state is not SessionState.IDENTIFYING:
             return []
         self.state, self.deadline = SessionState.NEGOTIATING, now + limits.HELLO_SECONDS
         return self._read()
 
     def tick(self, *, now: float) -> list[Event]:
-        """Acts when `deadline` has passed; harmless at any other time."""
+        """If `deadline` has passed, closes a session without an identity, or takes one without a hello for legacy."""
         if self.deadline is None or now < self.deadline:
             return []
         if self.state is SessionState.NEGOTIATING:
@@ -120,7 +121,7 @@ class NodeSession:
             raise ValueError(f"no command may be sent in state {self.state.name}")
 
     def acknowledge(self, *, report_id: str, result: AckResult) -> None:
-        """Queues an acknowledgement. The caller has committed."""
+        """Queues the acknowledgement of a report. Call it only after the report's changes are committed."""
         if self.state is SessionState.V2:
             self._output += messages.build_ack(report_id, result)
 

@@ -65,7 +65,7 @@ def _import(name: str) -> Any:
             raise BadParameter(f"there is no module {error.name!r} in {here} or on the path") from None
         raise
     except Exception as error:
-        # The SDK does not import Django here, because it may not be installed.
+        # Django's exceptions are recognized by name, because Django may not be installed.
         if type(error).__name__ in ("ImproperlyConfigured", "AppRegistryNotReady") and _SETTINGS not in os.environ:
             raise BadParameter(f"{name} is part of a Django project: set {_SETTINGS}") from None
         raise

@@ -33,7 +33,8 @@ def continue_command(task: Task, step: str) -> str:
 
 
 def lost_worker(task: Task) -> str | None:
-    """Describes the loss of the lease, if that is how the task's last attempt ended."""
+    """Describes how the task's last attempt was lost, or that it still runs without a lease. None if neither holds."""
+    # These conditions spare the request for the attempts if the task shows no sign of a loss.
     runs_in_sequence = task.state == "RUNNING" and task.sequence_key is not None
     may_be_drained = task.state == "UNKNOWN" or (task.error is not None and task.error.code == "WORKER_LOST")
     if not (task.losses or runs_in_sequence or may_be_drained):

@@ -30,7 +30,7 @@ def _set_up_process(*, as_json: bool) -> None:
 def _is_notable(record: logging.LogRecord) -> bool:
     """Drop the worker's event records below WARNING, such as the one for each connection.
 
-    This is a filter, because a level on the worker's logger would also hide the lines that it prints.
+    This is a filter, because a level on the worker's logger would also hide the status lines that the worker prints.
     """
     return record.name != events.logger.name or record.levelno >= logging.WARNING
 

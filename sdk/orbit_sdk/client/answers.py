@@ -27,7 +27,11 @@ def one(kind: type[T], member: str, **requested: Any) -> Callable[[Answer], T]:
 
 
 def _with_task_id(answer: Answer, requested: dict[str, Any]) -> dict[str, Any]:
-    """Return `requested`, with the task's ID in place of a reference that the response says it has resolved."""
+    """Return `requested`, with the task's ID in place of a reference that the response says it has resolved.
+
+    A request can name a task by its *reference*, a second ID that is computed from the idempotency key. The objects in
+    the response have the real ID, so they would not match otherwise.
+    """
     resolved = answer.member("resolved", dict[str, str] | None)
     if resolved is None:
         return requested
@@ -110,7 +114,8 @@ def events(after: str | None, limit: int | None, wait_ms: int | None) -> Call[Ev
 
 def feed(after: str | None, wait_ms: int) -> Call[Page[Event]]:
     """Return the first call of the event feed, as a list in which every page has a next one."""
-    # A wait that is repeated after an outage would skip the events in between, so "now" first becomes a cursor.
+    # A request for "now" does not wait, so that it returns a cursor at once. If it were a long poll that failed, its
+    # retry would start from a later "now" and skip the events in between.
     call = events(after, None, None if after == "now" else wait_ms)
 
     def verify(answer: Answer) -> Page[Event]:

@@ -27,7 +27,8 @@ from orbit_sdk.errors import OrbitError
 
 P = ParamSpec("P")
 T = TypeVar("T")
-# Jedi does not know ParamSpec. It cannot read an alias in quotes, and so follows the code to the parameters instead.
+# Jedi, which many editors use for completion, does not understand ParamSpec. The quotes hide this alias from it, and
+# the wrappers below have no annotations, so that it follows the code to the blocking method's parameters instead.
 Method: TypeAlias = "Callable[Concatenate[Any, P], T]"
 
 

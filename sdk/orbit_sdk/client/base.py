@@ -83,7 +83,7 @@ class BaseClient(Generic[TransportT]):
         raise NotImplementedError
 
     def _socket_credentials(self) -> Credentials:
-        """Return the URL and token for a WebSocket. Call it after a request, which finds a running server."""
+        """Return the URL and token for a WebSocket: those of the last answered request, if the transport chose them."""
         if isinstance(self._transport, ChoosesNode):
             return self._transport.last_route or self.credentials
         return self.credentials

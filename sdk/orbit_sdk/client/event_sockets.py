@@ -1,4 +1,4 @@
-"""Receives the frames of one connection to `/v1/events/connect`. Its end is always an OrbitError."""
+"""Receives the frames of one WebSocket connection to `/v1/events/connect`, and raises an OrbitError when it ends."""
 
 import asyncio
 import os
@@ -23,7 +23,7 @@ CLOSE_SECONDS = 1.0
 
 
 def frames(credentials: Credentials, subscription: Subscription, seconds: float) -> Generator[str | bytes, None, None]:
-    """Yield each frame. `seconds` limits the handshake, and the delay of a heartbeat."""
+    """Yield each frame. `seconds` limits the handshake, and how late the server's heartbeat may be."""
     from websockets.sync.client import connect  # Few processes need it.
 
     with _translated_errors(credentials, subscription), ExitStack() as stack:

@@ -5,8 +5,8 @@ from weakref import WeakSet
 from orbit_sdk.client.blocking import OrbitClient
 
 orbit: OrbitClient | None = None
-# Tests that never write to a Django project's outbox may have no database, so only these instances read the outbox
-# automatically.
+# The in-memory Orbits whose test has written to a Django project's outbox. Only these read the outbox automatically,
+# because other tests may have no database.
 with_outbox_entries: WeakSet[OrbitClient] = WeakSet()
 
 

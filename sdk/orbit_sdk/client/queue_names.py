@@ -51,7 +51,7 @@ def make_missing_queues(client: OrbitClient) -> None:
 
 
 def look_up_queue(client: OrbitClient, name: str, *, seconds: float) -> None:
-    """Make sure that a submit needs no lookup of this name. Retries for `seconds` while Orbit does not respond."""
+    """Look up and cache a queue's ID ahead of a submit. Retries for `seconds` while Orbit does not respond."""
     backoff = RetryBackoff(seconds)
     while True:
         try:
@@ -63,7 +63,10 @@ def look_up_queue(client: OrbitClient, name: str, *, seconds: float) -> None:
 
 
 def look_up_again(client: OrbitClient, name: str) -> bool:
-    """Return whether a deleted queue exists after a new lookup, which creates it if the client makes missing queues."""
+    """Look up a queue that Orbit has reported as deleted, and return whether it exists again under its cached ID.
+
+    After `make_missing_queues(client)`, the lookup creates the queue again if the credential may do so.
+    """
     known = client.credentials.queues
     if not isinstance(known, QueueNames) or name not in known:
         return False

@@ -19,7 +19,7 @@ TASK_RETRY_SECONDS = 30.0  # enough for the only server to start again
 FORGET_SECONDS = 120.0  # If no request has failed for this long, the next failure belongs to a new outage.
 
 _SAFE_ACTIONS = (":cancel", ":cancel-tree", ":signal", ":dismiss", ":pause", ":resume", ":sync", ":set", ":delete")
-_BULK_ACTIONS = "/v1/tasks:"  # A repeat would not count the tasks that the first request changed.
+_BULK_ACTIONS = "/v1/tasks:"  # These are not safe: a repeat would not count the tasks that the first request changed.
 _is_enabled: ContextVar[bool] = ContextVar("orbit_restart_retries", default=True)
 
 
@@ -50,7 +50,7 @@ class RestartRetries:
         self._backoff: RetryBackoff | None = None
 
     def record_answer(self) -> None:
-        """End the server's outage, so that the next interruption is retried again."""
+        """Record that the server has answered, so that its next outage gets the full time for retries."""
         _outages.pop(self._url, None)
 
     def delay_after(self, error: OrbitError) -> float:

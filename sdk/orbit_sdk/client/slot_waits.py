@@ -1,4 +1,7 @@
-"""Warns about a task that keeps its worker slot while it waits for another task."""
+"""Warns about a task that keeps its worker slot while it waits for another task.
+
+The client also asks this module whether it runs in a task, because it then retries for longer (`restarts.py`).
+"""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

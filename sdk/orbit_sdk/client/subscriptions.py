@@ -37,7 +37,11 @@ class Subscription:
     _outage: repeating.RetryBackoff | None = None
 
     def probe(self) -> Call[EventPage]:
-        """Return the request that precedes each connection. It finds a node, renews a token or explains an error."""
+        """Return the HTTP request to send before each connection. Its result is not used.
+
+        Unlike the WebSocket handshake, a request makes the client find a running server and switch to a rotated token.
+        If the credential or the cursor is refused, it raises the usual error.
+        """
         self._require_open()
         return answers.events(self.cursor, 1, None)
 

@@ -13,7 +13,8 @@ from contextvars import ContextVar
 from functools import cache, wraps
 from typing import Any, NamedTuple
 
-# Without a limit, a task that always enqueues its own successor would pass the token on for ever.
+# Tasks that are accepted later than this after a recovery get no restore token. Without a limit, a task that always
+# enqueues its own successor would pass the token on for ever.
 RESTORE_DOUBT_SECONDS = 7 * 86_400
 _RAISED_TOKEN_DIGITS = 16  # `orbit_recover` raises fencing tokens to its own time, in microseconds.
 
@@ -37,8 +38,8 @@ def current() -> Scope:
 def begin(fencing_token: str, origin: str | None) -> None:
     """Reset the scope for a new attempt, and set its restore token if the task may have run before a restore.
 
-    Call this in the attempt's own context, which may be a copy of that of the attempt that woke the worker. The part of
-    `origin` after the colon is the time of acceptance, in seconds.
+    Call this in the attempt's own context. That may be a copy of the context of another attempt, which woke the worker,
+    and must not keep its values. `origin` identifies the task's work as `<digest>:<time of acceptance in seconds>`.
     """
     _scope.set(_EMPTY)
     if len(fencing_token) != _RAISED_TOKEN_DIGITS or origin is None:

@@ -22,8 +22,8 @@ FROM_ACCEPTANCE_HEADER = "Orbit-From-Acceptance"
 class BatchItem:
     """One submission in a batch. Store the key and task before sending, and retry with both unchanged.
 
-    `enqueued_at` is when the item was stored. A bulk cancel made since then covers the item. Its periods count from
-    then, unless `from_acceptance` is true.
+    `enqueued_at` is when the item was stored. A bulk cancel made since then covers the item. The task's delay and
+    deadline count from then, or with `from_acceptance`, from when Orbit accepts it.
     """
 
     key: str

@@ -21,8 +21,9 @@ _HORIZON = limits.HORIZON_MS_MAX * _MILLISECOND
 class Debounce:
     """Delays a task by `wait`. It replaces the task with the same queue, handler and `key` that has not started.
 
-    `max_wait` limits the delay, counted from the first task of a burst. Both are in seconds or a timedelta. In the
-    options of a Django task or an App task, `key` can be a function of the task's arguments. Raises ConfigError.
+    `max_wait` limits the delay, counted from the first of the tasks that replace each other. Both are in seconds or a
+    timedelta. In the options of a Django task or an App task, `key` can be a function of the task's arguments. Raises
+    ConfigError.
     """
 
     key: str | Callable[..., str]

@@ -100,8 +100,9 @@ class SubmitTask:
     Orbit hides a `sensitive` payload, and erases it once the task can no longer run or be replayed.
 
     `parent_task_id` and `parent_fencing_token` identify the parent task and its attempt; `ctx.publish()` sets them.
-    `restore_token` is set automatically in a task that runs again after a restore, but not in a thread or process that
-    the task starts itself.
+    `restore_token` tells Orbit that the submission may repeat one from before its database was restored. It is set
+    automatically in a task that runs again after a restore, and in work that the task hands to a ThreadPoolExecutor,
+    but not in other threads or processes that the task starts.
     """
 
     queue: str

@@ -90,7 +90,8 @@ def _other_effects(states: list[TaskState] | None, *, children: bool, has_parent
     """Yield a warning for each effect of the cancellation that the count of matching tasks does not show."""
     if children:
         yield "descendants would be canceled too, and are not counted unless they match"
-    # Children do not pass through an outbox, and no task arrives in a later state than READY.
+    # The filter also cancels tasks that arrive later from a Django project's outbox. Those have no parent, and are
+    # SCHEDULED or READY on arrival.
     if not has_parent and (not states or {TaskState.SCHEDULED, TaskState.READY}.intersection(states)):
         yield "matching tasks that are still in an outbox would be canceled too, and are not counted"
     if not states or TaskState.RUNNING in states:

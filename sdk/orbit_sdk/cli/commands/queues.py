@@ -78,7 +78,10 @@ def _read_status(names: list[str] | None, by_priority: bool) -> Status:
 
 
 def _read_stats(queue: Queue, by_priority: bool) -> QueueStats:
-    """Count only the finished tasks that the output shows."""
+    """Fetch a queue's statistics. Counting finished tasks is slow, so skip those that the output does not show.
+
+    The table shows only the FAILED ones. `--by-priority` shows none, so it asks for an unfinished state.
+    """
     if not session.json:
         shown = TaskState.READY if by_priority else TaskState.FAILED
         with suppress(InvalidArgument):  # A server before 1.10.0 can only count them all.

@@ -140,7 +140,10 @@ def _node(credentials: Credentials) -> Iterator[Finding]:
 
 
 def _workers(credentials: Credentials) -> Iterator[Finding]:
-    """Reports an address that serves only HTTP. That is a valid setup if a node elsewhere serves the workers."""
+    """Check that workers can connect to this address, and report nothing if they can.
+
+    An address that serves only the HTTP API needs no fix if another running server accepts workers.
+    """
     try:
         if _get(credentials, "/v1/workers/connect").status_code != httpx2.codes.NOT_FOUND:
             return

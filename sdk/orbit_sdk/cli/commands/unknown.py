@@ -19,7 +19,7 @@ Incident = Annotated[str | None, Option(metavar="ID", help="Only the tasks of th
 Handler = Annotated[str | None, Option(help="Only tasks with this name, without @VERSION.")]
 
 _HEADERS = ("incident", "handler", "tasks", "cause", "worker", "since", "open steps", "automatic")
-_REJECTED_AT_ONCE = (InvalidArgument, InvalidRequest, PermissionDenied)
+_REJECTED_AT_ONCE = (InvalidArgument, InvalidRequest, PermissionDenied)  # raised before any task is resolved
 
 
 def unknown(incident: Incident = None, handler: Handler = None, queue: Queue = None, tag: TagFilter = None) -> None:

@@ -119,5 +119,6 @@ def worker(
 def _burst_of(worker: Worker, app: App | None, health: Health) -> Iterator[Burst]:
     """Yield the object that ends a `--burst` run when no work is left."""
     with OrbitClient.from_credentials(worker.credentials) as client:
+        # Before the run ends, submit the `on_settled` tasks that the worker's background job has not got to yet.
         chores = [] if app is None else [partial(read_to_end, partial(SettledAppTasks(app).run_once, app.client))]
         yield Burst(client, worker, health, chores=chores)

@@ -7,7 +7,7 @@ from django.db import models
 
 
 class TaskState(models.TextChoices):
-    """The states of a task. The comments list the transitions into and out of each state."""
+    """The states of a task. The comments name the usual ways in and out, and `TRANSITIONS` has all of them."""
 
     SCHEDULED = "SCHEDULED", "Scheduled"  # in: accept (not due), retry with back-off. out: due, cancel, deadline
     READY = "READY", "Ready"  # in: accept (due), due, release, yield, reconcile. out: claim, cancel, deadline

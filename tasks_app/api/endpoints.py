@@ -47,7 +47,8 @@ _NO_BODY: Final = parse_document("{}")
 class Endpoint(APIView):
     """Serves one path. Each method reads its input from the view, calls one domain function and responds.
 
-    `initial()` sets the attributes below. `task_views.py` explains why they replace `request.data` and serializers.
+    `initial()` sets the attributes below, except `resolved`, which `views/references.py` sets. `views/task_views.py`
+    explains why they replace `request.data` and serializers.
     """
 
     http: HttpRequest
@@ -83,7 +84,7 @@ class Endpoint(APIView):
             detail = {"field": "", "reason": "the body exceeds the size limit", "bytes_max": bytes_max}
             raise errors.PayloadTooLarge(f"the body is larger than {bytes_max} bytes", details=[detail])
         cached = cached_principal(http) if declared.reads_credential else None
-        # Otherwise check the database: the action may have been granted since.
+        # A cached principal that lacks an action is read again, because the action may have been granted since.
         if cached is not None and all(map(cached.may, declared.actions)):
             self.principal, self._principal_is_cached = cached, True
         else:

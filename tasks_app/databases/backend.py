@@ -1,6 +1,6 @@
 """The interface that each database engine's package implements (docs/internals/decisions/engines.md).
 
-The classes have no defaults, so that an engine cannot silently inherit the behavior of another.
+Every method except `Upkeep.warnings` is abstract, so that an engine cannot silently inherit the behavior of another.
 """
 
 from abc import ABC, abstractmethod
@@ -129,7 +129,7 @@ class Channel(ABC):
         """Sends `payload` to this connection's own listener, and returns the number of all listeners.
 
         If a live server has no listener, it sends nothing and returns 0. A server is live unless it has stopped, or has
-        had no heartbeat for `silence_seconds`.
+        had no heartbeat for `silence_seconds`. So the echo's arrival shows that notifications work for every server.
         """
 
 

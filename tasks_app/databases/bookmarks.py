@@ -40,7 +40,9 @@ def start_time(name: Hashable, first_time: FirstTime) -> int | None:
 
 
 def _find(first_time: FirstTime, previous: _Place | None) -> _Place:
-    """Computes a new bookmark: the time of the first live row, but early enough for a usual commit to be seen.
+    """Computes a new bookmark: the time of the first live row, but at least `_USUAL_COMMIT_US` ago.
+
+    That margin lets reads find the rows of the transactions that are about to commit.
 
     The search starts before the previous bookmark, by as long as a transaction can last. Now and then it covers the
     whole range, to find edited rows and rows written after a clock was set back.

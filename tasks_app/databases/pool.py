@@ -23,7 +23,8 @@ from django.db import DEFAULT_DB_ALIAS, OperationalError, connections
 from tasks_app.shares import may_take
 
 POOL_SETTING: Final = "ORBIT_POOL"  # the pool's key in an entry of DATABASES
-LISTENER_KEY: Final = "listener"  # Its loan lasts, so other threads must not wait for it.
+# The key of the thread that listens for notifications. It keeps its loan, so a shrunken pool does not wait for it.
+LISTENER_KEY: Final = "listener"
 SHRINK_SECONDS: Final = 5.0  # between two calls of `shrink`
 OVERLAPS_MAX: Final = 25  # in that time; the periodic jobs of an idle server cause fewer
 TURN_SECONDS_MAX: Final = 0.1  # A shrunken pool grows rather than make a thread wait longer.
@@ -195,7 +196,7 @@ def borrow_for(key: Hashable) -> None:
 
 @contextmanager
 def using_reserve() -> Iterator[None]:
-    """Lets this thread use the reserved connection. It must not wait for row locks."""
+    """Lets this thread use the reserved connection. The block must not wait for row locks, or renewals would wait."""
     before, borrower.may_use_reserve = borrower.may_use_reserve, True
     try:
         yield

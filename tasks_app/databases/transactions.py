@@ -59,7 +59,10 @@ class Restart(OperationalError):
 
 
 class Tx:
-    """A cursor inside a transaction. Provides raw SQL for hot paths, the database clock and after-commit callbacks."""
+    """A cursor that provides raw SQL for hot paths, the database clock and after-commit callbacks.
+
+    `run_transaction` makes one for each try. `reading` makes one outside a transaction, whose callbacks never run.
+    """
 
     def __init__(self) -> None:
         self.connection: Any = connections[DATABASE]
@@ -103,7 +106,10 @@ class Tx:
         return f"SELECT {self.now_sql}", ()
 
     def set_now(self, now_us: Any, *, again: bool = False) -> None:
-        """Sets the clock if it is not set. `again` advances it, because rows locked since may carry later times."""
+        """Sets `now_us` to a time that another statement has read, unless it is set already.
+
+        With `again`, a later time replaces it, because rows that were locked in the meantime may carry later times.
+        """
         if again or self._now_us is None:
             self._now_us = max(int(now_us), self._now_us or 0)
 

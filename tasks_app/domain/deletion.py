@@ -92,7 +92,8 @@ def _plans_in_the_way(caller: Principal, queue: Queue) -> Iterator[FailedPrecond
 def _tasks_in_the_way(queue: Queue) -> Iterator[FailedPrecondition]:
     """Yields objections to deleting the queue if it has unfinished tasks or dead letters.
 
-    The queue must be locked and have no parts, so that no transaction can add or end a task.
+    The caller must have locked the queue and closed its count parts (the servers' own rows for its counts), so that
+    no transaction can add or end a task.
     """
     if queue.unfinished:
         message = "the queue has unfinished tasks; wait for them, or cancel or resolve them"

@@ -1,6 +1,6 @@
-"""Log events and metrics of tasks. Other modules call these functions and format no log text.
+"""Defines the metrics of tasks, and the functions that log and count events for other modules.
 
-Base units, `orbit_…_total` and `orbit_…_seconds`; labels come from closed sets only.
+Metrics use base units, and are named `orbit_…_total` or `orbit_…_seconds`. Each label has a fixed set of values.
 """
 
 import logging

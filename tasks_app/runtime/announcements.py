@@ -12,7 +12,8 @@ from tasks_app.databases.backend import backend_of
 from tasks_app.databases.transactions import DATABASE
 from tasks_app.observability import telemetry
 
-# The silence after a notification. Servers keep polling for longer, so they also find the events that it hides.
+# For this long after a notification, the process sends no other. A notified server keeps polling for longer than that,
+# so it also finds the events that were not announced.
 SILENCE_SECONDS: Final = 0.5
 WORK_SILENCE_SECONDS: Final = 0.1  # between two notifications of ready tasks
 

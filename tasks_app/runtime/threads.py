@@ -25,7 +25,7 @@ from tasks_app.shares import may_take
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
-THROTTLED_THREADS = 2  # for the requests of one caller
+THROTTLED_THREADS = 2  # the most threads that one caller's requests get while it is throttled in an overload
 
 
 class PoolSaturated(Exception):

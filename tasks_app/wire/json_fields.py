@@ -1,4 +1,4 @@
-"""Reads typed members from strict JSON documents, for HTTP bodies and for messages of both protocols.
+"""Reads typed members from strict JSON documents, for HTTP bodies and WebSocket messages.
 
 Everything refused here is a *structural* fault: unknown and missing members, JSON types, `null`, the
 encodings of ids and times. Ranges, lengths, characters and enums are checked by the caller.

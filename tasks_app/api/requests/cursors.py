@@ -32,7 +32,10 @@ class _Utf8Json:
 
 
 def tag_binding(tag: str | None) -> list[list[str]]:
-    """Returns what the filter `tag` adds to a binding. Without it, nodes of earlier releases share the cursor."""
+    """Returns what the filter `tag` adds to a binding.
+
+    An unused filter adds nothing, so that servers of releases without tags accept the same cursors.
+    """
     return [] if tag is None else [["tag", tag]]
 
 

@@ -1,7 +1,8 @@
 """Converts between places in a namespace's event feed and their cursors.
 
 A cursor stores one of three things: a position, the text `position:since` (the two fields of a `Place`), or the id of
-an event that had no position yet.
+an event that had no position yet. A position is the number that an event gets in the feed some time after its commit.
+With `since`, the reader also skips the events from before that time.
 """
 
 import re

@@ -28,7 +28,11 @@ _LISTS_OF_TASKS = ("holders", "unknown_children")  # members of `Waiting.detail`
 
 
 def task(principal: Principal, view: TaskView, *, wait_reason: Waiting | None = None, reveal: bool = False) -> Document:
-    """A whole task. Without `tasks:read` its `payload` is null, because the schema requires that member."""
+    """Returns the document of a whole task.
+
+    The payload is hidden without `tasks:read`, and for a sensitive task unless `reveal` is set. It is then null rather
+    than omitted, because the schema requires that member.
+    """
     (view,) = tasks(principal, [view])
     if view.is_sensitive and not reveal:
         view = replace(view, payload=None)

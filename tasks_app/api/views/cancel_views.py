@@ -53,7 +53,8 @@ class TasksCancel(Endpoint):
         binding = self._binding(task_filter, cancel.scope, is_dry_run=is_dry_run)
         cursor = fields.string("cursor")
         if cursor is None and not is_dry_run:
-            # This comes first, so that the selection includes the tasks that arrive until it is stored.
+            # Store the filter, to cancel matching tasks that are still in an outbox. The end of the selection is read
+            # again afterwards, so that it includes the tasks that arrived before the filter was stored.
             before = _end_of_selection(task_filter)
             bulk_cancellation.cancel_on_arrival(self.principal, task_filter, cancel, before=before)
         if cursor is None:

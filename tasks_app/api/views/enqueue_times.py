@@ -38,7 +38,10 @@ def enqueue_times(request: HttpRequest, items: int) -> list[int | None]:
 
 
 def indexes_from_acceptance(request: HttpRequest, items: int) -> set[int]:
-    """The items whose enqueue times count only for bulk cancels. Raises InvalidArgument."""
+    """Returns the indexes of the items whose delays and deadlines count from acceptance. Raises InvalidArgument.
+
+    Their enqueue times only decide whether a bulk cancel covers them.
+    """
     parts = set(_parts(request, _EXEMPT_HEADER))
     if not parts.issubset(map(str, range(items))):
         raise InvalidArgument.field(_EXEMPT_HEADER, f"must be {_EXEMPT_FORMAT}")

@@ -1,4 +1,7 @@
-"""Lets the views below `/v1/tasks/{task_id}` accept a task's reference in place of its ID."""
+"""Lets the views below `/v1/tasks/{task_id}` accept a task's reference in place of its ID.
+
+A reference is a second ID of a task, which a client can compute from the idempotency key.
+"""
 
 from collections.abc import Callable
 from functools import wraps
@@ -13,8 +16,8 @@ from tasks_app.errors import IdempotencyConflict, NotFound
 
 View = TypeVar("View", bound=Endpoint)
 
-# These SDKs look up the ID of a Django result after its outbox entry was deleted. They expect 404, and would reject a
-# response for another ID as unverifiable.
+# SDKs with this user agent look up the ID of a Django result after its outbox entry was deleted. They expect 404, and
+# would reject a response for another ID as unverifiable.
 _SDK_WITHOUT_REFERENCES = "orbit-sdk/1.0.0 (python)"
 
 

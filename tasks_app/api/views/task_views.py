@@ -259,7 +259,10 @@ class TaskBatch(TaskEndpoint):
         return self.respond(batch_document(results, "idempotency_key", [key for key, _ in items]))
 
     def _refuse_if_unusable(self, verdicts: set[batches.Verdict], is_over: Callable[[], bool]) -> None:
-        """Refuses the whole request if a cached principal hid that the credential or the database is unusable."""
+        """Refuses the whole request if no item was accepted because the credential or the database is unusable.
+
+        With a cached principal, authentication did not read the database, and so could notice neither.
+        """
         if batches.Verdict.ACCEPTED in verdicts or is_over():
             return
         if batches.Verdict.UNKNOWN in verdicts:

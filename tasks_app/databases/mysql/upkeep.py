@@ -60,7 +60,8 @@ class MySQLUpkeep(Upkeep):
                 cursor.execute(f"CREATE TABLE IF NOT EXISTS {TABLE} (id INT PRIMARY KEY) ENGINE=InnoDB")
                 # It idles in its transaction while the other connection migrates.
                 cursor.execute(f"SET wait_timeout = {HOLD_SECONDS_MAX} /*M! , idle_transaction_timeout = 0 */")
-                cursor.execute("SET innodb_lock_wait_timeout = 1")  # The caller may decide not to wait.
+                # A try fails after a second, so that `waiting` is called soon and its caller can decide not to wait.
+                cursor.execute("SET innodb_lock_wait_timeout = 1")
                 for _ in lock_tries(waiting):
                     cursor.execute("START TRANSACTION")
                     try:

@@ -135,7 +135,8 @@ def _setting_faults(server: Server) -> list[str]:
             " (ORBIT_ACCEPT_RELAXED_DURABILITY=1 accepts that)."
             " Run: ALTER SYSTEM SET fsync = on; SELECT pg_reload_conf()"
         )
-    # These two take effect before and after a packet's own settings: when it is parsed, and when its rows are read.
+    # A transaction cannot set these two for itself. The first applies when its statements are parsed, which is before
+    # its settings take effect. The second applies when the driver reads the rows, which is after they have ended.
     if not server.has_standard_strings:
         found.append(
             f"standard_conforming_strings is off. Run: {server.set_default('standard_conforming_strings = on')}"

@@ -21,7 +21,7 @@ _ON_REQUEST: Final = {
     **tag_index.CONDITIONS,
 }
 
-# No condition may test the state alone, or updates by id would read that whole index.
+# The WHERE clause of each partial index. None may test the state alone, or updates by id would read that whole index.
 CONDITIONS: Final = {
     **_ON_REQUEST,
     # These two are wide, so they leave out finished tasks (docs/internals/decisions/index-size.md).
@@ -49,9 +49,11 @@ _IN_ID_ORDER: Final = {
     "task_needing_attention": CONDITIONS["task_needing_attention"],
     "event_position_unique": "position IS NOT NULL OR position IS NULL",  # The latter rows are in `event_unsequenced`.
 }
-_SEEMS_EXPENSIVE: Final = "(SELECT COUNT(*) FROM generate_series(revision, 0)) >= 0"  # It expects 1,000 rows, not none.
+# The costly part of that test. The series is empty, but the planner assumes that it has 1,000 rows.
+_SEEMS_EXPENSIVE: Final = "(SELECT COUNT(*) FROM generate_series(revision, 0)) >= 0"
 
-# Before PostgreSQL 17, `IN (…)` on a later column of an index may become a filter on all rows of the tenant or queue.
+# The column that is moved to the front of each of these unique indexes. Before PostgreSQL 17, `IN (…)` on a later
+# column may become a filter on all rows of the tenant or queue.
 FIRST_COLUMNS: Final = {
     "idempotency_key_unique": "idempotency_key",
     "resource_key_unique": "resource_key",
@@ -59,7 +61,7 @@ FIRST_COLUMNS: Final = {
     "key_backlog_unique": "fairness_key",
 }
 
-# The tables and columns of the references whose index would compete with a unique one.
+# The foreign keys, as (table, column), that get no index, because the planner might prefer it to a unique one.
 UNINDEXED_REFERENCES: Final = {("orbit_resource_key", "namespace_id")}
 
 # The statement that follows the creation of a table.

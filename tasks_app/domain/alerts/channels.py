@@ -79,7 +79,11 @@ def claim(channel: Channel, find: Callable[[], Sequence[Problem]]) -> Claim | No
 
 
 def _next_problem(row: AlertChannel, due: Sequence[Problem]) -> Problem:
-    """Returns the first problem, or the one after that of an unconfirmed claim, whose text may always be refused."""
+    """Chooses the problem for the next alert, which is normally the first.
+
+    If the last claim was never confirmed, it is the problem after the claimed one. The destination may refuse that
+    one's text every time, which must not block the others.
+    """
     sent, claimed = json.loads(row.sent), json.loads(row.claimed or _NOTHING_SENT)
     for index, problem in enumerate(due):
         claimed_at = _Sent(*claimed.get(problem.key, ())).at

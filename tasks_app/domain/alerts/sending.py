@@ -47,7 +47,10 @@ class Alerts:
 
 
 def next_alert_sql(tx: Tx) -> str:
-    """A query that gives 0 if a step may have something to log or send, and otherwise NULL."""
+    """Returns the query with which an idle server decides whether it can skip this job.
+
+    It gives 0 if a step may have something to log or send, and otherwise NULL.
+    """
     if destinations.configured():
         return "SELECT 0"
     incident = (

@@ -9,8 +9,8 @@ A large selection is stored in several rows, called parts, so that storing a bat
 part has the form's key and gives the operation its ID. The keys of the other parts add a colon and a number.
 The first part of RUN_NOW has a number too, which hides it from the lists of nodes before 1.8.0.
 
-A cancellation passes over the selection twice. The first pass may defer a task (`Cancel.is_final`), and the second
-handles the tasks that have no result yet.
+A cancellation passes over the selection twice, so that it starts no task that it has yet to reach. The first pass
+defers the tasks whose end would let another task start, and the second handles all tasks that have no result yet.
 """
 
 import json

@@ -64,7 +64,7 @@ class _DuePlan:
     next_fire_at: int
     definition: PlanDefinition
     now_us: int
-    fencing_token: int = 0  # of its tasks
+    fencing_token: int = 0  # that its tasks start with; a recovery sets it to mark those that may have run before
 
 
 def fire_due(load: Load = UNLOADED, *, limit: int = PLANS_PER_PASS) -> int:
@@ -73,9 +73,11 @@ def fire_due(load: Load = UNLOADED, *, limit: int = PLANS_PER_PASS) -> int:
     Returns the number of plans fired: at most `limit`, and fewer if firing is slow. If it is not 0, call again
     immediately.
 
-    If an application is flooding the node, only the first of its plans that fire more than once a minute is fired. That
-    plan is not counted, so it does not cause an immediate further call. A failing plan does not block the others: it is
-    logged, not counted, and retried, with a delay after repeated failures.
+    While an application floods this server with requests, its plans that fire more than once a minute are skipped. Only
+    its most overdue plan fires regardless. If that is such a plan, it is not counted, so it causes no immediate call.
+
+    A failing plan does not block the others: it is logged, not counted, and retried, with a delay after repeated
+    failures.
     """
     fired = 0
     end = time.monotonic() + TURN_SECONDS

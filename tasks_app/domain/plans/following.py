@@ -94,7 +94,10 @@ def _move(tx: Tx, caller: Principal, actor: Actor, plan_id: str, name: str, defi
 
 
 def _same_schedule(caller: Principal, plan: Plan, definition: PlanDefinition) -> PlanDefinition | None:
-    """Returns the plan's definition if it runs the same task and `set_schedule()` could replace it."""
+    """Returns the plan's active definition if it runs the same handler and the caller may replace it, or else None.
+
+    The caller may not if the plan is declared in code, or its queue is outside the caller's scope.
+    """
     active = plans.active_definition(plan)
     if active is None or (plan.source is not None and not plan.removed):
         return None

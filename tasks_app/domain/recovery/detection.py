@@ -1,4 +1,7 @@
-"""Notices a database that was restored in place, which no fingerprint can tell from the original."""
+"""Notices a database that was restored in place.
+
+`upkeep/copies.py` cannot, because it only compares where a database lives.
+"""
 
 from django.conf import settings
 
@@ -11,7 +14,7 @@ from tasks_app.models.nodes import DatabaseIdentity, Node
 
 
 def has_lost(task_id: str) -> bool:
-    """Returns whether a restore has lost this task: Orbit accepted it after the last moment on record.
+    """Returns whether a restore has lost this task: it is missing, and newer than every heartbeat and recovery.
 
     An older task proves nothing: it may have been pruned, or sent to the database that the project used before.
     """

@@ -60,7 +60,10 @@ def _fate(state: str, retry_mode: str, steps: int) -> Fate:
 
 
 def _recover_in(tx: Tx, *, fates: Mapping[str, Fate], token: int) -> None:
-    """Raises the tasks' fencing tokens, and makes each UNKNOWN or ready again, as its fate requires."""
+    """Raises the tasks' fencing tokens, and makes those UNKNOWN whose fate requires it.
+
+    Of the others, running and reserved tasks become ready again, and the rest keep their states.
+    """
     rows = [row for row in lock(tx, fates).values() if row.fencing_token < token]
     ledger = Ledger(tx)
     for row in rows:

@@ -212,7 +212,7 @@ def _resubmission(original: Submission, entry: Entry, fate: Fate, period: LostPe
 def _with_remaining_periods(request: SubmitRequest, entry: Entry, now_us: int) -> SubmitRequest:
     """Returns the request with its delay and deadline counted from the first acceptance instead of now.
 
-    Keeps the times of the first acceptance. The deadline of a pending entry has not been set yet.
+    A pending entry may never have been accepted, so its deadline still counts from now.
     """
     available_at, deadline_at = resolve_times(request, entry.submitted_at)
     if deadline_at is not None and entry.task_id:

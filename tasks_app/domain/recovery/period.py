@@ -25,7 +25,7 @@ class Fate(Enum):
     UNKNOWN = auto()
     REPEATED = auto()  # It may have run, and is safe to repeat.
     NOT_DUE = auto()  # It cannot have run.
-    ENDED = auto()  # It may have been replayed.
+    ENDED = auto()  # It had ended without success before the backup, and may have been replayed since.
 
 
 def fate_if_due(retry_mode: str) -> Fate:

@@ -110,7 +110,10 @@ dead_letters = partial(tasks_needing_attention, "DEAD")
 
 
 def full_queues(tenants: Tenants = None) -> AttentionSummary:
-    """Returns the queues that are at their limit of unfinished or running tasks. The start time is not recorded."""
+    """Returns the queues that are at their limit of unfinished or running tasks.
+
+    `oldest_at` is None, because nothing records when a queue became full.
+    """
     full = filter_by_tenants(Queue.objects.filter(QUEUE_IS_FULL, deleted_at=None), "application_id", tenants)
     return replace(_summarize(full, "updated_at"), oldest_at=None)
 
@@ -184,7 +187,7 @@ class QueueLoad(NamedQueue):
 
 @dataclass(frozen=True, slots=True)
 class Tier(NamedQueue):
-    """The due tasks of one priority of a queue that no worker has claimed."""
+    """The due tasks of one priority of a queue that no worker has claimed. It is not the column `Task.tier`."""
 
     priority: int
     waiting: int

@@ -194,7 +194,7 @@ def _tasks_of_queue(tx: Tx) -> str:
 
 
 def _exceptions(queue_id: str) -> QuerySet[FairnessKey]:
-    """The keys with settings of their own, or with a hold."""
+    """Returns the keys with a hold or with settings of their own. Only the rows of the latter never expire."""
     return FairnessKey.objects.filter(Q(expires_at=None) | Q(held_until__gt=process_now_us()), queue_id=queue_id)
 
 

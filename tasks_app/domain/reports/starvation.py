@@ -8,6 +8,8 @@ The indexes have no column for the priority, so the queries derive it from this 
     available_at - dispatch_at = (priority + tier) * STEP_US
 
 Under STRICT, `tier` is the negated priority, and both sides are 0. Under AGED, `tier` is 0.
+
+A group is a (lane, handler_ref, tier) that has READY tasks. Its tasks are one range of the claim index.
 """
 
 from collections.abc import Collection, Mapping, Sequence

@@ -148,7 +148,10 @@ def authenticate_again(credential_ids: Collection[str]) -> dict[str, Principal]:
 
 
 def application_of(token: str) -> str | None:
-    """Returns the application of a valid token, or None. Requests with a revoked token must not count against it."""
+    """Returns the ID of the application that a token belongs to, or None if the token is not valid.
+
+    Requests with a revoked token must not count against the application's share of the server.
+    """
     with reading() as tx:
         try:
             return principal_of(tx, tx.rows(*_token_query(tx, token))).application_id

@@ -111,7 +111,8 @@ def counters() -> Iterator[Finding]:
     for ref, held, limit, counted, with_inquiry in keys:
         if held != counted:
             yield _finding(CounterDrift(RESOURCE_KEY, ref, {"held": held}, {"held": counted}))
-        if counted - with_inquiry > limit:  # Those may have become UNKNOWN while they waited for the key.
+        # Tasks with an inquiry may exceed the limit: they may have become UNKNOWN while they waited for the key.
+        if counted - with_inquiry > limit:
             yield Finding("counters", f"resource key {ref}", f"is held by {counted} tasks, the limit is {limit}")
 
 
@@ -150,8 +151,8 @@ def _finding(drift: CounterDrift) -> Finding:
 def repair(drift: CounterDrift, *, actor: Actor) -> bool:
     """Resets the counters to the current task counts. Returns False if they already match.
 
-    The row is locked first, and its parts are closed. Every transaction that changes its tasks then changes the row,
-    so none can commit between this count and this commit.
+    The row is locked first, and its count parts (the servers' own rows for its counts) are closed. Every transaction
+    that changes its tasks then changes the row, so none can commit between this count and this commit.
     """
     table, where = f"orbit_{drift.kind}", f"WHERE {_PRIMARY_KEYS[drift.kind]} = %s"
 

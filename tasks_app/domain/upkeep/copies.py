@@ -72,7 +72,10 @@ class CopyGuard:
         return row.exists()
 
     def _compare(self) -> None:
-        """Compares the stored fingerprint with the current one, and stores what is new in that. Raises DatabaseHeld."""
+        """Raises DatabaseHeld if the database is a copy, is being recovered or awaits its first migration.
+
+        Otherwise it adds to the stored fingerprint whatever only the current one has.
+        """
         if first_start.is_pending():
             raise DatabaseHeld(NOT_MIGRATED)
         identity = _stored()

@@ -77,7 +77,8 @@ def _mark_copies(tx: Tx, task: Task) -> None:
 def _needs_payload(tx: Tx, task: Task) -> bool:
     """Returns whether a run, a replay or a follow-up task may still read the payload.
 
-    A parent that resumes a gather may compare its children's payloads, and follow-up tasks get the task's.
+    A parent that resumes a gather may compare its children's payloads. The `on_failure` and `on_settled` tasks get this
+    task's payload, so it stays until a worker has confirmed the failure, and for a while after a reconciliation.
     """
     if _may_run(task) or _may_run(_find(task.parent_task_id)):
         return True

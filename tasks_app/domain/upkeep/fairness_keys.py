@@ -1,6 +1,8 @@
 """Periodic work for fairness keys: removes the rows of idle keys, and corrects the rows that claims read.
 
 Claims read backlog rows (`KeyBacklog`), which summarize the claimable tasks of each key. See `fairness/backlogs.py`.
+Each row stands for one group: a key's tasks with the same lane, handler and tier. It also has the key's share, which is
+the slots that the key holds, relative to its weight.
 
 A row can outlast its tasks, for example when they begin to wait for a resource key. Its share is wrong if a node has
 crashed before writing it, and it can be missing if an older release has changed the tasks. Every step compares one page
@@ -102,7 +104,8 @@ class KeyUpkeep:
     def _recheck_resource_keys(self, queue_id: str) -> None:
         """Schedules a recheck of the resource keys whose first waiter belongs to a held fairness key.
 
-        The recheck lets the tasks of other fairness keys pass it.
+        A fairness key is held while it may start nothing. The recheck lets the tasks of other fairness keys pass its
+        waiter, which would otherwise leave the resource key unused.
         """
         after, seen = self._held_position.pop(queue_id, ("", 0))
         held = KeyBacklog.objects.filter(queue_id=queue_id, opens_at__gt=backlogs.OPEN, lane=Lane.KEYED)

@@ -74,7 +74,7 @@ class ApplicationLoad:
 class Drift:
     """By how much the counters of a queue differ from its tasks, or those of an application from its queues'."""
 
-    queue_id: str  # or the application's
+    queue_id: str  # In `Observation.application_drifts`, this is an application's ID.
     unfinished: int
     running: int
 
@@ -353,7 +353,7 @@ def _application_drifts() -> tuple[Drift, ...]:
     """Compares all applications at once, with the counters of their queues."""
     of_queues = "SELECT COALESCE(SUM(q.{0}), 0) FROM orbit_queue q WHERE q.application_id = a.application_id"
     differences = ", ".join(f"a.{name} - ({of_queues.format(name)})" for name in ("unfinished", "running"))
-    with reading() as tx:  # Parts count for both sides, so they are left out.
+    with reading() as tx:  # A count part adds the same to its queue and its application, so parts are left out.
         rows = tx.rows(f"SELECT a.application_id, {differences} FROM orbit_application a")
     drifts = []
     for application_id, unfinished, running in rows:

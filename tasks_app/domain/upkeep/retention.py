@@ -16,6 +16,7 @@
     joined calls  ORBIT_RETAIN_TASKS        the call              the deletion of the task
     audit      ORBIT_RETAIN_AUDIT           the entry
       submissions  ORBIT_RETAIN_SUBMISSION_AUDIT  the entry       (like `audit` if the task is unfinished by then)
+    cancels    ORBIT_RETAIN_AUDIT           the creation of the standing cancel
     throughput two weeks at most            the span of time
     bulk       ORBIT_RETAIN_AUDIT           the confirmation of the bulk operation
 
@@ -85,7 +86,8 @@ BATCH_SECONDS_TARGET: Final = 0.04
 PAUSE_RATIO: Final = 4  # ratio of pause time to working time
 PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX = 0.01, 2.0
 US_PER_DAY: Final = MS_PER_DAY * US_PER_MS
-OVERLAP_US: Final = 600 * US_PER_SECOND  # of two rounds, because a task ends later than its id says
+# A round starts this much before the last one's cutoff, because a task ends later than the time in its id.
+OVERLAP_US: Final = 600 * US_PER_SECOND
 
 Expired = tuple[Sequence[Any], Any]  # keys to delete, and the key to continue after (None at the end)
 
@@ -112,7 +114,7 @@ class Kind:
     start: Any = ""  # below every key
     save_position: Callable[[str], None] | None = None  # called with the key up to which nothing is left to delete
     resumes: bool = False  # Its keys are time-ordered ids, so a round can continue where the last one ended.
-    scans_table: bool = False  # A node then looks for its rows only twice a day.
+    scans_table: bool = False  # `find` reads the whole table, so it runs only twice a day.
     find_overdue: Callable[[Tx, Any, int, int], Expired | Found] | None = None  # replaces `find` in `is_behind`
 
 
@@ -324,7 +326,10 @@ def _keys_of_tasks(name: str, model: type[Burst | UniqueKey], table: str, key: s
         return _ended_keys(rows, cutoff), rows[-1][0] if len(rows) == size else None
 
     def delete(tx: Tx, keys: Sequence[str], cutoff: int) -> int:
-        """Checks the rows again under their locks, because a submit may have reused one for a new task."""
+        """Checks the rows again under their locks, because a submit may have reused one for a new task.
+
+        A row also stays while a canceled task with its key is still running, so that the next task waits for that one.
+        """
         free = with_ids(model, keys).select_for_update(skip_locked=True)
         rows = list(free.values_list("pk", "task_id"))
         needed = with_key_of_stopping_task(tx, [task_id for _, task_id in rows if task_id is not None])
@@ -355,9 +360,8 @@ def _delete_joined_calls(tx: Tx, keys: Sequence[str], cutoff: int) -> int:
 def _find_submissions(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
     """Finds the old audit entries of submissions whose tasks have ended.
 
-    Continues from the stored position. Even a short batch returns its last key, so that the key is stored.
-
-    No entry is read twice, so that of an unfinished task stays as long as the rest of the audit log.
+    It continues from the stored position. Even a short batch returns its last key, so that the key is stored.
+    No entry is read twice. An entry whose task is still unfinished therefore stays as long as the rest of the log.
     """
     after = after or audit_position.read()
     rows, _ = _oldest(tx, "orbit_audit_entry", "audit_id", "object_id, actor_kind, action", after, cutoff, size)
@@ -574,7 +578,7 @@ class Retention:
 
 
 def resume(kind: Kind, progress: Progress, *, dry_run: bool = False) -> Iterator[Batch]:
-    """Like `run`, but starts at the key in `progress`, and advances it."""
+    """Like `run`, but skips what `progress` says is done for a kind that `resumes` or `scans_table`, and updates it."""
     name = kind.name
     if kind.scans_table:
         if name not in progress.starts:

@@ -56,7 +56,11 @@ def _attempt_faults(rows: list[_TaskAttempt]) -> Iterator[str]:
 
 
 def leases() -> Iterator[Finding]:
-    """Checks that only leases in sequences outlast a time limit plus grace, and that no tasks share an attempt."""
+    """Checks that no two tasks share an attempt, and that leases end in time.
+
+    A lease must end by the task's deadline and by its attempt's timeout, plus the grace period. Tasks in a sequence are
+    exempt.
+    """
     grace = settings.ORBIT.finish_grace_ms * US_PER_MS
     rows = walk(
         "SELECT task_id, lease_until, deadline_at, started_at + attempt_timeout_ms * 1000, attempt_id, sequence_key,"
@@ -192,7 +196,7 @@ def lanes() -> Iterator[Finding]:
             text = f"{free} permits are free and {blocked} tasks wait, but only {claimable} can be claimed"
             yield Finding("lanes", name, text)
         if claimable_with_fairness_key:
-            continue  # If its key is held back, later tasks are claimable too.
+            continue  # If such a task's fairness key may start nothing, later tasks are claimable too.
         if claimable > free:
             yield Finding(
                 "lanes", name, f"{claimable} tasks are claimable, but only {free} permits are free", is_note=True

@@ -68,7 +68,10 @@ def catch_up_with_older_servers() -> None:
 
 
 def find_outdated(tx: Tx, after: str, cutoff: int, size: int) -> tuple[list[str], str | None]:
-    """Returns the outdated ones among the next sequences, and the ID to continue after."""
+    """Returns the outdated ones among the next sequences, and the ID to continue after.
+
+    Retention calls this and `request_rechecks` for its kind "sequences", which is why both take an unused `cutoff`.
+    """
     rows = tx.rows(
         f"SELECT s.sequence_id, {_IS_OUTDATED} FROM (SELECT * FROM orbit_sequence WHERE sequence_id > %s"
         f" ORDER BY sequence_id LIMIT {size}) s {_WITH_HEAD} ORDER BY s.sequence_id",

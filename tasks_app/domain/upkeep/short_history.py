@@ -134,7 +134,10 @@ def _audit_entries(task_ids: Collection[str]) -> QuerySet[AuditEntry]:
 
 
 def successes_from(period: int) -> str:
-    """The id above which a deleted task must have succeeded. If all tasks have this period, every id counts."""
+    """Returns the ID above which a deleted task must have succeeded, because other tasks are kept for longer.
+
+    `period` is that of succeeded tasks, in days. If other tasks are not kept for longer, it returns "", below every ID.
+    """
     longer = settings.ORBIT.retain_tasks_days
     return ids.id_floor(max(0, database_now_us() - longer * MS_PER_DAY * US_PER_MS)) if period < longer else ""
 

@@ -23,7 +23,10 @@ _KEY: Final = ("namespace_id", "tag", "task_id")
 
 
 class TagRowUpkeep:
-    """Passes over the rows without a final state. Once they are complete, those belong only to unfinished tasks."""
+    """The periodic job that passes over the tag rows without a final state, and completes the outdated ones.
+
+    Once all are complete, only the rows of unfinished tasks are left to read.
+    """
 
     def __init__(self) -> None:
         self._after: tuple[str, ...] = ()

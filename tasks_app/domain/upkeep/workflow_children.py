@@ -11,7 +11,7 @@ from tasks_app.states import Steps, TaskState
 def deletable_among(expired: Sequence[str], parents: dict[str, str]) -> list[str]:
     """Returns the expired tasks that no workflow needs. `parents` maps task IDs to their parents' IDs.
 
-    Keeps the children of an unsuccessful workflow for as long as that stays, because its replay reads them.
+    The children of an unsuccessful workflow are kept until it is deleted itself, because its replay would read them.
     """
     if not parents:
         return list(expired)

@@ -175,7 +175,7 @@ def _columns_after(hook: Webhook, delivery: Delivery, position: int) -> dict[str
     should_pause = delivery.answer == _GONE or delivery.at - since > PAUSED_AFTER_SECONDS * US_PER_SECOND
     backoff = backoff_ms(RETRY, failures, random.random())  # noqa: S311 - jitter
     return {
-        "position": position - 1,
+        "position": position - 1,  # The next try starts with this event again.
         "recent": recent,
         "failures": failures,
         "failing_since": since,

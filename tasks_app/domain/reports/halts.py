@@ -55,7 +55,9 @@ def page(halted: QuerySet[TaskSequence], *, limit: int, after: Position | None) 
     found = with_counts(rows[:limit])
     if len(rows) <= limit:
         return found, None
-    return found, (found[-1].halted_at, found[-1].head_id)
+    last_read = rows[limit - 1]  # `found` lacks a sequence that has ended since, so it may even be empty.
+    assert last_read.halted_at is not None
+    return found, (from_datetime(last_read.halted_at), last_read.head_id)
 
 
 def with_counts(sequences: Collection[TaskSequence]) -> list[Halt]:

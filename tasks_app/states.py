@@ -25,7 +25,7 @@ FINAL_STATES = frozenset({S.SUCCEEDED, S.FAILED, S.CANCELED, S.EXPIRED})
 UNFINISHED = frozenset(set(S) - FINAL_STATES)
 WAITING = frozenset({S.SCHEDULED, S.READY})
 NOT_STARTED = frozenset({S.SCHEDULED, S.READY, S.RESERVED})
-LEASED = frozenset({S.RESERVED, S.RUNNING})  # hold a lease and the running permits
+LEASED = frozenset({S.RESERVED, S.RUNNING})  # The task has a lease, and counts against concurrency limits.
 HOLDS_RESOURCE_KEY = frozenset({S.RESERVED, S.RUNNING, S.UNKNOWN})
 REPLAYABLE = frozenset({S.FAILED, S.EXPIRED, S.CANCELED})
 
@@ -45,8 +45,9 @@ assert all(not TRANSITIONS[end] for end in FINAL_STATES)
 
 
 class Lane(models.IntegerChoices):
-    """The part of the claim index that holds a READY task. Claims read OPEN and KEYED
-    (docs/internals/decisions/claim-index.md).
+    """The part of the claim index that a waiting task is in (docs/internals/decisions/claim-index.md).
+
+    Claims take READY tasks only from OPEN and KEYED.
 
     A SCHEDULED task is OPEN if it was delayed on purpose, and in BACK_OFF if it was tried before.
     """
@@ -107,6 +108,8 @@ class Finding(models.TextChoices):
 
 
 class EventType(models.TextChoices):
+    """What an event in a task's history records."""
+
     ACCEPTED = "ACCEPTED"
     STARTED = "STARTED"
     PROGRESS = "PROGRESS"
@@ -128,7 +131,9 @@ class EventType(models.TextChoices):
     WAITING = "WAITING"
 
 
-# All others increment the revision. These happen often, and must not make a cancel fail with a revision conflict.
+# Every other event increments the task's revision, which is its version number.
+# These events leave the revision unchanged, because they are frequent and would make a cancel that names a revision
+# fail with a conflict.
 EVENTS_WITHOUT_REVISION = frozenset(
     {EventType.YIELDED, EventType.PROGRESS, EventType.SIGNALED}
     | {EventType.STEP_BEGUN, EventType.STEP_DONE, EventType.STEP_UNDONE}
@@ -136,17 +141,25 @@ EVENTS_WITHOUT_REVISION = frozenset(
 
 
 class Policy(models.TextChoices):
-    AGED = "AGED", "Aged"
-    STRICT = "STRICT", "Strict"
+    """How a namespace orders its tasks."""
+
+    AGED = "AGED", "Aged"  # A priority is a head start, so a task that has waited long enough goes first.
+    STRICT = "STRICT", "Strict"  # A higher priority always goes first.
 
 
 class RetryMode(models.TextChoices):
+    """When a task may be run again."""
+
     NEVER = "NEVER", "Never"
-    SAFE = "SAFE", "Safe"
-    ON_REQUEST = "ON_REQUEST", "On request"  # stored as NEVER; see `rules.retries.mode_of`
+    SAFE = "SAFE", "Safe"  # The task is safe to repeat, even after a lost lease.
+    # Only when the task asks for it. It is stored as NEVER with a flag, so that a server of an earlier release does not
+    # take the task for safe to repeat.
+    ON_REQUEST = "ON_REQUEST", "On request"
 
 
 class RetryPriority(models.TextChoices):
+    """Whether a retry keeps the task's priority or gets a lower one."""
+
     KEEP = "KEEP", "Keep"
     LOWER = "LOWER", "Lower"
 

@@ -1,4 +1,8 @@
-"""Admin pages of workers: their status, queues, versions and handlers, and the tasks that they own."""
+"""Admin pages of workers: their status, queues, versions and handlers, and the tasks that they own.
+
+Each row is a `WorkerSession`. Importing this module also adds two tiles to the dashboard, and registers lookups for the
+admin pages of `tasks_app`, which may not import this app.
+"""
 
 import json
 from collections import Counter
@@ -61,6 +65,7 @@ add_tile(
 
 
 def _sessions_of(worker_name: str, namespace_ids: list[str]) -> list[str]:
+    """Returns the ids of a worker's sessions, so that other lists can be filtered by the worker's name."""
     found = WorkerSession.objects.filter(namespace_id__in=namespace_ids, worker_name=worker_name)
     return list(found.values_list("session_id", flat=True))
 
@@ -69,6 +74,7 @@ filters.register_session_lookup(_sessions_of)
 
 
 def _workers_with(credential_id: str) -> list[str]:
+    """Returns the names of the workers that are connected with a credential."""
     found = WorkerSession.objects.filter(credential_id=credential_id, connection_id__isnull=False)
     return list(found.order_by("worker_name").values_list("worker_name", flat=True))
 
@@ -89,7 +95,10 @@ class Versions(NamedTuple):
 
 
 def _contains(column: str, text: str) -> Q:
-    """A case-sensitive substring match. LIKE is much faster than INSTR on MariaDB, but ignores case on SQLite."""
+    """Returns a case-sensitive substring match, which tests both LIKE and INSTR.
+
+    LIKE discards most rows much faster on MariaDB. It ignores case on SQLite, so INSTR checks the remaining rows.
+    """
     return Q(**{f"{column}__contains": text}) & Q(GreaterThan(StrIndex(column, Value(text)), 0))
 
 
@@ -155,6 +164,8 @@ class HandlerVersionFilter(filters.NameFilter):
 
 
 class SilentSessionFilter(filters.UnresponsiveFilter):
+    """Finds the sessions that are marked as connected (`condition`) but whose `heartbeat` column is old."""
+
     title = _("unresponsive")
     heartbeat = "seen_at"
     condition = Q(connection_id__isnull=False)
@@ -190,7 +201,8 @@ DRAIN = AdminAction(
     right=Right.DRAIN,
     run=_drain,
     applies_to=lambda session: session.connection_id is not None and session.drain_requested_at is None,
-    # A drain that was meant for an earlier connection must not reach a later one.
+    # The action is refused if this text has changed since the form was shown, so that a drain that was meant for an
+    # earlier connection does not reach a later one.
     seen=lambda session: f"{session.node_id} · {session.connected_at:%Y-%m-%d %H:%M:%S}",
 )
 
@@ -242,7 +254,7 @@ class WorkerSessionAdmin(OrbitModelAdmin):
         css = {"all": ("orbit/workers.css",)}
 
     def get_queryset(self, request: Any) -> Any:
-        return filters.annotate_now(super().get_queryset(request))
+        return filters.annotate_now(super().get_queryset(request))  # Adds `now_us`, the database's time, to each row.
 
     def complete(self, rows: list[Any]) -> None:
         """Adds the queue names, running tasks and lost leases to a page of sessions, with one query for each."""
@@ -282,6 +294,7 @@ class WorkerSessionAdmin(OrbitModelAdmin):
         names = format_html_join(" ", "{}", ((columns.badge("neutral", columns.clipped(name)),) for name in shown))
         if rest := len(session.queue_names) - len(shown):
             names = format_html("{} {}", names, _("+%(number)s more") % {"number": rest})
+        # The changelist sets `shows_namespace` on each row if the list can span several namespaces.
         return _with_note(names, columns.clipped(session.namespace)) if session.shows_namespace else names
 
     @admin.display(description=_("Version"))
@@ -328,6 +341,7 @@ class WorkerSessionAdmin(OrbitModelAdmin):
             "slots": _slots_text(running_per_session(queue_ids).get(target.pk, 0), target.capacity),
             "flow_handler": FLOW_HANDLER,
             "flow_note": _FLOW_NOTE,
+            # Pairs of an owned task and a preview of its call, which is built from the start of its payload.
             "held": calls.with_calls(calls.with_payload_start(shown, may_read=operator.may(rights.Right.READ_PAYLOAD))),
             "unknown_count": sum(task.session_id == target.pk for task in unknown_tasks(target.namespace_id)),
             "held_count": len(owned_ids),

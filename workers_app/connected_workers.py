@@ -36,7 +36,7 @@ def connected_workers(*namespace_ids: str) -> list[Worker]:
 def workers_at(now_us: int, namespace_ids: Collection[str]) -> list[Worker]:
     """Like `connected_workers`, for a caller that knows the database's time."""
     alive = WorkerSession.objects.filter(seen_at__gt=now_us - SILENT_NODE_SECONDS * US_PER_SECOND)
-    free = alive.filter(disconnected_at=None, capacity__gt=0, draining=False, drain_requested_at=None)
+    accepting = alive.filter(disconnected_at=None, capacity__gt=0, draining=False, drain_requested_at=None)
     return [
         Worker(
             session_id=session.session_id,
@@ -47,7 +47,7 @@ def workers_at(now_us: int, namespace_ids: Collection[str]) -> list[Worker]:
             normal_reserved_slots=session.normal_reserved_slots,
             steps=session.steps,
         )
-        for session in free.filter(namespace_id__in=namespace_ids)
+        for session in accepting.filter(namespace_id__in=namespace_ids)
     ]
 
 
@@ -99,12 +99,14 @@ def stranded(tenants: Tenants = None) -> AttentionSummary:
             is_paused = (handler.namespace_id, handler.handler) in paused
             if not is_paused and (handler.handler, handler.handler_version) not in can_run:
                 found.append(f"{queue.application.name} / {queue.name}: {handler.handler}")
+    # The summary has a count, no time for the oldest item, and the names to show.
     return AttentionSummary(len(found), None, tuple(found))
 
 
 def _waiting_handlers(tx: Tx, queue: Queue) -> list[int]:
-    """Returns the handlers of the queue's claimable tasks. `DISTINCT` reads every task, so a long queue uses seeks."""
+    """Returns the handler ids of the queue's claimable tasks, which are those in the lanes OPEN and KEYED."""
     if queue.unfinished > statistics.LONG_QUEUE:
+        # `DISTINCT` would read every task. This takes one seek for each (lane, handler, tier) instead.
         groups = ready_groups(tx, queue.pk)
         return sorted({handler_ref for lane, handler_ref, _tier in groups if lane in (Lane.OPEN, Lane.KEYED)})
     rows = tx.rows(

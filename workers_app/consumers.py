@@ -47,12 +47,14 @@ class WorkerConsumer(AsyncWebsocketConsumer):
             await self.close(*refused.args)
             return
         await self.accept(SUBPROTOCOL)
+        # On a full server, this may close a connection of the application that has the most.
         has_room = self._hub.make_room_for(principal.application_id)
         if not has_room:
             await asyncio.sleep(limits.REFUSAL_SECONDS)  # Otherwise a rejected client would reconnect immediately.
-        address = (self.scope.get("client") or ("", 0))[0]
+        address = (self.scope.get("client") or ("", 0))[0]  # `client` is (host, port), if it is known.
         self._connection = self._hub.connect(principal=principal, address=address, transport=self)
         if has_room:
+            # A host that is not allowed does not refuse the socket. The worker is only told that HTTP calls will fail.
             self._connection.opened(api_refusal=handshakes.host_refusal(self.scope))
         else:
             reason = f"the node has reached its limit of {settings.ORBIT.max_connections} connections; try another node"
@@ -108,6 +110,7 @@ class WorkerConsumer(AsyncWebsocketConsumer):
         if not (token := handshakes.bearer_token(self.scope)):
             raise _Refused(REFUSED_TOKEN, "a bearer token is required")
         try:
+            # The application is not known yet, so the threads are shared fairly among tokens.
             principal = await self._hub.watch_pool.run(lambda: authenticate(token), key=token)
         except Unauthenticated:
             raise _Refused(REFUSED_TOKEN, "the token is not valid") from None

@@ -23,6 +23,7 @@ class DatabaseClock:
         """Records a reading that was just received. Of the recent readings, the one with the least delay is kept."""
         offset = now_us - time.monotonic_ns() // 1000
         now = time.monotonic()
+        # A delay makes the offset smaller, so the largest is the best. It is replaced when old, as clocks drift.
         if offset > self._offset_us or now - self._noted_at > READING_MAX_AGE_SECONDS:
             self._offset_us = offset
             self._noted_at = now

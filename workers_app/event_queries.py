@@ -22,12 +22,15 @@ _HANDLER = (
     f"CASE WHEN e.state = 'READY' THEN (SELECT CASE WHEN t.state = 'READY' THEN t.handler_ref END {_OF_TASK}) END"
 )
 _FREES_PERMIT = "e.state <> 'RUNNING' AND e.type <> 'ACCEPTED'"
-# The end of a task in a sequence counts as a freed key, because it can make a task of any queue ready.
+# The end of a task in a sequence counts as a freed key, because it can make a task of any queue ready. Callers only
+# test the value for NULL, so 0 stands in for a key.
 _KEY = "COALESCE(t.resource_ref, CASE WHEN t.sequence_key IS NOT NULL AND t.finished_at IS NOT NULL THEN 0 END)"
 _RESOURCE = f"CASE WHEN {_FREES_PERMIT} THEN (SELECT {_KEY} {_OF_TASK}) END"
 _WITH_DETAILS = f"{_COLUMNS}, {_APPLICATION} AS application_id, {_HANDLER} AS handler_ref, {_RESOURCE} AS resource_ref"
-_NO_DETAILS = f"{_COLUMNS}, '', NULLIF(0, 0), NULLIF(0, 0)"  # In a subquery, a plain NULL would count as text.
+# Empty details. `NULLIF(0, 0)` is an integer NULL: in a subquery, a plain NULL would count as text in the UNION.
+_NO_DETAILS = f"{_COLUMNS}, '', NULLIF(0, 0), NULLIF(0, 0)"
 _STOPS_ATTEMPT = "(e.type = 'CANCEL_REQUESTED' OR e.state IN ('CANCELED', 'EXPIRED'))"
+# Whether any resource key or sequence exists. If none does, the database can skip the subquery for each event.
 _KEYS_EXIST = (
     "((SELECT MAX(resource_ref) FROM orbit_resource_key) IS NOT NULL"
     " OR (SELECT MAX(sequence_id) FROM orbit_sequence) IS NOT NULL)"
@@ -111,7 +114,9 @@ def _of_tasks(tx: Tx, after: str, task_ids: Collection[str], columns: str, condi
     select = f"SELECT -1, {columns} FROM orbit_event e{hint} WHERE {condition}"
     if hint:
         return f"{select} AND e.event_id > %s AND e.task_id IN ({placeholders(task_ids)})", [after, *task_ids]
-    # Only that index can serve this comparison. With old statistics, PostgreSQL would prefer the primary key.
+    # PostgreSQL has no index hints, and with old statistics it would prefer the primary key. This comparison means
+    # "this task's events after `after`" in a form that only `event_of_task` can serve. `for_each` runs the select once
+    # per task, and `OFFSET 0` keeps the planner from merging it into a join.
     select += " AND (e.task_id, e.event_id) > ({first}, {after}) AND e.task_id <= {last} OFFSET 0"
     return tx.dialect.for_each(select, ("first", "after", "last"), [(task_id, after, task_id) for task_id in task_ids])
 
@@ -122,6 +127,7 @@ def _by_time(after: str, interest: Interest) -> list[Query]:
     It filters the newest events in the database, because no index has them by queue.
     """
     of_applications = "SELECT namespace_id FROM orbit_namespace WHERE application_id IN ({})"
+    # Each `{}` is filled with the placeholders for its ids. A condition without ids is left out.
     conditions = [
         (interest.polled_namespaces, "e.namespace_id IN ({})"),
         (interest.limited_queues, f"{_FREES_PERMIT} AND e.queue_id IN ({{}})"),

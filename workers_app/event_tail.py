@@ -10,6 +10,9 @@ worker may be waiting for its permit.
 An event announces work only if its task is still ready. The server that accepts a task has usually claimed it.
 
 While there are many events, a server reads only those of its `Interest`, so that it does not pay for others' tasks.
+
+An `Interest` lists the tasks, queues and namespaces that the server is waiting for. An event's *details* are its
+application, handler and resource key, which cost subqueries to read.
 """
 
 import time
@@ -40,13 +43,14 @@ class EventTail:
         self._load = load
         self._after: str | None = None  # the newest event id that was read
         self._needs_details = False
-        self._seen: OrderedDict[str, None] = OrderedDict()
+        self._seen: OrderedDict[str, None] = OrderedDict()  # Recently published event ids, because reads overlap.
         self._own: OrderedDict[tuple[str, str], float] = OrderedDict()  # (task, state) -> when it was committed here
 
     def record_local(self, hint: Hint) -> None:
         """Records a commit of this process, so that its event is not published twice."""
         if not hint.task_id or hint.kind not in (HintKind.WORK_ADDED, HintKind.TASK_CHANGED):
             return
+        # The `detail` of a TASK_CHANGED hint is the task's new state.
         state = TaskState.READY.value if hint.kind is HintKind.WORK_ADDED else hint.detail
         now = time.monotonic()
         self._own[hint.task_id, state] = now
@@ -63,6 +67,7 @@ class EventTail:
         If there are more than `ROWS_MAX`, the oldest are skipped: a server that busy is claiming anyway.
         """
         look_back_us = OVERLOAD_LOOK_BACK_US if self._load.is_heavy else LOOK_BACK_US
+        # Event ids are ordered by time, so this is the smallest id that an event of that moment can have.
         floor = ids.id_floor(now_us - look_back_us)
         with reading() as tx:
             if self._after is None:
@@ -75,8 +80,8 @@ class EventTail:
     def _window(self, tx: Tx, after: str, interest: Interest | None) -> Window:
         """Reads the events that match `interest`, or all events if there is none or it is too large.
 
-        Only other processes' events need details. A read leaves them out if the last one found no such event, and is
-        repeated if that was wrong.
+        Only other processes' events need details. A read leaves the details out if the previous read found no such
+        event. If this read finds one after all, it is repeated with details.
         """
         if interest is not None and sum(map(len, interest)) <= INTEREST_IDS_MAX:
             return read_matching(tx, after, interest)
@@ -94,7 +99,7 @@ class EventTail:
             if event.event_id in self._seen:
                 continue
             self._seen[event.event_id] = None
-            if len(self._seen) > ROWS_MAX * 4:
+            if len(self._seen) > ROWS_MAX * 4:  # Remember the events of a few full reads.
                 self._seen.popitem(last=False)
             # Cancellations and revocations are published even for local commits. A connection ignores duplicates.
             if event.type == EventType.CANCEL_REQUESTED:
@@ -122,7 +127,7 @@ def _hint(kind: HintKind, event: TailEvent, *, detail: str = "") -> Hint:
         event.namespace_id,
         event.queue_id,
         event.task_id,
-        handler_ref=event.ready_handler_ref or 0,
+        handler_ref=event.ready_handler_ref or 0,  # 0 means any handler.
         detail=detail,
         resource_key=event.resource_ref is not None,
     )

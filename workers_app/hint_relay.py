@@ -17,12 +17,12 @@ class HintRelay:
     def __init__(self) -> None:
         # The ids that long polls of a kind ("task" or "events") wait for. The server sets it.
         self.polled_ids: Callable[[str], Collection[str]] = lambda kind: ()
-        self.pace = PollPace()  # of the polls for other processes' events
+        self.pace = PollPace()  # Decides when to poll for other processes' events. The relay only shares it.
         self._pending: deque[Hint] = deque(maxlen=PENDING_MAX)
         self._subscribers: list[Callable[[Hint], None]] = []
         self._loop: asyncio.AbstractEventLoop | None = None
         self._unsubscribe: Callable[[], None] = lambda: None
-        self._is_waking = False
+        self._is_waking = False  # True while a call of `_deliver` is scheduled.
 
     def subscribe(self, subscriber: Callable[[Hint], None]) -> None:
         """Adds a subscriber. It is called in the event loop, and must not block."""

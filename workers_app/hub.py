@@ -97,7 +97,7 @@ class WorkersHub:
         )
         self._yields = Yields(dispatcher=self.dispatcher, pool=self.claim_pool, load=load)
         self._relay = relay
-        self.pace = relay.pace
+        self.pace = relay.pace  # Knows whether the server is idle, and whether it must poll for events.
         self._tick_timer = self.pace.timer()
         self._tail = EventTail(load)
         self._connections: dict[str, WorkerConnection] = {}
@@ -106,8 +106,8 @@ class WorkersHub:
         self._timers: list[asyncio.Task[None]] = []
         self._background = Background()
         self._stop_granting_claims: Callable[[], None] = lambda: None
-        self._watches = 0
-        self._closes_inquiries = False  # The last check closed some, so the next one looks for more.
+        self._watch_count = 0
+        self._just_closed_inquiries = False  # The last check closed some, so the next one looks for more.
         for pool in (self.claim_pool, self.watch_pool, self.commit_queues.pool, self.commit_queues.renewal_pool):
             telemetry.register_pool(pool)
 
@@ -115,6 +115,7 @@ class WorkersHub:
 
     async def start(self) -> None:
         self._relay.subscribe(self._on_local_hint)
+        # Let the transactions that accept tasks also claim them for waiting workers. This returns the unsubscriber.
         self._stop_granting_claims = immediate_claim.subscribe(ClaimsForNewWork(self.dispatcher))
         self._timers = [
             asyncio.create_task(self._keep_ticking()),
@@ -192,6 +193,7 @@ class WorkersHub:
         self._connections[connection.connection_id] = connection
         self._by_namespace[principal.namespace_id][connection.connection_id] = connection
         telemetry.CONNECTIONS.set(len(self._connections))
+        # Events are not read while there is no connection, so poll for a while to catch up.
         self.pace.expect_events()
         return connection
 
@@ -264,6 +266,7 @@ class WorkersHub:
         found = []
         for session in candidates:
             attempt = session.owned.get(hint.attempt_id) or session.owned.of_task(hint.task_id)
+            # A hint that names an attempt must not affect another attempt of the same task.
             if attempt is not None and (hint.attempt_id in ("", attempt.attempt_id)):
                 found.append((session, attempt.attempt_id))
         return found
@@ -295,7 +298,8 @@ class WorkersHub:
         telemetry.RUNNING.labels(state="running").set(running)
         telemetry.RUNNING.labels(state="reserved").set(reserved)
         if running or reserved:
-            self.pace.note_activity()  # A later tick must reset the gauges.
+            # Keep ticking for a while, so that the gauges are reset after the last attempt ends.
+            self.pace.note_activity()
         if self._connections and self._take_poll():
             await self._follow_events(now_us)
 
@@ -305,7 +309,7 @@ class WorkersHub:
         While there are many events, a server whose claims keep losing to other servers skips some ticks
         (`claiming/races.py`), unless a client's long poll is waiting.
         """
-        is_requested = self.pace.take_read()
+        is_requested = self.pace.take_read()  # True after a notification, or if notifications cannot be trusted.
         if not self._tail.is_busy:
             return is_requested
         has_long_poll = any(self._relay.polled_ids(kind) for kind in ("task", "events"))
@@ -323,16 +327,19 @@ class WorkersHub:
         if hints:
             self.pace.note_events()
         for hint in hints:
+            # Tell the other subscribers, such as long polls. `_on_local_hint` would record it as a local commit.
             self._relay.dispatch(hint, exclude=self._on_local_hint)
             self._handle_hint(hint)
         if skipped:
-            # An unread event may have added work just as the backlog ended. Assuming so costs at most one claim.
+            # The events of these queues were not read, and one may have added a task just as the backlog ended.
+            # Assuming that there is work costs at most one claim.
             self.dispatcher.work_found(skipped)
 
     def _queues_to_skip(self) -> set[str]:
         """Returns the queues for which this server needs no events about new tasks, because they have a backlog."""
         if index_bookmarks.current() is not None:
-            # Claims start at a remembered position in the index, and only a hint moves that back for a new task.
+            # Bookmarks are in use. Claims miss a new task that sorts before a bookmark unless its hint moves the
+            # bookmark back, so every event is needed.
             return set()
         skipped = self.dispatcher.backlogged_queues()
         for session in self._sessions():
@@ -374,9 +381,12 @@ class WorkersHub:
     async def _check_sessions(self, connected: list[session_checks.Connected]) -> session_checks.WatchReport:
         sessions = self._sessions()
         queues = {attempt.queue_id for session in sessions for attempt in session.owned if not attempt.is_running}
-        self._watches += 1
-        mark_seen = self._watches % session_checks.SEEN_EVERY_SECONDS == 0
-        inquiries = mark_seen or self._closes_inquiries or any(session.inquiries.is_enabled for session in sessions)
+        self._watch_count += 1
+        # Checks run once a second, so every few of them also write the sessions' heartbeats.
+        mark_seen = self._watch_count % session_checks.SEEN_EVERY_SECONDS == 0
+        inquiries = (
+            mark_seen or self._just_closed_inquiries or any(session.inquiries.is_enabled for session in sessions)
+        )
         return await self.watch_pool.run(
             lambda: session_checks.watch(connected, reserved_queues=queues, mark_seen=mark_seen, inquiries=inquiries)
         )
@@ -384,7 +394,8 @@ class WorkersHub:
     def _catch_up_on_events(self, newest_event_id: str) -> None:
         """Wakes the tick if notifications cannot be trusted, or if there is an event that it has not read."""
         if self.pace.must_poll:
-            self._tick_timer.resume()  # A frozen listener cannot report that its probes have stopped.
+            # The listener for notifications may have frozen, and then cannot itself end the tick's long wait.
+            self._tick_timer.resume()
         elif not self._tail.has_read(newest_event_id):
             self.pace.request_read()
             self._tick_timer.hurry()
@@ -392,7 +403,7 @@ class WorkersHub:
     async def _close_undeclared_inquiries(self, report: session_checks.WatchReport) -> None:
         """Closes a batch of the inquiries about restored tasks that this server's workers run but cannot answer."""
         subjects = undeclared_subjects(report.due_inquiries, [session.inquiries for session in self._sessions()])
-        self._closes_inquiries = bool(subjects)
+        self._just_closed_inquiries = bool(subjects)
         if subjects:
             await self.watch_pool.run(lambda: undeclared.close_some(subjects))
 

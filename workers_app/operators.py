@@ -31,7 +31,7 @@ def drain_session(
     """
     operator.require(Right.DRAIN)
     reason = clean_reason(reason)
-    require_own_namespace(operator, namespace_id, ABSENT)
+    require_own_namespace(operator, namespace_id, ABSENT)  # Another tenant's session is reported as not found.
 
     def run(tx: Tx) -> bool:
         session = WorkerSession.objects.select_for_update().filter(pk=session_id, namespace_id=namespace_id).first()
@@ -49,6 +49,7 @@ def drain_session(
         )  # fmt: skip
         return True
 
+    # If it is unknown whether the commit succeeded, run again: a second request changes nothing.
     return run_transaction(run, on_unknown=lambda: run_transaction(run))
 
 

@@ -3,6 +3,9 @@
 On PostgreSQL, a process announces its events with a notification. While these can be trusted and nothing happens, a
 server reads the event table only when it is notified. `orbit_project/serving/listener.py` reports the notifications,
 and the hub asks whether to read. All code here runs on the event loop.
+
+The *listener* is the database connection that receives the notifications. A poll's timer has three speeds: a long wait
+while the server is *quiet*, its normal interval after `resume`, and no wait after `hurry`.
 """
 
 import asyncio
@@ -49,7 +52,7 @@ class PollPace:
         self._is_read_due = True
 
     def take_read(self) -> bool:
-        """Returns whether to read the event tail now."""
+        """Returns whether to read new events now, and clears the request for a read."""
         is_due, self._is_read_due = self._is_read_due, False
         return is_due or self.must_poll
 
@@ -83,6 +86,7 @@ class PollPace:
 
     def note_notification(self) -> None:
         """Starts the polls at once, because another process has announced events."""
+        # A poll has just found events that seemed unannounced. This is their notification, so end the distrust.
         if monotonic() - self._unannounced_at < LATE_SECONDS:
             self._unannounced_at = -inf
         self.expect_events()

@@ -59,7 +59,7 @@ def watch(
         now_us = tx.now_us
         has_due = any(row.next_inquiry_at is not None and row.next_inquiry_at <= now_us for row in rows)
         due_inquiries = due_subjects(tx) if inquiries and has_due else frozenset()
-    taken_over = _check_owners(connected, rows)
+    taken_over = _revive_and_find_taken_over(connected, rows)
     unauthorised = _unauthorised(connected, principals)
     if mark_seen:
         _mark_seen([connection.claimant.session_id for connection in connected], now_us)
@@ -78,8 +78,8 @@ class _WatchedRow(NamedTuple):
     session_id: str
     connection_id: str | None
     drain_requested_at: int | None
-    next_inquiry_at: int | None  # of any queue; reading it here saves an idle server a statement
-    newest_event_id: str | None  # likewise
+    next_inquiry_at: int | None  # of any queue; it is read with the session to save a statement
+    newest_event_id: str | None  # of the whole table; read here for the same reason
 
 
 def _read_by_credential(
@@ -98,7 +98,7 @@ def _read_by_credential(
 
 
 def _read_watched(tx: Tx, credential_id: str, session_ids: Sequence[str]) -> tuple[Principal | None, list[_WatchedRow]]:
-    """Reads a credential, as `_consumer` returns it, and its sessions in one statement."""
+    """Reads a credential's principal (None if it may no longer consume) and its sessions in one statement."""
     credential, params = principal_query(tx, credential_id)
     rows = tx.rows(
         "SELECT s.session_id, s.connection_id, s.drain_requested_at,"
@@ -109,18 +109,19 @@ def _read_watched(tx: Tx, credential_id: str, session_ids: Sequence[str]) -> tup
         [*params, *session_ids],
     )
     if not rows:  # The sessions were deleted, which says nothing about the credential.
-        return _consumer(tx, tx.rows(credential, params)), []
+        return _principal_if_permitted(tx, tx.rows(credential, params)), []
+    # Each row has the session's columns and then the credential's, which are NULL if the join found none.
     split = len(_WatchedRow._fields)
     principal_rows = [row[split:] for row in rows if row[split] is not None]
-    return _consumer(tx, principal_rows), [_WatchedRow._make(row[:split]) for row in rows]
+    return _principal_if_permitted(tx, principal_rows), [_WatchedRow._make(row[:split]) for row in rows]
 
 
-def _check_owners(connected: Sequence[Connected], rows: Sequence[_WatchedRow]) -> frozenset[str]:
-    """Returns the connections whose session has another owner or is gone. A session without an owner is given back."""
+def _revive_and_find_taken_over(connected: Sequence[Connected], rows: Sequence[_WatchedRow]) -> frozenset[str]:
+    """Returns the connections whose session has another owner or is gone. Reconnects sessions that have no owner."""
     owners = {row.session_id: row.connection_id for row in rows}
     taken_over = set()
     for connection in connected:
-        owner = owners.get(connection.claimant.session_id, "")
+        owner = owners.get(connection.claimant.session_id, "")  # "" if the session was deleted
         if owner is None:  # It was marked as dead while this server could not reach the database.
             _revive(connection)
         elif owner != connection.connection_id:
@@ -163,7 +164,7 @@ def _mark_seen(session_ids: Sequence[str], now_us: int) -> None:
     run_transaction(run)
 
 
-def _consumer(tx: Tx, principal_rows: Sequence[tuple[Any, ...]]) -> Principal | None:
+def _principal_if_permitted(tx: Tx, principal_rows: Sequence[tuple[Any, ...]]) -> Principal | None:
     """Returns the credential's principal if it may still connect and consume."""
     try:
         principal = principal_of(tx, principal_rows)

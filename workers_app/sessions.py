@@ -4,6 +4,8 @@ A *session* is a worker's record in the database. It outlives a connection, so a
 and keep its attempts. A session's row names the one connection that owns it. The previous owner is closed as taken
 over (code 4409), immediately on the same server and within a second on another. A session's attempts are recorded in
 the task rows until they are released, finish or expire.
+
+If it is unknown whether a commit succeeded (`on_unknown`), the transactions here run again, as they are safe to repeat.
 """
 
 import json
@@ -29,7 +31,7 @@ from tasks_app.states import Action
 from workers_app.models import WorkerSession
 from workers_app.protocol.client_messages import Capability, Hello
 
-DEAD_AFTER_SECONDS = 120
+DEAD_AFTER_SECONDS = 120  # A session without a heartbeat for this long is marked as disconnected.
 PRUNE_AFTER_SECONDS = 24 * 3600
 PRUNE_BATCH = 200
 
@@ -81,6 +83,7 @@ def open_session(principal: Principal, hello: Hello, *, node_id: str, connection
             if session is None:
                 continue
             old_and_new_queues = sorted({*json.loads(session.queue_ids), *hello.queue_ids})
+            # Find the tasks that the session has reserved or running. While it has any, it can always be resumed.
             owned = held_by_session(tx, session_id, old_and_new_queues)
             gone_for_us = 0 if session.disconnected_at is None else tx.now_us - from_datetime(session.disconnected_at)
             if owned or gone_for_us <= SESSION_RESUME_SECONDS * US_PER_SECOND:
@@ -143,6 +146,7 @@ def close_session(session_id: str, connection_id: str, *, unstarted: Sequence[At
             resumed = session.select_for_update().first()
             if resumed is not None:
                 # A server keeps claiming for a connection until it detects the takeover, which takes up to a second.
+                # Ids are ordered by time, so this id separates those claims from the ones in the `welcome`.
                 first_id_after_resume = ids.id_floor(from_datetime(resumed.connected_at))
                 to_release = [ref for ref in unstarted if ref.attempt_id >= first_id_after_resume]
         if to_release:

@@ -11,7 +11,7 @@ from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 from workers_app.protocol.server_messages import RevokeReason
 
 _log = structlog.get_logger("orbit.workers")
-_levels = logging.getLogger("orbit.workers")
+_stdlib_logger = logging.getLogger("orbit.workers")  # for a cheap check of the level on hot paths
 
 CONNECTIONS = Gauge("orbit_worker_connections", "Open worker connections of this node", multiprocess_mode="livesum")
 CONNECTIONS_CLOSED = Counter(
@@ -46,6 +46,7 @@ POOL_SATURATION = Gauge(
     multiprocess_mode="livemax",
 )
 
+# Export each reason with the count 0 from the start.
 for _reason in RevokeReason:
     REVOKES.labels(reason=_reason.value)
 
@@ -57,12 +58,12 @@ def session_opened(session_id: str, worker_name: str, *, resumed: bool, held: in
 
 
 def attempt_started(session_id: str, attempt_id: str, task_id: str) -> None:
-    if _levels.isEnabledFor(logging.DEBUG):  # a hot path
+    if _stdlib_logger.isEnabledFor(logging.DEBUG):  # a hot path
         _log.debug("attempt started", session_id=session_id, attempt_id=attempt_id, task_id=task_id)
 
 
 def attempt_reported(session_id: str, attempt_id: str, task_id: str, state: str) -> None:
-    if _levels.isEnabledFor(logging.DEBUG):
+    if _stdlib_logger.isEnabledFor(logging.DEBUG):
         _log.debug("attempt reported", session_id=session_id, attempt_id=attempt_id, task_id=task_id, state=state)
 
 

@@ -3,6 +3,9 @@
 A reservation that is revoked for this reason *yields*, and its task is queued again after a short delay. The hub asks
 for a check when an urgent task is accepted, and in each scan cycle. A transaction decides which reservations yield
 (`tasks_app/domain/tasks/claims/yields.py`).
+
+A session is *full* if it has no capacity left. A task is *urgent* if its priority is above 0, and a worker may keep
+some slots (`normal_reserved_slots`) that urgent tasks cannot use.
 """
 
 import asyncio
@@ -40,7 +43,7 @@ class Yields:
         for session in sessions:
             claimant = session.offers.claimant
             if claimant.policy is not Policy.STRICT:
-                return  # the others are of the same namespace
+                return  # All these sessions are in one namespace, so none of them is STRICT.
             if hint.queue_id not in claimant.queue_ids:
                 continue
             if hint.handler_ref and hint.handler_ref not in claimant.handler_refs:
@@ -64,8 +67,8 @@ class Yields:
             self._background.spawn(self._run_check(session))
 
     async def _run_check(self, session: Session) -> None:
-        # After an error, the next scan checks again. A reservation that yielded unnoticed is dropped when its lease
-        # expires.
+        # An error is only logged, because the next scan checks again. If the transaction committed despite the error,
+        # the session drops the yielded reservations when their leases expire.
         await logging_errors(self._make_room(session), "yield")
         self._checking.remove(session)
         if session in self._check_again:
@@ -77,13 +80,15 @@ class Yields:
         claimant, unstarted = session.offers.claimant, session.offers.reservations_that_could_yield()
         if not unstarted:
             return
-        refs = [attempt.as_ref(claimant.namespace_id) for attempt in reversed(unstarted)]
-        slots = session.offers.free_urgent_slots
+        refs = [attempt.as_ref(claimant.namespace_id) for attempt in reversed(unstarted)]  # oldest first
+        free_urgent_slots = session.offers.free_urgent_slots
         limit = min(len(refs), settings.ORBIT.claim_batch)
-        urgent = urgent_limit(slots, [attempt.priority for attempt in unstarted])
+        urgent = urgent_limit(free_urgent_slots, [attempt.priority for attempt in unstarted])
+        # This describes the waiting tasks to compare with the reservations. The check does not claim them.
         request = ClaimRequest(claimant, claimant.queue_ids, limit, urgent)
         yielded = await self._pool.run(
-            lambda: yields.yield_reservations(request, refs, free_urgent_slots=slots), key=claimant.application_id
+            lambda: yields.yield_reservations(request, refs, free_urgent_slots=free_urgent_slots),
+            key=claimant.application_id,
         )
         for reservation in yielded:
             session.on_attempt_revoked(reservation.attempt_id, RevokeReason.YIELDED)

@@ -63,7 +63,8 @@ class _KeyQueue:
     running: int = 0
 
     def may_take_one(self, held: int, free: int) -> bool:
-        """Whether the key may take one more unit, given that it holds `held` and `free` are left."""
+        """Whether the key may take one more thread or place, given that it has `held` and `free` are left."""
+        # The server's own work has no key and no limit. A key may have at most 75% of what the other keys leave.
         return free > 0 if self.key is None else may_take(held, free)
 
 
@@ -95,7 +96,7 @@ class BoundedPool:
         self._billed_as = billed_as
         self._load = load
         self._lock = threading.Lock()
-        self._queues: dict[Hashable, _KeyQueue] = {}  # of keys with jobs, served longest ago first
+        self._queues: dict[Hashable, _KeyQueue] = {}  # The keys that have jobs. The least recently served comes first.
         self._workers: list[threading.Thread] = []
         self._free: list[_Inbox] = []  # of idle threads, the most recently used last
         self._running = 0
@@ -164,6 +165,7 @@ class BoundedPool:
             job, queue = taken
             began = time.thread_time()
             if job.future.set_running_or_notify_cancel():
+                # Count the job's database connection against its key's share of the connection pool.
                 borrow_for(self.name if queue.key is None else queue.key)
                 _perform(job)
             del taken, job  # a thread that waits must not keep the last result alive
@@ -186,7 +188,7 @@ class BoundedPool:
     def _fill_threads(self) -> None:
         """Assigns waiting jobs to free threads, until none is free or every waiting key has its share."""
         while (queue := self._next_queue()) is not None and (self._free or self._add_thread()):
-            self._queues[queue.key] = self._queues.pop(queue.key)  # to the end
+            self._queues[queue.key] = self._queues.pop(queue.key)  # Move the key to the end of the order.
             job = queue.waiting.popleft()
             self._waiting -= 1
             self._running += 1
@@ -216,7 +218,8 @@ class BoundedPool:
             return None
         for queue in self._queues.values():
             if queue.running >= THROTTLED_THREADS and self._is_throttled(queue.key):
-                continue  # hundreds may have been queued before the overload was noticed
+                # The throttle delays only new requests, and this key may have queued hundreds before it began.
+                continue
             runs_fewest = best is None or queue.running < best.running
             if queue.waiting and runs_fewest and queue.may_take_one(queue.running, free):
                 best = queue

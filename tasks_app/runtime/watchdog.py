@@ -21,8 +21,9 @@ from tasks_app.shared.exit_timer import ExitTimer
 logger = logging.getLogger(__name__)
 
 CHECK_SECONDS: Final = 5.0
-# 15 minutes, far beyond the timeouts of the database and of outbound calls, so an outage restarts nothing. Counting
-# checks leaves out the time for which the whole process was suspended.
+# A batch counts as hanging after this many checks (15 minutes). That is far beyond the timeouts of the database and of
+# outbound calls, so an outage restarts nothing. The watchdog counts checks instead of reading a clock, so that the time
+# for which the whole process was suspended does not count.
 CHECKS_MAX: Final = 180
 LOG_SECONDS: Final = 5.0
 EXIT_STATUS: Final = 1
@@ -78,7 +79,8 @@ def _watch() -> None:
 
 def _exit(detail: str, error: BaseException | None) -> NoReturn:
     try:
-        ExitTimer(EXIT_STATUS).start(LOG_SECONDS)  # The log itself may be what hangs.
+        # Writing to the log may hang too, so this timer ends the process after `LOG_SECONDS` in any case.
+        ExitTimer(EXIT_STATUS).start(LOG_SECONDS)
         logger.critical("background work has stopped, so the process exits", extra={"detail": detail}, exc_info=error)
     finally:
         os._exit(EXIT_STATUS)

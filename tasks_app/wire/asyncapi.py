@@ -9,7 +9,7 @@ SECURITY: Final = [{"$ref": "#/components/securitySchemes/bearer"}]
 
 
 def document(info: Schema, *, channels: Schema, operations: Schema, credential: str, **components: Schema) -> Schema:
-    """`credential` describes the bearer token that `SECURITY` refers to."""
+    """Returns the whole document. `credential` describes the bearer token that `SECURITY` refers to."""
     bearer = {"type": "http", "scheme": "bearer", "description": credential}
     return {
         "asyncapi": "3.1.0",
@@ -22,7 +22,7 @@ def document(info: Schema, *, channels: Schema, operations: Schema, credential: 
 
 
 def channel(address: str, description: str, names: Iterable[str], headers: Schema) -> Schema:
-    """One direction of a WebSocket, whose handshake has these `headers`."""
+    """Describes one direction of a WebSocket: the `names` of its messages, and the `headers` of its handshake."""
     return {
         "address": address,
         "description": description,
@@ -32,7 +32,7 @@ def channel(address: str, description: str, names: Iterable[str], headers: Schem
 
 
 def on(channel: str, *names: str) -> Schema:
-    """The messages of an operation, or of its reply."""
+    """Refers to the named messages on a channel, for use in an operation or in its reply."""
     return {
         "channel": {"$ref": f"#/channels/{channel}"},
         "messages": [{"$ref": f"#/channels/{channel}/messages/{name}"} for name in names],
@@ -40,4 +40,5 @@ def on(channel: str, *names: str) -> Schema:
 
 
 def correlation_id(member: str, description: str) -> Schema:
+    """Declares that this member of a message links a request and its reply."""
     return {"description": description, "location": f"$message.payload#/{member}"}

@@ -1,8 +1,8 @@
 """Checks the host name under which a client calls the API.
 
 By default, nginx replaces `Host` with the server's internal name. The SDK therefore repeats the host of its URL in
-`Orbit-Host`. Any caller can set either header, and both must name an allowed host. Only the API reads the second one,
-because it builds no links from the host and accepts no cookies.
+`Orbit-Host`. A request is accepted if either header names an allowed host. This weakens nothing, as any caller can set
+`Host` too. Only the API reads `Orbit-Host`, because the API builds no links from the host and accepts no cookies.
 """
 
 from django.conf import settings
@@ -23,6 +23,6 @@ def is_allowed(host: str) -> bool:
 
 
 def refusal(host: str) -> str:
-    """Explains the refusal to an authenticated worker and in the log, which may name the host."""
+    """Like `REFUSAL`, but names the host. Use it only for authenticated workers and for the log."""
     shown = ascii(host) if len(host) <= _SHOWN_CHARACTERS_MAX else f"of {len(host)} characters"
     return f"the Host header {shown} {_RULE}"

@@ -43,7 +43,7 @@ class Fields:
         return name in self._members and self._members[name].kind == "null"
 
     def node_of(self, name: str) -> JsonNode | None:
-        """Any JSON value, `null` included."""
+        """Returns the member whatever its type, even if it is `null`."""
         return self._members.get(name)
 
     def string(self, name: str) -> str | None:
@@ -59,10 +59,11 @@ class Fields:
         return node.boolean
 
     def identity(self, name: str) -> str | None:
+        """Reads an Orbit id (32 hex digits)."""
         return read_identity(self._members[name]) if name in self._members else None
 
     def instant(self, name: str) -> int | None:
-        """Microseconds since the epoch."""
+        """Reads an RFC 3339 timestamp, and returns it as microseconds since the epoch."""
         text = self.string(name)
         try:
             return None if text is None else parse_rfc3339(text)
@@ -130,7 +131,7 @@ def read_integer(node: JsonNode) -> int:
     written = node.raw
     if not written.lstrip("-").isdigit():
         raise InvalidArgument.field(node.path, "must be an integer, written without a decimal point or exponent")
-    if len(written) > _INTEGER_DIGITS_MAX + 1:
+    if len(written) > _INTEGER_DIGITS_MAX + 1:  # One more character allows for a minus sign.
         return -(10**_INTEGER_DIGITS_MAX) if written[0] == "-" else 10**_INTEGER_DIGITS_MAX
     return int(written)
 
@@ -178,5 +179,6 @@ def _require(node: JsonNode, kind: str, reason: str) -> None:
 
 
 def _unknown(key: str, known: Collection[str]) -> str:
+    """Returns the reason for refusing `key`, with a suggestion if only its case is wrong."""
     suggestion = next((name for name in known if name.casefold() == key.casefold()), None)
     return f"is not a known field; did you mean {suggestion}?" if suggestion else "is not a known field"

@@ -53,10 +53,12 @@ def array_of(items: Schema) -> Schema:
 
 
 def page(items: Schema) -> Schema:
+    """One page of a list response, with the cursor of the next page."""
     return response_object(items=array_of(items), next_cursor=nullable(STRING))
 
 
 def one_of(values: Iterable[str], **more: Any) -> Schema:
+    """A string that has one of these values. It uses `enum`, not the keyword `oneOf`."""
     return {"type": "string", "enum": list(values), **more}
 
 

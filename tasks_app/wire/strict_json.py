@@ -7,6 +7,8 @@
 Parsing uses the standard library's C scanner, with additional checks. Invalid UTF-8, byte order marks and lone
 surrogates are rejected before scanning, and duplicate keys and `NaN` in the scanner's hooks. Depth is also checked
 first, so that deep nesting cannot exhaust the scanner's recursion.
+
+A *path* locates a value for error messages, as in `items[3].task`. The path "" is the document itself.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ _SURROGATE = re.compile(r"\\u[dD][89a-fA-F]")
 _PLAIN_KEY = re.compile(r"[A-Za-z0-9_]{1,64}", re.ASCII)
 _PLAIN_KEY_AND_COLON = re.compile(rf'"({_PLAIN_KEY.pattern})"[ \t\n\r]*:[ \t\n\r]*', re.ASCII)
 _KEY_SHOWN_MAX = 64
-_EAGER_ROOT_MEMBERS_MAX = 64
+_EAGER_ROOT_MEMBERS_MAX = 64  # A root object with more members gets its member nodes only on demand.
 _PATH_LEVELS_MAX = 6  # depth limit of an error's path; a deeper error is reported at its ancestor
 
 _KINDS = {'"': "string", "{": "object", "[": "array", "t": "boolean", "f": "boolean", "n": "null"}
@@ -211,7 +213,9 @@ def _check_depth(encoded: bytes, depth_max: int) -> None:
     """
     if encoded.count(b"[") + encoded.count(b"{") <= depth_max:
         return
+    # Without the escaped quotes, every second piece between quotes lies outside the strings.
     outside = b"".join(encoded.replace(rb"\"", b"").split(b'"')[::2])
+    # Each opening bracket becomes +1 and each closing one -1, so the running sum is the depth.
     steps = array("b", outside.translate(_BRACKET_STEPS, _NOT_BRACKETS))
     if max(accumulate(steps), default=0) > depth_max:
         raise InvalidArgument.field("", f"must not be nested deeper than {depth_max} levels", limit=depth_max)
@@ -230,6 +234,7 @@ def _read(text: str, start: int) -> JsonNode:
         raise InvalidArgument.field("", reason) from None
     except _Fault as fault:
         raise InvalidArgument.field(_faulty_path(text, start), str(fault)) from None
+    # The root is an object whose members were read one by one. Its closing brace follows the last member.
     last_end = next(reversed(members.values()))._end if members else start + 1
     value = {key: child._value for key, child in members.items()}
     node = JsonNode(text, start, _after_white_space(text, last_end) + 1, value, "")
@@ -255,7 +260,10 @@ def _value_at(text: str, at: int) -> tuple[Any, int]:
 
 
 def _members(text: str, start: int, path: str, values: dict[str, Any] | None) -> Iterator[tuple[str, JsonNode]]:
-    """(key, node) of the object that begins at `start`; `values` are those of an earlier scan, None before one."""
+    """Yields (key, node) for each member of the object that begins at `start`.
+
+    `values` is the object's parsed value, if it has been scanned before. With None, each member is parsed here.
+    """
     at = _after_white_space(text, start + 1)
     if text[at : at + 1] == "}":
         return
@@ -303,7 +311,7 @@ def _elements(text: str, start: int, path: str, values: list[Any]) -> list[JsonN
 
 def _after_white_space(text: str, at: int) -> int:
     """Where the next character is that is not white space; `len(text)` at the end."""
-    if text[at : at + 1] > " ":  # compact documents need no search
+    if text[at : at + 1] > " ":  # All white space sorts at or below the space, so compact JSON needs no search.
         return at
     found = _NOT_WHITE_SPACE.search(text, at)
     return len(text) if found is None else found.start()
@@ -339,7 +347,7 @@ def _first_faulty_child(text: str, start: int, path: str) -> tuple[int, str] | N
         if opening == "{":
             key, at = _scan_string(text, at + 1, True)
             inner_path = child_path(path, key)
-            at = _after_white_space(text, _after_white_space(text, at) + 1)
+            at = _after_white_space(text, _after_white_space(text, at) + 1)  # Skip the colon.
         try:
             _, end = _value_at(text, at)
         except _Fault:

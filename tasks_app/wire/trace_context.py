@@ -12,6 +12,7 @@ def read_traceparent(text: str | None) -> str | None:
     if match is None:
         return None
     version, trace_id, parent_id, flags, suffix = match.groups()
+    # The standard declares the version ff and ids of all zeros invalid.
     if version == "ff" or trace_id == "0" * 32 or parent_id == "0" * 16:
         return None
     if version == "00" and suffix is not None:

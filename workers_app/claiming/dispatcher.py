@@ -13,6 +13,10 @@ notification of a commit. A *permit* is one place under a concurrency limit.
 
 Only the claim itself runs in a thread; all other code here runs on the event loop. A connection never waits for a
 claim: it requests tasks with `want` and receives them through `deliver`.
+
+A *claimant* describes what a worker may claim: its application, queues and handlers. A claim is *short* if it gets
+fewer tasks than it asked for. `scheduler.clear(...)` lifts suspensions, so that the matching workers claim again. With
+`work_known=False`, that claim is *speculative*: it counts against the worker's few polls per cycle.
 """
 
 import asyncio
@@ -114,10 +118,12 @@ class Dispatcher:
         self._connections: dict[str, tuple[Claiming, Claimant]] = {}
         self._silent: dict[str, SilentWorkerFilter] = {}  # by connection
         self._spreading: dict[str, Spreading] = {}  # by connection
-        self._peers = Peers()
+        self._peers = Peers()  # Caches the workers of each namespace, on all servers.
+        # Counts the claims that lose their tasks to other servers. The hub then polls for events less often.
         self.races = Races()
+        # How long a task that a claim has left to other workers may wait before this worker takes it after all.
         self._patience_seconds = min(PATIENCE_SECONDS_MAX, scheduler.limits.cycle_seconds)
-        self._credits: Credits = {}
+        self._credits: Credits = {}  # The state of the weighted round robin among the queues of STRICT namespaces.
         self._claims = Background()
         self._wake_up: asyncio.TimerHandle | None = None
         self._is_dispatch_scheduled = False
@@ -126,7 +132,7 @@ class Dispatcher:
         self._limited_applications: set[str] = set()
         self._exhausted_queues: set[str] = set()  # Their last claim wanted more tasks than there were.
         self._filling_queues: set[str] = set()  # Their last claim got all the tasks that it wanted.
-        self._slow_queues: set[str] = set()  # Their next task is claimed only for a free slot (`slow_keys.py`).
+        self._slow_queues: set[str] = set()  # Their next task is probably slow, so only a free slot may take it.
         self._shared_queues: set[str] = set()  # Their last claim left tasks to other workers (`spreading.py`).
 
     # -- Connections
@@ -160,6 +166,7 @@ class Dispatcher:
         """
         if connection_id in self._connections:
             connection, claimant = self._connections[connection_id]
+            # Room beyond the reserve means that a slot is free.
             if capacity > connection.reserve:
                 self._slot_freed(claimant)
             self._scheduler.set_reserve(connection_id, connection.reserve)
@@ -177,7 +184,7 @@ class Dispatcher:
         else:
             del self._silent[connection_id]
             _, claimant = self._connections[connection_id]
-            self.work_found(claimant.queue_ids)  # It has missed the hints.
+            self.work_found(claimant.queue_ids)  # No hints reach a silent worker, so it may have missed work.
 
     # -- Hints
 
@@ -269,10 +276,11 @@ class Dispatcher:
         return await self._pool.run(lambda: self._claim(request), key=request.claimant.application_id)
 
     def combined_claim(self, ended: Mapping[str, int], successor_queues: Iterable[str] = ()) -> LentClaim | None:
-        """Lends the next claim, if it is for a connection whose attempts are about to end (`ended` counts them).
+        """Lends the next claim, if it is for a connection whose attempts are about to end.
 
-        The caller runs it in the transaction that ends them, answers the workers, and then sets the outcome.
-        That transaction may wake the next task of a sequence in `successor_queues`.
+        `ended` counts those attempts by connection id. The caller runs the claim in the transaction that ends them,
+        answers the workers, and then sets the outcome. That transaction may make the next task of a sequence ready
+        in one of `successor_queues`, so those queues are resumed first.
         """
         for queue_id in successor_queues:
             self._scheduler.clear(queue_id=queue_id)
@@ -322,13 +330,15 @@ class Dispatcher:
         """Builds the request for a turn, passes it to `claim`, and awaits the outcome in the background."""
         connection, claimant = self._connections[str(turn.connection_id)]
         is_strict = claimant.policy is Policy.STRICT
+        # The allocation picks among the claimable tasks: by priority and queue weight, or else in index order.
         allocate: Allocate = Allocation(self._credits, claimant.namespace_id) if is_strict else in_order
         silent_filter = self._silent.get(connection.connection_id)
         if silent_filter is None:
             choose_tasks, slow_keys, share = allocate, connection.slow_keys, self._share(connection, turn)
         else:
             choose_tasks = silent_filter.restrict(allocate, turn.queue_ids, time.monotonic())
-            # A claim that leaves both a slow key's task and a free slot would be repeated at once.
+            # The filter may leave a slot free. If the claim also left a slow key's task for a free slot, the scheduler
+            # would repeat the claim at once, so a silent worker's claims ignore slow keys.
             slow_keys, share = frozenset(), None
         request = ClaimRequest(
             claimant,
@@ -344,7 +354,8 @@ class Dispatcher:
             share=share,
         )
         self._claims.spawn(self._run(turn, allocate, connection, claim(request)), "claim")
-        # The throttle delays the next claim, not this one, which already counts among the few that may run at once.
+        # Pause the application until the throttle admits it again, usually at once. This delays its next claim.
+        # Delaying this one would block one of the few places for running claims.
         self._scheduler.pause(claimant.application_id, paused=True)
         self._admit(claimant.application_id, partial(self._resume, claimant.application_id))
         return request
@@ -376,7 +387,7 @@ class Dispatcher:
             else:
                 self._claimed(turn, connection, outcome, began_ns)
                 if isinstance(allocate, Allocation):
-                    allocate.keep()
+                    allocate.keep()  # The claim has committed, so save the credits that it spent.
             self._dispatch_soon()
 
     def _claimed(self, turn: ClaimTurn, connection: Claiming, outcome: ClaimOutcome, began_ns: int) -> None:
@@ -420,7 +431,9 @@ class Dispatcher:
             self._shared_queues.difference_update(turn.queue_ids)
             return
         self._shared_queues.update(turn.queue_ids)
-        if not prefetches:  # Otherwise the worker's slots are full, and the next finish causes that claim.
+        # A worker that prefetches leaves tasks only when its slots are full, so its next finish causes that claim. For
+        # others, a timer does. A turn has one waitlist, so naming its first queue resumes all its queues.
+        if not prefetches:
             asyncio.get_running_loop().call_later(
                 self._patience_seconds + _TIMER_SLACK_SECONDS, self.work_found, turn.queue_ids[:1]
             )
@@ -430,6 +443,7 @@ class Dispatcher:
 
         If a start rate or a hold allows another start before the next cycle, it also sets a timer to claim then.
         """
+        # A claim that got some tasks does not say why it got no more, so any limit that applies may be the cause.
         is_short = 0 < len(outcome.offers) < turn.limit and not outcome.is_unlimited
         # An empty claim across several queues may hide that one of them is at its limit.
         may_hide_limit = turn.claimant.policy is Policy.STRICT and not outcome.offers and not outcome.is_unlimited

@@ -22,6 +22,7 @@ class ClaimsForNewWork:
 
     def __call__(self, queue_id: str, handler_ref: int) -> GrantedClaim | None:
         """Returns a claim if a worker is waiting for such a task and the event loop answers in time."""
+        # A worker can be waiting only if the queue's last claim ran out of tasks. If not, spare the event loop.
         if not self._dispatcher.has_run_out(queue_id):
             return None
         answer: Future[GrantedClaim | None] = Future()
@@ -39,6 +40,7 @@ class ClaimsForNewWork:
         try:
             if claim := self._dispatcher.claim_for_new_work(queue_id, handler_ref):
                 request, outcome = claim
+                # The accepting thread runs `request`, and then calls this function with the outcome.
                 granted = GrantedClaim(
                     request, lambda claimed: self._loop.call_soon_threadsafe(outcome.set_result, claimed)
                 )

@@ -46,12 +46,13 @@ class Peers:
         self._workers: dict[str, tuple[int, list[Worker]]] = {}  # by namespace, with the time of the read
 
     def forget(self, namespace_id: str) -> None:
+        """Drops the cached workers of a namespace, because one has connected or left."""
         self._workers.pop(namespace_id, None)
 
     def demand(self, tx: Tx, claimant: Claimant, queue_ids: Collection[str]) -> Demand | None:
         """Returns the tasks that wait in these queues and the slots of the peers, or None if there is no peer."""
         workers = {worker.session_id: worker for worker in self._connected(tx, claimant.namespace_id)}
-        own = workers.pop(claimant.session_id, None)
+        own = workers.pop(claimant.session_id, None)  # None if this worker is not listed, as when it is draining.
         if own is None:
             return None
         peers = [worker for worker in workers.values() if _can_replace(worker, own, queue_ids)]
@@ -60,6 +61,7 @@ class Peers:
         served = {queue_id for peer in peers for queue_id in peer.queue_ids}
         total_capacity = own.capacity + sum(peer.capacity for peer in peers)
         counts = _count_tasks(tx, served, queue_ids, waiting_max=total_capacity)
+        # Slots that a peer keeps for normal priorities cannot take every task, so they are not counted.
         slots = [Slots(counts[peer.session_id], peer.capacity - peer.normal_reserved_slots) for peer in peers]
         return Demand(counts[None], slots)
 
@@ -73,6 +75,7 @@ class Peers:
 
 def _can_replace(other: Worker, own: Worker, queue_ids: Collection[str]) -> bool:
     """Whether `other` can run every task that `own` could claim from these queues."""
+    # These are booleans: `>=` means that `other` supports the feature if `own` does.
     has_features = other.resource_keys >= own.resource_keys and other.steps >= own.steps
     return has_features and other.queue_ids.issuperset(queue_ids) and other.handlers >= own.handlers
 
@@ -86,6 +89,7 @@ def _count_tasks(
     """
     tasks = f"FROM orbit_task{tx.dialect.force_index('task_to_claim')} WHERE queue_id IN"
     owned = f"SELECT session_id, COUNT(*) {tasks} ({placeholders(owned_in)}) AND state = %s GROUP BY session_id"
+    # Tasks in the other lanes are waiting for a resource key or for a delay to end.
     claimable = f"state = 'READY' AND lane IN ({Lane.OPEN.value}, {Lane.KEYED.value})"
     waiting = f"SELECT 1 AS one {tasks} ({placeholders(waiting_in)}) AND {claimable} LIMIT %s"
     rows = tx.rows(

@@ -2,8 +2,8 @@
 
 Every server that sees a task before its claim has committed claims too, and all but one lose the race and find nothing.
 The more servers there are and the slower the database is, the more work is wasted. A server therefore skips some ticks
-of the hub's timer, until about half of its claims succeed. It does so only as far as all its workers lose, because it
-may be the only server for a worker's queues.
+of the hub's timer, until about half of its claims succeed. Each connection has its own interval and the shortest one
+applies, because this may be the only server for a worker's queues.
 """
 
 from typing import Final
@@ -27,9 +27,9 @@ class Races:
         del self._ticks_per_poll[connection_id]
 
     def note(self, connection_id: str, outcome: ClaimOutcome, *, expected_work: bool) -> None:
-        """Records a committed claim. Its connection may have closed meanwhile."""
+        """Records a committed claim. One that expected work and found none has lost a race."""
         ticks = self._ticks_per_poll.get(connection_id)
-        if ticks is None:
+        if ticks is None:  # The connection has closed meanwhile.
             return
         if outcome.offers:
             self._ticks_per_poll[connection_id] = max(1, ticks - 1)

@@ -17,6 +17,9 @@ A STRICT namespace always serves higher priorities first, and calls a task *urge
 `scheduler.py` puts connections on waitlists and suspends waitlists that have no work. This module chooses among the
 *open* waitlists, which are those with a request that can be served now. A queue is open if it has an open waitlist.
 An application is open if it has an open queue, is not paused, and has no running claim.
+
+A *cycle* is the polling interval. In each, a connection may make only a few *speculative* claims, for which no work is
+expected. One that has used them up is *paced*.
 """
 
 from __future__ import annotations
@@ -75,17 +78,18 @@ class Connection:
     waitlist_sets: tuple[tuple[Waitlist, ...], ...]  # with a free urgent slot, then without one
     waitlists: tuple[Waitlist, ...] = ()  # the waitlists that it is on now
     state: RequestState = RequestState.IDLE
-    capacity: int = 0
+    capacity: int = 0  # how many more tasks it has asked for
     reserve: int = 0  # this much of `capacity` would wait for a slot
-    urgent_capacity: int | None = None
-    claims: int = 0  # counted claims in the cycle `claims_cycle`
-    claims_cycle: int = -1
+    urgent_capacity: int | None = None  # how many of those may be urgent; None means all
+    claims: int = 0  # how many of its claims count against the limit of the cycle `claims_cycle`
+    claims_cycle: int = -1  # -1 until its first such claim
     last_full: bool = False  # its last claim got all that it asked for
     freed: bool = False  # it has freed capacity since its last claim began
 
     @property
     def eligible_waitlists(self) -> tuple[Waitlist, ...]:
         """The waitlists that it belongs on, which depend on whether it can take an urgent task."""
+        # Outside STRICT namespaces there is only one set, so the last is also the first.
         return self.waitlist_sets[-1 if self.urgent_capacity == 0 else 0]
 
     @property
@@ -163,6 +167,7 @@ class Waitlist:
         if not self.passes:
             return False
         with_free_slot = sum(connection.free_slots > 0 for connection in (*self.waiting, *self.paced))
+        # A connection that has passed is back on the waitlist, so `with_free_slot` includes it.
         return self.passes <= with_free_slot
 
     def has_free_slot_besides(self, connection: Connection) -> bool:
@@ -175,9 +180,9 @@ class Queue:
 
     key: QueueKey
     application: Application
-    number: int
-    last_turn: int
-    waitlists: int = 0
+    number: int  # unique; breaks ties in the heap
+    last_turn: int  # the application's `turns` when this queue was last served
+    waitlists: int = 0  # how many it has, open or not
     open_waitlists: dict[Waitlist, None] = field(default_factory=dict)
     listed: bool = False  # in its application's heap
 
@@ -187,15 +192,16 @@ class Application:
     """An application with connections. Applications are served in rounds."""
 
     name: str
-    round: int
-    last_served: int
+    round: int  # the round in which it gets its next turn
+    last_served: int  # a rising number, not a time
     connections: int = 0
     running: bool = False  # one of its claims is running
     paused: bool = False
     queues: dict[QueueKey, Queue] = field(default_factory=dict)
     open_queues: int = 0
-    turns: int = 0
-    due: list[tuple[int, int, Queue]] = field(default_factory=list)  # heap of (last turn, number, queue), some closed
+    turns: int = 0  # how many turns it has had
+    # The rotation: a heap of (last turn, number, queue). A closed queue stays in it until it reaches the top.
+    due: list[tuple[int, int, Queue]] = field(default_factory=list)
 
     def list_queue(self, queue: Queue) -> None:
         """Adds the queue to the rotation, unless it is already there."""

@@ -109,7 +109,7 @@ class ClaimScheduler:
         self._paced: dict[Connection, None] = {}
         self._unqueued: OrderedDict[Connection, int] = OrderedDict()  # -> the cycle when it found no request slot
         self._running: dict[int, tuple[ClaimTurn, Connection, Waitlist]] = {}
-        self._tickets = count(1)
+        self._tickets = count(1)  # numbers both the requests, to order them, and the turns
         self._cycle = 0
         self._cycle_began: float | None = None
         self._shut_down = False
@@ -140,7 +140,7 @@ class ClaimScheduler:
                 self._drop_member(waitlist)
         connection.application.connections -= 1
         self._round_robin.drop_if_unused(connection.application)
-        self._queue_unqueued()
+        self._admit_unqueued()
 
     def set_silent(self, connection_id: Hashable, *, is_silent: bool) -> None:
         """Moves the connection to the waitlists of silent workers (see `silent_workers.py`), or back."""
@@ -148,8 +148,8 @@ class ClaimScheduler:
         before = connection.waitlist_sets
         connection.waitlist_sets = self._waitlist_sets(connection.application, connection.claimant, is_silent=is_silent)
         if connection.state in (RequestState.WAITING, RequestState.PACED):
-            self._leave(connection)
-            self._enter(connection)
+            self._leave_waitlists(connection)
+            self._join_waitlists(connection)
         for waitlists in before:
             for waitlist in waitlists:
                 self._drop_member(waitlist)
@@ -168,7 +168,7 @@ class ClaimScheduler:
         """
         if capacity < 0:
             raise ValueError("capacity must not be negative")
-        self._advance(now)
+        self._advance_cycle(now)
         connection = self._connections[connection_id]
         connection.freed = connection.freed or capacity > connection.capacity
         connection.capacity = capacity
@@ -177,14 +177,14 @@ class ClaimScheduler:
             return
         if capacity == 0:
             self._withdraw(connection)
-            self._queue_unqueued()
+            self._admit_unqueued()
         elif connection.state is RequestState.IDLE:
             self._queue(connection)
         elif connection.state is not RequestState.UNQUEUED:
             may_claim_again = connection.state is RequestState.PACED and not self._has_spent_its_claims(connection)
             if may_claim_again or connection.waitlists != connection.eligible_waitlists:
-                self._leave(connection)
-                self._enter(connection)
+                self._leave_waitlists(connection)
+                self._join_waitlists(connection)
 
     # -- Claims
 
@@ -193,7 +193,7 @@ class ClaimScheduler:
 
         `running_attempts` has a count for each application. Within a round, the one with fewer goes first.
         """
-        self._advance(now)
+        self._advance_cycle(now)
         turns: list[ClaimTurn] = []
         while (first := self._first(running_attempts)) is not None:
             turns.append(self._turn(*first))
@@ -224,7 +224,7 @@ class ClaimScheduler:
 
         Otherwise changes nothing. This is for a claim that runs in the same transaction that adds the task.
         """
-        self._advance(now)
+        self._advance_cycle(now)
         if self._round_robin.any_open or len(self._running) >= self.limits.claims_at_once:
             return None
         waitlists = self._waitlists_by_scope.get(("queue", queue_id), {})
@@ -251,9 +251,9 @@ class ClaimScheduler:
     ) -> None:
         """Records that a claim reserved `claimed` tasks; None if it failed or did not run.
 
-        `exhausted` means that the claim found nothing more to claim, which counts as an empty result. `needs_slot`
-        means that it left a task that only a free slot may take, so the result is empty only while no slot is free.
-        After `left_to_others`, it is empty only when each connection with a free slot has claimed its share.
+        A claim that found nothing, or nothing more (`exhausted`), suspends its waitlist, with two exceptions. It left a
+        task that only a free slot may take (`needs_slot`), and a slot is free. Or it left tasks for other workers
+        (`left_to_others`), and a connection with a free slot has yet to claim its share.
 
         The connection's request continues with its remaining capacity. If it limits urgent tasks, report the new limit
         with `request`. Raises ValueError for a turn that is not running.
@@ -262,11 +262,11 @@ class ClaimScheduler:
             raise ValueError(f"claim {turn.number} is not running")
         if claimed is not None and not 0 <= claimed <= turn.limit:
             raise ValueError(f"claimed {claimed} of at most {turn.limit}")
-        self._advance(now)
+        self._advance_cycle(now)
         _, connection, waitlist = self._running.pop(turn.number)
         waitlist.passes = waitlist.passes + 1 if left_to_others else 0
         connection.last_full = claimed == turn.limit
-        if not connection.last_full:
+        if not connection.last_full:  # The known work is used up, unless more was announced during the claim.
             waitlist.expects_work = waitlist.hinted_known_work
         if claimed is None:
             # The claim failed. Retry in the next cycle, to avoid adding load to a struggling database.
@@ -285,7 +285,7 @@ class ClaimScheduler:
         self._round_robin.ended(connection.application)
         self._request_slots.pop(connection, None)
         connection.state = RequestState.IDLE
-        self._queue_unqueued()
+        self._admit_unqueued()
         if connection.capacity and not self._shut_down:
             self._queue(connection)
 
@@ -319,7 +319,7 @@ class ClaimScheduler:
         in_narrowest_scope = self._waitlists_by_scope.get(scopes[0], {}) if scopes else self._waitlists.values()
         for waitlist in tuple(in_narrowest_scope):
             if waitlist.hinted_known_work and waitlist.expects_work and not waitlist.empty:
-                continue  # it expects work already; a batch sends a hint for every task
+                continue  # It expects work already. This is common, as a batch sends a hint for every task.
             if handler_ref is not None and handler_ref not in waitlist.key.handler_refs:
                 continue
             if resource_key and not waitlist.key.resource_keys:
@@ -375,7 +375,7 @@ class ClaimScheduler:
 
     # -- Cycles and pacing
 
-    def _advance(self, now: float) -> None:
+    def _advance_cycle(self, now: float) -> None:
         """Starts a new cycle if one is due, so that suspended waitlists and paced connections can poll again."""
         if self._cycle_began is None:
             self._cycle_began = now
@@ -389,9 +389,9 @@ class ClaimScheduler:
             self._forget_empty(waitlist)
         self._round_robin.refresh(suspended)
         for connection in tuple(self._paced):
-            self._leave(connection)
-            self._enter(connection)
-        self._queue_unqueued()
+            self._leave_waitlists(connection)
+            self._join_waitlists(connection)
+        self._admit_unqueued()
 
     def _has_spent_its_claims(self, connection: Connection) -> bool:
         """Returns whether the connection has used up this cycle's claims, and has no reason to expect more tasks."""
@@ -415,7 +415,7 @@ class ClaimScheduler:
             connection.claims += 1
         limit = min(connection.capacity, self.limits.tasks_per_claim_max)
         if connection.reserve and not connection.last_full and waitlist.has_free_slot_besides(connection):
-            # There is no backlog, so a task in this reserve would be missing from the other connection's free slot.
+            # Tasks are scarce, so do not prefetch one that another connection could run at once.
             limit = min(limit, connection.free_slots or limit)
         urgent = connection.urgent_capacity
         turn = ClaimTurn(
@@ -429,10 +429,10 @@ class ClaimScheduler:
             free_slots=connection.free_slots,
         )
         connection.freed = False
-        if waitlist.hinted:
+        if waitlist.hinted:  # There may be new tasks, so every connection gets another chance at a share.
             waitlist.passes = 0
         waitlist.hinted = waitlist.hinted_known_work = False
-        self._leave(connection)
+        self._leave_waitlists(connection)
         connection.state = RequestState.RUNNING
         self._running[turn.number] = (turn, connection, waitlist)
         return turn
@@ -446,12 +446,12 @@ class ClaimScheduler:
         """
         oldest_unqueued_cycle = next(iter(self._unqueued.values()), self._cycle)
         if oldest_unqueued_cycle < self._cycle or not self._find_request_slot():
-            self._leave_unqueued(connection)
+            self._mark_unqueued(connection)
         else:
             self._request_slots[connection] = None
-            self._enter(connection)
+            self._join_waitlists(connection)
 
-    def _queue_unqueued(self) -> None:
+    def _admit_unqueued(self) -> None:
         """Gives request slots to the requests that found none in an earlier cycle, oldest first."""
         while self._unqueued:
             connection, cycle = next(iter(self._unqueued.items()))
@@ -459,7 +459,7 @@ class ClaimScheduler:
                 return
             del self._unqueued[connection]
             self._request_slots[connection] = None
-            self._enter(connection)
+            self._join_waitlists(connection)
 
     def _find_request_slot(self) -> bool:
         """Returns whether a request slot is free. If necessary, evicts a request that cannot be served now."""
@@ -469,7 +469,7 @@ class ClaimScheduler:
         if blocked is None:
             return False
         self._withdraw(blocked)
-        self._leave_unqueued(blocked)
+        self._mark_unqueued(blocked)
         return True
 
     def _is_blocked(self, connection: Connection) -> bool:
@@ -480,7 +480,7 @@ class ClaimScheduler:
         can_be_served = any(waitlist.serves(paced=paced) for waitlist in connection.waitlists)
         return connection.application.paused or not can_be_served
 
-    def _leave_unqueued(self, connection: Connection) -> None:
+    def _mark_unqueued(self, connection: Connection) -> None:
         connection.state = RequestState.UNQUEUED
         self._unqueued[connection] = self._cycle
 
@@ -488,12 +488,12 @@ class ClaimScheduler:
         """Withdraws the request and frees its request slot, unless its claim is running."""
         if connection.state is RequestState.RUNNING:
             return
-        self._leave(connection)
+        self._leave_waitlists(connection)
         self._request_slots.pop(connection, None)
         self._unqueued.pop(connection, None)
         connection.state = RequestState.IDLE
 
-    def _enter(self, connection: Connection) -> None:
+    def _join_waitlists(self, connection: Connection) -> None:
         """Puts the connection at the end of its waitlists."""
         paced = self._has_spent_its_claims(connection)
         connection.state = RequestState.PACED if paced else RequestState.WAITING
@@ -508,7 +508,7 @@ class ClaimScheduler:
                 self._empty.move_to_end(waitlist)
         self._round_robin.refresh(connection.waitlists)
 
-    def _leave(self, connection: Connection) -> None:
+    def _leave_waitlists(self, connection: Connection) -> None:
         """Takes the connection off its waitlists."""
         waitlists, connection.waitlists = connection.waitlists, ()
         self._paced.pop(connection, None)

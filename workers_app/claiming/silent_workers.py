@@ -25,6 +25,7 @@ class SilentWorkerFilter:
 
         `allocate` then chooses among all candidates, so that priorities and fairness apply as usual.
         """
+        # `choose` stores these times again only if it takes nothing, so a claim that takes tasks restarts the wait.
         earlier = self._first_seen.pop(queue_ids, {})
 
         def choose(

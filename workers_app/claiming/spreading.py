@@ -20,10 +20,12 @@ from tasks_app.limits import CAPACITY_MAX
 from tasks_app.rules.attempt_items import Claimant
 from workers_app.claiming.peers import Demand, Peers, Slots
 
-PATIENCE_SECONDS_MAX: Final = 1.0  # How long a task is left to others, unless the scan cycle is shorter.
-SUSPENSION_SECONDS: Final = 5.0  # If they do not take it, the worker leaves them nothing for this long.
-BACKLOG_SECONDS: Final = 1.0  # If they have no slot for its prefetched tasks, it does not ask again for this long.
-RECENT_SECONDS: Final = 1.0
+PATIENCE_SECONDS_MAX: Final = 1.0  # How long a task is left to other workers, unless the scan cycle is shorter.
+# If the other workers do not take a task in that time, this worker leaves them nothing for this long.
+SUSPENSION_SECONDS: Final = 5.0
+# If a prefetching worker finds that it need not leave any task, it skips that check for this long.
+BACKLOG_SECONDS: Final = 1.0
+RECENT_SECONDS: Final = 1.0  # How long a finish counts as recent.
 LONG_TASKS_MIN: Final = 4  # A worker that owns this many, and has finished none recently, shares single tasks too.
 
 _Arrival = tuple[str, int]  # A task and when it became available, so that a retry counts as new.
@@ -36,9 +38,9 @@ class Spreading:
         self._claimant = claimant
         self._peers = peers
         self._patience_seconds = patience_seconds
-        self._ended_at: deque[float] = deque()
+        self._ended_at: deque[float] = deque()  # the times of the recent finishes
         self._left_at: dict[tuple[str, ...], dict[_Arrival, float]] = {}  # when a task was first left, by queues
-        self._suspended_until = -inf
+        self._suspended_until = -inf  # Until then, claims take all their candidates.
 
     def attempts_ended(self, count: int, now: float) -> None:
         self._ended_at.extend([now] * count)
@@ -65,6 +67,7 @@ class Spreading:
                 return len(candidates)
 
             count = len(candidates)
+            # Read how many tasks wait and how busy the other workers are. None means that there is no other.
             demand = self._peers.demand(tx, self._claimant, {candidate.queue_id for candidate in candidates})
             if demand is not None:
                 rule = prefetch_share if prefetches else even_share
@@ -100,7 +103,7 @@ def even_share(own: Slots, demand: Demand) -> int:
         """Counts the tasks that it takes to fill every worker up to `level` tasks."""
         return sum(max(0, min(level, slots.total) - slots.owned) for slots in (own, *demand.peers))
 
-    # The lowest level at which all waiting tasks fit.
+    # Search for the lowest number of tasks per worker at which all waiting tasks fit, up to this worker's total.
     level = bisect_left(range(own.total), demand.waiting, key=room_below)
     return max(0, level - own.owned)
 
@@ -112,4 +115,4 @@ def prefetch_share(own: Slots, demand: Demand) -> int:
     """
     free_elsewhere = sum(peer.free for peer in demand.peers)
     is_backlog = demand.waiting >= own.total + free_elsewhere
-    return CAPACITY_MAX if is_backlog else max(own.free, demand.waiting - free_elsewhere)
+    return CAPACITY_MAX if is_backlog else max(own.free, demand.waiting - free_elsewhere)  # No worker can take more.

@@ -45,6 +45,7 @@ class Allocation:
         """Picks up to `limit` candidates, at most `urgent_limit` of them with a priority above 0."""
         credits = ChainMap(self._changed, self._credits)
         picked: list[Candidate] = []
+        # Candidates sort in dispatch order, and their `tier` is the negated priority.
         for priority, tier in groupby(sorted(candidates), key=lambda candidate: -candidate.tier):
             tier_limit = min(limit, urgent_limit) if priority > 0 else limit
             remaining = tier_limit - len(picked)
@@ -53,13 +54,15 @@ class Allocation:
             by_queue: dict[str, list[Candidate]] = defaultdict(list)
             for candidate in tier:
                 by_queue[candidate.queue_id].append(candidate)
-            counts, after = _share_tier(
+            counts, new_credits = _share_tier(
                 limit=remaining,
                 available={queue: len(by_queue[queue]) for queue in weights},
                 weights=weights,
                 credits={queue: credits.get((self._namespace_id, priority, queue), 0) for queue in weights},
             )
-            self._changed.update({(self._namespace_id, priority, queue): credit for queue, credit in after.items()})
+            self._changed.update(
+                {(self._namespace_id, priority, queue): credit for queue, credit in new_credits.items()}
+            )
             for queue, count in counts.items():
                 picked += by_queue[queue][:count]
         return picked

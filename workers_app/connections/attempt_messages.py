@@ -6,6 +6,9 @@ owns. `session.py` calls this module and sends the answers.
 
 A *late result* is a success that is reported after its lease has ended. If the task has become UNKNOWN meanwhile, it
 can still resolve the task. An application is *flooding* if it overloads the server with more requests than can wait.
+
+The answer LOST says that the worker no longer has the attempt. A refused `start` says the same with LEASE_LOST. A
+finish may name a reservation as `next`, to start it in the slot that the finish frees.
 """
 
 import asyncio
@@ -57,12 +60,12 @@ class AttemptMessages:
     queues: CommitQueues
     clock: DatabaseClock
     principal: Principal
-    starter: Starter
+    starter: Starter  # the worker's identity, as a start records it
     connection_id: str
     load: Load
     accepts_late_results: bool = False
     slow_keys: SlowKeys = field(default_factory=SlowKeys)
-    _delayed_answers: int = 0
+    _delayed_answers: int = 0  # how many answers `_delay_answer` is delaying now
     _progress_writes: dict[str, asyncio.Event] = field(default_factory=dict)  # by attempt id
 
     async def start(self, items: Sequence[Item]) -> list[Result]:
@@ -82,6 +85,7 @@ class AttemptMessages:
         attempt = self.owned.get(ref.attempt_id)
         if attempt is None:
             # Another connection started it before, or the start committed while the attempt was being revoked here.
+            # Its task, queue and priority are not known here, so they get neutral values.
             attempt = OwnedAttempt(
                 attempt_id=ref.attempt_id,
                 task_id=attempt_items.UNKNOWN_TASK,
@@ -98,13 +102,14 @@ class AttemptMessages:
     async def renew(self, items: Sequence[RenewItem]) -> list[Result]:
         """Extends leases and stores progress. A worker that keeps renewing too early gets its answer late."""
         for item in items:
+            # Progress normally writes an event too. A flooding application's progress does not, to save work.
             item.with_event = self.principal.application_id not in self.load.flooding
         with self._writing_progress([item.attempt_id for item in items if item.percent is not None]):
             results = await self._commit(self.queues.renew, items)
         now_us = self.clock.now_us()
-        is_flood = False
+        renews_too_often = False
         for index, (item, result) in enumerate(zip(items, results, strict=True)):
-            if result.lease_until is None:
+            if result.lease_until is None:  # The renewal was refused.
                 self._forget(item.ref, running=True)
                 continue
             if item.progress_fault is not None:
@@ -112,8 +117,8 @@ class AttemptMessages:
             attempt = self.owned.get(item.attempt_id)
             if attempt is not None:
                 self._note_renewal(item, attempt, lease_until=result.lease_until, now_us=now_us)
-                is_flood |= attempt.early_renewals > EARLY_RENEWALS_MAX
-        if is_flood:
+                renews_too_often |= attempt.early_renewals > EARLY_RENEWALS_MAX
+        if renews_too_often:
             await self._delay_answer()
         return results
 
@@ -132,7 +137,7 @@ class AttemptMessages:
 
     @contextmanager
     def _writing_progress(self, attempt_ids: Sequence[str]) -> Iterator[None]:
-        """Makes the finishes of these attempts wait. One that committed first would discard their progress."""
+        """Makes finishes of these attempts wait, because progress that commits after a finish is discarded."""
         written = asyncio.Event()
         self._progress_writes.update(dict.fromkeys(attempt_ids, written))
         try:
@@ -146,7 +151,7 @@ class AttemptMessages:
     def _is_progress_due(self, item: RenewItem, attempt: OwnedAttempt, now_us: int) -> bool:
         """Whether the renewal carries progress, and enough time has passed since the last one to justify it.
 
-        A worker that is already being delayed gets no exception: the delay itself would create the interval.
+        It is always False while the worker's answers are delayed, because the delay itself would make that time pass.
         """
         is_delayed = attempt.early_renewals >= EARLY_RENEWALS_MAX or self.principal.application_id in self.load.flooding
         has_waited = attempt.renewed_at > 0 and now_us - attempt.renewed_at >= PROGRESS_INTERVAL_US
@@ -173,6 +178,7 @@ class AttemptMessages:
             if result.answer is Answer.LOST:
                 self._forget(item.ref, running=True)
             if self._is_late(item, result) and item.event is attempt_items.StepEvent.DONE:
+                # If the task is UNKNOWN because of this step, the result lets it continue in a new attempt.
                 accept = partial(late_results.accept_step, item, self.starter)
                 await self.queues.pool.run(accept, key=self.principal.application_id)
         return results
@@ -197,13 +203,14 @@ class AttemptMessages:
         attempt = self.owned.get(item.attempt_id)
         if attempt is not None:
             item.connection_id = self.connection_id
+            # Finishing a task of a sequence may make the next one ready, so this queue is worth a claim.
             item.successor_queue_id = attempt.queue_id if attempt.is_in_sequence else ""
             if attempt.started_at is not None:
                 self.slow_keys.task_finished(
                     attempt.queue_id, attempt.fairness_key, started_at=attempt.started_at, now_us=self.clock.now_us()
                 )
         if item.next is not None and item.next.fencing_token != attempt_items.NO_TOKEN:
-            item.starter = self.starter
+            item.starter = self.starter  # This lets the same transaction start `next`.
 
     async def _finish(self, items: Sequence[FinishItem]) -> list[Result]:
         """Commits the finishes, and drops the attempts that have ended."""
@@ -211,7 +218,7 @@ class AttemptMessages:
         for item, result in zip(items, results, strict=True):
             if result.answer is Answer.LOST:
                 self._forget(item.ref, running=True)
-            elif result.state is not None:
+            elif result.state is not None:  # The finish is stored, and this is the task's new state.
                 attempt = self.owned.drop(item.attempt_id)
                 task_id = attempt_items.UNKNOWN_TASK if attempt is None else attempt.task_id
                 telemetry.attempt_reported(self.starter.session_id, item.attempt_id, task_id, result.state.value)
@@ -228,6 +235,7 @@ class AttemptMessages:
         }
         if not late:
             return results
+        # End the expired leases that no sweep has reached. This returns the tasks for which a late success may count.
         expire = partial(late_results.expire_leases, [item.ref for item in late.values()])
         decidable = await self.queues.pool.run(expire, key=self.principal.application_id)
         for number, item in late.items():
@@ -257,6 +265,7 @@ class AttemptMessages:
             if result.answer is Answer.RELEASED:
                 self.owned.drop(item.attempt_id)
             else:
+                # `unsent` marks the release of an attempt that its claim started but the worker never ran.
                 self._forget(item.ref, running=item.ref.unsent)
         return results
 

@@ -31,6 +31,6 @@ class Capacity(NamedTuple):
         return max(0, self.total - self.normal_reserved_slots - owned_urgent)
 
     def worth_claiming(self, owned: int) -> int:
-        """Returns how many tasks to request. A reserve is refilled only when it is at least half empty."""
+        """Returns how many tasks to request. To save claims, it is 0 until at least half of the reserve is empty."""
         free = self.total - owned
         return free if free > 0 and 2 * free >= self.reserve else 0

@@ -1,7 +1,7 @@
 """Commits the messages of all connections in batches.
 
 Each application has one *dispatch loop*: the finishes, releases and starts that its workers send during one transaction
-form the next one. That also claims tasks, if the scheduler's next turn is for one of the finishing workers.
+form the next transaction. It also claims tasks, if the scheduler's next turn is for one of the finishing workers.
 
 Steps and renewals are batched separately. No thread waits for a locked task, and each application has a fair share of
 the threads, so a long lock on one application's rows does not delay the others. Renewals have a thread and a database
@@ -40,8 +40,8 @@ from workers_app.connections.group_commit import Batcher, Transaction, in_thread
 T = TypeVar("T", bound=Item)
 
 BATCH_ITEMS_MAX = 128
-REQUESTS_MAX = 8192
-WAITING_MAX = 1024
+REQUESTS_MAX = 8192  # messages that may wait in one commit queue
+WAITING_MAX = 1024  # jobs that may wait for a thread of one pool
 LOCKED_PAUSE_SECONDS_MIN, LOCKED_PAUSE_SECONDS_MAX = 0.005, 0.25
 
 
@@ -77,7 +77,8 @@ class CommitQueue(Generic[T]):
         return results
 
 
-# Returns the claim that may share a transaction with finishes, if any. See `Dispatcher.combined_claim`.
+# Takes the number of finishes by connection, and the queues in which they may make a sequence's next task ready.
+# Returns a claim to run in the same transaction and a future for its outcome, or None.
 CombinedClaim = Callable[[Mapping[str, int], set[str]], LentClaim | None]
 
 
@@ -105,16 +106,18 @@ class CommitQueues:
         successor_queues = {item.successor_queue_id for item in finishes if item.successor_queue_id}
         finishes_by_connection = Counter(item.connection_id for item in finishes)
         combined = self._combined_claim(finishes_by_connection, successor_queues)
+        # `run_cycle` commits the items, and the claim if there is one, in one transaction.
         if combined is None:
             return await pool.run(lambda: run_cycle(_with_tasks(items)).results, key=key)
-        request, claimed = combined
+        request, outcome_future = combined
         outcome: ClaimOutcome | None = None
         try:
             results, outcome = await pool.run(lambda: run_cycle(_with_tasks(items), request), key=key)
             return results
         finally:
-            # Only after the connections have dropped the finished attempts: the claimed tasks take their slots.
-            asyncio.get_running_loop().call_soon(claimed.set_result, outcome)
+            # The claimed tasks take the slots of the finished attempts, so the connections must drop those first.
+            # `call_soon` therefore delays the outcome until the results have been passed on.
+            asyncio.get_running_loop().call_soon(outcome_future.set_result, outcome)
 
     def close(self, *, wait_seconds: float) -> None:
         self.pool.close(wait_seconds=wait_seconds)
@@ -139,7 +142,10 @@ def _may_retry_in_parts(error: BaseException) -> bool:
 
 
 def _with_tasks(items: Sequence[T]) -> Sequence[T]:
-    """Looks up the tasks of attempts that their connection does not own. Unknown attempts are answered LOST."""
+    """Fills in the task ids that the connections did not know, in place, and returns the items.
+
+    An attempt that the database does not know either keeps `UNKNOWN_TASK`, and is later answered LOST.
+    """
     unknown: dict[tuple[str, frozenset[str] | None], list[AttemptRef]] = defaultdict(list)  # by namespace and scope
     for item in items:
         for ref in item.attempts:

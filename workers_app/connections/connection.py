@@ -100,7 +100,8 @@ class WorkerConnection:
     def opened(self, *, api_refusal: str | None = None) -> None:
         """Starts the timeout for `hello`.
 
-        `api_refusal` says why the worker's HTTP requests would fail. It is still served, as plain tasks need none.
+        `api_refusal` says why the worker's HTTP requests would fail. The worker is still served, because
+        plain tasks make no HTTP requests.
         """
         self._api_refusal = api_refusal
         self._hello_wait.start(on_timeout=lambda reason: self.end(CloseCode.SILENT, reason))
@@ -121,6 +122,7 @@ class WorkerConnection:
         except ProtocolError as error:
             self.end(CloseCode.PROTOCOL, error.message, in_reply_to=error.seq)
             return
+        # Any message shows that the worker is not frozen, even if its answer has to wait.
         self.session.message_received()
         await self._in_flight.acquire()
         task = asyncio.create_task(self.session.answer(message))
@@ -135,7 +137,7 @@ class WorkerConnection:
         """Opens or resumes the session in the database, and answers with `welcome`. Raises ProtocolError."""
         node, principal = self._node, self.principal
         self._hello_wait.accept_hello()  # Raises for a second `hello`.
-        hello.check_policy(principal.policy)
+        hello.check_policy(principal.policy)  # Raises if its reserved slots do not suit the namespace.
         try:
             # This runs in a database thread. `key` gives each application its fair share of those threads.
             opened = await node.commit_queues.pool.run(
@@ -154,7 +156,7 @@ class WorkerConnection:
     async def _begin_session(self, hello: client_messages.Hello, opened: sessions.OpenedSession) -> None:
         """Creates the `Session`, sends `welcome` and starts the offers."""
         node, principal = self._node, self.principal
-        node.clock.sync(opened.now_us)
+        node.clock.sync(opened.now_us)  # Updates the server's estimate of the database's time.
         session = self.session = Session(hello, opened, connection=self, node=node)
         node.take_over(opened.session_id, self)
         telemetry.session_opened(

@@ -9,6 +9,9 @@
 
 The worker and the server can each request a drain, both at the same time, so each side's drain has its own state. No
 state ever moves backwards.
+
+NORMAL and NODE_RESTARTS are close codes; the second makes the worker reconnect. An attempt is *sent* once its offer has
+gone to the worker (`is_delivered`).
 """
 
 from enum import Enum, auto
@@ -100,6 +103,7 @@ class Drains:
     async def _revoke_then_close_when_empty(self) -> None:
         await self._connection.send(server_messages.drain())
         try:
+            # The protocol has no revoke reason for a drain, so this uses CAPACITY.
             await self._offers.revoke(self._owned.unstarted_newest_first(), RevokeReason.CAPACITY)
         finally:  # If the database is unavailable, the reservations expire instead.
             self._server = ServerDrain.CLOSE_WHEN_EMPTY

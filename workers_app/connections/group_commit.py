@@ -52,8 +52,8 @@ class _Queue(Generic[Item, Result]):
 
     key: Hashable
     waiting: deque[_Request[Item, Result]] = field(default_factory=deque)
-    active: dict[asyncio.Task[None], float] = field(default_factory=dict)  # -> when it started
-    timer: asyncio.TimerHandle | None = None
+    active: dict[asyncio.Task[None], float] = field(default_factory=dict)  # each with its start time
+    timer: asyncio.TimerHandle | None = None  # calls `_flush` again
 
 
 class Batcher(Generic[Item, Result]):
@@ -81,6 +81,7 @@ class Batcher(Generic[Item, Result]):
         self._requests_max = requests_max
         self._splits = splits
         self._load = load
+        # How long to wait for a running transaction: a multiple of recent durations, and at least `wait_seconds`.
         self._patience = patience.Patience(wait_seconds)
         self._queues: dict[Hashable, _Queue[Item, Result]] = {}
         self._waiting = 0
@@ -88,6 +89,7 @@ class Batcher(Generic[Item, Result]):
     async def run(self, items: Sequence[Item], *, key: Hashable) -> Sequence[Result]:
         """Returns the results for `items` after the commit. Raises PoolSaturated or the transaction's error."""
         queue = self._queues.get(key) or _Queue(key)
+        # A key may use at most 75% of the places that the other keys leave.
         if not may_take(len(queue.waiting), self._requests_max - self._waiting):
             raise PoolSaturated("too many requests are waiting")
         self._queues[key] = queue
@@ -95,7 +97,8 @@ class Batcher(Generic[Item, Result]):
         queue.waiting.append(request)
         self._waiting += 1
         if len(queue.waiting) == 1:
-            asyncio.get_running_loop().call_soon(self._flush, queue)  # after the other requests of this iteration
+            # Flush only after the other requests of this event loop iteration have arrived, so that they join.
+            asyncio.get_running_loop().call_soon(self._flush, queue)
         return await request.results
 
     def _flush(self, queue: _Queue[Item, Result]) -> None:
@@ -156,7 +159,7 @@ class Batcher(Generic[Item, Result]):
     def _on_done(self, queue: _Queue[Item, Result], task: asyncio.Task[None]) -> None:
         self._patience.record(time.monotonic() - queue.active.pop(task))
         if not task.cancelled():
-            task.result()  # raises a bug in this module, so that it is logged
+            task.result()  # `_commit` handles database errors, so this raises only a bug, which the loop then logs.
         self._flush(queue)
 
     async def _commit(self, batch: list[_Request[Item, Result]], pool: BoundedPool, key: Hashable) -> None:
@@ -181,7 +184,11 @@ class Batcher(Generic[Item, Result]):
                 request.results.set_result(part)
 
     async def _commit_in_parts(self, batch: list[_Request[Item, Result]], pool: BoundedPool, key: Hashable) -> None:
-        """Retries different kinds of items side by side, so that none waits for another's lock, or else in halves."""
+        """Retries a failed batch in parts.
+
+        Requests with different types of items are retried concurrently, so that no type waits for another's lock.
+        A batch of one type is retried in halves.
+        """
         by_kind: dict[frozenset[type], list[_Request[Item, Result]]] = defaultdict(list)
         for request in batch:
             by_kind[frozenset(map(type, request.items))].append(request)

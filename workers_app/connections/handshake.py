@@ -1,4 +1,8 @@
-"""Waits for a worker's `hello`, and builds the session's claimant and the `welcome` from it."""
+"""Waits for a worker's `hello`, and builds the session's claimant and the `welcome` from it.
+
+`hello` is a worker's first message, and `welcome` is the answer. A *claimant* describes which tasks the worker may
+claim.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -57,7 +61,7 @@ def claimant(principal: Principal, hello: Hello, opened: OpenedSession) -> Claim
         policy=principal.policy,
         session_id=opened.session_id,
         queue_ids=hello.queue_ids,
-        handler_refs=tuple(sorted(opened.capabilities)),
+        handler_refs=tuple(sorted(opened.capabilities)),  # Its keys are the ids of the worker's handlers.
         resource_keys=hello.resource_keys,
     )
 
@@ -75,6 +79,7 @@ def welcome(principal: Principal, hello: Hello, opened: OpenedSession, *, node_i
         namespace_policy=principal.policy,
         resumed=opened.resumed,
         held=opened.owned,
+        # None tells the worker to send no logs: it does not support them, or the server keeps none.
         log_bytes_max=LOG_BYTES_MAX if hello.logs and settings.ORBIT.retain_task_logs_days else None,
         inquiries=hello.inquiries,
         api_refusal=api_refusal,

@@ -19,11 +19,13 @@ from workers_app.sessions import OpenedSession
 
 
 class InquiryMessages:
-    """Serves one session. Unless its `hello` set `inquiries`, it gets no inquiry and its answers are LOST."""
+    """Serves one session. Unless its `hello` set `inquiries`, it gets no inquiry and its answers are refused."""
 
     def __init__(self, principal: Principal, hello: Hello, opened: OpenedSession, pool: BoundedPool) -> None:
         self.is_enabled = hello.inquiries
-        self._capabilities = opened.capabilities if hello.inquiries else {}
+        self._capabilities = opened.capabilities if hello.inquiries else {}  # (name, version) by handler id
+        # How each handler can find out an outcome, by handler id: from a completion record, with a reconcile function,
+        # or not at all (UNDECLARED).
         self.declarations = {
             handler_ref: hello.declarations.get(capability, UNDECLARED)
             for handler_ref, capability in self._capabilities.items()
@@ -47,7 +49,7 @@ class InquiryMessages:
         """Records an answer, or takes the next inquiry, and returns the reply. Runs in a database thread."""
         if isinstance(message, Answer):
             return server_messages.answered(re=message.seq, outcome=answering.answer(self._respondent, message.reply))
-        question = asking.take(self._respondent)
+        question = asking.take(self._respondent)  # Assigns a due inquiry to this worker.
         if question is None:
             return server_messages.inquired(re=message.seq)
         capability = self._capabilities[question.about.task.handler_ref]
@@ -58,8 +60,8 @@ class InquiryMessages:
 def undeclared_subjects(due: Iterable[Subject], workers: Collection[InquiryMessages]) -> list[Subject]:
     """Returns the subjects of inquiries that would never be answered, so that the hub can close them.
 
-    They ask whether a task that was restored from a backup has already run. Some of the workers run its handler, but
-    none has declared a way to find that out.
+    Such an inquiry asks whether a task that was restored from a backup has already run. Some of the workers run the
+    task's handler, but none has declared a way to find that out.
     """
     return [
         subject

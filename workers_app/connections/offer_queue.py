@@ -18,7 +18,9 @@ class OfferQueue:
         self._on_stopped = on_stopped
         self._offers: deque[Offer] = deque()
         self._is_sending = False
-        self._current: Offer | None = None  # The offer being sent. Others see it only while the socket is blocked.
+        # The offer being sent. Sending yields to the event loop only when the socket is blocked, so other code finds
+        # this set only while the worker is not reading.
+        self._current: Offer | None = None
         self._background = Background()
 
     def __len__(self) -> int:

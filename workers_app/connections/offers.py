@@ -9,6 +9,9 @@ Nothing here waits for a claim. All code runs on the event loop.
 
 - `capacity.py` calculates how many tasks the worker can take.
 - `offer_queue.py` sends the offers in order.
+
+A worker runs tasks in *slots* and prefetches more into its *reserve*. Its *capacity* is both together. To *release* a
+task is to return it to its queue; to *revoke* it is to also tell a worker that has received its offer.
 """
 
 import asyncio
@@ -58,14 +61,14 @@ class Offers:
         self.connection_id = attempts.connection_id
         self.claimant = handshake.claimant(attempts.principal, hello, opened)
         self.capacity = Capacity(total=hello.capacity, normal_reserved_slots=hello.normal_reserved_slots)
-        self._lease_lost_at: int | None = None  # None if the worker has sent a message since.
+        self._lease_lost_at: int | None = None  # When the worker became silent; None while it is not silent.
         self._attempts = attempts
         self._owned = attempts.owned
         self._dispatcher = dispatcher
         self._send = send
         self._wait_for_reader = wait_for_reader
         self._on_released = on_released
-        self._capabilities = opened.capabilities
+        self._capabilities = opened.capabilities  # (name, version) by handler id
         self._is_strict = self.claimant.policy is Policy.STRICT
         # In a STRICT namespace a claim only reserves tasks, so that a more urgent one can still replace them.
         self._starts_on_offer = hello.start_on_offer and not self._is_strict
@@ -94,6 +97,7 @@ class Offers:
 
     def request_tasks(self) -> None:
         """Tells the dispatcher how many tasks the worker can take. Call it whenever that number may have changed."""
+        # A worker that has not read its earlier offers gets no more.
         wanted = 0 if self._unsent else self.capacity.worth_claiming(len(self._owned))
         self._dispatcher.want(self.connection_id, wanted, urgent_capacity=self.free_urgent_slots)
 
@@ -119,7 +123,8 @@ class Offers:
     @property
     def slow_keys(self) -> frozenset[tuple[str, str | None]]:
         """The fairness keys, each with its queue, that a claim must keep from filling the reserve."""
-        if not self.reserve or self._is_strict:  # An urgent task must never be left behind.
+        # A key is slow if its latest task here was. STRICT ignores that, so that no urgent task is passed over.
+        if not self.reserve or self._is_strict:
             return frozenset()
         return self._attempts.slow_keys.current(self._attempts.clock.now_us())
 
@@ -132,7 +137,7 @@ class Offers:
     def starts_at_once(self) -> Starter | None:
         """The worker, if a claim may start attempts for it instead of reserving them.
 
-        It may not for a silent worker. Its machine may be down, and each offer would use up an attempt.
+        A claim may not do so for a silent worker, whose machine may be down: each offer would use up an attempt.
         """
         return self._attempts.starter if self._starts_on_offer and not self.is_worker_silent else None
 
@@ -180,7 +185,8 @@ class Offers:
             self._background.spawn(self._release_unsent(surplus))
         self._unsent.extend(offers[:free_slots])
         if self._unsent.start_sending():
-            # This runs after sending has started, so a slow worker claims nothing until it has read these offers.
+            # `call_soon` lets the sending go first. If offers are still queued then, the worker is reading slowly,
+            # and `request_tasks` asks for none.
             asyncio.get_running_loop().call_soon(self.request_tasks)
 
     async def _release_unsent(self, attempts: Sequence[OwnedAttempt]) -> None:
@@ -194,7 +200,9 @@ class Offers:
         attempt = self._owned.get(offer.task.attempt_id or "")
         if attempt is None or self._is_stopped:
             return  # It was revoked or expired while it was queued, or a drain or a disconnect releases it.
-        if attempt.cancels_sent:  # The worker has ignored a `cancel` for an attempt that it did not know.
+        # A `cancel` was sent before this offer. The worker ignored it, as it did not know the attempt, and would now
+        # run the task.
+        if attempt.cancels_sent:
             self._background.spawn(self._release_unsent([attempt]))
             return
         attempt.is_delivered = True

@@ -15,6 +15,7 @@ from tasks_app.rules.attempt_items import AttemptRef
 from tasks_app.states import TaskState
 from workers_app.protocol.server_messages import CancelReason, RevokeReason
 
+# An expired lease has a RevokeReason. A passed deadline or timeout has a CancelReason.
 ExpiryReason = RevokeReason | CancelReason
 
 
@@ -32,13 +33,13 @@ class OwnedAttempt:
     fairness_key: str | None = None
     is_in_sequence: bool = False
     started_at: int | None = None
-    deadline_at: int | None = None
+    deadline_at: int | None = None  # of the whole task
     attempt_timeout_ms: int | None = None
-    timeout_at: int | None = None
+    timeout_at: int | None = None  # of this attempt: its start plus `attempt_timeout_ms`
     is_delivered: bool = True  # its offer was sent, or is being sent
-    early_renewals: int = 0  # minus the on-time renewals
-    renewed_at: int = 0
-    cancels_sent: frozenset[CancelReason] = frozenset()
+    early_renewals: int = 0  # renewals that came too early, minus those on time; if it is high, answers are delayed
+    renewed_at: int = 0  # 0 until the first renewal
+    cancels_sent: frozenset[CancelReason] = frozenset()  # the reasons for which `cancel` was sent
 
     @classmethod
     def of(cls, task: TaskRow, *, is_delivered: bool) -> Self:
@@ -60,7 +61,11 @@ class OwnedAttempt:
         )
 
     def as_ref(self, namespace_id: str) -> AttemptRef:
-        """Identifies the attempt for a release. A running attempt is released only if its offer was never sent."""
+        """Identifies the attempt for a release.
+
+        A claim can start an attempt before it is offered. Callers release a running attempt only if its offer was never
+        sent, so `unsent` is set for every running one.
+        """
         return AttemptRef(self.task_id, self.attempt_id, self.fencing_token, namespace_id, unsent=self.is_running)
 
 
@@ -74,7 +79,7 @@ class OwnedAttempts:
         self._attempts: dict[str, OwnedAttempt] = {}  # in the order of their claims
         self._by_task: dict[str, str] = {}  # task id -> attempt id
         self._expiries: list[tuple[int, int, str, ExpiryReason]] = []  # a heap of (time, number, attempt id, reason)
-        self._numbers = count(1)
+        self._numbers = count(1)  # breaks ties in the heap
 
     def __len__(self) -> int:
         return len(self._attempts)
@@ -99,7 +104,7 @@ class OwnedAttempts:
             self._on_first()
         self.drop(attempt.attempt_id)
         self._attempts[attempt.attempt_id] = attempt
-        if attempt.task_id:
+        if attempt.task_id:  # It is empty if the connection does not know the task.
             self._by_task[attempt.task_id] = attempt.attempt_id
         self.running += attempt.is_running
         self.urgent += attempt.priority > 0
@@ -140,7 +145,7 @@ class OwnedAttempts:
         return [attempt for attempt in newest_first if not (attempt.is_running and attempt.is_delivered)]
 
     def due(self, now_us: int) -> list[tuple[str, ExpiryReason]]:
-        """Returns each expired lease, deadline or timeout once, as the attempt id and the reason for the worker."""
+        """Removes the expired timers, and returns the attempt id and the reason for the worker of each."""
         found = []
         while self._expiries and self._expiries[0][0] <= now_us:
             _, _, attempt_id, reason = heapq.heappop(self._expiries)

@@ -66,6 +66,7 @@ class Session:
         self._connection = connection
         self._node = node
         self._background = Background()
+        # An idle server slows its timers. The first attempt resumes them, so that its expiry is noticed in time.
         self.owned = OwnedAttempts(on_first=node.pace.note_activity)
         for task in opened.owned:
             self.owned.add(OwnedAttempt.of(task, is_delivered=True))
@@ -107,7 +108,8 @@ class Session:
     async def answer(self, message: client_messages.SequencedMessage) -> None:
         """Sends the answer to a message, or an `error` if it fails.
 
-        A long answer first waits until the worker has read earlier data, except one to `renew`, as leases depend on it.
+        A long answer first waits until the worker has read earlier data. The answer to `renew` never waits, because the
+        worker's leases depend on it.
         """
         kind = type(message).__name__.lower()
         telemetry.MESSAGES.labels(type=kind).inc()
@@ -182,7 +184,7 @@ class Session:
         was_draining = self.drains.has_begun
         self.drains.for_shutdown()
         if self.drains.has_begun and not was_draining:
-            self._store_capacity()  # so that wait reasons no longer count this worker's slots as free
+            self._store_capacity()  # The explanations of why a task waits must not count these slots as free.
 
     def _store_capacity(self) -> None:
         """Stores the capacity, without the reserve. It runs in the background, because an old value does no harm."""
@@ -214,10 +216,11 @@ class Session:
         attempt = self.owned.drop(attempt_id)
         if attempt is not None:
             now_us = self._node.clock.now_us()
-            # If the news comes from an event, `reason` is only the task's new state, such as CANCELED, even if the
-            # lease had expired. The lease's time therefore decides too whether the worker counts as silent.
+            # A worker that loses a lease is marked as silent. If the news comes from an event, `reason` is only the
+            # task's new state, such as CANCELED, even if the lease had expired. So the lease's time is checked too.
             if reason is RevokeReason.LEASE_LOST or attempt.lease_until <= now_us:
                 self.offers.lease_lost(now_us)
+            # `revoke` is only for reservations. For a running attempt, the worker's next message is refused.
             if attempt.is_delivered and not attempt.is_running:
                 self._background.spawn(self.offers.send_revoke(attempt_id, reason))
         self._owned_changed()

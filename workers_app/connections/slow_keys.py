@@ -25,9 +25,9 @@ class SlowKeys:
         self._busy_until: dict[str, int] = {}  # by queue
 
     def current(self, now_us: int) -> frozenset[QueueAndKey]:
-        """Returns the slow keys, except while another queue is busy.
+        """Returns the slow keys. A key is left out while a queue other than its own is busy.
 
-        That queue would keep the reserve full, so a slow key that waits for a free slot would never get one.
+        The busy queue would keep the reserve full, so a slow key that waits for a free slot would never get one.
         """
         self._busy_until = {queue_id: until for queue_id, until in self._busy_until.items() if until > now_us}
         busy_queues = self._busy_until.keys()

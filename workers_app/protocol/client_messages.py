@@ -3,8 +3,8 @@
 Two kinds of fault are kept apart:
 
 - A message that does not parse, or has the wrong structure, raises `ProtocolError`; the connection ends.
-- A bad value concerns only its item. The item carries it (`NO_TOKEN`, `fault`, `progress_fault`), and the other items
-  are served as usual.
+- A bad value concerns only its item. The item is marked, and the others are served as usual. A malformed id or
+  token gives it the token `NO_TOKEN`, bad progress sets `progress_fault`, and any other bad value sets `fault`.
 """
 
 import re
@@ -45,6 +45,7 @@ LOG_LINES_DROPPED_MAX: Final = 1_000_000
 _FENCING_TOKEN: Final = re.compile(r"[1-9][0-9]{0,18}", re.ASCII)
 _FENCING_TOKEN_MAX: Final = 2**63 - 1
 _ECHO_LENGTH_MAX: Final = 64  # of a malformed `attempt_id`, which the reply echoes and must keep short
+# The valid percentages, keyed by the marked text in which `JsonNode.plain` represents a number.
 _PERCENTS: Final = {plain_integer(percent): percent for percent in range(101)}
 _REF_MEMBERS: Final = ("attempt_id", "fencing_token")
 _REF_MEMBER_SET: Final = frozenset(_REF_MEMBERS)
@@ -232,10 +233,11 @@ def _hello(node: JsonNode) -> Hello:
     elements = fields.required_elements("queues", at_least=1, at_most=limits.HELLO_QUEUES_MAX)
     queues = tuple(map(read_string, elements))
     for element in elements:
-        read_identity(element)
+        read_identity(element)  # Raises unless it is an id.
     elements = fields.required_elements("handlers", at_least=1, at_most=limits.HELLO_HANDLERS_MAX)
     entries = list(map(_handler, elements))
     handlers = tuple(capability for capability, _ in entries)
+    # A declaration has a kind only if the handler is atomic or has a reconcile function.
     declarations = {capability: declared for capability, declared in entries if declared.kind is not None}
     if declarations and not fields.boolean("inquiries"):
         raise InvalidArgument.field("inquiries", "must be true if a handler has atomic or reconcile_after_ms")
@@ -312,6 +314,7 @@ def _fast_ref(value: Any, members: frozenset[str], *optional: str) -> AttemptRef
     if not is_id(attempt_id) or type(token) is not str:
         return None
     number = _token(token)
+    # The connection fills in the task and the namespace later.
     return None if number == NO_TOKEN else AttemptRef(UNKNOWN_TASK, attempt_id, number, "")
 
 
@@ -368,6 +371,7 @@ def _bare_item(node: JsonNode) -> Item:
 def _release_item(node: JsonNode) -> Item:
     fields = read_object(node, required=_REF_MEMBERS, optional=("unstarted",))
     ref = _ref(fields)
+    # The claim has started the attempt, but the worker never ran it. The server treats that like an unsent offer.
     ref.unsent = fields.boolean("unstarted") or False
     return Item(ref)
 
@@ -469,6 +473,7 @@ def _wait(wait: Fields) -> tuple[attempt_items.Wait | None, OrbitError | None]:
     until, signals = wait.instant("until"), wait.node_of("signals")
     names: tuple[str, ...] = ()
     if signals is not None:
+        # Accept an array of any length here, so that a wrong length refuses only the item and not the whole message.
         names = tuple(map(_text, read_array(signals, at_most=signals.size if signals.kind == "array" else 0)))
         if not 1 <= len(names) <= limits.WAIT_SIGNALS_MAX:
             return None, InvalidArgument.field("wait.signals", f"must have 1 to {limits.WAIT_SIGNALS_MAX} elements")

@@ -8,14 +8,14 @@ class CloseCode(IntEnum):
     """The close codes of `orbit.worker.v1`."""
 
     NORMAL = 1000  # after `drained`
-    TOO_LARGE = 1009  # a frame over the limit, where it was not read
-    NODE_RESTARTS = 1012
+    TOO_LARGE = 1009  # a frame is over the size limit
+    NODE_RESTARTS = 1012  # the worker should reconnect, as after a shutdown or an operator's drain
     PROTOCOL = 4400  # a message that does not parse or validate
     CREDENTIAL = 4401  # revoked or expired
     FORBIDDEN = 4403  # a queue is unknown, in another namespace or out of scope, or `workers:consume` is missing
     SILENT = 4408  # no hello, or silent for too long
     TAKEN_OVER = 4409  # the session was resumed on another connection
-    NODE_FULL = 4429
+    NODE_FULL = 4429  # the server has reached its limit of connections
 
 
 # The `code` of the `error` message sent before a close.
@@ -30,7 +30,7 @@ ERROR_CODES: Final[dict[CloseCode, str]] = {
     CloseCode.NODE_FULL: "NODE_FULL",
 }
 
-# Domain errors that close a connection. All other errors leave it open.
+# The close code for each error code with which opening a session can fail.
 CLOSE_CODES: Final[dict[str, CloseCode]] = {
     "INVALID_ARGUMENT": CloseCode.PROTOCOL,
     "UNAUTHENTICATED": CloseCode.CREDENTIAL,

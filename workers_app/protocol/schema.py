@@ -24,7 +24,7 @@ from workers_app.protocol.server_messages import CancelReason, RevokeReason
 
 CHANNEL_ADDRESS: Final = "/v1/workers/connect"
 
-# Each message of a worker and its answer. `drained` comes later and carries no `re`.
+# Each message of a worker and its answer. A message is numbered in `seq`, and its answer repeats that number in `re`.
 ANSWERS: Final[dict[str, str]] = {
     "hello": "welcome",
     "heartbeat": "heartbeat_ack",
@@ -39,6 +39,8 @@ ANSWERS: Final[dict[str, str]] = {
     "inquire": "inquired",
     "answer": "answered",
 }
+# The server's messages that are not the regular answer to one. `node_drain` and `node_error` are the schemas' names for
+# the types `drain` and `error`.
 UNSOLICITED: Final = ("offer", "revoke", "cancel", "inquiries_due", "node_drain", "drained", "node_error")
 SERVER_MESSAGES: Final = (*ANSWERS.values(), *UNSOLICITED)
 
@@ -56,6 +58,7 @@ def worker_schema() -> Schema:
             "levels of nesting."
         ),
         "oneOf": [{"$ref": "#/$defs/worker_message"}, {"$ref": "#/$defs/server_message"}],
+        # `ref` writes references for the AsyncAPI document, so they are rewritten to point into `$defs`.
         "$defs": json.loads(json.dumps(_definitions()).replace("#/components/schemas/", "#/$defs/")),
     }
 
@@ -100,6 +103,7 @@ def _definitions() -> dict[str, Schema]:
 
 
 def _values() -> dict[str, Schema]:
+    """The schemas of values that several messages refer to."""
     open_step = {"name": ref("name"), "state": {"const": "OPEN"}}
     done_step = {
         "name": ref("name"),
@@ -211,6 +215,7 @@ def _client_messages() -> dict[str, Schema]:
 
 
 def _attempt(required: Schema | None = None, optional: Schema | None = None) -> Schema:
+    """An object that names an attempt by its id and fencing token, with these further members."""
     return exact_object({"attempt_id": ref("id"), "fencing_token": ref("decimal"), **(required or {})}, optional)
 
 
@@ -416,19 +421,23 @@ def _offer() -> Schema:
 
 
 def _request(name: str, required: Schema | None = None, optional: Schema | None = None) -> Schema:
+    """A worker's message of the type `name`."""
     return exact_object({"type": {"const": name}, "seq": ref("seq"), **(required or {})}, optional)
 
 
 def _answer(name: str, required: Schema, optional: Schema | None = None) -> Schema:
+    """The server's answer of the type `name`."""
     return exact_object({"type": {"const": name}, "re": ref("seq"), **required}, optional)
 
 
 def _answers(name: str, *items: Schema) -> Schema:
+    """An answer with a list of results, each of which matches one of `items`."""
     return _answer(name, {"items": _items({"oneOf": list(items)})})
 
 
 def _item(status: str, required: Schema | None = None, optional: Schema | None = None) -> Schema:
-    # A malformed id is echoed, cut short, so this is any string.
+    """The result for one attempt in an answer."""
+    # The server echoes the start of a malformed id, so `attempt_id` can be any string.
     return exact_object({"attempt_id": STRING, "status": {"const": status}, **(required or {})}, optional)
 
 
@@ -455,6 +464,7 @@ def _enum(words: Iterable[Enum]) -> Schema:
 
 
 def _receive(name: str) -> Schema:
+    """The AsyncAPI operation in which the server receives this message and replies."""
     reply = asyncapi.on("server", ANSWERS[name], "node_error")
     return {"action": "receive", **asyncapi.on("worker", name), "reply": reply, "security": asyncapi.SECURITY}
 

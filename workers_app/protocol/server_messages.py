@@ -3,6 +3,8 @@
 Each function returns the text of one frame. JSON written by users (payloads, results of steps) is spliced in as it was
 sent, so that every digit survives. Instants arrive as microseconds since the epoch and leave as RFC 3339; fencing
 tokens and revisions leave as decimal strings.
+
+The parameter `re` is the sequence number of the worker's message that is being answered.
 """
 
 from __future__ import annotations
@@ -27,7 +29,8 @@ if TYPE_CHECKING:
     from tasks_app.domain.tasks.unknown.inquiries.answering import Answered
     from tasks_app.domain.tasks.unknown.inquiries.asking import Question
 
-# Attempts that were reserved, started or renewed in one transaction share an instant. Formatting it is half the work.
+# Formatting instants is half the work of building a message. The attempts of one transaction share theirs, so a small
+# cache saves most of it.
 _timestamp: Final = lru_cache(maxsize=64)(format_rfc3339)
 _text: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 
@@ -35,12 +38,12 @@ _text: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encod
 class RevokeReason(StrEnum):
     """Why an unstarted reservation is no longer the worker's."""
 
-    YIELDED = "YIELDED"
+    YIELDED = "YIELDED"  # A more urgent task takes its place.
     CANCELED = "CANCELED"
-    EXPIRED = "EXPIRED"
+    EXPIRED = "EXPIRED"  # The task's deadline has passed.
     QUEUE_PAUSED = "QUEUE_PAUSED"
-    CAPACITY = "CAPACITY"
-    LEASE_LOST = "LEASE_LOST"
+    CAPACITY = "CAPACITY"  # The worker has no room for it, is draining, or reads its offers too slowly.
+    LEASE_LOST = "LEASE_LOST"  # The reservation has run out.
 
 
 class CancelReason(StrEnum):
@@ -136,7 +139,8 @@ def _task(
         payload_version=claimed.payload_version,
         attempt=attempt,
         available_at=_timestamp(task.available_at),
-        priority=task.priority if policy == Policy.STRICT or task.priority else None,  # as in the HTTP API
+        # As in the HTTP API, the priority 0 is left out unless the namespace is STRICT.
+        priority=task.priority if policy == Policy.STRICT or task.priority else None,
         deadline_at=None if task.deadline_at is None else _timestamp(task.deadline_at),
         attempt_timeout_ms=task.attempt_timeout_ms,
         resource_key=claimed.resource_key,
@@ -147,6 +151,7 @@ def _task(
         tags=decode_tags(task.tags) or None,
         sensitive=True if task.is_sensitive else None,
         repeatable=True if task.retry_mode == RetryMode.SAFE else None,
+        # Tells a Celery task that a limit or key applies, so that it must stop if its lease is lost.
         exclusive=True if capability.handler_version == celery_calls.VERSION and claimed.is_exclusive else None,
     )
     return _splice(members, "payload", claimed.payload)
@@ -166,7 +171,9 @@ def inquiry(question: Question, capability: Capability, policy: Policy, queue_sc
         attempt_id=question.attempt_id,
         step=question.step,
     )
+    # A task that was restored from a backup may have no recorded attempt, but attempts are numbered from 1.
     text = _splice(head, "task", _task(question.about, capability, policy, queue_scope, max(task.attempts, 1)))
+    # Insert `call`, which is JSON text already, before the closing brace.
     return text if question.step_call is None else f'{text[:-1]},"call":{question.step_call}}}'
 
 

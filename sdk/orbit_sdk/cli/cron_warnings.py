@@ -8,9 +8,9 @@ class _Field(NamedTuple):
     name: str
     first: int
     last: int
-    period: str  # after which the field starts again
-    period_lengths: tuple[int, ...]
-    frequency: str  # of a field that matches one value
+    period: str  # the span after which the field starts again, such as "hour" for the minutes
+    period_lengths: tuple[int, ...]  # how many of the field's units that span can have
+    frequency: str  # how often the schedule fires if the field matches only one value
 
 
 _FIELDS = (
@@ -43,6 +43,7 @@ def _unexpected_effect(field: _Field, term: str) -> str | None:
     if match is None:
         return None
     start, end, step = int(match["start"] or field.first), int(match["end"] or field.last), int(match["step"])
+    # A step that divides the period gives even intervals.
     if all(length % step == 0 for length in field.period_lengths):
         return None
     values = range(start, end + 1, step)

@@ -1,6 +1,10 @@
 """Reads JSON from options and files: the API's own objects, which may name a queue instead of giving its id.
 
 Invalid input is a usage error (`BadParameter`).
+
+Most documents are parsed twice. The *plain* form has Python's numbers and is validated. The *literal* form keeps each
+number as it was written, and supplies the payload. An *item* is `{"idempotency_key": …, "task": …}`, and a *plan* is
+the API's word for a schedule.
 """
 
 import sys
@@ -120,7 +124,8 @@ def _item(plain: Any, literal: Any, prefix: str) -> BatchItem:
     _check_object(plain, place)
     if plain.keys() != _ITEM_MEMBERS:
         raise BadParameter(f"{place} must have idempotency_key and task, and nothing else")
-    if type(plain["idempotency_key"]) not in (str, int):  # an integer, such as an order number, has one spelling
+    # An integer, such as an order number, is accepted too, because it converts to a string unambiguously.
+    if type(plain["idempotency_key"]) not in (str, int):
         raise BadParameter(f"{prefix}idempotency_key must be a string")
     return BatchItem(str(literal["idempotency_key"]), _task(plain["task"], literal["task"], f"{prefix}task"))
 
@@ -157,7 +162,7 @@ def _with_upper_case(members: Any, *names: str) -> Any:
     """Return a copy with the named choices in upper case. Values of the wrong type are left for validation."""
     if not isinstance(members, dict):
         return members
-    # A number kept as written is a subclass of str, and must stay a number.
+    # The exact type is compared, because a literal number is an instance of a subclass of str, and must stay a number.
     return members | {name: members[name].strip().upper() for name in names if type(members.get(name)) is str}
 
 

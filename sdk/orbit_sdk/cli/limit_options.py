@@ -13,7 +13,7 @@ _COUNT = re.compile(r"\d{1,18}", re.ASCII)
 
 
 def parse_count(text: str | None, option: str) -> int | None | Unset:
-    """The value of an option: UNSET if it was omitted, and None for `none`."""
+    """Parse an option's number. Return UNSET (keep the limit) if it was omitted, and None (no limit) for `none`."""
     if text is None:
         return UNSET
     text = text.strip().lower()

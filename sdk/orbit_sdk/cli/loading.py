@@ -54,13 +54,16 @@ def _import(name: str) -> Any:
     if here not in sys.path:
         sys.path.insert(0, here)
     if _SETTINGS in os.environ and importlib.util.find_spec("django") is not None:
-        os.environ[_SETTINGS] = os.environ[_SETTINGS].strip()  # CRLF in an `.env` file
-        importlib.import_module("django").setup()  # else no module of the project that has models can be imported
+        # An `.env` file with Windows line endings leaves a carriage return in the value.
+        os.environ[_SETTINGS] = os.environ[_SETTINGS].strip()
+        # A module that uses models cannot be imported before Django is set up.
+        importlib.import_module("django").setup()
     try:
         return importlib.import_module(name)
     except ModuleNotFoundError as error:
         if name.endswith(".py") and error.name in (name, name.removesuffix(".py")):
             raise BadParameter(f"{name!r} is not a module name: leave out .py") from None
+        # Only the named module or one of its packages counts. A failed import inside it keeps its traceback.
         if error.name and (name == error.name or name.startswith(error.name + ".")):
             raise BadParameter(f"there is no module {error.name!r} in {here} or on the path") from None
         raise

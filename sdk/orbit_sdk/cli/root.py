@@ -54,6 +54,7 @@ def root(
         bool, typer.Option("--version", is_eager=True, callback=_version, help="Print the version.")
     ] = False,
 ) -> None:
+    # Typer calls this before every command. `context.obj` is the `project` that `run` has passed, or None.
     session.start(json=json, timeout=timeout, project=context.obj)
 
 
@@ -96,6 +97,7 @@ def run(arguments: Sequence[str], project: Project | None = None) -> int:
             in_project = _create_app(connection, add_completion=False)
             in_project(args=_with_json_first(arguments), prog_name=project.program, obj=project)
     except SystemExit as ended:
+        # Typer always ends with SystemExit. As in Python itself, None means 0 and a message means 1.
         return ended.code if isinstance(ended.code, int) else int(ended.code is not None)
     except OrbitError as error:
         _print_error(error)
@@ -104,14 +106,16 @@ def run(arguments: Sequence[str], project: Project | None = None) -> int:
         return ExitCode.UNKNOWN if error.outcome_unknown or isinstance(error, WaitTimeout) else ExitCode.REFUSED
     except KeyboardInterrupt:
         print(file=sys.stderr)
-        return 128 + 2
+        return 128 + 2  # A shell reports a signal as 128 plus its number, and SIGINT is 2.
     return ExitCode.OK
 
 
 def _check_encoding(arguments: Sequence[str]) -> None:
     """Refuse arguments with bytes that Python could not decode. Only a file name may contain them."""
-    session.json = _with_json_first(arguments)[:1] == ["--json"]  # the error comes before the options are parsed
+    # This check runs before the options are parsed, but its error must already respect --json.
+    session.json = _with_json_first(arguments)[:1] == ["--json"]
     for position, argument in enumerate(arguments, 1):
+        # Python represents each byte that it cannot decode as a surrogate character.
         is_undecodable = any("\ud800" <= character <= "\udfff" for character in argument)
         if is_undecodable and not os.path.exists(argument.removeprefix("--file=")):
             raise ConfigError(f"argument {position} is not valid {sys.getfilesystemencoding().upper()} text")
@@ -126,7 +130,9 @@ def _with_json_first(arguments: Sequence[str]) -> list[str]:
 
 
 def _print_error(error: OrbitError) -> None:
+    """Print the error on standard error. A `_Refusal` is one that the server has sent, with a code and details."""
     if not session.json:
+        # The details are listed only if there are several.
         details = error.details if isinstance(error, _Refusal) and len(error.details) > 1 else ()
         lines = [f"orbit: {error}", *(f"  {detail.get('field')}: {detail.get('reason')}" for detail in details)]
         print("\n".join(map(escape_line, lines)), file=sys.stderr)

@@ -33,8 +33,8 @@ class ExitCode(enum.IntEnum):
     """The exit codes that all commands share."""
 
     OK = 0
-    REFUSED = 1  # or the task did not succeed
-    USAGE = 2  # or a configuration error
+    REFUSED = 1  # The server refused the request, or the task did not succeed.
+    USAGE = 2  # The arguments or the configuration are wrong.
     UNKNOWN = 3  # the outcome is not known, or not yet
 
 
@@ -63,7 +63,8 @@ class Session:
     """One run of the command. With `json`, the output is for programs."""
 
     def start(self, *, json: bool, timeout: float, project: Project | None = None) -> None:
-        vars(self).clear()  # what an earlier run in this process has cached
+        """Begin a run. The root command calls this before any other command, in place of a constructor."""
+        vars(self).clear()  # Drop the cached properties of an earlier run in this process.
         self.json = json
         self.timeout = timeout
         self.project = project
@@ -75,6 +76,7 @@ class Session:
         """The credentials of the project or the environment. Unknown queue names are looked up in Orbit."""
         credentials = Credentials.from_env() if self.project is None else self.project.credentials()
         if isinstance(credentials, DiscoveredCredentials):
+            # These are a project's own servers, whose addresses can change. Use the first one that is running.
             try:
                 credentials = replace(credentials, url=credentials.nodes.urls()[0])
             except ConnectionLost as error:  # Nothing was sent, so there is no unknown outcome to retry.
@@ -83,7 +85,7 @@ class Session:
 
     def queue_name(self, queue_id: str) -> str:
         """The name of a queue for display, or its id if the credential cannot find it out."""
-        name = self.credentials.queue_name(queue_id)
+        name = self.credentials.queue_name(queue_id)  # This is the ID itself if the credentials do not list it.
         is_in_credentials = name != queue_id
         if is_in_credentials or self.json:
             return name
@@ -104,7 +106,7 @@ class Session:
     @cached_property
     def _names_in_orbit(self) -> dict[str, str] | None:
         """The names of the visible queues by ID, or None if they cannot be listed."""
-        # Not `self.client`, whose last response the command may still print.
+        # This uses its own client, because a request through `self.client` would replace `last_data`.
         with OrbitClient.from_credentials(self.credentials, timeout=self.timeout) as client:
             try:
                 return {queue.queue_id: queue.name for queue in client.list_queues(page_size=200)}
@@ -168,9 +170,9 @@ class Session:
             print(escape_line(f"orbit: warning: {message}"), file=sys.stderr)
 
     def spinner(self, text: str) -> AbstractContextManager[object]:
-        """Shown on a terminal only, and on standard error, so that it never mixes with results."""
-        errors = Console(stderr=True, highlight=False)
-        return errors.status(Text(escape_line(text))) if errors.is_terminal and not self.json else nullcontext()
+        """Return a context that shows a spinner if standard error is a terminal. It never mixes with results."""
+        stderr = Console(stderr=True, highlight=False)
+        return stderr.status(Text(escape_line(text))) if stderr.is_terminal and not self.json else nullcontext()
 
 
 def print_json(value: Any, stream: TextIO) -> None:

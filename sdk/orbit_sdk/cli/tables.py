@@ -16,6 +16,7 @@ NOTHING = "-"
 
 
 def cell_text(value: object) -> str:
+    """Format a value as one line, with the characters escaped that a terminal would interpret."""
     if value is None:
         return NOTHING
     if isinstance(value, datetime):

@@ -1,6 +1,9 @@
 """Reads from a task's history why it is in its state: an open step, a lost worker, a timeout or a cancellation.
 
 These requests only add to a command's result. If one fails, the command prints a warning and keeps its exit status.
+
+An *open step* has started and has no recorded result. `task.contents_hidden` means that the credential may not read the
+task's contents, and `task.losses` counts its lost attempts.
 """
 
 import shlex
@@ -35,7 +38,9 @@ def continue_command(task: Task, step: str) -> str:
 def lost_worker(task: Task) -> str | None:
     """Describes how the task's last attempt was lost, or that it still runs without a lease. None if neither holds."""
     # These conditions spare the request for the attempts if the task shows no sign of a loss.
+    # A task of a sequence can stay RUNNING after its lease has expired, while its worker still reports it.
     runs_in_sequence = task.state == "RUNNING" and task.sequence_key is not None
+    # These are the traces of an attempt that a stopping worker has given up, which `losses` may not count.
     may_be_drained = task.state == "UNKNOWN" or (task.error is not None and task.error.code == "WORKER_LOST")
     if not (task.losses or runs_in_sequence or may_be_drained):
         return None
@@ -65,6 +70,7 @@ def timed_out(task_id: str, attempts: Sequence[Attempt]) -> dict[int, str]:
     if not durations:
         return {}
 
+    # `_read` works with lists, so this is the one task, or empty if the request failed.
     tasks = _read("a timeout", lambda: [session.client.get_task(task_id)])
     timeout_ms = tasks[0].attempt_timeout_ms if tasks else None
     if timeout_ms is None:

@@ -9,6 +9,7 @@ from orbit_sdk.worker.reporting.json_output import use_json_output
 
 
 def set_up_logging(*, as_json: bool) -> None:
+    """Set up logging in this process, and register the same setup for each child process that it starts."""
     _set_up_process(as_json=as_json)
     repeat_in_children(_set_up_process, as_json=as_json)
 
@@ -19,8 +20,10 @@ def _set_up_process(*, as_json: bool) -> None:
         handler = logging.StreamHandler()
         if not as_json:
             handler.setFormatter(_EscapingFormatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
+        # NOTSET means that the program has not chosen a level for the logger of the worker's events.
         if events.configured_level() == logging.NOTSET:
             handler.addFilter(_is_notable)
+        # WARNING is the root logger's default, so only another level counts as the program's choice.
         logging.basicConfig(level=logging.INFO if root.level == logging.WARNING else root.level, handlers=[handler])
         logging.getLogger("httpx2").setLevel(logging.WARNING)  # It logs each request.
     if as_json:

@@ -50,7 +50,7 @@ def _checked(found: T, what: str, requested: dict[str, Any]) -> T:
 
 def any_object(answer: Answer) -> None:
     """Accept any response. This is the verifier of calls that have no result."""
-    answer.member("", Any)
+    answer.member("", Any)  # No member has this name, and `Any` accepts a missing one.
 
 
 def accepted(key: str, **requested: Any) -> Callable[[Answer], Accepted]:
@@ -67,6 +67,8 @@ def accepted(key: str, **requested: Any) -> Callable[[Answer], Accepted]:
         task: Task | None = answer.member("task", Task | None)
         if "queue_id" in requested:
             _checked(receipt, "receipt", {"queue_id": requested["queue_id"]})
+        # The status is 200 for a repeated submission and 201 for a new one. The member `task` may be null, but it must
+        # be present.
         if receipt.deduplicated != (answer.status == 200) or "task" not in answer.data:
             raise UnverifiableResponse("the receipt, the status and the task are inconsistent")
         if task is not None:
@@ -116,7 +118,7 @@ def feed(after: str | None, wait_ms: int) -> Call[Page[Event]]:
     """Return the first call of the event feed, as a list in which every page has a next one."""
     # A request for "now" does not wait, so that it returns a cursor at once. If it were a long poll that failed, its
     # retry would start from a later "now" and skip the events in between.
-    call = events(after, None, None if after == "now" else wait_ms)
+    call = events(after, limit=None, wait_ms=None if after == "now" else wait_ms)
 
     def verify(answer: Answer) -> Page[Event]:
         found = call.verify(answer)

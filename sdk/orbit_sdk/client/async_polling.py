@@ -17,21 +17,22 @@ T = TypeVar("T")
 async def poll_task(task_id: str, check: Callable[[], Awaitable[T]], seconds: float | None) -> T:
     """Repeat `check` at least once a second while it raises WaitTimeout, and return its result."""
     deadline = math.inf if seconds is None else time.monotonic() + seconds
+    # The retry delays since the server stopped answering, or None while it answers.
     outage: RetryBackoff | None = None
     polls = 0
     while True:
         try:
             return await _check_in_time(task_id, check, None if seconds is None else deadline - time.monotonic())
-        except WaitTimeout as error:
+        except WaitTimeout as error:  # The server has answered, and the task has not ended yet.
             if seconds is not None and time.monotonic() >= deadline:
                 raise whole_wait_timeout(error, seconds) from None
-            slot_waits.warn_if_in_task(seconds)
+            slot_waits.warn_if_in_task(seconds)  # A task that waits here keeps its worker slot.
             outage = None
             polls += 1
             pause = jittered(polls, first=0.02, longest=1.0)
         except OrbitError as error:
             outage = outage or RetryBackoff(OUTAGE_SECONDS_MAX if seconds is None else deadline - time.monotonic())
-            pause = outage.delay_after(error)
+            pause = outage.delay_after(error)  # This raises `error` if it is final, or the time is up.
         await asyncio.sleep(min(pause, deadline - time.monotonic()))
 
 
@@ -40,7 +41,8 @@ async def _check_in_time(task_id: str, check: Callable[[], Awaitable[T]], second
     limit = asyncio.timeout(None if seconds_left is None else max(seconds_left, OVERRUN_SECONDS_MAX))
     try:
         async with limit:
-            with without_retries():  # They would pause in a thread that other coroutines need.
+            # The blocking client's own retries would sleep in a thread that other coroutines need.
+            with without_retries():
                 return await check()
     except TimeoutError:
         if limit.expired():

@@ -2,7 +2,9 @@
 
 Each method of `OrbitClient` returns the result of `self.call`, `self._drive` or an iterator such as `self._items`
 untouched. This class defines those as async, so the same method returns a coroutine or an async iterator here.
-`BlockingBase` describes the private methods.
+
+A `Call` is a request with the function that verifies its response. A `Script` is a generator that yields calls to send
+and seconds to sleep, and `_drive` runs it.
 """
 
 import asyncio
@@ -86,6 +88,7 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
             try:
                 value = await self._send_with_current_token(call)
             except OrbitError as error:
+                # `delay_after` raises `error` unless the call is to be retried.
                 await asyncio.sleep(retries.delay_after(error))
                 if retries.was_closed():
                     raise
@@ -99,7 +102,7 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
         try:
             return await self._send(call, outgoing.request)
         except TOKEN_REFUSALS:
-            retry = self._with_new_token(outgoing)
+            retry = self._with_new_token(outgoing)  # None unless the credentials file now has another token
             if retry is None:
                 raise
         return await self._send(call, retry)
@@ -112,6 +115,7 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
         return await adrive(script, lambda step: self.call(step) if isinstance(step, Call) else asyncio.sleep(step))
 
     async def _drive_then(self, script: Script[None], method: Callable[[], Any]) -> Any:
+        """Run a script, then call `method`, which returns a coroutine or an async iterator."""
         await self._drive(script)
         result = method()
         return await result if inspect.iscoroutine(result) else result
@@ -124,6 +128,7 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
             call = found.next_call
 
     async def _items_through_outages(self, call: Call[Page[T]] | None) -> AsyncIterator[T]:
+        """Yield the items of all pages, and retry each page while the server does not answer."""
         was_closed = self._close_detector()
         while call is not None:
             found = await self._drive(until_answered(call, was_closed))
@@ -132,13 +137,16 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
             call = found.next_call
 
     async def _pushed_items(self, subscription: Subscription) -> AsyncIterator[Pushed]:
+        """Yield what the server pushes for a subscription, and reconnect when the connection ends."""
         while True:
             try:
+                # Unlike the WebSocket handshake, this request finds a running server and picks up a rotated token.
                 await self.call(subscription.probe())
                 async for frame in self._frames(subscription):
                     if item := subscription.take(frame):
                         yield item
             except OrbitError as error:
+                # `delay_after` raises `error` if it is final, or the outage has lasted too long.
                 await asyncio.sleep(subscription.delay_after(error))
 
     def _frames(self, subscription: Subscription) -> AsyncIterator[str | bytes]:

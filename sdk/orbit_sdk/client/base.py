@@ -20,6 +20,7 @@ DEFAULT_TIMEOUT_SECONDS = 30.0
 class BaseClient(Generic[TransportT]):
     """The credentials, transport and token of a client. Its subclasses add blocking or async I/O."""
 
+    # Each subclass sets this to its transport class.
     _http_transport: Callable[[Credentials], TransportT]
 
     def __init__(
@@ -33,6 +34,7 @@ class BaseClient(Generic[TransportT]):
         queues: Mapping[str, str] | None = None,
         transport: TransportT | None = None,
     ) -> None:
+        # A `Secret` is a string whose `repr` is masked, so that reports of local variables do not show the token.
         token = token and Secret(token)
         self.credentials = credentials or Credentials(url=url, token=token, queues=queues or {})
         self.timeout = timeout
@@ -74,6 +76,7 @@ class BaseClient(Generic[TransportT]):
         return cls.from_credentials(Credentials.from_env(), timeout=timeout, decimals=decimals)
 
     def _default_transport(self) -> TransportT:
+        # Such credentials are for a Django project's own servers, whose addresses are looked up when they are needed.
         if isinstance(self.credentials, DiscoveredCredentials):
             return self._transport_to(self.credentials.nodes)
         return self._http_transport(self.credentials)
@@ -126,7 +129,8 @@ class BaseClient(Generic[TransportT]):
         if task.debounce is not None:
             raise InvalidRequest("definition.task.debounce", "is not allowed in a plan")
         document = task.as_json(self.credentials, place="definition.task")
-        document.pop("restore_token", None)  # The runs of a new definition are all in the future.
+        # That token concerns submissions from before a restore, and all runs of a new definition are in the future.
+        document.pop("restore_token", None)
         return {
             "schedule": without_none({"cron": cron, "timezone": timezone, "interval_ms": interval_ms}),
             "misfire": misfire,

@@ -1,4 +1,8 @@
-"""The blocking client's I/O: it sends requests, polls and follows pages."""
+"""The blocking client's I/O: it sends requests, polls and follows pages.
+
+A `Call` is a request with the function that verifies its response. A `Script` is a generator that yields calls to send
+and seconds to sleep. `AsyncOrbitClient` has an async twin of each method here.
+"""
 
 import time
 from collections.abc import Callable, Generator, Iterator
@@ -45,6 +49,7 @@ class BlockingBase(BaseClient[Transport]):
             try:
                 value = self._send_with_current_token(call)
             except OrbitError as error:
+                # `delay_after` raises `error` unless the call is to be retried.
                 time.sleep(retries.delay_after(error))
                 if retries.was_closed():
                     raise
@@ -58,7 +63,7 @@ class BlockingBase(BaseClient[Transport]):
         try:
             return self._send(call, outgoing.request)
         except TOKEN_REFUSALS:
-            retry = self._with_new_token(outgoing)
+            retry = self._with_new_token(outgoing)  # None unless the credentials file now has another token
             if retry is None:
                 raise
         return self._send(call, retry)
@@ -95,13 +100,15 @@ class BlockingBase(BaseClient[Transport]):
         """Yield what the server pushes for a subscription, and reconnect when the connection ends."""
         while True:
             try:
+                # Unlike the WebSocket handshake, this request finds a running server and picks up a rotated token.
                 self.call(subscription.probe())
                 with closing(self._frames(subscription)) as frames:
                     for frame in frames:
-                        item = subscription.take(frame)
+                        item = subscription.take(frame)  # None for a heartbeat or an unknown type of message
                         if item:
                             yield item
             except OrbitError as error:
+                # `delay_after` raises `error` if it is final, or the outage has lasted too long.
                 time.sleep(subscription.delay_after(error))
 
     def _frames(self, subscription: Subscription) -> Generator[str | bytes, None, None]:

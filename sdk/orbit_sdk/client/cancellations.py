@@ -1,4 +1,7 @@
-"""Cancels the tasks that match a filter, with as many requests as that takes."""
+"""Cancels the tasks that match a filter, with as many requests as that takes.
+
+The client runs the generator: it sends each yielded call, and passes back what `_read_page` returns.
+"""
 
 from collections.abc import Mapping
 from typing import Any

@@ -18,6 +18,7 @@ from orbit_sdk.encoding.wire import Response
 from orbit_sdk.errors import ConnectionLost
 from orbit_sdk.version import USER_AGENT
 
+# The server sends a frame at least this often.
 HEARTBEAT_SECONDS = 10
 CLOSE_SECONDS = 1.0
 
@@ -27,6 +28,7 @@ def frames(credentials: Credentials, subscription: Subscription, seconds: float)
     from websockets.sync.client import connect  # Few processes need it.
 
     with _translated_errors(credentials, subscription), ExitStack() as stack:
+        # `HiddenFrames` removes the library's stack frames, which hold the token, from any traceback.
         with HiddenFrames():
             websocket = stack.enter_context(connect(**_options(credentials, subscription, seconds)))
         pid = os.getpid()
@@ -34,8 +36,9 @@ def frames(credentials: Credentials, subscription: Subscription, seconds: float)
             while True:
                 yield websocket.recv(HEARTBEAT_SECONDS + seconds)
         finally:
+            # The connection's thread no longer runs at the interpreter's exit, or in a forked child.
             if sys.is_finalizing() or os.getpid() != pid:
-                stack.pop_all()  # Closing would wait forever for the connection's thread, which no longer runs.
+                stack.pop_all()  # Skip the close, which would wait for that thread forever.
 
 
 async def async_frames(
@@ -51,7 +54,9 @@ async def async_frames(
                     frame = await websocket.recv()
                 yield frame
         finally:
-            websocket.transport.abort()  # After a `break`, the event loop may end before a closing handshake would.
+            # Skip the closing handshake. If the caller has left its loop early, the event loop may end before the
+            # handshake could finish.
+            websocket.transport.abort()
 
 
 def _options(credentials: Credentials, subscription: Subscription, seconds: float) -> dict[str, Any]:
@@ -78,5 +83,7 @@ def _translated_errors(credentials: Credentials, subscription: Subscription) -> 
         if isinstance(error, InvalidStatus):
             headers = {name.lower(): value for name, value in error.response.headers.raw_items()}
             refusal = Response(error.response.status_code, headers, bytes(error.response.body or b""))
-            subscription.probe().read(refusal, subscription.numbers)  # This raises the error that a request would.
+            # Read the refused handshake as the response to an ordinary request. That raises the matching error, such as
+            # Unauthenticated.
+            subscription.probe().read(refusal, subscription.numbers)
         raise ConnectionLost(f"no connection to /v1/events/connect: {str(error) or type(error).__name__}") from error

@@ -1,4 +1,8 @@
-"""Gives each kind of request its own connections, so that long and bulky requests never hold up short ones."""
+"""Gives each kind of request its own connections, so that long and bulky requests never hold up short ones.
+
+A *long poll* asks the server to wait for a change. A *short poll* is the plain read that replaces it when too many are
+open. A *bulky* request has a large body or acts on many tasks. Every other request is *short*.
+"""
 
 import threading
 from collections.abc import Callable, Iterator
@@ -20,7 +24,7 @@ SHORT_POLLS_MAX = 4
 IDLE_CONNECTIONS_MAX = 20  # in each pool
 BULKY_BYTES = 64 * KIB
 SHORT_POLL_SECONDS = 1.0
-_BULK_ACTIONS = "/v1/tasks:"
+_BULK_ACTIONS = "/v1/tasks:"  # the prefix of paths such as /v1/tasks:cancel
 
 
 class Pools(Generic[PoolT]):
@@ -38,8 +42,8 @@ class Pools(Generic[PoolT]):
     def route(self, request: Request) -> Iterator[tuple[PoolT, Request, float]]:
         """Yield the pool, the request to send through it, and the seconds to pause first.
 
-        A long poll beyond the limit becomes a pause and a plain read. If it waited for a connection, its result would
-        be as late as the others, and without a limit, waiters could use up the file descriptors.
+        Long polls are limited, because they could otherwise use up the file descriptors. One beyond the limit becomes a
+        pause and a plain read. If it waited for a connection instead, it would see nothing until another poll ended.
         """
         if not request.wait_seconds:
             is_bulky = request.path.startswith(_BULK_ACTIONS) or len(request.body or b"") > BULKY_BYTES

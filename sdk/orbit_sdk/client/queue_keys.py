@@ -1,4 +1,7 @@
-"""Changes some settings of a fairness key, also on a server that can only replace all of them."""
+"""Changes some settings of a fairness key, also on a server that can only replace all of them.
+
+The client runs the generator: it sends each yielded call, and passes back the verified result or raises the error.
+"""
 
 from collections.abc import Mapping
 from dataclasses import asdict
@@ -19,8 +22,9 @@ def change_key(path: str, key: str, changes: Mapping[str, Any]) -> Script[QueueK
 
     If the server is too old for PATCH, this reads the current settings and replaces all of them.
     """
-    verify = one(QueueKey, "key", key=key)
+    verify = one(QueueKey, "key", key=key)  # It reads the response's member "key", and checks that it is this key.
     changed: QueueKey
+    # PATCH changes only the given settings. POST replaces all, and gives the omitted ones their defaults.
     try:
         changed = yield post(path, {"key": key, **changes}, verify, method="PATCH" if changes else "POST")
     except MethodNotAllowed:

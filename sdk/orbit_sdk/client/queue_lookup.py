@@ -1,4 +1,7 @@
-"""Lets the methods of both clients accept the name of a queue that the credentials do not list."""
+"""Lets the methods of both clients accept the name of a queue that the credentials do not list.
+
+A `Script` is a generator that yields the calls to send, so that either client can run it.
+"""
 
 from collections.abc import Callable
 from functools import partial, wraps
@@ -29,6 +32,7 @@ def looks_up_queues(method: F) -> F:
             return method(self, *args, **kwargs)
         except UnknownQueue as unknown:
             lookup = fetch_queue_names(self, unknown)
+        # `lookup` has not started yet. The client runs it and then calls the method again, blocking or async.
         return self._drive_then(lookup, partial(after_lookup, partial(method, self, *args, **kwargs)))
 
     return cast(F, with_lookup)
@@ -41,6 +45,7 @@ def fetch_queue_names(
     call: Call[Page[Queue]] | None = page("/v1/queues", Queue, PAGE_LIMIT_MAX)
     while call is not None:
         try:
+            # `until_known` repeats the call while its outcome is unknown, for the given number of seconds.
             script = _once(call) if retries is None else until_known(call, retries.seconds_left)
             found: Page[Queue] = yield from script
         except PermissionDenied as denied:

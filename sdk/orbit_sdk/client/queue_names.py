@@ -1,6 +1,8 @@
 """Makes credentials look up unknown queue names in Orbit, for code that resolves names outside a client's methods.
 
 The methods of a client need none of this, because they look names up themselves (`queue_lookup.py`).
+
+`QueueNames` maps names to IDs, and calls its `lookup` function for a name that it lacks.
 """
 
 import time
@@ -40,7 +42,7 @@ def make_missing_queues(client: OrbitClient) -> None:
         if name not in found:
             try:
                 found[name] = client.create_queue(name).queue_id
-            except AlreadyExists as exists:  # by another process, a moment ago
+            except AlreadyExists as exists:  # It is not visible to this credential, or was just created.
                 found[name] = str(exists.detail("queue_id"))
             except PermissionDenied:
                 if visible is None:
@@ -56,10 +58,10 @@ def look_up_queue(client: OrbitClient, name: str, *, seconds: float) -> None:
     while True:
         try:
             with suppress(InvalidRequest):  # The submit reports an unknown name, with the field that has it.
-                client.credentials.queue_id(name)
+                client.credentials.queue_id(name)  # This makes the request if the name is not cached.
             return
         except OrbitError as error:
-            time.sleep(backoff.delay_after(error))
+            time.sleep(backoff.delay_after(error))  # This raises `error` if it is final, or the time is up.
 
 
 def look_up_again(client: OrbitClient, name: str) -> bool:

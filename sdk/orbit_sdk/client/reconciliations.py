@@ -1,4 +1,8 @@
-"""Reconciles a selection of tasks, with as many requests as that takes."""
+"""Reconciles a selection of tasks, with as many requests as that takes.
+
+To *reconcile* an UNKNOWN task is to record an operator's decision about its outcome. The client runs the generator: it
+sends each yielded call, and passes back what `_read_result` returns.
+"""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -10,6 +14,7 @@ from orbit_sdk.errors import InvalidRequest, UnverifiableResponse
 from orbit_sdk.models.unknown import ReconcileResult, SkippedTask
 from orbit_sdk.states import Decision
 
+# CONTINUE is missing, because it needs the result of each task's own step.
 DECISIONS = (Decision.SUCCEEDED, Decision.FAILED, Decision.RETRY)
 REQUEST_TASKS_MAX = 200
 _REVISION = re.compile("[1-9][0-9]{0,18}")

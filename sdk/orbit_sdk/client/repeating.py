@@ -25,7 +25,7 @@ Script = Generator[Call[Any] | float, Any, T]  # a float is a pause in seconds
 
 FIRST_DELAY_SECONDS = 0.1
 LONGEST_DELAY_SECONDS = 5.0
-SHORTEST_TIMEOUT_SECONDS = 0.5
+SHORTEST_TIMEOUT_SECONDS = 0.5  # A request gets at least this long, even just before the deadline.
 OUTAGE_SECONDS_MAX = 60.0  # how long a wait without a time limit tolerates a server that does not answer
 OVERRUN_SECONDS_MAX = 5.0  # how long the last request of a wait may take after the wait's time limit
 POLL_SECONDS_MIN = 0.1  # between two polls of an unchanged task, if the server answers at once
@@ -36,6 +36,7 @@ def jittered(failures: int, *, first: float, longest: float) -> float:
 
     The jitter shortens it by up to half, so that clients do not all retry at the same time.
     """
+    # The exponent is capped so that the power cannot overflow.
     ceiling = min(longest, first * 2.0 ** min(failures - 1, 32))
     return ceiling * random.uniform(0.5, 1)  # noqa: S311 (not a secret)
 
@@ -57,6 +58,7 @@ class RetryBackoff:
             raise error
         self._failures += 1
         delay = jittered(self._failures, first=FIRST_DELAY_SECONDS, longest=LONGEST_DELAY_SECONDS)
+        # A `_Refusal` is an error that the server has sent, and it may say how long to wait.
         if isinstance(error, _Refusal) and error.retry_after is not None:
             delay = max(delay, error.retry_after)
         return min(delay, self.seconds_left)
@@ -94,10 +96,10 @@ def until_ended(task_id: str, poll: Callable[..., Call[Task]], timeout: float | 
 
     `poll` builds the call that waits for a newer revision of the task.
     """
-    slot_waits.warn_if_in_task(timeout)
+    slot_waits.warn_if_in_task(timeout)  # A task that waits here keeps its worker slot.
     deadline = math.inf if timeout is None else time.monotonic() + timeout
     revision: str | None = None
-    backoff: RetryBackoff | None = None
+    backoff: RetryBackoff | None = None  # None while the server answers
     while True:
         requested_at = time.monotonic()
         if revision is None:
@@ -107,6 +109,7 @@ def until_ended(task_id: str, poll: Callable[..., Call[Task]], timeout: float | 
             wait_ms = int(min(WAIT_MS_MAX, seconds_left * 1000))
         call = poll(task_id, wait_ms=wait_ms, revision=revision)
         if timeout:  # A timeout of 0 asks for one ordinary request.
+            # The transport adds a long poll's wait to `seconds_max`, so that limit covers only the time after it.
             seconds_after_wait = deadline - requested_at - call.request.wait_seconds
             call = replace(call, seconds_max=max(OVERRUN_SECONDS_MAX, seconds_after_wait))
         try:

@@ -1,4 +1,8 @@
-"""Decides whether a client repeats a request that a server's restart has interrupted."""
+"""Decides whether a client repeats a request that a server's restart has interrupted.
+
+A restart shows as a broken connection or a status 502 to 504. A request is *safe* if sending it twice does no harm. "In
+a task" means that a worker's attempt makes the request, which can afford to wait longer than a web request.
+"""
 
 import math
 import time
@@ -56,6 +60,7 @@ class RestartRetries:
     def delay_after(self, error: OrbitError) -> float:
         """Return the seconds to wait before a retry, or raise `error`."""
         if not _suggests_restart(error):
+            # An ApiError is a response, so the server is up.
             if isinstance(error, ApiError):
                 self.record_answer()
             raise error
@@ -79,6 +84,7 @@ class RestartRetries:
         return outage
 
     def _seconds_for_retries(self, outage: _Outage) -> float:
+        """Return the time left for retries. In a task it counts from the call's start, elsewhere from the outage's."""
         if slot_waits.is_in_task():
             return min(self._timeout, TASK_RETRY_SECONDS) - self._seconds_spent()
         spent = max(self._seconds_spent(), outage.seen_at - outage.began_at)

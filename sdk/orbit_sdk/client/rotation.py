@@ -8,6 +8,7 @@ from orbit_sdk.encoding.wire import Request
 from orbit_sdk.errors import RateLimited, Unauthenticated
 
 # After repeated failures from one address, Orbit refuses an invalid token with RATE_LIMITED.
+# That error can therefore also mean that the token was rotated.
 TOKEN_REFUSALS = (Unauthenticated, RateLimited)
 
 
@@ -17,7 +18,7 @@ class OutgoingRequest:
 
     request: Request
     token: str = field(repr=False)
-    at: float
+    at: float  # by `time.monotonic()`
 
 
 class TokenRotation:
@@ -43,6 +44,7 @@ class TokenRotation:
     def retry(self, refused: OutgoingRequest, fresh: Credentials) -> Request | None:
         """Switch to the token of `fresh` and return the request to send. None if there is no new token to try."""
         # This compares with the refused token and not the current one: another thread may have switched already.
+        # Credentials without a `path` do not come from a file, so they cannot have a new token.
         if fresh.path is None or fresh.token == refused.token:
             return None
         self._current = fresh.token

@@ -1,4 +1,7 @@
-"""Makes the tasks that match a filter due, with as many requests as that takes."""
+"""Makes the tasks that match a filter due, with as many requests as that takes.
+
+The client runs the generator: it sends each yielded call, and passes back what `_read_page` returns.
+"""
 
 from collections.abc import Mapping
 from datetime import datetime

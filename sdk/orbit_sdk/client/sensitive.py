@@ -1,4 +1,7 @@
-"""Reads the payload of a sensitive task, for the parts of a worker that need it outside an attempt."""
+"""Reads the payload of a sensitive task, for the parts of a worker that need it outside an attempt.
+
+The API leaves out the payload of a task with the option `sensitive`, unless the request has `reveal`.
+"""
 
 from orbit_sdk.client.answers import one
 from orbit_sdk.client.blocking import OrbitClient

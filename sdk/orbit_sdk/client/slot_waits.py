@@ -11,8 +11,9 @@ _WARNING = (
     "%s keeps its worker slot while it waits for another task. If all slots do that, the queue stops. "
     "Use context.gather() in a task with steps=True, which frees the slot."
 )
+# The name of the task that runs in this context, and the function that writes a warning to its attempt's log.
 _running: ContextVar[tuple[str, Callable[..., None]] | None] = ContextVar("orbit_slot_holder", default=None)
-_first_waits: dict[str, object] = {}  # by task name
+_first_waits: dict[str, object] = {}  # by task name, a unique marker of the wait that has logged the warning
 
 
 def begin(task_name: str, warn: Callable[..., None]) -> None:

@@ -29,11 +29,11 @@ class Subscription:
     """What a caller of `subscribe_events` asked for, the cursor that it has reached, and any current outage."""
 
     cursor: str | None
-    operations: bool
-    queue_ids: Sequence[str]
-    numbers: Numbers
-    was_closed: Callable[[], bool]
-    events: bool = True
+    operations: bool  # whether to receive the status changes of operation intents
+    queue_ids: Sequence[str]  # the queues whose depth to receive
+    numbers: Numbers  # how to decode fractional numbers
+    was_closed: Callable[[], bool]  # tells whether the client has been closed since the subscription began
+    events: bool = True  # whether to receive task events
     _outage: repeating.RetryBackoff | None = None
 
     def probe(self) -> Call[EventPage]:
@@ -43,11 +43,12 @@ class Subscription:
         If the credential or the cursor is refused, it raises the usual error.
         """
         self._require_open()
-        return answers.events(self.cursor, 1, None)
+        return answers.events(self.cursor, limit=1, wait_ms=None)
 
     def target(self) -> str:
         """Return the path and query of the next connection."""
-        events = None if self.events else False  # Servers before 1.10.0 refuse the parameter.
+        # None omits the parameter. It is sent only when needed, because servers before 1.10.0 refuse it.
+        events = None if self.events else False
         query = query_of(after=self.cursor, events=events, operations=self.operations, depth=self.queue_ids)
         return f"/v1/events/connect?{urlencode(query)}"
 

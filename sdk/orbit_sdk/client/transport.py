@@ -2,6 +2,10 @@
 
 The transports of httpx2 are used without its client: cookies, redirects, decoders and merged defaults, none of which
 Orbit has, would take half of the time that a submit costs its caller.
+
+Each request is sent inside `HiddenFrames`, which removes the stack frames of httpx2 from tracebacks, because their
+variables hold the token. `Pools.route` chooses the connection pool. If too many long polls are open, it replaces the
+request with a plain read, and asks for a pause before that is sent.
 """
 
 import asyncio
@@ -56,15 +60,16 @@ class _Address:
         }
         self._url = credentials.url
         self._token = credentials.token
+        # This request is never sent. Building it validates the URL, and encodes the headers once for all requests.
         try:
-            first = httpx2.Request("GET", self._url, headers=headers | host_header(self._url))
+            sample = httpx2.Request("GET", self._url, headers=headers | host_header(self._url))
         except httpx2.InvalidURL as error:
             raise ConfigError(f"{self._url!r} is not a URL: {error}") from None
-        self._origin = f"{first.url.scheme}://{first.url.netloc.decode()}"  # without user and password
-        self._server_url = self._origin + first.url.raw_path.decode().rstrip("/")
-        self._headers = first.headers.raw  # with Host
+        self._origin = f"{sample.url.scheme}://{sample.url.netloc.decode()}"  # without user and password
+        self._server_url = self._origin + sample.url.raw_path.decode().rstrip("/")
+        self._headers = sample.headers.raw  # with Host
         self._proxy = proxy_for(self._url) if credentials.use_proxy else None
-        self._uses_tls = first.url.scheme == "https"
+        self._uses_tls = sample.url.scheme == "https"
 
     def pools(self, create: Callable[..., PoolT]) -> Pools[PoolT]:
         """Create the connection pools. `create` is the blocking or the async transport class of httpx2."""

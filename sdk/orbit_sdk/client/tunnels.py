@@ -16,6 +16,7 @@ from orbit_sdk.client.proxies import proxy_for
 from orbit_sdk.errors import ConfigError
 
 SUPPORTS_PROXIES = "proxy" in inspect.signature(connect.__init__).parameters  # Added in websockets 15.
+# websockets raises ImportError for a SOCKS proxy without python-socks. Versions before 15 have no InvalidProxy.
 _UNUSABLE_PROXY = (ImportError, getattr(exceptions, "InvalidProxy", ImportError))
 
 

@@ -3,6 +3,7 @@
 from orbit_sdk.models.tasks import Waiting
 from orbit_sdk.models.waits import describe_wait
 
+# The keys are the values that the API gives as `waiting.reason`.
 _AWAITED = {
     "WAITS": "a time, a signal or its child tasks",
     "SEQUENCE": "an earlier task of its sequence",
@@ -29,6 +30,7 @@ _AWAITED = {
 def awaited(waiting: Waiting) -> str | None:
     """The words that follow "waiting for", or None if this version of the SDK does not know the reason."""
     detail = waiting.detail
+    # The task itself has asked to wait, and the detail says for what, as in "signal approved or its child tasks".
     if waiting.reason == "WAITS" and isinstance(detail, dict):
         signals = detail.get("signals", ())
         conditions = describe_wait(signals, children="children_left" in detail, until=detail.get("until"))

@@ -49,6 +49,7 @@ def run_all_now(
         raise Exit(ExitCode.REFUSED)
     try:
         with session.spinner("making tasks due"):
+            # `as_of` is the server's time of the count. Passing it leaves out the tasks that have changed since then.
             result = run(as_of=counted.as_of)
     except (OrbitError, KeyboardInterrupt):
         session.warn("some tasks may already be due; run the command again for the rest")
@@ -57,4 +58,5 @@ def run_all_now(
 
 
 def _show(text: str, result: RunNowResult) -> None:
+    """Print `text`, or the counts if the command has `--json`."""
     session.show(text, data={"matched": result.matched, "made_due": result.made_due, "as_of": result.as_of.isoformat()})

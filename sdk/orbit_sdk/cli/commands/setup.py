@@ -1,4 +1,8 @@
-"""`orbit env` and `orbit doctor`: show the configuration, and say what is missing."""
+"""`orbit env` and `orbit doctor`: show the configuration, and say what is missing.
+
+A *node* is a server. `session.project` is set if the command runs as `manage.py orbit_cli`. A project with the option
+`NODE` runs its own servers, and has `DiscoveredCredentials`, whose token is derived from its secret key.
+"""
 
 import os
 import platform
@@ -80,9 +84,10 @@ def _examine() -> Iterator[Finding]:
         yield Finding("credentials", str(error), _PROJECT_FIX if session.project else fix)
         return
     yield _credentials(credentials)
-    found = list(_node(credentials))
-    yield from found
-    if not found[0].fix:  # the credential can be checked only if the node answers
+    node_findings = list(_node(credentials))
+    yield from node_findings
+    is_node_ready = not node_findings[0].fix
+    if is_node_ready:
         yield _permissions()
         yield from _workers(credentials)
 
@@ -114,6 +119,7 @@ def _node(credentials: Credentials) -> Iterator[Finding]:
             fix = "check the node's certificate and host name; for a private CA, set SSL_CERT_FILE to its certificate"
         yield Finding("node", f"{credentials.url}: {error}", fix)
         return
+    # `explain_response` and `explain_path` describe the likely mistake in the URL, if they recognize one.
     if response.is_redirect and (mistake := explain_response(credentials.url, response.status_code, response.headers)):
         yield Finding("node", f"{credentials.url} is not the address of Orbit's API ({response.status_code})", mistake)
         return
@@ -145,10 +151,12 @@ def _workers(credentials: Credentials) -> Iterator[Finding]:
     An address that serves only the HTTP API needs no fix if another running server accepts workers.
     """
     try:
+        # An address that accepts workers knows this path, so it answers a plain GET with something other than 404.
         if _get(credentials, "/v1/workers/connect").status_code != httpx2.codes.NOT_FOUND:
             return
         roles = _get(credentials, "/readyz?roles").json().get("roles")  # Servers before 1.8.0 list none.
-    except (httpx2.HTTPError, ValueError) as error:  # A proxy may drop the one path, or answer the other itself.
+    # A proxy may drop the request for the workers' path, or answer /readyz itself with something that is not JSON.
+    except (httpx2.HTTPError, ValueError) as error:
         yield Finding("workers", f"not checked: {error}")
         return
     if roles is None or "workers" in roles:

@@ -58,13 +58,13 @@ def call(
     options = _key_options(fairness_key, debounce_key, debounce_wait_ms, debounce_max_wait_ms)
     if unique_key is not None:
         options["unique"] = checked_name(unique_key, "--unique-key")
-    found = load_task(task)
+    app_task = load_task(task)
     positional, named = parse_json(args, "--args"), parse_json(kwargs, "--kwargs")
     if not isinstance(positional, list) or not isinstance(named, dict):
         raise BadParameter("--args must be a JSON array and --kwargs a JSON object")
-    found.app.config.checked_priority(priority, "--priority")
+    app_task.app.config.checked_priority(priority, "--priority")  # It raises ConfigError if that is out of range.
     try:
-        request = found.request(positional, named, priority=priority, **options)
+        request = app_task.request(positional, named, priority=priority, **options)
     except TypeError as error:
         raise BadParameter(f"{task}: {error}") from None
     _submit(key, replace(request, delay_ms=delay_ms), wait)
@@ -106,7 +106,7 @@ def _key_options(
 ) -> dict[str, Any]:
     """The task options `fairness_key` and `debounce`, if they were given."""
     if fairness_key is not None:
-        checked_name(fairness_key, "--fairness-key")
+        checked_name(fairness_key, "--fairness-key")  # It raises ConfigError for an invalid name.
     debounce = None
     if debounce_key is not None and wait_ms is not None:
         if max_wait_ms is not None and max_wait_ms < wait_ms:
@@ -119,7 +119,9 @@ def _key_options(
 
 
 def _submit(key: str, task: SubmitTask, wait: float | None) -> None:
+    """Submit the task and print its ID. With `wait`, then wait for the task and exit with the code for its state."""
     accepted = session.client.submit_task(key, task)
+    # With both --wait and --json, the finished task must be the only JSON document in the output.
     if wait is None or not session.json:
         used = "the key" if task.unique_key is None else "the key or the unique key"
         again = f" (deduplicated: {used} was already used for this task)" if accepted.deduplicated else ""
@@ -143,6 +145,7 @@ def batch(file: TaskFile) -> None:
 
 
 def batch_row(item: BatchItemResult) -> tuple[object, ...]:
+    """Return the cells under `BATCH_HEADERS` for one item's result."""
     if item.error is not None:
         return item.status, None, item.error.code, item.error.message
     assert item.receipt is not None
@@ -150,6 +153,7 @@ def batch_row(item: BatchItemResult) -> tuple[object, ...]:
 
 
 def batch_exit_code(items: Sequence[BatchItemResult]) -> ExitCode:
+    # `to_repeat` means that the item's outcome is unknown or that it was not attempted, so it must be sent again.
     if any(item.to_repeat for item in items):
         return ExitCode.UNKNOWN
     return ExitCode.REFUSED if any(item.status is BatchStatus.REJECTED for item in items) else ExitCode.OK

@@ -1,4 +1,9 @@
-"""`orbit task …`: read and control one task."""
+"""`orbit task …`: read and control one task.
+
+A change names the task's *revision*, and the server refuses it if the task has changed since. An *open step* is a step
+that has started and has no recorded result. With `--json`, `session.show` and `session.show_table` print their `data`
+instead of the text, or the last response if they get no `data`.
+"""
 
 import time
 from datetime import UTC, datetime
@@ -41,6 +46,7 @@ Reason = Annotated[str, Option(help="Reason to record in the audit log.")]
 Revision = Annotated[str | None, Option(help="Expected revision (default: the current one).")]
 LAST_LINES_SECONDS: Final = 1.0  # log lines are sent apart from the outcome, and may arrive after it
 NEVER: Final = datetime(9999, 12, 31, tzinfo=UTC)  # the `available_at` of a wait without a timeout
+_PAGE_SIZE: Final = 200  # the largest that the API allows
 LIST_HEADERS = ("task", "queue", "handler", "priority", "state", "attempts", "created")
 
 
@@ -104,6 +110,7 @@ def _task_text(task: Task, *, with_history: bool = False) -> str:
 
 def _payload_text(task: Task, payload: Any) -> str:
     if not task.sensitive:
+        # If a Celery call has hidden its arguments, this shows only the caller's descriptions of them.
         return shown_payload(encode_text(payload))
     return "(erased)" if task.erased_at else "(hidden)"
 
@@ -203,8 +210,8 @@ def cancel(
     if tree:
         task = session.client.cancel_task_tree(task_id, reason=reason)
     else:
-        seen = revision or session.client.get_task(task_id).revision
-        task = session.client.cancel_task(task_id, seen, reason=reason, children=children)
+        expected_revision = revision or session.client.get_task(task_id).revision
+        task = session.client.cancel_task(task_id, expected_revision, reason=reason, children=children)
     session.show(f"{task.task_id} {task.state}" + (" (cancellation requested)" if not task.ended else ""))
 
 
@@ -214,8 +221,8 @@ app.command("cancel-all")(cancel_all)
 @app.command("run-now")
 def run_now(task_id: TaskId, reason: str | None = None, revision: Revision = None) -> None:
     """Make a delayed or retrying task due now."""
-    seen = revision or session.client.get_task(task_id).revision
-    task = session.client.run_task_now(task_id, seen, reason=reason)
+    expected_revision = revision or session.client.get_task(task_id).revision
+    task = session.client.run_task_now(task_id, expected_revision, reason=reason)
     session.show(f"{task.task_id} is due now")
 
 
@@ -225,28 +232,32 @@ app.command("run-all-now")(run_all_now)
 @app.command()
 def events(task_id: TaskId) -> None:
     """List a task's events."""
-    found = list(session.client.task_events(task_id, page_size=200))
+    found = list(session.client.task_events(task_id, page_size=_PAGE_SIZE))
     rows = []
     for event in found:
         data_text = encode_text(event.data) if event.data else ""
         rows.append((event.created_at, event.type, event.state, event.revision, data_text))
-    all_pages = {"items": [event.raw for event in found]} if len(found) > 200 else None
+    # By default --json prints the last response, which is incomplete if there were several pages.
+    all_pages = {"items": [event.raw for event in found]} if len(found) > _PAGE_SIZE else None
     session.show_table(("when", "event", "state", "revision", "data"), rows, data=all_pages)
 
 
 @app.command()
 def attempts(task_id: TaskId) -> None:
     """List the attempts of a task, with the error that each one reported."""
-    found = list(session.client.task_attempts(task_id, page_size=200))
-    all_pages = {"items": [attempt.raw for attempt in found]} if len(found) > 200 else None
+    found = list(session.client.task_attempts(task_id, page_size=_PAGE_SIZE))
+    # By default --json prints the last response, which is incomplete if there were several pages.
+    all_pages = {"items": [attempt.raw for attempt in found]} if len(found) > _PAGE_SIZE else None
+    # This has a description, by attempt number, for each attempt that a timeout has ended.
     timeouts = {} if session.json else task_history.timed_out(task_id, found)
     rows = [_attempt_row(attempt, timeouts.get(attempt.attempt)) for attempt in found]
     session.show_table(("attempt", "state", "worker", "started", "error"), rows, data=all_pages)
 
 
 def _attempt_row(attempt: Attempt, timeout: str | None) -> tuple[object, ...]:
-    late = attempt.late_report
+    late = attempt.late_report  # what the worker reported after the attempt had already ended
     state = attempt.state if late is None else f"{attempt.state} (reported {late.outcome} too late)"
+    # An attempt ends as WAITING when its task pauses. If it also has an error, the pause is for a retry.
     if attempt.state == "WAITING" and attempt.error is not None:
         state += " (retried)"
     if attempt.snoozed_until is not None:
@@ -263,14 +274,14 @@ def tree(task_id: TaskId) -> None:
     """Show a task and its descendants."""
 
     def subtree(task: TaskSummary) -> dict[str, Any]:
-        children = list(session.client.list_tasks(parent_task_id=task.task_id, page_size=200))
+        children = list(session.client.list_tasks(parent_task_id=task.task_id, page_size=_PAGE_SIZE))
         return {"task": task.raw, "children": [subtree(child) for child in reversed(children)]}
 
-    def lines(branch: dict[str, Any], depth: int = 0) -> list[str]:
-        task = branch["task"]
+    def lines(tree_node: dict[str, Any], depth: int = 0) -> list[str]:
+        task = tree_node["task"]
         line = f"{'  ' * depth}{task['task_id']} {task['handler']}@{task['handler_version']} {task['state']}"
         result = [line]
-        for child in branch["children"]:
+        for child in tree_node["children"]:
             result += lines(child, depth + 1)
         return result
 
@@ -301,6 +312,7 @@ def logs(
         if session.json:
             session.show_json()
             return
+        # Each request returns the whole log so far, so only the lines beyond `shown` are printed.
         lines = [line for log in found for line in log.text.split("\n")[:-1]]
         written = len(lines) + sum(log.dropped_lines for log in found)
         new_count = written - shown
@@ -383,6 +395,6 @@ def replay(
 @app.command()
 def dismiss(task_id: TaskId, reason: Reason, revision: Revision = None) -> None:
     """Remove a failed task from the dead letters."""
-    seen = revision or session.client.get_task(task_id).revision
-    task = session.client.dismiss_task(task_id, seen, reason)
+    expected_revision = revision or session.client.get_task(task_id).revision
+    task = session.client.dismiss_task(task_id, expected_revision, reason)
     session.show(f"{task.task_id} dismissed")

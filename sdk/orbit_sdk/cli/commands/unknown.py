@@ -1,4 +1,9 @@
-"""`orbit task unknown` and `orbit task reconcile-all`: list UNKNOWN tasks by incident, and resolve many of them."""
+"""`orbit task unknown` and `orbit task reconcile-all`: list UNKNOWN tasks by incident, and resolve many of them.
+
+A task is UNKNOWN if Orbit cannot tell whether its interrupted attempt took effect. An *incident* groups the tasks that
+became UNKNOWN together. An *open step* has started and has no recorded result. A task is *automatic* while Orbit is
+still trying to resolve it, and `needs_operator` otherwise.
+"""
 
 import sys
 from collections import Counter, defaultdict
@@ -55,9 +60,10 @@ def reconcile_all(
         raise BadParameter("pass task IDs, a filter such as --incident, or --all to resolve every UNKNOWN task")
     if not (yes or dry_run or sys.stdin.isatty()):
         raise BadParameter("pass --yes to resolve without confirmation, or --dry-run to see the selection")
-    tasks, left_out = _select(_matching(*filters), task_ids or (), automatic=automatic)
+    tasks, left_out = _select(_matching(*filters), task_ids or (), include_automatic=automatic)
     if not (tasks or left_out) and has_filter:
         _explain_no_match()
+        # A program that reads the JSON still gets a document of the usual shape.
         if session.json and dry_run:
             _show_groups(())
         elif session.json:
@@ -92,22 +98,22 @@ def _matching(incident: str | None, handler: str | None, queue: str | None, tag:
 
 
 def _explain_no_match() -> None:
-    counts = Counter(task.handler for task in _matching(None, None, None, None))
+    counts = Counter(task.handler for task in _matching(incident=None, handler=None, queue=None, tag=None))
     handlers = ", ".join(f"{handler} ({count})" for handler, count in sorted(counts.items()))
     others = f"Handlers with UNKNOWN tasks: {handlers}. `{session.program} task unknown` lists their incidents."
     session.warn(f"nothing matched the filters. {others if counts else 'There are no UNKNOWN tasks.'}")
 
 
 def _select(
-    matching: Iterable[UnknownTask], task_ids: Sequence[str], *, automatic: bool
+    matching: Iterable[UnknownTask], task_ids: Sequence[str], *, include_automatic: bool
 ) -> tuple[list[UnknownTask], list[SkippedTask]]:
-    """Returns the tasks to resolve, and those that are left out."""
+    """Return the tasks to resolve, and those that are left out. Without `task_ids`, consider all of `matching`."""
     by_id = {task.task_id: task for task in matching}
     selected, left_out = [], []
     for task_id in dict.fromkeys(map(normalized_id, task_ids or by_id)):
         if (task := by_id.get(task_id)) is None:
             left_out.append(SkippedTask(task_id, "NOT_FOUND", "no matching UNKNOWN task has this ID"))
-        elif task.needs_operator or automatic:
+        elif task.needs_operator or include_automatic:
             selected.append(task)
         else:
             message = "Orbit is still resolving the task; pass --include-automatic to decide it yourself"
@@ -119,6 +125,7 @@ def _confirm(tasks: Sequence[UnknownTask], decision: Decision) -> None:
     """Ask the user to confirm the decision, and exit if they decline."""
     if not session.json:
         _show_groups(tasks)
+    # The server skips a task with an open step if the decision is SUCCEEDED.
     resolvable = sum(decision != Decision.SUCCEEDED or not task.has_open_step for task in tasks)
     count = "1 task" if resolvable == 1 else f"{resolvable} tasks"
     if decision != Decision.SUCCEEDED:

@@ -35,6 +35,7 @@ from orbit_sdk.worker.worker import BACKGROUND_JOIN_SECONDS, Worker
 RELOADED = "_ORBIT_WORKER_RELOADED"  # set for the child of --reload
 
 
+# The decorator delays the process's exit until the worker's pending reports have been sent.
 @process_exit.as_command()
 def worker(
     target: Annotated[str, Argument(metavar="MODULE:APP", help="Import path of your App or Worker.")],
@@ -60,20 +61,23 @@ def worker(
     if burst and reload:
         raise BadParameter("--burst cannot be combined with --reload")
     options = ProcessOptions(processes, max_tasks, max_memory)
+    # The command line that starts another copy of this process.
     command = [sys.executable, "-m", "orbit_sdk.cli", *sys.argv[1:]]
     if session.project is not None:
         command = list(session.project.command_line())
     if reload and RELOADED not in os.environ:
         raise Exit(run_reloading(command, Path.cwd(), {RELOADED: "1"}))
+    # In a child of --reload, this starts a thread that drains the worker if the parent dies.
     stop_with_reloader()
-    supervised = SupervisedProcess.attach(options)
+    supervised = SupervisedProcess.attach(options)  # None unless a supervisor has started this process
     if supervised is not None:
-        supervised.watch_supervisor()
+        supervised.watch_supervisor()  # Its thread stops this process when the supervisor says so.
     if session.json:
         use_json_output()
     found = load_worker_target(target)
     set_up_logging(as_json=session.json)
     app = found if isinstance(found, App) else None
+    # After this block, `found` is always a Worker.
     if isinstance(found, App):
         found = found.worker(
             queues=list(dict.fromkeys(queue)) if queue else None,
@@ -84,33 +88,38 @@ def worker(
         )
     elif queue or concurrency or prefetch or normal_reserved_slots or name:
         raise BadParameter(f"{target} is a Worker: set its options where it is created")
-    unfinished = 0
+    unfinished = 0  # the number of attempts that the drain has left unfinished
     if supervised is not None:  # This process is a supervisor's child.
         if burst:
             take_shared_name(found)
         unfinished = supervised.run(found, json=session.json)
     else:
         with (
-            restarting_when_stuck(command),
+            restarting_when_stuck(command),  # It replaces this process if the worker's threads are stuck.
             serving_health(health_addr) as health,
-            health.watching(worker=True, relay=False),
-            _burst_of(found, app, health) if burst else nullcontext() as ending,
+            health.watching(worker=True, relay=False),  # Readiness depends on the worker alone.
+            _burst_of(found, app, health) if burst else nullcontext() as burst_run,
         ):
             if options.need_supervisor:
                 log = EventLog(quiet=False, as_json=session.json)
                 supervisor = Supervisor(command, options.processes or 1, log, found, health.record_beat)
-                if ending is not None:
+                if burst_run is not None:
+                    # The children take this name with `take_shared_name`, so that Orbit can tell which running tasks
+                    # belong to this command.
                     share_name(found)
-                    found.background.append(partial(ending.run, drain=supervisor.drain))
+                    found.background.append(partial(burst_run.run, drain=supervisor.drain))
+                # The worker's background jobs run here in the supervisor, and its tasks run in the children.
                 with in_background(
                     *found.background, join_seconds=BACKGROUND_JOIN_SECONDS, on_failure=supervisor.drain
                 ):
                     supervisor.run()
             else:
                 found.on_beat = health.record_beat
-                if ending is not None:
-                    found.background.append(partial(ending.run, drain=found.drain))
-                unfinished = run_unsupervised(found, json=session.json, is_done=lambda: bool(ending and ending.is_done))
+                if burst_run is not None:
+                    found.background.append(partial(burst_run.run, drain=found.drain))
+                unfinished = run_unsupervised(
+                    found, json=session.json, is_done=lambda: bool(burst_run and burst_run.is_done)
+                )
     if unfinished:
         raise Exit(ExitCode.REFUSED)
 

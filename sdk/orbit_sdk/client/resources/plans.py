@@ -1,4 +1,9 @@
-"""The client's methods for plans, their versions and their firings."""
+"""The client's methods for plans, their versions and their firings.
+
+A *plan* is the API's word for a schedule, and a *firing* is one of its occurrences. `AsyncOrbitClient` reuses these
+methods, so each must return the result of `self.call` or `self._items` untouched. `one(kind, member, **values)` reads
+that member of the response as `kind`, and checks that it has those values.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -13,6 +18,7 @@ from orbit_sdk.models.tasks import Accepted
 
 
 class PlanMethods(BlockingBase):
+    # The wrapper fetches the queue names if the task names an unknown one. The async client keeps the plain method.
     plan_definition = looks_up_queues(BaseClient.plan_definition)
 
     def create_plan(self, name: str, definition: Mapping[str, Any]) -> Plan:

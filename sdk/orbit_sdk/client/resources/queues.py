@@ -1,4 +1,9 @@
-"""The client's methods for queues and their fairness keys."""
+"""The client's methods for queues and their fairness keys.
+
+`AsyncOrbitClient` reuses these methods, so each must return the result of `self.call`, `self._drive` or `self._items`
+untouched. `one(kind, member, **values)` reads that member of the response as `kind`, and checks that it has those
+values. `@looks_up_queues` fetches the queue names and calls the method again if it meets an unknown one.
+"""
 
 import enum
 from collections.abc import Iterable, Iterator, Mapping
@@ -54,12 +59,12 @@ class QueueMethods(BlockingBase):
             "key_start_rate": _rate(key_start_rate, "key_start_rate"),
         }
 
-        def remember(answer: Answer) -> Queue:
+        def verify_and_cache_id(answer: Answer) -> Queue:
             queue = one(Queue, "queue", name=name)(answer)
             self.credentials = self.credentials.with_queues({name: queue.queue_id})
             return queue
 
-        return self.call(post("/v1/queues", without_none(document), remember, CREATED))
+        return self.call(post("/v1/queues", without_none(document), verify_and_cache_id, CREATED))
 
     def list_queues(self, *, page_size: int | None = None, cursor: str | None = None) -> Iterator[Queue]:
         """Iterate over the queues."""
@@ -151,7 +156,7 @@ class QueueMethods(BlockingBase):
         A call without any setting restores all defaults, which also resumes the key.
         """
         settings = {
-            "weight": 1 if weight is None else weight,
+            "weight": 1 if weight is None else weight,  # 1 is the default weight.
             "max_running": max_running,
             "start_rate": _rate(start_rate),
             "paused": UNSET if paused is None else paused,

@@ -1,4 +1,10 @@
-"""The client's methods that submit, fetch, cancel, resolve and replay tasks."""
+"""The client's methods that submit, fetch, cancel, resolve and replay tasks.
+
+`AsyncOrbitClient` reuses these methods, so each must return the result of `self.call`, `self._drive` or `self._items`
+untouched. `_drive` runs a `Script`, which is a generator that yields the calls to send. `one` and `accepted` build the
+functions that read a response and check it against the request. `@looks_up_queues` fetches the queue names and calls
+the method again if it meets an unknown one.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -58,6 +64,7 @@ class TaskMethods(BlockingBase):
             envelope_levels=limits.BATCH_ENVELOPE_LEVELS,
             item_traceparents=traces,
         )
+        # These headers say when the items were enqueued, if they have such a time.
         request = replace(call.request, headers={**call.request.headers, **batch_headers(items)})
         return self.call(replace(call, request=request))
 
@@ -159,6 +166,7 @@ class TaskMethods(BlockingBase):
         error, call it again to cancel the rest.
         Matching tasks that are still in an outbox are not counted, and are canceled when they arrive.
         """
+        # `query_of` serves here to format the times and to drop those that are None.
         times = query_of(created_from=created_from, created_to=created_to)
         filters = {
             "queue_id": None if queue is None else self.credentials.queue_id(queue),
@@ -291,6 +299,7 @@ class TaskMethods(BlockingBase):
         queue_id = self.credentials.queue_id(queue)
         document = {"queue_id": queue_id, "states": states, "handler": handler, "limit": limit, "priority": priority}
         document["tag"] = _one_tag(tag)
+        # The verifier takes the expected queue of each item that the response may contain.
         verify = partial(read_batch, queue_ids=[queue_id] * limit, replay=True)
         return self.call(post("/v1/tasks:replay", without_none(document), verify, key=key))
 

@@ -31,7 +31,9 @@ class OrbitCeleryConfig(AppConfig):
             raise ImproperlyConfigured(f"{self.name!r} also needs 'orbit_sdk.contrib.django' in INSTALLED_APPS.")
         from orbit_sdk.contrib.celery import checks, database_checks, internals, transactions
 
+        # Log a warning if this version of Celery lacks a private name that the adapter uses.
         internals.check_project()
+        # Make `result.get()` raise an error in the transaction that has sent the task, where it would wait forever.
         transactions.install()
         register(checks.check_celery)
         register(database_checks.check_database, Tags.database)

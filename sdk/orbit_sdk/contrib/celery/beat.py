@@ -49,12 +49,14 @@ def retrying(write: Callable[[], None], repeat: Callable[[], None]) -> None:
 
     Later tries call `repeat`, which must allow for an earlier try that has committed.
     """
+    # `reconnecting` calls `write`, and calls `repeat` once on a new connection if the old one turns out to be lost.
     if not _is_ticking.get():
         return reconnecting(write, repeat)
     for _ in range(REFUSALS_MAX):
         try:
             return reconnecting(write, repeat)
         except _OUTAGES as error:
+            # Waiting cannot create a missing table, or repair a transaction that has failed.
             if needs_migration(error) or connections[entries.database()].in_atomic_block:
                 raise
             _pause(error)

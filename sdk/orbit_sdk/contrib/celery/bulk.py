@@ -2,6 +2,9 @@
 
 The project's transactions lock deliveries in any order. A bulk change therefore takes the rows that are free, and then
 waits for each of the others in a transaction of its own. A *reference* is a delivery's primary key.
+
+The *follower* is the worker's job that compares deliveries with Orbit's tasks. A *part* is the rows that one
+transaction has locked.
 """
 
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -37,14 +40,16 @@ def change_parts(references: Collection[str], act: Action, *, only_waiting: bool
 
     def change_part(part: Collection[str], locking: str) -> list[Delivery]:
         with read_committed():
-            entries.begin_writing(connection.alias)
+            entries.begin_writing(connection.alias)  # SQLite has no row locks, so this takes its write lock.
             locked = _read(part, f"{condition} ORDER BY reference {locking}")
             remaining.difference_update(delivery.reference for delivery in locked)
             return act(locked)
 
+    # First take all the rows that nobody has locked. `change_part` removes the rows that it gets from `remaining`.
     if remaining:
         yield change_part(references, f"{lock} {skip}")
     if remaining:
+        # This read takes no lock. It leaves out the rows that are gone or do not meet the condition.
         for busy in _read(remaining, f"{condition} ORDER BY reference"):
             yield change_part([busy.reference], lock)
 

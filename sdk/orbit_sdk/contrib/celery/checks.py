@@ -70,9 +70,10 @@ def check_celery(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
             return
         yield _other_broker(app)
     for message in (*_check_storage(), *_check_tasks(app), *_check_app(app), *check_ignored(app)):
-        if is_eager or not uses_orbit(app):  # Tests, and both directions of a switch, must be able to run.
+        if is_eager or not uses_orbit(app):  # An error would stop tests, or a move to or from Orbit.
             message.level = WARNING
         yield message
+    # Warn if there are several Celery apps, and the project has not said which one Orbit should use.
     if problem := unclear_choice(app, all_apps()):  # Importing the tasks may have created more apps.
         yield Warning(problem, hint=CHOICE_ADVICE, id="orbit_celery.W007")
 
@@ -108,7 +109,8 @@ def _check_storage() -> Iterator[CheckMessage]:
         orbit_backend()
     except ConfigError as error:
         yield _error("E001", str(error), "Add one, with the BACKEND 'orbit_sdk.contrib.django.OrbitBackend'.")
-    name = connections.settings[entries.database()]["NAME"]  # A project may migrate through a second alias.
+    # Aliases are compared by their database's name, because a project may migrate through a second alias.
+    name = connections.settings[entries.database()]["NAME"]
     models = list(apps.get_app_config("orbit_celery").get_models())
     for alias, database in connections.settings.items():
         has_outbox = database["NAME"] == name and router.allow_migrate_model(alias, OutboxEntry)
@@ -137,6 +139,7 @@ def _check_tasks(app: Celery) -> Iterator[CheckMessage]:
     yield from _check_unused_options(app, tasks)
     yield from check_packages(app, tasks)
     for attribute, (code, hint) in _TASK_CLASSES.items():
+        # Celery gives the default as an import path, and a task may have either that path or the class itself.
         defaults = (getattr(Task, attribute), symbol_by_name(getattr(Task, attribute)))
         custom = sorted(name for name, task in tasks.items() if getattr(type(task), attribute) not in defaults)
         if custom:
@@ -150,6 +153,8 @@ def _check_options(task: Task) -> Iterator[CheckMessage]:
     except ConfigError as error:
         yield _error("E005", str(error))
         return
+    # These calls are made only for the ConfigError that they may raise. The dummy submission tests the retry policy,
+    # and `require_migration` tests that the routers allow the table of completion records.
     try:
         check_submission(SubmitTask("queue", "handler", None, retry=options.retry))
         options.load_reconcile(task.run, takes_context=False)
@@ -188,6 +193,7 @@ def _is_rate(value: object) -> bool:
 
 def _check_app(app: Celery) -> Iterator[CheckMessage]:
     """Check the app's transport options, result backend, settings, exchanges, bootsteps and control class."""
+    # Each call reads one of the transport options, and raises ConfigError if it is invalid.
     try:
         priority_order(app)
         tenant_headers(app)

@@ -64,6 +64,7 @@ class OrbitControl(Control):
         require_django()
         from orbit_sdk.contrib.celery.reconnection import reconnecting  # It needs Django's apps.
 
+        # Use another thread if this one runs an event loop, and try once more if the database connection is lost.
         answers = outside_event_loop(partial(reconnecting, partial(_execute, self.app, command, arguments)))
         if not reply:
             return None
@@ -99,16 +100,17 @@ def _revoke(app: Celery, command: str, arguments: dict[str, Any]) -> str:
     from orbit_sdk.contrib.celery import revocations  # It needs Django's apps.
 
     terminates = command == "terminate" or arguments.get("terminate")
-    number = _signal_number(arguments.get("signal") or "TERM") if terminates else 0
+    # The signal 0 lets a running task finish.
+    signal_number = _signal_number(arguments.get("signal") or "TERM") if terminates else 0
     if command == "revoke_by_stamped_headers":
         stamps = _stamps_in(arguments.get("headers"))
-        is_terminated = bool(revocations.revoke_stamps(app, stamps, number))
-        return f"headers {stamps} {'revoked' if is_terminated else 'flagged as revoked, but not terminated'}"
+        terminated_ids = revocations.revoke_stamps(app, stamps, signal_number)
+        return f"headers {stamps} {'revoked' if terminated_ids else 'flagged as revoked, but not terminated'}"
     given = arguments["task_id"]
     if not isinstance(given, list | tuple | set):
         given = [given]
     ids = [str(celery_id) for celery_id in given if celery_id is not None]
-    revocations.revoke(app, ids, number)
+    revocations.revoke(app, ids, signal_number)
     return f"tasks {ids} flagged as revoked"
 
 

@@ -2,6 +2,11 @@
 
 A delivery records what Celery has been told about one message. Each change locks the row or is a guarded update. So of
 several attempts, and the follower (`worker/follower.py`), only one gets to tell Celery the outcome.
+
+A *stage* is finer than the row's `state`, and a *step* is an event that moves a delivery between stages. The *follower*
+is the worker's job that compares deliveries with Orbit's tasks. A delivery's *reference* is its primary key, and its
+`task_id` is the ID of Orbit's task, or empty until that is known. `has_ended` and `has_succeeded` stay set after a
+replay, so that a chord does not count the task twice and its chain is not sent twice.
 """
 
 import json
@@ -50,9 +55,12 @@ def start_first(ctx: Context, reference: str) -> Delivery | None:
     Return None for any other delivery. The caller then uses `locked` and `start`.
     """
     running = _running(ctx)
-    for source in stages.WAITING:  # The row is not read first, so the table must allow every stage that can match.
+    # The update below does not read the row first, so it may match any of the stages that are stored as WAITING.
+    # `check` raises RuntimeError if the state machine forbids a start from one of them.
+    for source in stages.WAITING:
         stages.check(Step.START, source, stages.stage_in(running))
     as_sent = {"reference": reference, "state": State.WAITING, "task_id": "", "has_ended": False}
+    # This updates the row and returns it, but only if it is still as the sender wrote it.
     return statements.claim(running, where=as_sent)
 
 
@@ -90,6 +98,7 @@ def end(delivery: Delivery, ending: Ending) -> bool:
         fields.update(has_ended=True, has_succeeded=delivery.has_succeeded or ending.state is State.SUCCESS)
     if ending.retry is not None:
         fields["retry"] = json.dumps({**ending.retry.as_payload(delivery.reference), _SENT_BY: delivery.attempt})
+    # A delivery that has already ended can only be overruled, which happens if Orbit's final state differs.
     step = Step.END if stages.allows(Step.END, delivery) else Step.OVERRULE
     return _update_row(step, delivery, fields)
 
@@ -100,6 +109,7 @@ def reopen(delivery: Delivery, task_id: str) -> bool:
     The stored retry is dropped, because a replay starts with the original message.
     """
     fresh = {"state": State.WAITING, "attempt": 0, "fencing_token": 0, "retry": None, "outcome": None}
+    # `is_urgent` and a `check_at` of 0 make the follower look at the delivery in its next round.
     return _take_step(Step.REOPEN, delivery, {**fresh, "task_id": task_id, "is_urgent": True, "check_at": 0.0})
 
 
@@ -147,7 +157,8 @@ def _update_row(step: Step, delivery: Delivery, fields: Mapping[str, object]) ->
     """Write `fields` to the row. Return False if someone else has taken a step since the row was read."""
     _check(step, delivery, fields)
     as_read = {name: getattr(delivery, name) for name in ("reference", "task_id", "fencing_token", "state")}
-    if step is Step.ABANDON:  # It changes none of those, and only one follower may report the loss.
+    # ABANDON changes only `worker`. Comparing that column too lets only one of several followers report the loss.
+    if step is Step.ABANDON:
         as_read["worker"] = delivery.worker
     return statements.update(Delivery, fields, where=as_read)
 
@@ -172,7 +183,7 @@ def locked(ctx: Context, reference: str) -> Iterator[Delivery]:
         _recreate(ctx, reference)
     row = Delivery.objects.filter(reference=reference)
     with read_committed():
-        entries.begin_writing(row.db)
+        entries.begin_writing(row.db)  # SQLite has no row locks, so this takes its write lock.
         yield row.select_for_update().get()
 
 
@@ -181,7 +192,7 @@ def _recreate(ctx: Context, reference: str) -> None:
 
     A task has no row if another project or an operator has submitted it, or if a restore has brought it back.
     """
-    client = AttemptState(ctx).publisher.client
+    client = AttemptState(ctx).publisher.client  # the worker's HTTP client
     task = client.get_task(ctx.task.task_id)
     # A stalled attempt can arrive here after another one has succeeded, and the follower has deleted the row.
     if task.state is not TaskState.RUNNING or task.attempts != ctx.attempt:
@@ -197,7 +208,7 @@ def _recreate(ctx: Context, reference: str) -> None:
         starts_at=time.time(),
         check_at=time.time(),
     )
-    delivery.id_digest = reference_of(message_of(delivery, ctx.task.payload).id)
+    delivery.id_digest = reference_of(message_of(delivery, ctx.task.payload).id)  # `reference_of` hashes any text.
     Delivery.objects.bulk_create([delivery], ignore_conflicts=True)
 
 

@@ -63,6 +63,7 @@ def check_ignored(app: Celery) -> Iterator[Warning]:
 def _check_settings(app: Celery) -> Iterator[Warning]:
     for name, default in {**DEFAULTS, "CELERY_DB_REUSE_MAX": None}.items():
         pattern = _first_matching_pattern(name)
+        # An exempt setting matches a pattern of `_EXEMPT` first, so it is skipped here.
         if pattern in _IGNORED and app.conf.get(name, default) != default:
             yield _ignored(f"Celery's setting {name}", *_IGNORED[pattern])
     if app.conf.worker_pool in ("gevent", "eventlet", "custom"):
@@ -76,6 +77,7 @@ def _check_settings(app: Celery) -> Iterator[Warning]:
 
 
 def _first_matching_pattern(setting: str) -> str:
+    """Return the pattern of `_EXEMPT`, or else of `_IGNORED`, that covers the setting, or "" if none does."""
     for pattern in (*_EXEMPT, *_IGNORED):
         if fnmatchcase(setting, pattern):
             return pattern

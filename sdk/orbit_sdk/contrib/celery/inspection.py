@@ -2,6 +2,10 @@
 
 `QUESTIONS`, at the end, has the function for each command. A *node* is Celery's term for the name of a worker, such as
 celery@host. Workers with the same name answer as one node.
+
+A `Worker` row is named `<node>:<pid>`. A task's *hooks* are its methods such as `on_success`, and its signals'
+receivers. `reference_of` hashes a Celery ID to a delivery's `id_digest`. A command's argument `safe` asks for
+descriptions of a task's arguments instead of their values.
 """
 
 import json
@@ -63,6 +67,7 @@ def nodes() -> list[Node]:
     """Return the nodes of the workers that have recently recorded a heartbeat, ordered by the workers' names."""
     found: dict[str, Node] = {}
     for worker in Worker.objects.filter(seen_at__gt=time.time() - SILENCE_SECONDS_MAX).order_by("name"):
+        # On SQLite the heartbeats go to a file, so a recent row does not prove that the worker is alive.
         if heartbeat_file_of(worker.name).has_stopped(SILENCE_SECONDS_MAX):
             continue
         name = worker.name.rpartition(":")[0]
@@ -93,11 +98,12 @@ def calls(found: Iterable[Delivery]) -> Iterator[Call]:
             submission = decode(entry.request)
             payload, is_sensitive = submission.get("payload"), bool(submission.get("sensitive"))
         else:
+            # Orbit also finds a task by its reference, which serves until the delivery has the task's ID.
             task = orbit_backend().client.get_task(delivery.task_id or delivery.reference)
             payload, is_sensitive = task.payload, task.sensitive
         try:
             yield Call(delivery, deliveries.message_of(delivery, payload), is_sensitive)
-        except Fail as failure:  # Its arguments were erased.
+        except Fail as failure:  # No valid message is left, as when a sensitive task's payload was erased.
             _log.warning("Task %s cannot be inspected: %s", delivery.task_id or delivery.reference, failure)
 
 
@@ -123,6 +129,7 @@ def _active(node: Node, arguments: dict[str, Any]) -> list[dict[str, Any]]:
 def _reserved(node: Node, arguments: dict[str, Any]) -> list[dict[str, Any]]:
     """Describe as many due tasks as Celery's worker would prefetch."""
     prefetch_count = node.concurrency * int(celery_app().conf.worker_prefetch_multiplier)
+    # In Celery, a prefetch count of 0 means no limit.
     due = _waiting(node).filter(starts_at__lte=time.time())[: prefetch_count or None]
     return [_describe(call, node, arguments) for call in calls(due)]
 

@@ -29,14 +29,14 @@ BACKEND_ADVICE = "Set result_backend to another, such as a Redis URL, or 'django
 @cache
 def install() -> None:
     """Register the transport, and hook into Celery's control class, worker class and beat. It acts only once."""
-    require(internals.INSTALLATION_NAMES)
+    require(internals.INSTALLATION_NAMES)  # Raise ConfigError if Celery lacks a private name that is used below.
     TRANSPORT_ALIASES[SCHEME] = "orbit_sdk.contrib.celery.transport:Transport"
     BACKEND_ALIASES[SCHEME] = f"{__name__}:refuse_result_backend"
-    internals.let_pools_grow(SCHEME)
+    internals.let_pools_grow(SCHEME)  # A sender must never wait for a free connection in kombu's pools.
     internals.replace_default_control(CONTROL)
-    internals.remember_declared("orbit")
+    internals.remember_declared("orbit")  # Keep each task's own `orbit` options, which annotations would overwrite.
     internals.choose_worker_class(_worker_for)
-    published.watch()
+    published.watch()  # Keep each message's unserialized body while it is sent, to look for secret arguments.
     signals.worker_init.connect(_refuse_other_worker)
     signals.beat_init.connect(_prepare_beat)
 
@@ -84,9 +84,11 @@ def _refuse_other_worker(sender: object = None, **kwargs: object) -> None:
     The error is an ordinary exception. SystemExit would end a test run that calls `start_worker()`, and make a parallel
     one hang.
     """
+    # Orbit's worker class has a `Blueprint` that does not derive from Celery's, so it passes.
     if isinstance(sender, WorkController) and issubclass(sender.Blueprint, Blueprint) and uses_orbit(sender.app):
         advice = (
             "Install orbit-sdk with pip, and run `celery worker` or app.Worker(). "
             "In a test, use orbit_in_memory() or the broker memory://"
         )
+        # Celery only logs a receiver's exception, so this makes the worker's constructor raise it instead.
         internals.fail_creation(sender, unsupported(f"the worker class {type(sender).__name__}", advice))

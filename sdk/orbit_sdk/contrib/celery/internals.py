@@ -3,6 +3,10 @@
 The tables at the top list those names, and they are checked at startup, so that an upgrade fails loudly. The *tracer*
 is the function that Celery builds for each task. It calls the task and its hooks, sends its signals, and stores its
 result.
+
+`Names(target, attributes)` lists what a module or class must have. Its optional third argument gets the class and
+returns an instance to look at instead. `require` raises ConfigError for a missing name, and `expect` only logs a
+warning. A *fixup* is Celery's own integration with Django, and an *errback* is a signature that runs after a failure.
 """
 
 import os
@@ -51,7 +55,7 @@ _WORKER_NAMES = (
     Names("celery.app.trace", ("build_tracer", "setup_worker_optimizations", "task_has_custom")),
     Names("celery.worker.request:Request", ("request_dict",)),
 )
-# `Controller` overrides or calls these.
+# Orbit's subclass of Celery's worker (`Controller`) overrides or calls these.
 _WORKER_HOOKS = ("Blueprint", "install_platform_tweaks", "on_before_init", "on_close", "on_consumer_ready", "on_start")
 _WORKER_CLASS = Names("celery.apps.worker:Worker", _WORKER_HOOKS)
 _OTHER_NAMES = (
@@ -126,9 +130,9 @@ def registered_task(app: Celery, name: str) -> Task | None:
 def let_pools_grow(transport: str) -> None:
     """Make kombu's pools for this transport add a producer or a connection when they have none free.
 
-    The threads that have the pool's members wait for the database, so a caller that has a database connection or a lock
-    must not wait for them. `broker_pool_limit = 0` would rebuild both for every message, and for every other broker in
-    the process too.
+    Waiting for a free one could deadlock: the threads that use them may be waiting for a database connection or a lock
+    that the caller has. `broker_pool_limit = 0` would avoid that too, but it would build a producer and a connection
+    for every message, also for the other brokers in the process.
     """
 
     def create(original: Callable[..., Resource], connection: Connection, limit: int) -> Resource:
@@ -161,7 +165,7 @@ def replace_default_control(path: str) -> None:
     for app in all_apps():
         if app.control_cls == _DEFAULT_CONTROL:
             app.control_cls = path
-            vars(app).pop("control", None)
+            vars(app).pop("control", None)  # Drop the instance that the app may have cached.
 
 
 def choose_worker_class(path_for: Callable[[Celery], str | None]) -> None:
@@ -174,7 +178,7 @@ def choose_worker_class(path_for: Callable[[Celery], str | None]) -> None:
         return app.subclass_with_self(path_for(app) or "celery.apps.worker:Worker")
 
     Celery.Worker = cached_property(worker_class)
-    Celery.Worker.__set_name__(Celery, "Worker")
+    Celery.Worker.__set_name__(Celery, "Worker")  # Python calls this itself only in a class body.
 
 
 def import_tasks(app: Celery) -> None:
@@ -324,6 +328,8 @@ def _tracer(task: Task, hostname: str, is_start: bool) -> Any:
     """
     _wrap_celery()
     has_own_call = trace.task_has_custom(task, "__call__")
+    # The tracer is told that the task does not override these methods. It then calls `run` below instead of a custom
+    # `__call__`, and skips `before_start`.
     hidden = ("__call__",) if is_start else ("__call__", "before_start")
 
     def run(*args: object, **kwargs: object) -> object:
@@ -379,6 +385,7 @@ def intercepting_storage(backend: Backend, store: Interceptor, **others: Interce
 
 def _wrap_method(backend: Backend, name: str) -> None:
     """Replace a method of the backend with one that calls the current context's interceptor, if there is one."""
+    # This is the method that is already set on the instance, if there is one.
     own = vars(backend).get(name)
 
     def call(*args: object, **kwargs: object) -> object:

@@ -1,6 +1,7 @@
 """Runs the adapter's transactions at READ COMMITTED, whatever level the project has chosen for its own.
 
-In an older snapshot, a chord's last member would not see the other results, and would never send the body.
+At a stricter level, a transaction reads from the snapshot of its first query. The last task of a chord could then miss
+the results of the others, and nothing would send the chord's callback.
 """
 
 from collections.abc import Iterator
@@ -21,7 +22,9 @@ def read_committed() -> Iterator[None]:
     connection = connections[entries.database()]
     must_set = connection.get_autocommit() and _may_be_stricter(connection) and not is_forbidden(connection)
     with transaction.atomic(using=connection.alias):
-        if must_set:  # It must come first, and a project's wrapper of Django's cursor may add a query.
+        # The statement must be the transaction's first. It goes through the driver's own cursor, because a project's
+        # wrapper of Django's cursor may run a query before it.
+        if must_set:
             with connection.wrap_database_errors, connection.connection.cursor() as cursor:
                 cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
         yield

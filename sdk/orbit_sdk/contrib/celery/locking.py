@@ -1,6 +1,7 @@
 """Recognizes the tasks whose `delay()` takes a lock outside the database, which a rollback does not release.
 
-They are those of the packages celery-singleton and celery-once. `package_checks.py` and `transactions.py` ask.
+They are those of the packages celery-singleton and celery-once. A system check warns about them, and an atomic
+task must not send them before its commit.
 """
 
 from celery import Task
@@ -13,6 +14,7 @@ PACKAGES = (SINGLETON, "celery_once")
 def takes_lock(work: Task | Signature | None) -> bool:
     """Return whether sending the task, or any task of the signature or canvas, takes such a lock."""
     if isinstance(work, Signature):
+        # A chain, group or chord has `tasks`. A plain signature only names its task.
         members = getattr(work, "tasks", None) or [work.app.tasks.get(work.task)]
         return any(map(takes_lock, members))
     return any(is_based_on(package, work) for package in PACKAGES)

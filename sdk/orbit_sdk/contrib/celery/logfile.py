@@ -15,7 +15,7 @@ _package_log = logging.getLogger("orbit_sdk")
 
 
 class _Fallback(WatchedFileHandler):
-    """Writes the file before Celery has set up logging, and if the project's own setup leaves it out."""
+    """Orbit's own handler for the file. It is used only while no handler of Celery's or the project's writes to it."""
 
 
 class LogFile:
@@ -67,7 +67,8 @@ class LogFile:
 def enable_loggers() -> None:
     """Enable Orbit's loggers again.
 
-    `celery` imports Orbit before the project, so `disable_existing_loggers` would silence the whole worker.
+    `celery` imports Orbit before the project, so Orbit's loggers already exist when the project configures logging.
+    Its `disable_existing_loggers` would then silence the whole worker.
     """
     for logger in all_loggers():
         if logger.name.partition(".")[0] == _package_log.name:

@@ -7,6 +7,9 @@
 The first is for a JSON body, and the second has any other in base64. The third is for a message that exceeds Orbit's
 limits on size or JSON. Its `Delivery` then holds one of the other two. `hidden` says whether people may see only the
 descriptions `argsrepr` and `kwargsrepr`. Release 1.6.0 wrote no `hidden`, and no descriptions in the third shape.
+
+`reference` is the primary key of the message's `Delivery`. `embed` is the part of Celery's body that has the callbacks,
+the chain and the chord.
 """
 
 import base64
@@ -30,7 +33,7 @@ VERSION = celery_calls.VERSION
 SECRECY = "orbit_secrecy"  # the property of a message that has a `Secrecy`
 _REPR_CHARACTERS_MAX = 2000
 JSON = "application/json"
-_ENVELOPE_LEVELS = 5  # the most that a request or a frame puts around a payload or a result
+_ENVELOPE_LEVELS = 5  # the most levels of JSON nesting that a request or a frame adds around a payload or a result
 # Headers that mean the same when they are missing as when they are None.
 _OPTIONAL_HEADERS = ("shadow", "eta", "expires", "group", "group_index", "parent_id", "stamped_headers")
 
@@ -90,21 +93,21 @@ class Message:
         }
         # The admin site's searches rely on the order of these members.
         members = {"reference": reference, "hidden": self.secrecy is not None, "headers": headers}
-        own = json.loads(kombu_json.dumps({**members, "properties": self.properties}))
+        celery_part = json.loads(kombu_json.dumps({**members, "properties": self.properties}))
         parts = self._readable_body()
         if parts is not None:
             args, kwargs, embed = parts
-            return {"args": args, "kwargs": kwargs, "celery": {**own, "embed": embed}}
-        own.update(content_type=self.content_type, content_encoding=self.content_encoding)
-        return {"celery": {**own, "body": base64.b64encode(self.body).decode()}}
+            return {"args": args, "kwargs": kwargs, "celery": {**celery_part, "embed": embed}}
+        celery_part.update(content_type=self.content_type, content_encoding=self.content_encoding)
+        return {"celery": {**celery_part, "body": base64.b64encode(self.body).decode()}}
 
     def as_summary(self, reference: str) -> dict[str, Any]:
         """Return the payload in the third shape, for a message that exceeds Orbit's limits."""
-        own = {"reference": reference, "id": self.id}
-        for name in celery_calls.REPRS:
+        celery_part = {"reference": reference, "id": self.id}
+        for name in celery_calls.REPRS:  # argsrepr and kwargsrepr
             text = printable(str(self.headers.get(name, "…")))
-            own[name] = text if len(text) <= _REPR_CHARACTERS_MAX else text[:_REPR_CHARACTERS_MAX] + "…"
-        return {"celery": own}
+            celery_part[name] = text if len(text) <= _REPR_CHARACTERS_MAX else text[:_REPR_CHARACTERS_MAX] + "…"
+        return {"celery": celery_part}
 
     def _readable_body(self) -> list[Any] | None:
         """Return the body as [args, kwargs, embed] if it is plain JSON, or else None.
@@ -123,17 +126,24 @@ class Message:
     @classmethod
     def of_payload(cls, payload: dict[str, Any]) -> Self:
         """Rebuild the message from the result of `as_payload`."""
-        own = payload["celery"]
-        headers, properties = kombu_json.loads(as_text([own["headers"], own["properties"]]))
-        if "body" in own:
-            return cls(base64.b64decode(own["body"]), own["content_type"], own["content_encoding"], headers, properties)
-        body = as_text([payload["args"], payload["kwargs"], own["embed"]]).encode()
+        celery_part = payload["celery"]
+        headers, properties = kombu_json.loads(as_text([celery_part["headers"], celery_part["properties"]]))
+        if "body" in celery_part:
+            return cls(
+                base64.b64decode(celery_part["body"]),
+                celery_part["content_type"],
+                celery_part["content_encoding"],
+                headers,
+                properties,
+            )
+        body = as_text([payload["args"], payload["kwargs"], celery_part["embed"]]).encode()
         return cls(body, JSON, "utf-8", headers, properties)
 
 
 def reference_in(payload: object) -> str | None:
     """Return the reference of the payload's `Delivery`, or None if this is not the payload of a Celery task."""
     match payload:
+        # A reference is 32 hex digits.
         case {"celery": {"reference": str(reference)}} if len(reference) == 32 and reference.isalnum():
             return reference if reference.isascii() else None  # A database may be unable to look up other letters.
     return None

@@ -1,6 +1,9 @@
 """Models of the state that Celery normally keeps in its broker or in a worker's memory.
 
 The tables are in the outbox's database. Times are seconds since the epoch, so that USE_TZ does not affect them.
+
+The *follower* is the worker's job that compares each delivery with Orbit's task, and corrects what Celery was told. A
+*canvas* is a chain, group or chord. A *stamp* is a Celery header by which tasks can be revoked together.
 """
 
 from __future__ import annotations
@@ -56,6 +59,7 @@ class Delivery(models.Model):
     message: OptionalText = models.TextField(null=True, help_text="as JSON, if the task's payload may not hold it")
     retry: OptionalText = models.TextField(null=True, help_text="the message of the latest retry, as JSON")
     outcome: OptionalText = models.TextField(null=True, help_text="what an attempt reports to Orbit, as JSON")
+    # These two flags stay set when a replay returns the state to WAITING, so that those effects do not happen twice.
     has_ended: Flag = models.BooleanField(default=False, help_text="its chord has counted it")
     has_succeeded: Flag = models.BooleanField(default=False, help_text="its chain and callbacks were sent")
 
@@ -65,8 +69,10 @@ class Delivery(models.Model):
     worker: Text = models.CharField(max_length=255, default="", help_text="the name of the worker that runs it")
     pid: Integer = models.IntegerField(default=0, help_text="of the process that runs it")
     starts_at: Seconds = models.FloatField(help_text="when it is due, or when it started")
+    # This time decides which revocations apply. The database's default is for older releases, which omit the column.
     origin_at: Seconds = models.FloatField(default=time.time, db_default=0.0, help_text="when its canvas was sent")
 
+    # These two columns schedule the follower.
     check_at: Seconds = models.FloatField(help_text="when it is next compared with Orbit's task")
     is_urgent: Flag = models.BooleanField(default=False, help_text="that comparison is likely to find a difference")
 
@@ -104,6 +110,8 @@ class RateLimit(models.Model):
     """Records when a task that has a `rate_limit` may next start."""
 
     name_digest: Text = models.CharField(max_length=32, primary_key=True, help_text="a digest of the task's name")
+    # `next_start` is the earliest time of the next start. A task that would have to wait long for it goes back to its
+    # queue until `next_turn`. That time moves on by one interval for each such task, so that they return one by one.
     next_start: Seconds = models.FloatField(default=0.0)
     next_turn: Seconds = models.FloatField(default=0.0, help_text="when the next task that must wait returns")
 

@@ -24,6 +24,7 @@ NAMES = (
     "tags",
 )
 CHORD_UNLOCK = "celery.chord_unlock"
+# Celery's built-in tasks that may run again after a crash.
 _SAFE_TO_REPEAT = (CHORD_UNLOCK, "celery.accumulate", "celery.backend_cleanup")
 
 
@@ -34,6 +35,7 @@ def options_of(task: Task) -> TaskOptions:
     """
     try:
         options = TaskOptions(**_merged(task))
+        # This raises ConfigError if the options contradict each other or do not suit the function.
         options.check_for(task.run, takes_context=False)
         if options.retry is not None and options.retry.mode == RetryMode.ON_REQUEST:
             raise ConfigError("retry cannot be RetryPolicy.on_request(): self.retry() does that without an option")
@@ -59,6 +61,7 @@ def is_sensitive(task: Task) -> bool:
 
     The invalid options of a later step in a canvas must not stop the task whose message carries that step.
     """
+    # `values_of` lists the annotation "*", the task's definition and its own annotation. Later ones take precedence.
     for given in reversed(internals.values_of(task, "orbit")):
         if isinstance(given, Mapping) and "sensitive" in given:
             return bool(given["sensitive"])
@@ -66,6 +69,7 @@ def is_sensitive(task: Task) -> bool:
 
 
 def _merged(task: Task) -> dict[str, Any]:
+    """Combine the `orbit` dictionaries of the task's definition and annotations. Raises ConfigError."""
     merged: dict[str, Any] = {}
     for given in internals.values_of(task, "orbit"):
         if not isinstance(given, Mapping):

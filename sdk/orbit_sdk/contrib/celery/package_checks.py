@@ -37,8 +37,11 @@ def check_packages(app: Celery, tasks: Mapping[str, Task]) -> Iterator[Warning]:
 
 def _users_of_broker_url(app: Celery, tasks: Mapping[str, Task]) -> Iterator[tuple[str, str]]:
     """Yield each setting or package that would connect to `orbit://` itself, with a hint."""
-    own = {name: getattr(settings, name) for name in dir(settings) if name.isupper() and settings.is_overridden(name)}
-    for name, value in {**app.conf.changes, **own}.items():
+    project_settings = {
+        name: getattr(settings, name) for name in dir(settings) if name.isupper() and settings.is_overridden(name)
+    }
+    for name, value in {**app.conf.changes, **project_settings}.items():
+        # The name is passed as a key, so that the settings of the broker itself are left out.
         if _has_url({name: value}):
             yield f"The setting {name}", "Give it the URL of its own server, instead of the broker's."
     singletons = [task.singleton_config for task in tasks.values() if is_based_on(SINGLETON, task)]
@@ -47,7 +50,7 @@ def _users_of_broker_url(app: Celery, tasks: Mapping[str, Task]) -> Iterator[tup
     redbeat_url = app.conf.first("redbeat_redis_url", "REDBEAT_REDIS_URL") or app.conf.broker_url
     if _has_url(redbeat_url) and find_spec("redbeat"):  # `celery beat -S` can choose it without a setting.
         yield "RedBeat", "Set Celery's redbeat_redis_url to a Redis URL, or uninstall celery-redbeat."
-    if apps.is_installed("health_check.contrib.rabbitmq") and _has_url(own.get("BROKER_URL")):
+    if apps.is_installed("health_check.contrib.rabbitmq") and _has_url(project_settings.get("BROKER_URL")):
         yield "health_check.contrib.rabbitmq", "Replace it with health_check.contrib.celery_ping."
 
 
@@ -62,5 +65,5 @@ def _has_url(value: Any, parents: tuple[int, ...] = ()) -> bool:
     if id(value) in parents or not issubclass(kind, dict | list | tuple):
         return False
     items = value.items() if issubclass(kind, dict) else enumerate(value)
-    names = (str(name).lower() for name, item in items if _has_url(item, (*parents, id(value))))
-    return any("broker" not in name and "result_backend" not in name for name in names)
+    keys_with_url = (str(name).lower() for name, item in items if _has_url(item, (*parents, id(value))))
+    return any("broker" not in name and "result_backend" not in name for name in keys_with_url)

@@ -27,6 +27,7 @@ CHOICE_ADVICE = "Set CELERY_APP in the OPTIONS of TASKS to the value that you gi
 
 def require_django() -> None:
     """Set Django up, which a script or the `celery` program may not have done. Raises ConfigError."""
+    # `apps.loading` becomes True when Django's setup begins, and stays True afterwards.
     if not apps.loading and (settings.configured or ENVIRONMENT_VARIABLE in os.environ):
         django.setup()
     if not apps.loading or not apps.is_installed(APP):
@@ -50,6 +51,7 @@ def celery_app() -> Celery:
     In order of preference, that is the app of `celery worker`, the one that CELERY_APP names, one whose broker is
     Orbit, and Celery's current app.
     """
+    # `celery worker` records its app there when it starts.
     if this_process.app is not None:
         return this_process.app
     name = _app_name()
@@ -65,6 +67,7 @@ def celery_app() -> Celery:
 
 def unclear_choice(chosen: Celery, candidates: list[Celery]) -> str | None:
     """Describe the problem if several apps have a broker, and the project has not said which one counts."""
+    # The fallback is the empty app that Celery creates by itself if the project has none yet.
     others = [app for app in candidates if app is not chosen and not internals.is_fallback(app)]
     if not others or not orbit_backends() or this_process.app is not None or _app_name() is not None:
         return None
@@ -131,7 +134,9 @@ def find_task(app: Celery, name: str) -> Task | None:
     """
     if name in app.tasks or not apps.models_ready:
         return app.tasks.get(name)
-    tasks = all_tasks(app) if apps.ready else _import_tasks(app)  # A later `ready()` may add modules.
+    # `all_tasks` caches its result. It is bypassed while Django starts, because a later app's `ready()` may add
+    # modules.
+    tasks = all_tasks(app) if apps.ready else _import_tasks(app)
     return tasks.get(name) or _task_of_other_app(name)
 
 

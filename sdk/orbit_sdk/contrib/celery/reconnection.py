@@ -15,10 +15,12 @@ from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.worker.databases.guard import sparing_first_check
 
 T = TypeVar("T")
-_UNDEFINED = ("42P01", "42703", 1146, 1054)  # a table or a column, in PostgreSQL and in MySQL
+_UNDEFINED = ("42P01", "42703", 1146, 1054)  # the codes for a missing table or column, in PostgreSQL and in MySQL
 _UNDEFINED_IN_SQLITE = ("no such table", "no such column", "has no column named")
 
 
+# A worker checks its connection before a task's first query. The decorator keeps Orbit's statements from using up that
+# check.
 @sparing_first_check()
 def reconnecting(function: Callable[[], T], repeat: Callable[[], T] | None = None) -> T:
     """Call `function`. If that finds the connection lost outside a transaction, call it, or `repeat`, on a new one."""
@@ -36,7 +38,8 @@ def reconnecting(function: Callable[[], T], repeat: Callable[[], T] | None = Non
             connection.close()
         return (repeat or function)()
     finally:
-        # A web server may fork after loading the project, and a thread that ends returns nothing to its pool.
+        # A connection that this call has opened is closed in two cases. While Django starts, a web server may yet fork,
+        # and its children would share the connection. With a pool, a thread that ends would never return it.
         must_close = not apps.ready or connection.settings_dict["OPTIONS"].get("pool")
         if initial_connection is None and connection.autocommit and must_close:
             connection.close()

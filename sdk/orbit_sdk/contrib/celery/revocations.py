@@ -2,6 +2,10 @@
 
 A revoke also stores a `Revocation`, which an attempt looks for before it starts, so that it reaches messages that are
 sent later too. The follower (`worker/follower.py`) stores Celery's results for the canceled tasks.
+
+The *follower* is the worker's job that compares deliveries with Orbit's tasks. The *relay* sends the outbox to Orbit. A
+*stamp* is a Celery header by which tasks can be revoked together. A *digest* is the hash (`reference_of`) of a Celery
+ID or a stamp. `entries.begin_writing` takes SQLite's write lock, and does nothing on other databases.
 """
 
 import logging
@@ -43,6 +47,7 @@ def revoke(app: Celery, celery_ids: Collection[str], signal: int) -> None:
     A task that is already running gets `signal`. With 0, it is left to finish.
     """
     alias = entries.database()
+    # Concurrent revokes lock their rows in the same order, that of the digests, so that they cannot deadlock.
     ordered = sorted(set(celery_ids), key=reference_of)
     with read_committed():
         entries.begin_writing(alias)
@@ -102,7 +107,7 @@ def revoke_stamps(app: Celery, stamps: Mapping[str, Any], signal: int) -> list[s
     alias, digests = entries.database(), _digests_of(stamps)
     with read_committed():
         entries.begin_writing(alias)
-        _record(digests, 0)
+        _record(digests, signal=0)
     if not signal:
         return []
     running = [call.message for call in inspection.calls(Delivery.objects.filter(state=State.RUNNING))]
@@ -148,6 +153,7 @@ def _joined_started_tasks(waiting: list[Delivery]) -> set[str]:
 
     Their deliveries stay WAITING while that task runs, but canceling them would cancel it.
     """
+    # A call with a unique key always keeps its message in its row, so the other deliveries cannot have joined a task.
     task_ids = {delivery.reference: delivery.task_id for delivery in waiting if delivery.message is not None}
     sent = cancels.find_entries([reference for reference, task_id in task_ids.items() if not task_id])
     task_ids |= {reference: entry.task_id for reference, entry in sent.items()}
@@ -163,10 +169,12 @@ def _cancel(unfinished: list[Delivery], reason: str) -> None:
         part = targets[start : start + CANCELS_MAX]
         found = cancels.find_entries(part)
         # The follower usually learns of a cancel from Orbit's events. An unsent entry may never become a task, and
-        # then has no event, so its delivery gets a check now. For many, that waits until the relay has had its chance.
+        # then has no event, so its delivery is marked for a check. A `check_at` of 0 means at once. If there are many
+        # such entries, the check is delayed so that the relay can deal with them first.
         unsent = [reference for reference, entry in found.items() if entry.state != OutboxState.SENT]
         check_at = 0.0 if len(unsent) < BATCH_MIN else time.time() + RELAY_SECONDS
         bulk.change(unsent, partial(bulk.update, is_urgent=True, check_at=check_at))
+        # This also keeps the unsent entries from being sent.
         cancels.store({target: found.get(target) for target in part}, reason, destination_of(orbit_backend().alias))
 
 
@@ -180,6 +188,7 @@ def revoked_at(delivery: Delivery, stamps: Mapping[str, Any]) -> float | None:
     """Return when the delivery was last purged, or revoked by its ID or a stamp. Return None if it never was."""
     times = [stages.purged_at(delivery)]
     digests = _digests_of(stamps)
+    # This is False if the read of the delivery has already shown that its ID has no revocation, which saves a query.
     if delivery.may_be_revoked:
         digests.add(delivery.id_digest)
     if digests:

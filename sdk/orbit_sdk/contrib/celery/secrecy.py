@@ -32,19 +32,22 @@ def classified(app: Celery, message: Message) -> Message:
     A message contains the arguments of the signatures that it carries, so it is as secret as they are.
     """
     body = _body_of(message)
-    earlier = _continued_request(message)
-    inherited = (earlier.get("properties") or {}).get(SECRECY)
+    continued = _continued_request(message)
+    inherited = (continued.get("properties") or {}).get(SECRECY)
     task_names = {message.task_name, *(signature["task"] for signature in signatures_in(body))}
     tasks = (find_task(app, name) for name in task_names)
     if inherited == Secrecy.SENSITIVE or any(task is not None and is_sensitive(task) for task in tasks):
         return _marked(message, Secrecy.SENSITIVE, MASKED_REPRS)
-    if has_hiding_signature(body[:2]):  # Celery's description of a signature has its real arguments.
+    # One of the arguments is itself a signature with hidden arguments, which Celery's reprs would show in full.
+    if has_hiding_signature(body[:2]):
         return _marked(message, Secrecy.HIDDEN, MASKED_REPRS)
     if _has_own_reprs(app, message, body):
         return _marked(message, Secrecy.HIDDEN, {})
-    if inherited:  # `self.retry()` drops the caller's descriptions.
-        return _marked(message, Secrecy.HIDDEN, {name: earlier.get(name) for name in REPRS})
-    if has_hiding_signature(body[2:]):  # The reprs do not describe the later steps, so they can stay.
+    # The running task's caller has hidden its arguments. `self.retry()` drops those reprs, so they are restored.
+    if inherited:
+        return _marked(message, Secrecy.HIDDEN, {name: continued.get(name) for name in REPRS})
+    # A later step of the canvas hides its arguments. The reprs do not describe that step, so they can stay.
+    if has_hiding_signature(body[2:]):
         return _marked(message, Secrecy.HIDDEN, {})
     return message
 
@@ -80,6 +83,7 @@ def _body_of(message: Message) -> list[Any]:
 def _continued_request(message: Message) -> dict[str, Any]:
     """Return the running task's request if the message is its retry or a part of its replacement, or else {}."""
     request = _running.get({})
+    # `Task.replace()` raises this header by one.
     nesting = "replaced_task_nesting"
     is_replacement = (message.headers.get(nesting) or 0) > (request.get(nesting) or 0)
     return request if is_replacement or str(request.get("id")) == message.id else {}

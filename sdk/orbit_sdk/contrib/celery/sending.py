@@ -2,6 +2,9 @@
 
 The transport calls `send` for every message. While a task runs, `worker/tracing.py` defers some messages through
 `holding`, and writes them later, in the transaction that stores the task's outcome.
+
+The *follower* is the worker's job that compares deliveries with Orbit's tasks. `reference_of` is a hash: that of the
+idempotency key is the delivery's reference, and that of Celery's ID is its `id_digest`.
 """
 
 import json
@@ -60,6 +63,8 @@ _defer: ContextVar[Callable[[Outgoing], bool]] = ContextVar("orbit_celery_hold",
 
 def send(message: Message, queue: str) -> None:
     """Validate the message and write it, in the current transaction if there is one. Raises ConfigError."""
+    # Database work moves to another thread if this one runs an event loop. `reconnecting` tries once more if the
+    # connection is lost, and under `celery beat`, `beat.retrying` also waits out an outage.
     outgoing = outside_event_loop(partial(reconnecting, partial(_prepare, message, queue)))
     is_deferred = _defer.get()(outgoing)
     if is_deferred:
@@ -91,12 +96,12 @@ def write(outgoing: Outgoing) -> None:
         reference=reference,
         id_digest=reference_of(outgoing.message.id),
         queue=task.queue,
-        origin_at=origins.current(),
+        origin_at=origins.current(),  # when the chain, group or chord that this message continues was sent, or now
         starts_at=outgoing.due_at,
         check_at=time.time() + (0 if may_join else FIRST_CHECK_SECONDS),
         is_urgent=may_join,
     )
-    fits = fits_orbit(task.payload)
+    fits = fits_orbit(task.payload)  # whether the payload is within Orbit's limits on size and JSON
     if may_join or task.sensitive or not fits:  # Orbit's task may never have the message, or may erase it.
         delivery.message = json.dumps(task.payload)
     if not fits:
@@ -104,7 +109,7 @@ def write(outgoing: Outgoing) -> None:
     with transaction.atomic(using=entries.database(), savepoint=False):
         statements.insert(delivery)
         batches.add_new(outgoing.key, task, backend=orbit_backend().alias)
-    note_sent(outgoing.message.id)
+    note_sent(outgoing.message.id)  # Waiting for its result before the commit will now raise an error.
 
 
 def _write_if_missing(outgoing: Outgoing) -> None:
@@ -119,8 +124,8 @@ def _prepare(message: Message, queue: str) -> Outgoing:
         raise unsupported("the option orbit in a call", "Set it in the task's decorator or in task_annotations")
     app = celery_app()
     key = new_outbox_key(label=message.id)  # The ID alone will not do: Celery runs a task again if its ID is reused.
-    warn_about_choice(app)
-    message = classified(app, message)
+    warn_about_choice(app)  # It warns once if the project has several Celery apps and has not chosen one.
+    message = classified(app, message)  # This marks the message if its arguments are sensitive or hidden.
     with masking_errors_of(message):
         return Outgoing(message, key, _submission(app, message, queue, key))
 
@@ -145,6 +150,7 @@ def _submission(app: Celery, message: Message, queue: str, key: str) -> SubmitTa
         else:
             submission = options.apply(submission, (), {})
     check_submission(submission)
+    # If a header names one of the project's tenants, the unique key is made specific to that tenant.
     return within_tenant(submission, message, app)
 
 
@@ -158,11 +164,13 @@ def priority_order(app: Celery) -> str | None:
 
 def _orbit_level(app: Celery, priority: int | str) -> int:
     """Convert Celery's priority to Orbit's, and warn once about each way in which the order may surprise."""
+    # AGED_PRIORITY_MAX is 9, so the level is in the range 0 to 9. Redis runs small numbers first, and Orbit large ones.
     try:
         level = max(0, min(int(priority), AGED_PRIORITY_MAX))
     except (TypeError, ValueError):
         raise ConfigError(f"priority must be an integer, not {priority!r}") from None
     order = priority_order(app)
+    # Under the policy AGED, a task gains priority as it waits, whereas under STRICT the higher level always goes first.
     if level and orbit_backend().known_policy() is Policy.AGED:
         _warn_about_aging()
     if order == "redis":

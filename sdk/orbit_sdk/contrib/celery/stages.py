@@ -29,8 +29,8 @@ class Stage(enum.Enum):
     SUCCESS = enum.auto()
     FAILURE = enum.auto()
     REVOKED = enum.auto()
-    IGNORED = enum.auto()
-    MOVED = enum.auto()
+    IGNORED = enum.auto()  # It raised `Ignore`, or replaced itself.
+    MOVED = enum.auto()  # Its retry went to another queue or broker.
 
 
 class Step(enum.Enum):
@@ -81,7 +81,8 @@ _PURGED_AT = "purged_at"
 _LEFT_QUEUE = f'{{"{_PURGED_AT}"'  # how the outcomes of PURGED and CANCELED begin
 
 REQUEUED_OUTCOME = "requeued"
-# This is the mark of a purge without its time. Orbit has already canceled the task, so no attempt has to discard it.
+# CANCELED is stored like PURGED, so that it too leaves the queue, but without a time. The time only tells an attempt to
+# discard the task, and Orbit starts no attempt of a task that it has canceled.
 CANCELED_MARK = {"outcome": json.dumps({_PURGED_AT: None})}
 ABANDONED_MARK = {"worker": ""}
 IS_IN_QUEUE = Q(state=State.WAITING) & ~Q(outcome__startswith=_LEFT_QUEUE)

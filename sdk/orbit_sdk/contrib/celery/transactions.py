@@ -52,7 +52,10 @@ def _only_writes_to_outbox(work: Any) -> bool:
 
 @dataclass(frozen=True)
 class _Uncommitted:
-    """Marks a message among the `on_commit` callbacks, which Django discards at a commit or a rollback."""
+    """An `on_commit` callback that does nothing, and only records that the open transaction has sent a message.
+
+    Django drops its callbacks at a commit or a rollback, so the record lasts exactly while the message is uncommitted.
+    """
 
     celery_id: str
 
@@ -84,8 +87,9 @@ def _is_uncommitted(result: ResultBase) -> bool:
     connection = connections[entries.database()]
     if not connection.in_atomic_block or not result.app or not uses_orbit(result.app):
         return False
-    ids = set(_ids_behind(result))
-    if has_test_case_block(open_blocks(connection)):  # It never commits.
+    ids = set(_ids_behind(result))  # A delivery's `id_digest` is the `reference_of` such an ID.
+    # A `TestCase` never commits, and `note_sent` records nothing in it. Every delivery that still waits counts instead.
+    if has_test_case_block(open_blocks(connection)):
         waiting = Delivery.objects.filter(id_digest__in=map(reference_of, ids), state=State.WAITING)
         return not result.app.conf.task_always_eager and waiting.exists()
     return any(isinstance(mark, _Uncommitted) and mark.celery_id in ids for mark in commit_hooks(connection))

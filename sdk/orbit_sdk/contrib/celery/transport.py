@@ -53,7 +53,8 @@ class Channel(ChannelHooks, virtual.Channel):
         encoded = body.encode() if isinstance(body, str) else bytes(body)
         sent = Message(encoded, message["content-type"], message["content-encoding"], headers, properties)
         queue = self._queue_for(exchange, routing_key)
-        if queue.endswith(WORKER_DIRECT_QUEUE_FORMAT.format(hostname="")):  # Any worker would serve it.
+        # Such a queue is meant for one worker only, but on Orbit any worker would serve it.
+        if queue.endswith(WORKER_DIRECT_QUEUE_FORMAT.format(hostname="")):
             raise unsupported("worker_direct", "Give each worker its own queue with `celery worker -Q`")
         sending.send(sent, queue)
 
@@ -63,7 +64,9 @@ class Channel(ChannelHooks, virtual.Channel):
             if not routing_key:
                 raise ConfigError("a task that is sent to an exchange also needs a routing_key or a queue")
             return routing_key
-        for queue in list(celery_app().amqp.queues.values()):  # A broker would know the bindings from its workers.
+        # A real broker learns the bindings when workers declare their queues. Here they exist only in this process's
+        # memory, so every configured queue is declared first.
+        for queue in list(celery_app().amqp.queues.values()):
             queue(self).declare()
         kind = self.state.exchanges.get(exchange, {}).get("type", "direct")
         if kind not in EXCHANGE_TYPES:
@@ -79,6 +82,7 @@ class Channel(ChannelHooks, virtual.Channel):
         # Celery declares queues as it publishes, and counting their tasks would then be a wasted query. Those calls
         # come through kombu, which passes `nowait`. A health check usually calls this directly, or with `passive`.
         is_question = passive or "nowait" not in options
+        # The last value is the number of consumers.
         return queue_declare_ok_t(queue, self.count_messages(queue) if is_question else 0, 0)
 
     def count_messages(self, queue: str) -> int:
@@ -108,7 +112,9 @@ def _refuse_other_message(exchange: str, routing_key: str) -> None:
     if exchange != conf.event_exchange:
         advice = "Leave task_protocol at 2, and give other messages a connection to their own broker"
         raise unsupported("messages other than tasks in Celery's protocol 2", advice)
-    if routing_key != "task.sent":  # A system check reports task_send_sent_event. It must not fail each call.
+    # With the setting task_send_sent_event, Celery sends this event for every call, and an error would fail them all. A
+    # system check warns about the setting instead.
+    if routing_key != "task.sent":
         raise unsupported(f"events such as {routing_key!r}", "Use update_state() or logging instead of send_event()")
 
 

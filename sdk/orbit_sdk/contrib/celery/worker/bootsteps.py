@@ -2,6 +2,9 @@
 
 `controller.py` uses this in place of Celery's blueprint. Celery's built-in steps never run, because Orbit does their
 work, so requiring one of them only sets the order.
+
+A *blueprint* is the object that creates, starts and stops a set of steps. A step's `parent` is the worker or the
+consumer that it belongs to. `Unsupported` is the error for a feature that Orbit lacks.
 """
 
 import logging
@@ -23,7 +26,7 @@ from orbit_sdk.contrib.celery.errors import unsupported
 from orbit_sdk.contrib.django.pooling import release_connections
 
 _log = logging.getLogger("orbit_sdk.celery")
-CHECK_ID = "orbit_celery.E013"
+CHECK_ID = "orbit_celery.E013"  # the system check that reports unsupported bootsteps
 ADVICE = "A bootstep gets app, hostname and timer. Move other code to a signal such as worker_ready"
 TIMER_SECONDS_MAX = 0.5  # until the timer notices a new entry
 
@@ -49,9 +52,10 @@ class Bootsteps:
 
     def __init__(self, steps: Iterable[type[Step] | str], **callbacks: object) -> None:
         self._kinds = in_order(steps)
-        self.steps: dict[str, Step] = {}  # Signals hold only weak references to a step's receivers.
-        self._visited: list[Step] = []
-        self._started: list[Step] = []
+        # This keeps every step alive, because signals hold only weak references to a step's receivers.
+        self.steps: dict[str, Step] = {}
+        self._visited: list[Step] = []  # the steps whose start was tried, even if it failed
+        self._started: list[Step] = []  # the steps whose start has succeeded
 
     def apply(self, parent: Any, **options: object) -> None:
         """Create the steps. Those that can be started add themselves to `parent.steps`. Raises Unsupported."""
@@ -93,7 +97,7 @@ def in_order(steps: Iterable[type[Step] | str]) -> list[type[Step]]:
     """Return the classes of the project's steps, each after those that it requires. Leave out Celery's own."""
     required: dict[type[Step], list[type[Step]]] = {}
     pending = sorted(map(symbol_by_name, steps), key=str)
-    for kind in pending:
+    for kind in pending:  # The list grows during the loop, so that indirect requirements are found too.
         if kind not in required:
             required[kind] = [symbol_by_name(requirement) for requirement in kind.requires]
             pending.extend(required[kind])
@@ -124,10 +128,11 @@ def run_timer(timer: Timer, stopping: threading.Event) -> None:
 
     The timer has no thread of its own, so steps can use it before the template process is forked.
     """
+    # kombu's timer yields forever: either an entry that is due, or the seconds until the next one, if there is any.
     for delay, entry in timer:
         if entry is not None:
             timer.apply_entry(entry)
-            release_connections()
+            release_connections()  # Close any database connection that the entry has opened, before the next wait.
         pause = 0.0 if entry else min(delay or TIMER_SECONDS_MAX, TIMER_SECONDS_MAX)
         if stopping.wait(pause):
             return

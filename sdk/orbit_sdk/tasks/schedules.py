@@ -34,9 +34,10 @@ from orbit_sdk.models.tasks import SubmitTask
 _log = logging.getLogger("orbit_sdk.schedules")
 
 SYNC_SECONDS = 15.0  # Orbit counts a worker as gone after 60 seconds.
-RETRY_SECONDS = 3.0  # after a failure, and while a newer set is in effect
+# The shorter pause, which follows a failure or a sync that found another worker's newer set in effect.
+RETRY_SECONDS = 3.0
 REQUEST_SECONDS = 10.0
-LAST_REQUEST_SECONDS = 2.0
+LAST_REQUEST_SECONDS = 2.0  # the timeout of the request with which a stopping worker withdraws its set
 _PERMISSION = "plans:manage"
 
 
@@ -52,6 +53,7 @@ class TaskPlan:
 
     @property
     def times(self) -> dict[str, Any]:
+        """The arguments of `plan_definition` that say when the task runs."""
         if isinstance(self.when, timedelta):
             return {"interval_ms": round(self.when.total_seconds() * 1000)}
         return {"cron": self.when, "timezone": self.timezone}
@@ -103,6 +105,7 @@ class ScheduleSync:
         self._source = source
         self._find = find
         self._tasks = _task_documents(tasks)
+        # The result of `find`. It is None until a call of `find` has succeeded.
         self._schedules: Sequence[TaskPlan] | None = None
         self._problem: str | None = None  # the last one that was logged
 
@@ -120,6 +123,7 @@ class ScheduleSync:
                     may_have_schedules = self._schedules is None or bool(self._schedules)
                     if may_have_schedules:
                         self._report(logging.ERROR, f"cannot be synced: {_explained(error)}. The worker keeps trying")
+                    # A program with neither schedules nor the permission to manage them has nothing to sync.
                     elif is_persistent and not self._may_sync():
                         return
                     stopping.wait(SYNC_SECONDS if is_persistent else RETRY_SECONDS)
@@ -131,12 +135,15 @@ class ScheduleSync:
                 self._withdraw(client, worker_id)
 
     def _may_sync(self) -> bool:
+        """Whether the credential has the permission to sync, or its permissions are unknown."""
         actions = self._credentials.actions  # empty if there is no credentials file
         return not actions or _PERMISSION in actions
 
     def _sync(self, client: OrbitClient, worker_id: str) -> PlanSync:
+        """Send the whole set of schedules once, and return what Orbit did with it."""
         if self._schedules is None:
-            self._schedules = self._find()  # Only once: a set that changed would count as newer code.
+            # The schedules are found only once, because Orbit would take a changed set for newer code.
+            self._schedules = self._find()
         plans = {schedule.name: schedule.definition(client) for schedule in self._schedules}
         aliases = {
             schedule.name: [name for name in schedule.aliases if name not in plans] for schedule in self._schedules
@@ -145,7 +152,8 @@ class ScheduleSync:
         try:
             return self._send_what_is_supported(send, aliases)
         except NotFound as error:
-            if not self._restore_queues(client, error):
+            has_restored_queue = self._restore_queues(client, error)
+            if not has_restored_queue:
                 raise
             return self._send_what_is_supported(send, aliases)
 
@@ -178,6 +186,7 @@ class ScheduleSync:
         if not any("deleted" in detail for detail in error.details):
             return False
         names = {schedule.task.queue for schedule in self._schedules or ()}
+        # The list makes sure that every queue is looked up. A lookup returns whether the queue exists again.
         existing = [name for name in names if look_up_again(client, name)]
         return bool(existing)
 
@@ -213,7 +222,7 @@ class ScheduleSync:
 
 
 def _is_unsupported(error: Exception) -> bool:
-    """Whether the server lacks the route. The 404 response for an unknown queue names a field."""
+    """Whether the server lacks the route. A 404 with `details` is about an unknown queue instead."""
     return isinstance(error, MethodNotAllowed) or (isinstance(error, NotFound) and not error.details)
 
 

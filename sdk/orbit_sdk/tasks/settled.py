@@ -21,7 +21,7 @@ from orbit_sdk.models.tasks import Task
 from orbit_sdk.states import ENDS, EventType
 
 _log = logging.getLogger("orbit_sdk.settled")
-CAUGHT_UP_SECONDS = 0.5
+CAUGHT_UP_SECONDS = 0.5  # the pause after a page that has reached the end of the feed
 LOOK_BACK_EVENTS = 1000  # covers what happened while the first worker was starting
 SIGNATURE_WARNING = "The on_settled task {follower}{takes} cannot take the arguments of {task}{passes} and `outcome`."
 
@@ -35,6 +35,7 @@ def read_feed(
     Reading an event again enqueues no second task, because `follower_key` is the same.
     """
     try:
+        # The cursor "-N" means N events before the end of the feed.
         return client.events(after=cursor or f"-{look_back}", limit=PAGE_LIMIT_MAX, wait_ms=wait_ms), False
     except InvalidArgument as error:
         if error.detail("field") != "after":
@@ -68,6 +69,7 @@ def settled_task(client: OrbitClient, event: Event) -> Task | None:
     if event.type is not EventType.RECONCILED or event.state not in ENDS:
         return None
     try:
+        # This also reveals a sensitive task's arguments, which the follower needs.
         return task_with_payload(client, event.task_id)
     except NotFound:
         return None
@@ -78,6 +80,7 @@ def is_too_late(client: OrbitClient, event: Event, settled: Task) -> bool:
     if settled.erased_at is None:
         return False
     try:
+        # This only tests whether the follower exists, by the ID that its idempotency key determines.
         client.get_task(reference_of(follower_key(event)))
     except (NotFound, PermissionDenied):
         _log.error("The on_settled task of task %s is skipped: its sensitive arguments were erased.", settled.task_id)
@@ -100,6 +103,7 @@ def follower_kwargs(
     signature = signatures.signature_of(function)
     context = [None] if takes_context else []
     try:
+        # This raises if the function cannot take `result`, or if one of the task's arguments already fills it.
         signature.bind_partial(*context, *args, **with_outcome, result=None)
     except TypeError:
         return with_outcome
@@ -157,6 +161,7 @@ def _possible_calls(parameters: Sequence[inspect.Parameter]) -> Iterator[tuple[i
 
 
 def _binds(bind: Callable[..., object], positional: int, keywords: Sequence[str]) -> bool:
+    """Whether a signature's `bind` accepts this number of positional arguments and these keywords."""
     try:
         bind(*[None] * positional, **dict.fromkeys(keywords))
     except TypeError:

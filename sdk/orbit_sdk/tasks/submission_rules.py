@@ -1,4 +1,9 @@
-"""Applies Orbit's rules for a submission at the call, for callers who would not receive Orbit's refusal."""
+"""Applies Orbit's rules for a submission at the call, for callers who would not receive Orbit's refusal.
+
+For example, a call that is written to an outbox has returned before Orbit sees it. `find_policy` returns the
+namespace's scheduling policy, or None if that is unknown. The policy AGED lets waiting tasks gain urgency and has no
+negative priorities. STRICT always prefers the higher priority.
+"""
 
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
@@ -21,9 +26,9 @@ _RANGES = {
 
 
 def check_submission(task: SubmitTask, find_policy: Callable[[], Policy | None] = lambda: None) -> None:
-    """Raise ConfigError, whose message starts with the field, if Orbit would refuse `task` whatever its state.
+    """Raise ConfigError, whose message starts with the field, if Orbit would always refuse `task`.
 
-    The payload, and what `SubmitTask.members` refuses, are checked when the task is encoded.
+    The remaining checks, including those of the payload, happen later, when the task is encoded.
     """
     for name in ("queue", "handler", "handler_version", "payload_version"):
         checked_name(getattr(task, name), name)
@@ -59,6 +64,7 @@ def check_request(task: SubmitTask, find_policy: Callable[[], Policy | None]) ->
 def _check_retry(retry: RetryPolicy) -> None:
     if retry.mode not in tuple(RetryMode):
         raise ConfigError(f"retry.mode must be NEVER, SAFE or ON_REQUEST, not {retry.mode!r}")
+    # This call is made only for the ConfigError that it raises for an invalid policy.
     checked_retry(retry, "retry")
     if retry.mode == RetryMode.NEVER and (unused := retry.as_json().keys() - {"mode", "max_attempts"}):
         raise ConfigError(f"retry.{min(unused)} needs a policy with retries: use RetryPolicy.safe()")
@@ -70,6 +76,7 @@ def _check_retry(retry: RetryPolicy) -> None:
 
 
 def _check_times(task: SubmitTask) -> None:
+    """Check the task's start time, and that the task does not expire before it."""
     wait = (task.delay_ms or 0) * _MILLISECOND if task.debounce is None else task.debounce.wait
     if task.available_at is not None:
         if task.delay_ms is not None:

@@ -11,12 +11,13 @@ CANCELABLE = (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED, TaskStat
 
 
 class TagSearch(NamedTuple):
-    """The filters of a search. If `handlers` or `states` is empty, it matches everything."""
+    """The filters of a search. An empty `handlers` or `states` does not restrict the search."""
 
     tag: str
     limit: int
     handlers: Sequence[str] = ()
     states: Sequence[TaskState] = ()
+    # If set, only the tasks that were created before this task or time match.
     before: Task | datetime | None = None
 
 
@@ -25,4 +26,5 @@ class FoundTask(NamedTuple):
 
     task: Task
     attempts: list[Attempt]
-    reference: str | None = None  # The HTTP API does not show it.
+    # The task's reference is None if the task was read through the HTTP API, which does not show references.
+    reference: str | None = None

@@ -1,4 +1,8 @@
-"""Validates the option `tags`, and derives the tags of a call from it."""
+"""Validates the option `tags`, and derives the tags of a call from it.
+
+A *source* is one item of that option: a tag, or a function that computes tags from the call's arguments. `checked_tags`
+validates one tag or several, and returns them as a tuple.
+"""
 
 from collections.abc import Callable, Collection, Iterable
 
@@ -28,7 +32,9 @@ def checked_sources(value: object, name: str) -> TagSources:
     if not (callable(value) or isinstance(value, list | tuple)):
         return checked_tags(value, name)
     listed = value if isinstance(value, list | tuple) else [value]
+    # The call's own fixed tags are validated together. Inherited tags do not count towards the limit.
     checked_tags([source for source in listed if not callable(source) and not isinstance(source, _Inherited)], name)
+    # Each string is validated as a name, and each function is kept for `tags_of` to call.
     return tuple(string_or_function(checked_name, source, name) for source in listed)
 
 
@@ -37,9 +43,10 @@ def tags_of(sources: TagSources, call: KeyedCall) -> tuple[str, ...]:
     given: list[str] = []
     for source in sources:
         if callable(source):
-            given += checked_tags(call.value_of(source, "tags"), "the tags function's result")
+            computed = call.value_of(source, "tags")  # This calls the function with the call's arguments.
+            given += checked_tags(computed, "the tags function's result")
         elif not isinstance(source, _Inherited):
             given.append(source)
     own = checked_tags(given)
-    further = [str(source) for source in sources if isinstance(source, _Inherited) and source not in own]
-    return (*further[: TAGS_MAX - len(own)], *own)
+    inherited_tags = [str(source) for source in sources if isinstance(source, _Inherited) and source not in own]
+    return (*inherited_tags[: TAGS_MAX - len(own)], *own)

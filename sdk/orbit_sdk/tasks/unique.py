@@ -16,12 +16,17 @@ from orbit_sdk.tasks.parameters import Parameters
 def key_of_arguments(
     parameters: Parameters, args: Sequence[object], kwargs: Mapping[str, object], ignored: Collection[str]
 ) -> str:
-    """A digest that is equal for calls that give each parameter the same JSON value. Raises InvalidRequest."""
+    """A digest that is equal for calls that give each parameter the same JSON value. Raises InvalidRequest.
+
+    `parameters` describes the task's function. The parameters named in `ignored` do not affect the key.
+    """
+    # `given` has the original values by parameter name. `named`, below, has their JSON forms.
     given = parameters.by_name(args, kwargs)
     args = [_as_json(value) for value in args]
     kwargs = {name: _as_json(value) for name, value in kwargs.items()}
     as_passed = {"args": args, "kwargs": kwargs}
     try:
+        # Encoding only checks that the arguments are valid JSON.
         encode(as_passed)
     except InvalidJson as error:
         raise InvalidRequest("task", f"{invalid_value_path({'payload': as_passed}) or 'payload'}: {error}") from None
@@ -29,13 +34,16 @@ def key_of_arguments(
     # Defaults are left out, so that keys stay the same when the function gains an optional parameter.
     defaults = parameters.defaults_for(args)
     left_out = {name for name in named.keys() & defaults.keys() if _is_default(given[name], defaults[name])}
-    # An ignored argument that was passed by position is left out too, if its position is certain.
+    # An ignored argument that was passed by position is left out too. The exception is a position that is only
+    # presumed, because a decorator may pass that argument to another parameter.
     left_out |= set(ignored).intersection(parameters.positional) - parameters.presumed_positions
     return _digest({name: value for name, value in named.items() if name not in left_out})
 
 
 def _as_json(value: object) -> object:
+    """Return the JSON form of a value such as a datetime, or the very same object if it needs no conversion."""
     form = stored(value, "payload")
+    # `stored` wraps a converted value in a mark for the worker. The mark is no part of the key.
     return value if form is value else unwrapped(form)
 
 
@@ -45,7 +53,8 @@ def _is_default(value: object, default: object) -> bool:
         return value == default
     try:
         encode(default)
-    except InvalidJson:  # No JSON value is this default.
+    # The default is not JSON, so it cannot equal an argument that is.
+    except InvalidJson:
         return False
     return canonical(value) == canonical(default)
 

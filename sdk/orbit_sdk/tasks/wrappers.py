@@ -32,12 +32,19 @@ class Forwarding:
     """How a wrapper calls `target`. The defaults describe a wrapper whose source cannot be read."""
 
     target: Callable[..., Any]
-    calls: frozenset[OwnArguments] = frozenset()  # empty unless it calls the target itself, in a plain form
+    # What each call of the target adds. It is empty unless the wrapper itself calls the target, and only in plain
+    # calls.
+    calls: frozenset[OwnArguments] = frozenset()
+    # The wrapper assigns to `args`, or calls the target without `*args` in last place.
     rearranges_args: bool = False
+    # The wrapper can set a keyword whose name is not in its source.
     changes_any_keyword: bool = False
-    mentions: frozenset[str] = frozenset()  # the other keywords that it may read or change
+    # The strings and keyword names in the wrapper's source. It may read or change the keywords with these names.
+    mentions: frozenset[str] = frozenset()
     only_forwards: bool = False  # It uses `args` and `kwargs` for nothing but these calls.
-    is_doubtful: bool = False  # Its source is missing or may not be what runs, so no call is refused.
+    # The source is missing or may differ from the running code, so this description must not be used to refuse a task's
+    # call.
+    is_doubtful: bool = False
 
 
 def forwarding_of(wrapper: Callable[..., Any]) -> Forwarding | None:
@@ -109,6 +116,7 @@ class _Source:
     def __init__(self, definition: ast.FunctionDef | ast.AsyncFunctionDef, *, is_doubtful: bool) -> None:
         self._is_doubtful = is_doubtful
         self._nodes = [node for statement in definition.body for node in ast.walk(statement)]
+        # The names of the wrapper's `*args` and `**kwargs`, or None where it has no such parameter.
         self._args = definition.args.vararg.arg if definition.args.vararg else None
         self._kwargs = definition.args.kwarg.arg if definition.args.kwarg else None
 
@@ -123,6 +131,8 @@ class _Source:
         plain = [arguments for arguments in map(self.own_arguments, calls) if arguments is not None]
         are_plain = bool(calls) and len(plain) == len(calls)
         variables = [name for name in (self._args, self._kwargs) if name]
+        # A plain call uses `args` and `kwargs` once each. Any further use means that the wrapper does more than forward
+        # them.
         uses = sum(_name(node) in variables for node in self._nodes)
         strings = {node.value for node in self._nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)}
         keywords = {node.arg for node in self._nodes if isinstance(node, ast.keyword) and node.arg}
@@ -169,4 +179,5 @@ class _Source:
 
 
 def _name(node: ast.AST) -> str:
+    """Return the name of a variable, or "" if the node is any other expression."""
     return node.id if isinstance(node, ast.Name) else ""

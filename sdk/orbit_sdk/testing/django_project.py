@@ -25,21 +25,26 @@ from orbit_sdk.worker.handling.handlers import Handlers
 def run_project(orbit: OrbitClient, run_pending: Callable[..., int], clock: ScheduleClock, *, limit: int | None) -> int:
     """Relay and run tasks like `manage.py orbit` until none are ready. Return the number of attempts run."""
     handlers = Handlers()
+    # `orbit_backends()` has the aliases in `TASKS` that use Orbit, and the first is the main one.
     project = ProjectTasks(next(iter(orbit_backends()), "default"))
     project.register(handlers)
     failures = _watch_failures(orbit, project)
+    # Submit the scheduled runs that have become due on the simulated clock.
     clock.fire(orbit, partial(find_schedules, project, orbit.credentials.policy))
     relays = _relays(orbit)
     settled = SettledTasks(orbit, has_relay=True)
     ran = 0
     while True:
+        # An integration such as Celery's does here what its background job would do in a worker.
         for library in project.libraries:
             library.catch_up(orbit)
         relayed = _relay_batch(relays)
         ran_in_round = run_pending(handlers, limit=None if limit is None else limit - ran)
         ran += ran_in_round
+        # Each `run_once` enqueues follow-up tasks (`on_settled`, then `on_failure`), and returns how many events or
+        # failures it has read. The loop ends after a round in which nothing happened.
         if not settled.run_once() and not failures.run_once() and not relayed and not ran_in_round:
-            UnknownTasks(orbit).check()
+            UnknownTasks(orbit).check()  # This logs the tasks that were left UNKNOWN.
             return ran
 
 
@@ -57,6 +62,7 @@ def arguments_of(task: compat.DjangoTask, payload: Any) -> tuple[tuple[Any, ...]
     call = read_payload(decode(encode(payload)))  # The store keeps numbers as they were written.
     if call is None:
         return (), {}
+    # `typed` lists the arguments that were converted to JSON, and so must be converted back.
     if not call.typed:
         return tuple(call.args), call.kwargs
     args, kwargs = types_of(task).readable_arguments(*wrapped_arguments(call.args, call.kwargs, call.typed))
@@ -64,16 +70,19 @@ def arguments_of(task: compat.DjangoTask, payload: Any) -> tuple[tuple[Any, ...]
 
 
 def _watch_failures(orbit: OrbitClient, project: ProjectTasks) -> FailedTasks:
+    """Have Orbit record the failures of tasks with `on_failure`, and return the object that handles them."""
     failures = FailedTasks(orbit, project.backend.alias, project.names_with_on_failure)
     failures.watch()
     return failures
 
 
 def _relays(orbit: OrbitClient) -> list[Relay]:
+    """Return a relay for each alias, and stop counting this Orbit as one with unsent entries."""
     in_memory.with_outbox_entries.discard(orbit)
-    return [Relay(orbit, backend=alias) for alias in (None, *orbit_backends())]
+    return [Relay(orbit, backend=alias) for alias in (None, *orbit_backends())]  # None is the main alias.
 
 
 def _relay_batch(relays: list[Relay]) -> int:
     """Run each relay once. Return a positive number if any of them did work or has more to erase."""
+    # `seen` counts a round's entries and commands, and `later` those of them that stay pending.
     return sum(done.seen - done.later + done.has_more_to_erase for done in map(Relay.run_once, relays))

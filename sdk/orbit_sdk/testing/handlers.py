@@ -42,6 +42,7 @@ class _Recorder(ChildPublisher):
     """Records child tasks instead of submitting them."""
 
     def __init__(self) -> None:
+        # The base class needs credentials, which are only placeholders here.
         super().__init__(Credentials("http://in-memory.invalid", "in-memory"))
         self.published: list[tuple[str, SubmitTask]] = []
 
@@ -79,6 +80,8 @@ def run_handler(
     results recorded by earlier attempts.
     """
     handler = Handlers().add(function, name="handler.under.test", version="v1")
+    # These are the members with which a server would offer the task. `origin` has the form `<digest>:<time of
+    # acceptance>`, and identifies the work in completion records.
     offer = {
         "task_id": task_id or "1" * 32,  # unless another one is named, all runs are attempts of one task
         "origin": f"{task_id or secrets.token_hex(16)}:0",  # Only runs with one `task_id` share atomic work.
@@ -93,6 +96,7 @@ def run_handler(
         "resource_key": resource_key,
         "deadline_at": None if deadline_at is None else format_instant(deadline_at),
     }
+    # With `decimals`, JSON numbers that have a fraction are read as Decimals.
     numbers = Numbers.DECIMAL if decimals else Numbers.EXACT
     recorder = _Recorder()
     local = LocalAttempt(handler, offer, publisher=recorder, numbers=numbers, steps=steps or {})

@@ -66,6 +66,7 @@ class InMemoryOrbit(SimulatedOrbit):
             return [
                 EnqueuedCall(*arguments_of(task, row.document["payload"]))
                 for row in self.store.tasks.values()
+                # A replay, or a call that a later one has superseded, is not listed.
                 if row.document["handler"] == task.module_path and not (row.replayed_from or row.superseded_by)
             ]
 
@@ -83,6 +84,7 @@ class InMemoryOrbit(SimulatedOrbit):
         super().become_unknown(task_id)
 
     def _send_outbox(self) -> None:
+        """Relay the Django project's outbox, if the test has written to it."""
         may_query = not is_in_event_loop()  # Django refuses a query in an event loop.
         if self in in_memory.with_outbox_entries and may_query:
             from orbit_sdk.testing.django_project import relay_outbox  # not at the top: it needs Django
@@ -104,6 +106,7 @@ def orbit_in_memory(*, policy: Policy | str | None = None) -> Iterator[InMemoryO
         yield orbit
     finally:
         in_memory.orbit = before
+    # `deaths` has the simulated crashes that the test has requested and that have not happened.
     for step, _ in orbit.faults.deaths:
         # The test would otherwise pass without the crash that it is meant to check.
         message = f"No worker died at the step {step!r}. Check the name in die_after() or die_before_report()."

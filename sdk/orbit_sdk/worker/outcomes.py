@@ -3,6 +3,9 @@
 A handler that returns is SUCCEEDED. `Retry` and unexpected exceptions report FAILED, and the task is retried if its
 policy allows. `Fail` reports a permanent failure. `Cancelled` reports CANCELED if the attempt was asked to stop.
 `Unknown` reports UNKNOWN, which a reconcile function or an operator must resolve. `Snooze` reports WAITING.
+
+A `Report` is what the worker sends in its `finish` message. `masked` and `masked_json` hide the arguments of the
+running task if it is sensitive, and change nothing otherwise.
 """
 
 import traceback
@@ -27,7 +30,7 @@ _RETRY_REQUESTED = "the handler requested a retry"
 _RESULT_LEVEL = 4
 _DETAILS_LEVEL = 5
 _TRACEBACK_BYTES_MAX = 16 * 1024
-_PACKAGE = __file__.rpartition("outcomes")[0]
+_PACKAGE = __file__.rpartition("outcomes")[0]  # the directory of the worker's own source files
 
 
 class HandlerExit(PicklableException, Exception):
@@ -128,7 +131,7 @@ class Snooze(PicklableException, Suspended):
 
 
 def prevailing_snooze(raised: Sequence[BaseException]) -> Snooze | None:
-    """Choose among the exceptions of concurrent branches: the snooze with the widest hold, and then the longest."""
+    """Choose among the exceptions of concurrent coroutines: the snooze with the widest hold, then the longest."""
 
     def rank(snooze: Snooze) -> tuple[bool, bool, int]:
         return snooze.hold == "queue", snooze.hold is not None, snooze.after_ms
@@ -169,8 +172,8 @@ class Report:
     retryable: bool = True
     retry_after_ms: int | None = None
     wait: str | None = None
-    retry_requested: bool = False
-    is_postponed: bool = False
+    retry_requested: bool = False  # The handler raised Retry, or an exception that its `retry_on` lists.
+    is_postponed: bool = False  # The worker has imposed the wait, so the task still counts as due.
     # These two describe a Snooze. After an upgrade in place, a worker that predates them drops them from the report of
     # its newer child process. Orbit then refuses the report, and the task fails.
     snooze_ms: int | None = None
@@ -363,7 +366,8 @@ def _masked_details(text: str) -> str:
         return text
     details = decode(text, numbers=Numbers.LITERAL)
     hidden = masked_json(details)
-    if isinstance(hidden, dict):  # Programs look these names up.
+    # Programs look up these two members, so they are kept unmasked.
+    if isinstance(hidden, dict):
         hidden |= {name: details[name] for name in ("exception_class", "step") if name in details}
     return encode_text(hidden)
 

@@ -1,6 +1,9 @@
 """Opens each of a worker's connections for `Link`.
 
 It chooses the server, the token and the proxy, and decides whether a failure is worth a retry.
+
+A *node* is a server. On a new connection the worker sends the message `hello`, and the server accepts it with
+`welcome`. From then on the connection is *established*.
 """
 
 import asyncio
@@ -116,17 +119,21 @@ class Connector:
         code = failure.code
         was_established = self._protocol.connection.is_established
         if code in _CREDENTIAL_REFUSED:
-            if not self._renew_credential():
+            has_new_token = self._renew_credential()
+            if not has_new_token:
                 raise self._refused(failure, "the credential is invalid or no longer valid")
         elif code in _FORBIDDEN:
             raise self._refused(failure, failure.reason)
         elif code == PROTOCOL_ERROR and not was_established and self._protocol.fall_back_to_old_hello():
-            return  # The server may be older, so the next `hello` omits the newer fields.
+            # The server may be older. `fall_back_to_old_hello` has removed newer fields from the next `hello`. It
+            # returns False once none are left to remove.
+            return
         elif code == PROTOCOL_ERROR:
             self._violations += 1
             if self._violations >= VIOLATIONS_MAX:
                 raise self._refused(failure, failure.reason)
         elif code == _SESSION_TAKEN_OVER:
+            # Another connection has the session now, so the next `hello` asks for a new one.
             self._protocol.session_id = None
         if code != PROTOCOL_ERROR:
             self._violations = 0
@@ -180,7 +187,10 @@ class Connector:
 async def open_websocket(credentials: Credentials, *, open_seconds: float, close_seconds: float) -> ClientConnection:
     """Connect to the server. Raises OSError, TimeoutError, InvalidHandshake, or ConfigError for an unusable proxy."""
     find_route = partial(proxy_options, credentials.url, use_proxy=credentials.use_proxy, timeout=open_seconds)
+    # Older releases of `websockets` do not support proxies. Finding the route can then block, so it needs a thread.
     route = find_route() if SUPPORTS_PROXIES else await asyncio.to_thread(find_route)
+    # `proxy_errors` turns an unusable proxy into a ConfigError. `HiddenFrames` removes the library's stack frames from
+    # any exception, because their variables contain the token.
     with proxy_errors(credentials.url), HiddenFrames():
         websocket = await _Connect(
             credentials.url.replace("http", "ws", 1) + "/v1/workers/connect",
@@ -195,6 +205,7 @@ async def open_websocket(credentials: Credentials, *, open_seconds: float, close
             max_queue=1024,
             **route,
         )
+    # A process that a handler forks must not keep this socket open.
     detach_on_fork(websocket.transport.get_extra_info("socket"))
     return websocket
 

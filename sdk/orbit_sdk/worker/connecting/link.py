@@ -2,6 +2,10 @@
 
 `Runtime` runs a `Link`, which reads frames itself. The *writer* is a second asyncio task. Whenever it is woken, it asks
 the protocol for the frames that are due, and sends them.
+
+A worker that shuts down is *draining*: it finishes its attempts and takes no more. The server acknowledges that, and
+sends `drained` once the worker has no attempts left. The protocol is *idle* if the worker could leave without losing a
+result. NODE_DRAINING means that the server, not the worker, is shutting down. `elapsed()` reads the worker's clock.
 """
 
 import asyncio
@@ -53,11 +57,12 @@ class Link:
         self._on_writer_done = on_writer_done
         self._loop = asyncio.get_running_loop()
         self._frames_due = asyncio.Event()  # Wakes the writer.
-        self._review_timer: asyncio.TimerHandle | None = None  # Wakes it to review the number of prefetched tasks.
+        # Wakes the writer at a time that the protocol has asked for.
+        self._review_timer: asyncio.TimerHandle | None = None
         self._exiting = asyncio.Event()
         self._connection: ClientConnection | None = None
-        self._sending_since: float | None = None
-        self._awaits_drained = False
+        self._sending_since: float | None = None  # when the writer's current send began
+        self._awaits_drained = False  # True once the timer for DRAINED_SECONDS has been started.
 
     async def run(self) -> None:
         """Stay connected until the worker has drained or `exit` is called. Raises WorkerRefused."""
@@ -67,6 +72,7 @@ class Link:
                 await self._serve_connection()
                 failures = 0
             except ConnectionFailure as failure:
+                # `failures` sets the backoff, which starts over if the lost connection had been established.
                 failures = 1 if self._protocol.connection.is_established else failures + 1
                 self._connector.on_failure(failure)
             finally:
@@ -118,7 +124,8 @@ class Link:
         websocket = await self._connector.open()
         writer: asyncio.Task[None] | None = None
         try:
-            await websocket.send(self._protocol.connected(elapsed()))
+            hello = self._protocol.connected(elapsed())
+            await websocket.send(hello)
             async with asyncio.timeout(OPEN_SECONDS):
                 while not self._protocol.connection.is_established:
                     self._receive(await websocket.recv())
@@ -183,7 +190,7 @@ class Link:
                     self._loop.call_later(DRAINED_SECONDS, self.exit)
 
     def _schedule_review(self) -> None:
-        """Wake the writer when the size of the worker's reserve of prefetched tasks must be reviewed."""
+        """Wake the writer when the protocol must review its reserve's size, or when its backoff after an error ends."""
         review_at = max(self._protocol.offers.review_at, self._protocol.connection.retry_at)
         if self._review_timer is None and review_at < math.inf:
             self._review_timer = self._loop.call_later(review_at - elapsed(), self._on_review_due)

@@ -2,6 +2,9 @@
 
 Otherwise a task inherits a connection that the database has closed, or the open transaction of the task before it.
 Nothing here imports Django: in a program without it, these functions do nothing.
+
+A connection to PostgreSQL or MySQL has a *guard* (`guard.py`), which replaces it after a failover. The guard also tells
+*Orbit's own statements*, such as the relay's, from those of the project's code.
 """
 
 import asyncio
@@ -28,7 +31,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _LEFT_OPEN = "a task left a transaction open on the database %r: it was rolled back"
-_thread = threading.local()
+_thread = threading.local()  # Its attribute `connections` is the thread's `_ThreadConnections`.
 # Inside `borrowed_connections`, the number of atomic blocks that its caller had open, by alias.
 _borrowed: ContextVar[dict[str, int] | None] = ContextVar("orbit_borrowed_blocks", default=None)
 _known: weakref.WeakSet[Any] = weakref.WeakSet()  # the connections of all threads
@@ -86,6 +89,7 @@ def _leave_atomic_blocks(connection: Any, depth: int) -> None:
     left_open = open_blocks(connection)[depth:]
     if left_open:
         for block in reversed(left_open):
+            # Any exception class makes an atomic block roll back.
             block.__exit__(RuntimeError, None, None)
         logger.warning(_LEFT_OPEN, connection.alias)
 
@@ -124,7 +128,9 @@ class _ThreadConnections:
 
     @staticmethod
     def _close(by_alias: dict[str, Any], pid: int, thread_id: int) -> None:
-        if pid != os.getpid():  # A fork discards the other threads.
+        # A fork discards the other threads, which runs their finalizers in the new process. The connections still
+        # belong to the parent, so they must stay open.
+        if pid != os.getpid():
             _inherited.append(by_alias)
             return
         for alias, connection in by_alias.items():
@@ -152,7 +158,7 @@ class DatabaseThreads:
             yield None
             return
         executor = self._idle.pop() if self._idle else ThreadPoolExecutor(1, thread_name_prefix="orbit-database")
-        use_executor(executor)
+        use_executor(executor)  # From here on, this context's `sync_to_async` calls run in its thread.
         executor.submit(reset_connections)
         try:
             yield executor
@@ -170,13 +176,14 @@ def is_in_a_django_project() -> bool:
 
 def known_connections() -> list[Any]:
     """Return the connections that were opened since the first task began, in any thread."""
-    return members_of(_known)
+    return members_of(_known)  # This copy is safe even while another thread adds a connection.
 
 
 def disown(inherited: list[Any]) -> None:
     """In a forked process, leave the parent's connections untouched, so that queries open new ones."""
     _inherited.extend(inherited)
-    _inherited.extend(take_pools())  # Otherwise new connections would take the parent's sessions from these pools.
+    # Django is made to forget its pools too. Otherwise new connections would take the parent's sessions from them.
+    _inherited.extend(take_pools())
     connections = _connections()
     if connections is None:
         return
@@ -237,7 +244,7 @@ def _reset(connection: Any, keeps_own: bool) -> bool:
     connection.queries_log.clear()
     guard = guard_of(connection)
     if guard is not None:
-        guard.between_tasks()
+        guard.between_tasks()  # This closes a failed connection, and has the next query check a surviving one.
         if keeps_own and not (guard.is_used_by_project or guard.is_in_transaction or connection.errors_occurred):
             return True
     if not connection.in_atomic_block:

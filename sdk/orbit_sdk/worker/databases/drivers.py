@@ -7,14 +7,16 @@ from orbit_sdk.shared.driver_errors import code_of
 
 VENDORS = ("postgresql", "mysql")
 
-# 25006 is PostgreSQL's. The numbers are those of a read-only MySQL server, and of one outside its cluster.
+# The error codes of a refused write. "25006" is PostgreSQL's SQLSTATE for a read-only transaction. The integers come
+# from a MySQL server that is read-only, or that is cut off from its cluster.
 _WRITES_REFUSED = ("25006", 1290, 1836, 1792, 1015, 1036, 1874, 1881, 3989, 1047, 1181, 3100)
 _READ_ONLY_SETTINGS = {
     "postgresql": "SHOW transaction_read_only",
     "mysql": "SHOW VARIABLES WHERE Variable_name IN"
     " ('read_only', 'innodb_read_only', 'transaction_read_only', 'tx_read_only')",
 }
-# libpq gives no SQLSTATE for a failure to connect.
+# How a server says that it has no free connection. libpq gives no SQLSTATE for a failure to connect, so PostgreSQL is
+# recognized by parts of its messages, and MySQL by its codes.
 _FULL_TEXTS = ("too many c", "connection slots", "no more connections")
 _FULL_CODES = (1040, 1203, 1226)
 
@@ -23,12 +25,13 @@ def descriptor_of(session: Any) -> int | None:
     """Return the session's socket, or None if the session is closed or its driver does not reveal the socket."""
     if is_closed(session):
         return None
-    owner = owner_of_descriptor(session)
+    owner = owner_of_descriptor(session)  # PyMySQL's socket object, or the session itself with other drivers
     descriptor: int = owner.fileno() if hasattr(owner, "fileno") else -1
     return descriptor if descriptor >= 0 else None
 
 
 def is_closed(session: Any) -> bool:
+    # PostgreSQL's drivers have the attribute `closed`, and MySQL's have `open`.
     return bool(getattr(session, "closed", False) or not getattr(session, "open", True))
 
 
@@ -36,6 +39,7 @@ def is_read_only(session: Any, vendor: str) -> bool:
     """Ask the database server whether the session is read-only. Raises the driver's errors."""
     with session.cursor() as cursor:
         cursor.execute(_READ_ONLY_SETTINGS[vendor])
+        # On both engines, the last column is the setting's value.
         return any(row[-1].lower() != "off" for row in cursor.fetchall())
 
 

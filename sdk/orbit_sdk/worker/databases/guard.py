@@ -6,6 +6,9 @@ thread *cuts* an overdue call by shutting down its socket.
 
 A session that is silent, closed or read-only is *useless*, and is replaced together with the others in its pool. A
 task's first query is preceded by a check of the session, unless one is recent.
+
+A `Request` registers one call of the driver with the watchdog. A request without a time limit is cut only if the
+server's machine acknowledges nothing. To *drain* a pool is to have it replace all its sessions.
 """
 
 import math
@@ -33,15 +36,16 @@ CHECK_SECONDS = 3.0  # how long a session counts as working after its check
 # How long a task waits for a connection. It is below the default lease and drain timeout, because a task that outlasts
 # those can end with an unknown outcome.
 TASK_WAIT_SECONDS = 25.0
-RECONNECT_SECONDS = 0.5
+RECONNECT_SECONDS = 0.5  # between two tries of a task that waits for a connection
 MAIN_ALIAS = "default"  # Any other database may be a replica, or one that tasks can do without.
 
 _is_own: ContextVar[bool] = ContextVar("orbit_own_statements", default=False)
+# Inside `waiting_for_database`, the function that says whether the task was cancelled. With None, nobody waits.
 _is_cancelled: ContextVar[Callable[[], bool] | None] = ContextVar("orbit_task_is_cancelled", default=None)
 _checked_at: WeakKeyDictionary[Any, float] = WeakKeyDictionary()  # by session
-_failed_at: dict[str, float] = {}  # by alias
-_write_refused_at: dict[str, float] = {}  # likewise
-_empty_pools: dict[str, Any] = {}  # likewise
+_failed_at: dict[str, float] = {}  # by alias; see `last_failure`
+_write_refused_at: dict[str, float] = {}  # by alias
+_empty_pools: dict[str, Any] = {}  # by alias; see `empty_pool`
 
 
 class Failure(NamedTuple):
@@ -56,7 +60,7 @@ def guard_connections() -> None:
     connections = import_module("django.db").connections
     guard_new_connections(connections)
     for connection in connections.all(initialized_only=True):
-        guard_of(connection)
+        guard_of(connection)  # This installs the guard.
 
 
 @cache
@@ -155,7 +159,7 @@ def empty_pool(alias: str) -> Any:
 def failure_behind(error: BaseException) -> Failure | None:
     """Return the `Failure` with which a guard marked the cause of this database error of Django's, if any.
 
-    An exception that a task raises in its place has none, because that is the task's decision.
+    If a task catches that error and raises its own exception, the result is None: failing was the task's decision.
     """
     return getattr(error.__cause__, "orbit_failure", None)
 
@@ -179,12 +183,17 @@ class Guard:
         self._wrap_database_errors = connection.wrap_database_errors
         self._requests: list[Request] = []  # the running calls of the driver, which can be nested
         self._useless_session: Any = None  # It is closed at the next opportunity outside an atomic block.
-        self._is_check_due = False  # before the next statement, whether Orbit's or a task's
-        self.has_served_task = connection.connection is not None  # If False, a task's next query needs a check.
+        # Whether the session must be checked before the next statement, be that Orbit's or a task's.
+        self._is_check_due = False
+        # Whether the current task has made its first query. If not, that query is preceded by a check, even if Orbit's
+        # own statements have already had one.
+        self.has_served_task = connection.connection is not None
         self._was_cut = False  # since the last `end_work`
         self._doublings = 0  # of RESPONSE_SECONDS
         self.is_used_by_project = True  # False while the session has run only Orbit's own statements.
         connection.wrap_database_errors = self
+        # `_note_use` gets the wrapper that other code may have put on this connection object. Each wrapper in the loop
+        # gets the method that it replaces.
         connection.ensure_connection = partial(self._note_use, vars(connection).get("ensure_connection"))
         for name, wrapper in (
             ("get_connection_params", self._with_connect_timeout),
@@ -354,6 +363,7 @@ class Guard:
         # While the whole database is read-only, tasks can still read, and must not keep emptying the pool.
         accepts_read_only = pools.seconds_since_drain(pool) < CHECK_SECONDS
         for _ in range(pool.max_size):
+            # A session without autocommit is not checked, because the check's query would begin a transaction.
             if not session.autocommit or self._works(session, accepts_read_only=accepts_read_only):
                 break
             self._mark_useless(session)
@@ -405,7 +415,7 @@ class Guard:
             logger.info("a connection to the database %r is replaced: %s", self._connection.alias, error)
             return False
         _checked_at[session] = time.monotonic()
-        self._connection.health_check_done = True
+        self._connection.health_check_done = True  # Django need not run its own check as well.
         return not is_read_only or accepts_read_only or self._connection.alias != MAIN_ALIAS
 
     def _mark_useless(self, session: Any) -> None:

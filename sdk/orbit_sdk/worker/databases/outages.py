@@ -1,6 +1,9 @@
 """Tells an outage of a database from a task's own error, by trying a new connection.
 
 That happens only after `guard.py` has seen a connection fail, so a working database gets no extra statement.
+
+A *session* is the driver's connection inside one of Django's. The guard notes when sessions fail, and marks the errors
+that concern a whole connection with a `Failure`.
 """
 
 import math
@@ -10,9 +13,9 @@ from contextlib import closing
 
 from orbit_sdk.worker.databases import drivers, guard
 
-_POOL_SECONDS = 1.0
-_worked_at: dict[str, float] = {}  # by alias
-_unusable_at: dict[str, float] = {}  # likewise
+_POOL_SECONDS = 1.0  # how long a check waits for a session from the pool
+_worked_at: dict[str, float] = {}  # by alias, when a check last found the database usable
+_unusable_at: dict[str, float] = {}  # by alias, when a check last found an outage
 
 
 def is_suspected(alias: str) -> bool:
@@ -43,6 +46,7 @@ def is_caused_by_outage(error: BaseException, alias: str) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return all(is_caused_by_outage(member, alias) for member in error.exceptions)
     failure = guard.failure_behind(error)
+    # `has_waited` means that the task has already waited for a connection in vain, which needs no further check.
     return failure is not None and failure.alias == alias and (failure.has_waited or is_unusable(alias))
 
 
@@ -51,10 +55,10 @@ def _accepts_work(alias: str) -> bool:
     connection = sys.modules["django.db"].connections.create_connection(alias)
     options = {name: value for name, value in connection.settings_dict["OPTIONS"].items() if name != "pool"}
     connection.settings_dict = {**connection.settings_dict, "OPTIONS": options}  # A pool may just be busy.
-    guard.guard_of(connection)
+    guard.guard_of(connection)  # This installs the guard, which limits the time for connecting.
     try:
         with (
-            guard.own_statements(),
+            guard.own_statements(),  # This gives each statement a time limit.
             closing(connection.get_new_connection(connection.get_connection_params())) as session,
         ):
             connection.connection = session
@@ -62,6 +66,7 @@ def _accepts_work(alias: str) -> bool:
                 # A project that never writes may use a read-only database on purpose.
                 if guard.has_refused_writes(alias) and drivers.is_read_only(session, connection.vendor):
                     return False
+        # This is the project's pool if that last failed to supply a session although none was in use.
         pool = guard.empty_pool(alias)
         if pool is not None:  # Tasks need the pool too, and it may reconnect only minutes after the outage.
             pool.putconn(pool.getconn(timeout=_POOL_SECONDS))

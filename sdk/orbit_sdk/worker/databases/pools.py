@@ -35,6 +35,7 @@ def is_in_use(pool: Any) -> bool:
 
     The pool's own statistics cannot tell, because they also count the sessions that it has yet to open.
     """
+    # `keyrefs` returns a list, so other threads can add connections during the loop.
     for reference in _users.keyrefs():
         user = reference()
         if user is not None and user.connection is not None and _users[user] is pool:
@@ -72,6 +73,7 @@ class _LimitedCheck:
     seconds_max: float
 
     def __call__(self, session: Any) -> None:
+        # The watchdog's thread shuts down the session's socket if the time runs out, and then sets `was_cut`.
         request = Request(descriptor_of(session), self.seconds_max)
         watchdog.watch(request)
         try:

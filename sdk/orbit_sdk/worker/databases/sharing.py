@@ -1,7 +1,7 @@
 """Lets the background jobs of a process take turns on one of Django's connections, which stays open.
 
-A job that finds it in use for long opens its own, so no job depends on another. A pool needs none of this, nor does
-SQLite.
+A job that cannot get the shared connection within WAIT_SECONDS_MAX opens its own, so no job depends on another. Nothing
+is shared on SQLite, or if the project has a connection pool.
 """
 
 import sys
@@ -16,7 +16,8 @@ from orbit_sdk.worker.databases import drivers, sockets
 from orbit_sdk.worker.databases.guard import guard_of
 
 WAIT_SECONDS_MAX = 0.25
-# The connection is replaced at this age. An open one would hide that the database now refuses logins, which tasks need.
+# The shared connection is replaced at this age. Tasks open new connections, so the jobs must notice if the database
+# begins to refuse logins, and a connection that stayed open would hide that.
 AGE_SECONDS_MAX = 30.0
 
 
@@ -26,11 +27,11 @@ class SharedConnection:
     def __init__(self, alias: Callable[[], str]) -> None:
         self._alias = alias
         self._connections = import_module("django.db").connections
-        self._lock = threading.Lock()
+        self._lock = threading.Lock()  # The borrower holds it from `_take` until `_give_back`.
         self._shared: Any = None
         self._expires_at = 0.0
         self._displaced: Any = None  # the borrower's own connection
-        self._borrower: int | None = None
+        self._borrower: int | None = None  # the ID of the thread that uses the shared connection
 
     @contextmanager
     def borrowed(self) -> Iterator[None]:
@@ -84,10 +85,12 @@ class SharedConnection:
         self._borrower = None
         try:
             self._connections[own.alias] = own
+            # The guard (`guard.py`) tracks the connection's state. `end_work` closes the connection if it has failed.
             guard = None if self._shared is None else guard_of(self._shared)
             if guard is not None:
                 guard.end_work()
-                # A hook of the project may have changed the session's settings.
+                # Only a clean connection is passed on. If the project's code has used it, for instance in a hook, that
+                # code may have changed the session's settings.
                 if guard.is_in_transaction or guard.is_used_by_project or self._shared.errors_occurred:
                     self._discard()
         finally:
@@ -102,7 +105,7 @@ class SharedConnection:
 
 def _is_replaceable(connection: Any) -> bool:
     """Whether the shared connection may take the place of this one: it is in autocommit mode, and has no pool."""
-    guard = guard_of(connection)
+    guard = guard_of(connection)  # None unless the project's database is PostgreSQL or MySQL
     settings = connection.settings_dict
     if guard is None or guard.is_in_transaction:
         return False

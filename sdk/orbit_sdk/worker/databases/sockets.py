@@ -1,4 +1,7 @@
-"""Detects a silent or closed connection from its socket."""
+"""Detects a silent or closed connection from its socket.
+
+A `descriptor` is the file descriptor of a database connection's socket, or None if that is closed or unknown.
+"""
 
 import select
 import socket
@@ -9,6 +12,7 @@ from orbit_sdk.shared.watchdog import Watchdog, borrowed_socket
 KEEPALIVE_SECONDS = 10  # before the first probe, and between two of them
 KEEPALIVE_PROBES = 3
 
+# This thread shuts down the socket of a database call that is overdue. It checks the calls twice a second.
 watchdog = Watchdog("orbit-socket-watchdog", seconds=0.5)
 
 
@@ -16,7 +20,7 @@ def enable_keepalive(descriptor: int | None) -> None:
     """Make the kernel close the connection if the server's machine vanishes while a response is awaited."""
     if sys.platform != "linux" or descriptor is None:
         return
-    with borrowed_socket(descriptor) as sock:
+    with borrowed_socket(descriptor) as sock:  # The descriptor stays open after the block.
         if sock.family != socket.AF_UNIX:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_SECONDS)

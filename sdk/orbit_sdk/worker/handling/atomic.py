@@ -2,6 +2,9 @@
 
 A *completion record* is a row with the result of a task or a step. It is committed in the same transaction as the
 function's own writes, so it proves whether they took effect. The Django integration implements `CompletionRecords`.
+
+Each attempt has a higher fencing token than the one before it. If the database is unavailable, the task is *postponed*:
+its attempt ends with `Suspended`, and Orbit runs it again after a pause.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ from orbit_sdk.worker.workflows.steps import Steps, Store
 # For this many attempts, a task that waits for its database still counts as due, so a worker with `--burst` waits for
 # it. Their pauses add up to about a minute. After that, such a worker exits without the task.
 DUE_ATTEMPTS_MAX = 10
-PAUSE_SECONDS_MAX = 30
+PAUSE_SECONDS_MAX = 30  # A postponed task pauses for as many seconds as it has had attempts, up to this limit.
 
 
 class RecordUnavailable(Exception):
@@ -107,6 +110,7 @@ def run_atomic_task(
     except RecordUnavailable as error:
         cause = error.__cause__
         if has_begun and cause is not None and not may_repeat():
+            # The task fails with the database's own error, whose chain of causes is kept.
             raise cause from cause.__cause__
         raise postponed(ctx, error) from error
     return decode(text, numbers=Numbers.LITERAL)
@@ -114,6 +118,8 @@ def run_atomic_task(
 
 def find_completion(database: bool | str, ctx: Caller, payload: object) -> Done | NotDone:
     """Answer Orbit's inquiry about an atomic task. Raises RecordUnavailable, after which Orbit asks again."""
+    # If nothing is committed, `settle` also keeps the interrupted attempt from committing later. That makes NotDone
+    # safe.
     text = require_records().settle(AtomicWork(ctx, database), int(ctx.fencing_token))
     return NotDone() if text is None else Done(decode(text, numbers=Numbers.LITERAL))
 
@@ -121,7 +127,10 @@ def find_completion(database: bool | str, ctx: Caller, payload: object) -> Done 
 def atomic_step(
     ctx: Caller, steps: Steps, name: str, function: StepFunction, database: object, *, once: bool, store: Store
 ) -> StepFunction:
-    """Wrap a step's function so that its writes and its result commit together. Raises ConfigError."""
+    """Wrap a step's function so that its writes and its result commit together. Raises ConfigError.
+
+    `store` converts the function's result to the form in which it is recorded.
+    """
     work = AtomicWork(ctx, checked_database(database, f"step {name!r}: atomic"), name)
     records = require_records()
     if once:
@@ -188,6 +197,6 @@ def _encoded_for_step(steps: Steps, name: str, result: object) -> str:
 
     Orbit would check them only after the commit.
     """
-    text = _encoded(marked(result))
-    require_room(steps.done, f"step {name!r}", size=len(text.encode()))
+    text = _encoded(marked(result))  # The marks let Decimals be read back as Decimals.
+    require_room(steps.done, f"step {name!r}", size=len(text.encode()))  # This raises Fail if the step does not fit.
     return text

@@ -1,4 +1,8 @@
-"""Derives the idempotency keys of a handler's child tasks, and submits those children, for `Context`."""
+"""Derives the idempotency keys of a handler's child tasks, and submits those children, for `Context`.
+
+The *publisher* is the client that submits and reads children. `Work` is a generator that yields whatever it must wait
+for, so that threads and coroutines can both run it.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +54,7 @@ class CancellableParent(Parent, Protocol):
 def call_publisher(parent: CancellableParent, send: Callable[..., T], *args: Any) -> T:
     """Return `send(*args)`. If Orbit stays unreachable for an attempt that was asked to stop, raise Cancelled.
 
-    Orbit retries no failure after a cancel or a deadline, so the connection error would fail the task.
+    After a cancel or a deadline, Orbit does not retry a failed attempt. The connection error would then fail the task.
     """
     try:
         return send(*args)
@@ -91,6 +95,8 @@ def gather_children(
         warn=parent.log.warning,
         strict=strict,
     )
+    # This submits the children unless an earlier attempt has, and suspends the task until all have ended. Their results
+    # come back as JSON, which `with_restored_result` converts to the declared types.
     stored = yield from steps.gather(gather)
     outcomes = [with_restored_result(parent, child, outcome) for child, outcome in zip(children, stored, strict=True)]
     if not return_exceptions and not all(outcome.succeeded for outcome in outcomes):

@@ -3,6 +3,9 @@
 The worker creates a `Context` for each attempt, and sets some of its private members. The integrations use
 `AttemptState`. The logic of steps is in `workflows/`, as generators (`Work`) that yield whatever they must wait for.
 `drive` runs one in a thread and `adrive` in a coroutine, so that both kinds of handler share that code.
+
+A *branch* is one of a handler's concurrent coroutines or threads. A step with `once=True` is *open* if it has begun and
+its outcome is unknown. A task *hands back* when it ends its attempt between two steps, to continue in a later one.
 """
 
 from __future__ import annotations
@@ -83,7 +86,7 @@ class Context:
         self._write_log = on_log
         self._steps: Steps | None = None  # set only for a handler with steps
         self._adapt_step: Callable[[StepFunction], StepFunction] = lambda function: function
-        self._step_values = StepValues
+        self._step_values = StepValues  # the class that converts a step's result to and from JSON
         self._step_retry: RetryPolicy | None = None  # the task's default for the retries of its steps
         self._retry_on: tuple[type[BaseException], ...] | None = None  # the task's option of that name
         self._coroutine_steps = CoroutineSteps()
@@ -265,7 +268,7 @@ class Context:
         if inspect.iscoroutinefunction(function) and not steps.in_coroutine:
             raise ConfigError(f"step {name!r} is a coroutine function: define the task with `async def` and await it")
         once = options.once
-        reconcile = options.declaration(name, args, kwargs)
+        reconcile = options.declaration(name, args, kwargs)  # JSON with which any worker can call that function
         retry = self._retry_of_step(name, options.retry)
         values = self._step_values(name, function)
         is_atomic = options.atomic is not False
@@ -354,6 +357,7 @@ class Context:
             unknown = self._steps.open_step_error
             if unknown is not None and isinstance(error, Suspended):
                 raise unknown from unknown.__cause__
+            # `Steps.fail` prepares the steps for a retry, and returns the exception to report.
             failure = await adrive(self._steps.fail(error), aperform)  # `_failure_of` would block the event loop.
             if failure is not error:
                 raise failure from error
@@ -418,7 +422,7 @@ class Context:
         """
         child_key = self._child_keys.next_key(self.task.task_id, key, self._steps)
         if self._steps is not None:
-            drive(self._steps.move_on(), perform)
+            drive(self._steps.move_on(), perform)  # This records the step errors that the task has caught.
         return self._publish(child_key, build_child(self, handler, payload, options), is_numbered=key is None)
 
     async def apublish(

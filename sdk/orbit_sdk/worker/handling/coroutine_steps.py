@@ -2,6 +2,9 @@
 
 In a coroutine, `ctx.step`, `ctx.sleep` and the like return coroutines. The handler may run several at once, return
 while one is still running, or forget to await one.
+
+`Work` is the logic of one step or wait, as a generator that yields the operations it needs. `adrive` runs such a
+generator to its end, and awaits each operation with `aperform`.
 """
 
 from __future__ import annotations

@@ -6,6 +6,10 @@ the result of the previous part, which is passed before the part's own arguments
 
 A *stage* is the parts that run in parallel: each link of a chain, a whole group, or either half of a chord. A value is
 *wrapped* if it was converted to JSON, and is marked so that it can be converted back (`encoding/typed_marks.py`).
+
+A task part that is `immutable` does not receive the previous result. A flow that is too large for Orbit has a *short*
+form (`large_flows.py`): `shortened` and `expanded` convert its payload, and a short result lists the IDs of a group's
+tasks in place of their results.
 """
 
 from collections.abc import Mapping, Sequence
@@ -27,7 +31,7 @@ from orbit_sdk.worker.workflows.step_codec import GatherRecord, gather_name
 
 FLOW_HANDLER: Final = "orbit.flow"
 FLOW_VERSION: Final = "v1"
-_CANCEL_NOTICE_SECONDS: Final = 60.0
+_CANCEL_NOTICE_SECONDS: Final = 60.0  # how long a flow whose parts were refused waits for its cancel message
 
 
 def run_flow(ctx: Context, payload: Any) -> Any:
@@ -56,6 +60,7 @@ def _run(ctx: Context, part: Mapping[str, Any], given: Sequence[Any]) -> Any:
     if "group" in part:
         results = _run_stage(ctx, 1, part["group"], given)
         if is_larger(_with_decimals_marked(ctx, results), RESULT_BYTES_MAX):
+            # The step that the group's only `ctx.gather` has recorded has the IDs of its tasks.
             record = GatherRecord.decode(ctx._require_steps().done[gather_name(1)])
             return short_result(record.task_ids)
         return results
@@ -71,7 +76,8 @@ def _run_stage(ctx: Context, stage: int, parts: Sequence[Mapping[str, Any]], giv
     expires_in_ms = None
     deadline = ctx.task.deadline_at
     if deadline is not None:
-        # Recorded, because a later attempt must submit the same content under the same keys.
+        # The step records `max(1, milliseconds left)`, because a later attempt must submit the same content under the
+        # same keys.
         left = deadline - max(datetime.now(UTC), ctx.task.available_at)
         expires_in_ms = ctx.step(f"time left {stage}", max, 1, left // timedelta(milliseconds=1))
     children = [_child(ctx, part, given) for part in parts]

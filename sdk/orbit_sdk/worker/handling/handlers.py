@@ -20,6 +20,7 @@ from orbit_sdk.worker.outcomes import Fail, Report
 from orbit_sdk.worker.workflows.reconciling import accepts, checked_after_ms
 
 _ANNOUNCED_BYTES_MAX = FRAME_BYTES_MAX - 32 * KIB  # The rest of the frame holds the other members of `hello`.
+# The most that a reconcile function adds to its handler's item in `hello`, the worker's first message.
 _DECLARATION_BYTES = len(',"reconcile_after_ms":86400000')
 
 
@@ -39,7 +40,7 @@ class Reconciler:
     """
 
     function: Callable[[Context, Any], object]
-    after_ms: int
+    after_ms: int  # the option `reconcile_after`: NotDone counts only after this long
     atomic: bool
 
     @property
@@ -67,7 +68,8 @@ class Handler:
     # Its payloads are masked in logs and errors, even if a task was submitted without the option `sensitive`, or an
     # older server leaves that option out of its offer.
     sensitive: bool = False
-    # A lost lease neither kills it nor frees its slot, unless its `OfferedTask` is `repeatable` or `exclusive`.
+    # If True, a lost lease neither kills the handler nor frees its slot. This does not apply to a task that is safe to
+    # repeat, or that must not run alongside others (`OfferedTask.repeatable` and `exclusive`).
     outlives_lease: bool = False
     # The worker calls this after it has killed the handler's process at the request of an overseer
     # (`running/overseers.py`), such as for a time limit.
@@ -130,7 +132,7 @@ class Handlers:
             raise ConfigError(f"handler {name!r} version {version!r} is already registered")
         if len(self._handlers) >= HELLO_HANDLERS_MAX:
             raise ConfigError(f"a worker can have at most {HELLO_HANDLERS_MAX} handlers")
-        size = len(encode_text({"handler": name, "handler_version": version}).encode()) + 1
+        size = len(encode_text({"handler": name, "handler_version": version}).encode()) + 1  # with its comma
         if reconcile is not None:
             size += _DECLARATION_BYTES
         if self._announced_bytes + size > _ANNOUNCED_BYTES_MAX:

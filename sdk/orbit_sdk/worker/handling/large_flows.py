@@ -50,6 +50,7 @@ def shortened(payload: dict[str, Any]) -> dict[str, Any]:
     # By a task's handler and the names of its members: the template's index, and the template.
     templates: dict[tuple[str, ...], tuple[int, dict[str, Any]]] = {}
 
+    # `shorten` adds to `templates` whenever it meets a task of a new shape.
     def shorten(task: Mapping[str, Any]) -> list[Any]:
         shape = (task["handler"], *task)
         if shape not in templates:
@@ -79,7 +80,7 @@ def _with_tasks(part: Any, convert: Callable[[Any], Any]) -> Any:
         return convert(part)
     converted = {}
     for name, inner in part.items():
-        if name == "then":
+        if name == "then":  # A chord's `then` is one part. Every other member is a list of parts.
             converted[name] = _with_tasks(inner, convert)
         else:
             converted[name] = [_with_tasks(member, convert) for member in inner]
@@ -88,7 +89,7 @@ def _with_tasks(part: Any, convert: Callable[[Any], Any]) -> Any:
 
 def short_result(task_ids: Sequence[str]) -> dict[str, str]:
     """Return the result of a group that refers to its tasks instead of containing their results."""
-    return {_RESULTS_OF: packed(task_ids)}
+    return {_RESULTS_OF: packed(task_ids)}  # The IDs become one string, which `unpacked` splits again.
 
 
 def has_short_result(result: object) -> bool:
@@ -103,6 +104,7 @@ def full_result(result: Any, client: Callable[[], OrbitClient]) -> Any:
     if not has_short_result(result):
         return result
     if isinstance(result, dict):
+        # The publisher serves only to read the tasks' outcomes. It returns None unless all of them have ended.
         outcomes = ChildPublisher(client().credentials, client=client()).outcomes(unpacked(result[_RESULTS_OF]))
         if outcomes is None:
             raise OrbitError("the result of the flow refers to a part that has not ended")

@@ -47,7 +47,9 @@ class ContextLog(logging.LoggerAdapter[logging.Logger]):
     ) -> None:
         super().__init__(logging.getLogger(_OWN_LOGGER), extra)
         self._write = write
-        self._masking = masking  # A thread that the task starts does not inherit the attempt's scope.
+        # `masking` returns the context that hides a sensitive task's arguments. Each log call enters it again, because
+        # a thread that the task starts does not inherit the attempt's context variables.
+        self._masking = masking
 
     def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
         """Write a message of level INFO or higher to the task's log, and pass every message on to `logging`."""
@@ -60,7 +62,7 @@ class ContextLog(logging.LoggerAdapter[logging.Logger]):
                     message = f"{msg} {args}"
                 self._write(_line(level, message, error))
         with errors_printed("a log handler"), self._masking():
-            # The caller is one frame further up than usual.
+            # This override adds a frame, which `logging` must skip to find the line that has logged.
             stacklevel = kwargs.get("stacklevel", 1) + 1
             super().log(level, msg, *args, **{**kwargs, "stacklevel": stacklevel})
 

@@ -35,6 +35,8 @@ class OfferedTask:
     exclusive: bool = False
 
     def __init__(self, members: Mapping[str, Any]) -> None:
+        # The offer's JSON members become attributes, and the class supplies the defaults. The two times stay text until
+        # their properties are read.
         self.__dict__.update(members)
 
     @property

@@ -31,7 +31,7 @@ class ActiveAttempts:
         self._protocol = protocol
         self._runners = runners
         self._inbox = inbox
-        self._pulse = pulse
+        self._pulse = pulse  # It tells the supervisor by when the running attempts will have timed out.
         self.lingering = lingering
         self.stuck = stuck.StuckHandlers()
         self._run_in: dict[str, RunIn] = {}  # By attempt id, until the handler and its observers have ended.
@@ -51,6 +51,8 @@ class ActiveAttempts:
         """Run a handler in its thread, coroutine or child process."""
         self._contexts[attempt.attempt_id] = context
         self._run_in[attempt.attempt_id] = handler.run_in
+        # An attempt is *awaited* if the server delays the task's next run until this one ends, even after a lost lease.
+        # Such an attempt may continue without its lease, unless the task must not run alongside others.
         attempt.is_awaited = handler.outlives_lease and not context.task.repeatable
         attempt.outlives_lease = attempt.is_awaited and not context.task.exclusive
         self._pulse.begin(attempt.attempt_id, attempt.hard_deadline - elapsed())
@@ -69,11 +71,12 @@ class ActiveAttempts:
         """Report the attempts that have ended. If an attempt's thread was replaced, retire the surplus thread."""
         for attempt, report in self._inbox.take_ended():
             run_in = self._run_in.pop(attempt.attempt_id, None)
-            was_reported = self.lingering.ended(attempt)
+            was_reported = self.lingering.ended(attempt)  # True if its observers had blocked.
             was_stuck = False
             if not was_reported:
                 was_stuck = self._report(attempt, report)
             was_replaced = was_reported or was_stuck
+            # A lingering or stuck attempt's thread was replaced and is now free again, so the pool has one too many.
             if was_replaced and run_in is not RunIn.COROUTINE:
                 self._runners.threads.retire_one()
 

@@ -45,6 +45,7 @@ class ContextFactory:
             on_log=partial(self._inbox.write_log, attempt),
         )
         if handler.steps:
+            # `attempt.steps` has what earlier attempts have recorded, and `report_step` records a new step.
             context._steps = Steps(
                 context.task,
                 attempt.steps,
@@ -63,7 +64,8 @@ class ContextFactory:
         return datetime.fromtimestamp(self._leases.server_time(elapsed()), UTC)
 
     def _should_hand_back(self, context: Context) -> bool:
-        # Handing back is reported as a wait, which would end a canceled task that is still undoing its work.
+        # A hand-back is reported as a wait, and Orbit ends a canceled task that waits. The task could then not finish
+        # undoing its work.
         if context.cancelled:
             return False
         return self._stopping.should_hand_back(elapsed(), has_resource_key=context.task.resource_key is not None)

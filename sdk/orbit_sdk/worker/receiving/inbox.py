@@ -47,7 +47,8 @@ class Inbox:
 
     def report_progress(self, attempt: Attempt, progress: Progress) -> None:
         self._progress[attempt] = progress
-        if not attempt.had_progress:  # The next tick collects later reports.
+        # Only an attempt's first progress is sent at once. The loop collects later reports periodically.
+        if not attempt.had_progress:
             self.wake()
 
     def write_log(self, attempt: Attempt, text: str) -> None:
@@ -89,5 +90,6 @@ class Inbox:
             self._protocol.progress(attempt, progress)
 
     def take_ended(self) -> Iterator[tuple[Attempt, Report | None]]:
+        """Remove and yield the queued outcomes."""
         while self._ended:
             yield self._ended.popleft()

@@ -1,4 +1,8 @@
-"""Controls which tasks a worker asks for: whether it is paused, and which queues and handlers it announces."""
+"""Controls which tasks a worker asks for: whether it is paused, and which queues and handlers it announces.
+
+To *announce* is to list them in `hello`, the first message of a connection. A `Profile` has the content of that
+message.
+"""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -31,7 +35,7 @@ class Intake:
         self._log_event = log_event
         self._profile = protocol.profile  # With all handlers, including those that are not announced at the moment.
         self._is_pause_requested = False
-        self.is_loop_blocked = False
+        self.is_loop_blocked = False  # whether the event loop of the coroutine handlers is blocked
 
     def pause(self, paused: bool) -> None:
         """Pause or resume at the program's request."""

@@ -1,7 +1,7 @@
 """Repeats the logging setup of a worker's command in the child processes of `process=True` tasks.
 
-Those processes do not run the command. The setup is passed in the environment, so that a child of a release without
-this module still starts.
+Those processes do not run the command. The setup is passed in an environment variable. If the installed SDK is replaced
+under a running worker, a child may be of a release without this module, and that child just ignores the variable.
 """
 
 import json
@@ -27,6 +27,7 @@ def inherit_logging() -> None:
     with errors_printed("setting up logging in a child process"):
         worker_pid, name, arguments = json.loads(os.environ[_VARIABLE])
         parent = multiprocessing.parent_process()
-        if parent is not None and parent.pid == worker_pid:  # A task may have started another worker.
+        # A task may have started another worker. Its children inherit the variable too, but must not use this setup.
+        if parent is not None and parent.pid == worker_pid:
             resolve_name(name)(**arguments)
         del os.environ[_VARIABLE]

@@ -1,6 +1,9 @@
 """Lists the worker's log events, and logs or prints them.
 
 The worker's parts name an event and pass its fields. The tables below give each event's level and text.
+
+An event is either *printed* to standard output or *logged* through `logging`. A *quiet* worker prints nothing. In the
+texts, a *node* is a server.
 """
 
 import asyncio
@@ -73,6 +76,7 @@ _PRINTED = {
 }
 # These events have a higher level when they are printed. A quiet worker's program does not want a line for each task.
 _LEVELS_WHEN_PRINTED = {"task_ended": INFO, "task_failed": WARNING}
+# All events. Those that are added here are only ever logged.
 EVENTS = _PRINTED | {
     "connected": (INFO, "connected to node {node}, session {session}, {held} attempts held"),
     "node_changed": (INFO, "trying the node at {url}"),
@@ -107,7 +111,7 @@ _VARIANTS = {
     "left_to_its_lease": ("timeout", _TIMED_OUT + " and was abandoned"),
 }
 
-EVENTS_MAX = 10_000
+EVENTS_MAX = 10_000  # in an `EventQueue`
 FLUSH_SECONDS = 5.0
 _POLL_SECONDS = 0.005
 
@@ -222,7 +226,7 @@ class EventQueue:
 
     async def close(self) -> None:
         """Wait up to FLUSH_SECONDS for the remaining events to be written."""
-        self._events.put(None)
+        self._events.put(None)  # This ends the thread.
         deadline = time.monotonic() + FLUSH_SECONDS
         while self._thread.is_alive() and time.monotonic() < deadline:  # noqa: ASYNC110 (it waits for a thread)
             await asyncio.sleep(_POLL_SECONDS)

@@ -74,7 +74,7 @@ class _JsonFormatter(logging.Formatter):
 
     def __init__(self, replaced: logging.Formatter | None) -> None:
         super().__init__()
-        # A program's own class still produces the text, because it may write JSON or remove secrets.
+        # A custom formatter class is kept to produce the message, because it may write JSON or remove secrets.
         is_stock = type(replaced) is logging.Formatter or type(replaced).__module__ == "celery.utils.log"
         self._custom = None if is_stock else replaced
 
@@ -109,7 +109,8 @@ class _JsonLines:
 
     def __init__(self, target: TextIO) -> None:
         self.target = target
-        # By thread, because `print` writes a line in parts. A lock could be inherited by a fork while it is held.
+        # The text that awaits its newline. `print` writes a line in parts, so each thread has its own. A lock would not
+        # do, because a forked process could inherit it in the locked state.
         self._unfinished: dict[int, str] = {}
 
     def write(self, text: str) -> int:

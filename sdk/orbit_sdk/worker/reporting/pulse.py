@@ -17,8 +17,8 @@ class Beat:
     """The state of a worker at one moment."""
 
     is_connected: bool
-    running: int
-    lease_seconds: float
+    running: int  # the number of running attempts
+    lease_seconds: float  # the duration of the worker's leases
     timeout_seconds: float  # Until every running attempt has timed out. Infinite if one has no timeout.
 
 
@@ -28,6 +28,7 @@ class Pulse:
     def __init__(self, listener: Callable[[Beat], None]) -> None:
         self._listener = listener
         self._deadlines: dict[str, float] = {}  # Keyed by attempt id.
+        # The deadline that the last beat gave, and when that beat was sent. At first, a beat is overdue.
         self._reported_deadline = self._reported_at = -math.inf
         self._state = (False, 0, 0.0)  # The first three fields of a beat.
 

@@ -2,6 +2,10 @@
 
 An *inquiry* is Orbit's question whether the work of an UNKNOWN task took effect. `inquiry_threads.py` calls this module
 in a thread for each one.
+
+The function returns Done, NotDone, or None if it cannot tell. If it raises Fail, the finding is FAILED. Any other
+exception gives UNDECIDED, and the task stays UNKNOWN. `inquiry.call` is set if the question is about one step: it names
+that step's reconcile function and arguments.
 """
 
 import inspect
@@ -49,7 +53,7 @@ def _find_answer(
         report = report_of_exception(error, asked_to_stop=False, with_traceback=with_traceback)
         if not isinstance(error, Fail):
             context.log.warning("reconciling %s raised %s", task.handler, type(error).__name__, exc_info=error)
-        release_locals(error)
+        release_locals(error)  # This frees the variables that the traceback keeps alive.
         finding = Finding.FAILED if isinstance(error, Fail) else Finding.UNDECIDED
         return Answer(finding, error=report)
 
@@ -85,6 +89,7 @@ def _answer_of(found: Done | NotDone | None, *, is_step: bool) -> Answer:
         return Answer(Finding.UNDECIDED)
     if isinstance(found, NotDone):
         return Answer(Finding.NOT_DONE)
+    # A step's result must have the JSON form in which the step itself would have recorded it.
     result = marked(recorded_form(found.result)) if is_step else found.result
     report = report_of_result(result)
     if report.outcome != "SUCCEEDED":  # The work is done, so the task must not fail.

@@ -62,7 +62,9 @@ def in_background(
 class _WatchedEvent(threading.Event):
     """The event that tells a job to stop. It measures how long the job has neither checked it nor waited for it."""
 
-    unchecked_seconds = 0.0  # `_watch` counts them, so time during which the whole process is frozen is left out.
+    # `_watch` adds to this on each of its rounds. Unlike a clock, that leaves out time during which the whole process
+    # is frozen.
+    unchecked_seconds = 0.0
 
     def is_set(self) -> bool:
         self.unchecked_seconds = 0.0
@@ -130,6 +132,7 @@ def _watch(
             if runner.failure is not None:
                 on_failure()
                 _log.error("Stopping, because %s.", runner.failure)
-                while not ended.wait(REMIND_SECONDS):  # A worker that has yet to start ignores the call.
+                # `on_failure` is repeated, because a worker that has yet to start ignores a request to stop.
+                while not ended.wait(REMIND_SECONDS):
                     on_failure()
                 return

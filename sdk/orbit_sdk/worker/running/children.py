@@ -2,6 +2,9 @@
 
 A *job* is one attempt that the child runs. `pool.py` keeps the children, and `processes.py` is the code inside them.
 These are processes of the operating system, and unrelated to child tasks.
+
+An *overseer* is a function that the child sends to the worker, for limits that the child cannot enforce itself. The
+worker calls it while the job runs. If it returns a report, the worker kills the child and uses that report.
 """
 
 import multiprocessing
@@ -27,7 +30,8 @@ from orbit_sdk.worker.session.attempts import Attempt
 from orbit_sdk.worker.session.lease_clock import OVERDUE_SECONDS, elapsed
 
 _POLL_SECONDS = 0.05
-_STATUS_SECONDS = 5.0  # for the exit code of a killed child
+# How long to wait for the exit code of a killed child.
+_STATUS_SECONDS = 5.0
 
 
 class Process(Protocol):
@@ -76,7 +80,7 @@ class Child:
                 self._process = start(target, child_end)
         except Exception as error:
             raise NotStarted(str(error) or type(error).__name__) from error
-        self.pid = self._process.pid or 0
+        self.pid = self._process.pid or 0  # 0 if it is unknown
 
     def wait_ready(self, seconds_max: float) -> None:
         """Wait until the child has loaded the program. Raises NotStarted."""
@@ -112,6 +116,7 @@ class Child:
         self._pipe.send(replace(job, outlives_lease=attempt.outlives_lease))
         sent_cancel_reason: str | None = None
         sent_status = (sent_cancel_reason, job.lease_ends_at, job.credentials)
+        # `hard_deadline` follows from the attempt's timeout: no renewal extends the lease beyond it.
         kill_at = attempt.hard_deadline + OVERDUE_SECONDS
         overseer: Overseer | None = None
         while elapsed() < kill_at:
@@ -127,11 +132,11 @@ class Child:
                 match self._pipe.recv():
                     case Report() as report:
                         return report
-                    case Outcome() as outcome:
+                    case Outcome() as outcome:  # The report in advance, before the child's observers run.
                         on_outcome(outcome)
                     case SetOverseer() as change:
                         overseer = change.overseer
-                    case Spent():
+                    case Spent():  # The child has reached its limit of tasks or of memory.
                         self.is_spent = True
                     case str(text):
                         context._write_log(text)
@@ -139,12 +144,16 @@ class Child:
                         context.progress(*progress)
 
             if overseer is None:
-                # A Celery task without an overseer is not in its function, and the code around that may finish.
+                # The checks below need an overseer. A Celery task without one is not in its function, and the code
+                # around that function is allowed to finish.
                 continue
+            # The server delays the task's next run until this attempt ends, and has refused to let it continue.
             if attempt.is_awaited and attempt.must_stop:
                 break
             if context.cancel_reason != sent_cancel_reason:
-                continue  # The child must hear of it first, because the overseer can wait for a database.
+                # The child must be told of the cancellation first, because calling the overseer can block on a
+                # database.
+                continue
             verdict = overseer(context, self.pid)
             if verdict is not None:
                 self._kill_for_overseer()

@@ -39,18 +39,20 @@ def execute(
 
 
 def _execute(handler: Handler, context: Context, ending: "_Ending") -> Report:
+    # These calls set the attempt's context variables: where its log lines go, whether its submissions may repeat ones
+    # from before a restore, and how to warn if it keeps its slot while it waits for another task.
     writer.set(context._write_log)
     attempt_scope.begin(context.fencing_token, context.task.origin)
     slot_waits.begin(context.task.handler, context.log.warning)
     _ending.set(ending)
     if context._steps is not None:
-        context._steps.enter_handler()
+        context._steps.enter_handler()  # This tells the handler's own thread from those that it starts.
     context.task.sensitive |= handler.sensitive
     with attempt_span(context) as span, context.task.masking():
         try:
             payload = handler.checked_payload(context.task.payload)
             result = handler.function(context, payload)
-            context.require_no_wait()
+            context.require_no_wait()  # This raises if the handler has caught the exception that suspends it.
             report = ending.conclude(outcomes.report_of_result(result))
         except BaseException as error:
             report = ending.conclude_error(error)
@@ -62,6 +64,7 @@ async def execute_coroutine(
     handler: Handler, context: Context, *, with_traceback: bool, on_outcome: OnOutcome = lambda *_: None
 ) -> Report:
     """Run a coroutine handler. A cancellation that Orbit asked for is CANCELED; any other is a failure."""
+    # These are the same context variables as in `_execute`, apart from `_ending`.
     writer.set(context._write_log)
     attempt_scope.begin(context.fencing_token, context.task.origin)
     slot_waits.begin(context.task.handler, context.log.warning)
@@ -102,7 +105,8 @@ class _Ending:
     context: Context
     with_traceback: bool
     on_outcome: OnOutcome | None
-    # Without a worker, the caller may be handling an exception of its own.
+    # The exception that the caller was handling when the attempt began, which can happen without a worker. Its
+    # variables must not be freed.
     outer_error: BaseException | None = field(default_factory=sys.exception)
 
     def announce(self, outcome: KnownOutcome, has_receivers: bool = False) -> None:
@@ -138,6 +142,7 @@ class _Ending:
 
     def conclude_error(self, raised: BaseException) -> Report:
         """Announce and log the handler's exception, and return its report."""
+        # `_failure_of` prepares the task's steps for a retry, and may substitute another exception.
         error = self.context._failure_of(_exception_to_report(raised))
         report = self.announce_error(error)
         _log_error(error, self.context)

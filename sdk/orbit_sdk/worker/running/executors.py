@@ -97,13 +97,14 @@ class CoroutineLoop:
         # The coroutines that have not begun. Whichever thread removes one owns it: to run it, or to discard it.
         self._waiting: dict[str, Coroutine[Any, Any, None]] = {}
         self._stopped = False
-        self._probed_at: float | None = None  # of a probe that the loop has not answered yet
+        # A *probe* is a callback that shows whether the loop runs. This is when the unanswered one was sent, if any.
+        self._probed_at: float | None = None
 
     def submit(self, key: str, coroutine: Coroutine[Any, Any, None]) -> None:
         """Run `coroutine`, which must not raise, under `key`. Raises RuntimeError if the loop cannot start."""
         if self._loop is None:
             loop = asyncio.new_event_loop()
-            loop.set_default_executor(ResettingExecutor())
+            loop.set_default_executor(ResettingExecutor())  # It resets Django's connections around each call.
             threading.Thread(target=self._run, args=(loop,), name=self._name, daemon=True).start()
             self._loop = loop
         self._waiting[key] = coroutine
@@ -164,5 +165,6 @@ class CoroutineLoop:
     def _cancel(self, key: str) -> None:
         task = self._tasks.get(key)
         if task is not None:
-            # Queued behind the task's first step: a task that is cancelled before it never runs, and never reports.
+            # `call_soon` puts the cancellation behind the task's first step. A task that was cancelled before that step
+            # would never run, and so never report an outcome.
             task.get_loop().call_soon(task.cancel)

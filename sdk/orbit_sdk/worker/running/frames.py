@@ -34,7 +34,8 @@ def release_locals(*errors: BaseException, keep: BaseException | None = None) ->
             unvisited += error.exceptions
         frame: FrameType | None
         for frame, _ in traceback.walk_tb(error.__traceback__):
-            while frame is not None and frame not in cleared and _clear(frame):  # A frame keeps its callers alive.
+            # A frame keeps its callers alive, so they are cleared too, up to the first that is still running.
+            while frame is not None and frame not in cleared and _clear(frame):
                 cleared.add(frame)
                 frame = frame.f_back
 

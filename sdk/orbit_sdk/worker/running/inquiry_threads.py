@@ -65,6 +65,7 @@ class InquiryThreads:
             self._decline(inquiry, "THREAD_NOT_STARTED", f"the thread for the function did not start: {error}")
 
     def _decline(self, inquiry: Inquiry, code: str, message: str) -> None:
+        """Answer without calling the function. The task stays UNKNOWN."""
         self._end(inquiry, Answer(Finding.UNDECIDED, error=failure(code, message, retryable=True)))
 
     def _end(self, inquiry: Inquiry, answer: Answer) -> None:
@@ -76,7 +77,8 @@ class InquiryThreads:
 
     def _call(self, inquiry: Inquiry) -> None:
         handler = self._handlers.get(inquiry.task["handler"], inquiry.task["handler_version"])
-        # An async function shares the event loop of the tasks, because the program's clients are bound to it.
+        # An async reconcile function runs in the same event loop as its task, because the program's clients are bound
+        # to that loop. Django tasks use the *lasting loop*, and coroutine handlers use `self._coroutines`.
         is_coroutine = handler is not None and handler.run_in is RunIn.COROUTINE
         wait: Callable[[Awaitable[object], OfferedTask], object]
         if is_in_a_django_project() and not is_coroutine:
@@ -94,6 +96,7 @@ class InquiryThreads:
         outcome: Future[object] = Future()
 
         async def call() -> None:
+            # The function's `sync_to_async` calls get a thread, and so database connections, of their own.
             async with self._database_threads.own_thread():
                 try:
                     outcome.set_result(await found)

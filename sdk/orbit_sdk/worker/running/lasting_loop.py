@@ -3,6 +3,9 @@
 A module-level client, such as an HTTP client, binds its network connections to a loop, so attempts must share one that
 lasts as long as the process. But a task that blocks that loop delays the others. Such a task gets a new loop for each
 attempt instead, unless it keeps such connections open. A watching thread finds blocking tasks by probing the loop.
+
+A *probe* is a callback whose delay shows how long the loop is blocked. "Task" and `name` mean an Orbit task and its
+handler's name, unless the text says "asyncio task".
 """
 
 import asyncio
@@ -31,7 +34,7 @@ Call = Callable[[], Coroutine[Any, Any, T]]
 
 BLOCKING_SECONDS = 1.0  # A task counts as blocking after this long, in one attempt or in consecutive ones.
 WAIT_SECONDS_MAX = 10.0  # for a blocked loop, before an attempt starts in a new one
-_SAMPLE_SECONDS = 0.05
+_SAMPLE_SECONDS = 0.05  # between two looks at a probe
 _THREADS_MAX = 1024  # for `asyncio.to_thread`, whose default would be below the worker's concurrency
 
 
@@ -39,9 +42,9 @@ _THREADS_MAX = 1024  # for `asyncio.to_thread`, whose default would be below the
 class _History:
     """What the attempts of one task have done in the loop."""
 
-    blocked_seconds: float = 0.0
-    is_blocking: bool = False
-    keeps_connections: bool = False
+    blocked_seconds: float = 0.0  # summed over consecutive attempts that have blocked the loop
+    is_blocking: bool = False  # `blocked_seconds` has reached BLOCKING_SECONDS. This is never reset.
+    keeps_connections: bool = False  # An attempt has left a socket open, which is bound to the shared loop.
 
 
 @dataclass(eq=False)
@@ -95,7 +98,7 @@ class _LastingLoop:
         sync = import_module("asgiref.sync")
         loop = None if is_called_from_a_loop() else self._enter(task)  # An async test has its own loop.
         result: T
-        with using_loop(loop):
+        with using_loop(loop):  # This makes `async_to_sync` use the shared loop, if one is given.
             if loop is None:
                 result = sync.async_to_sync(call)()
             else:
@@ -117,6 +120,7 @@ class _LastingLoop:
             return None
         blocked_seconds_max = WAIT_SECONDS_MAX
         if task.attempt_timeout_ms is not None:
+            # An attempt waits for a blocked loop for at most a quarter of its timeout.
             blocked_seconds_max = min(blocked_seconds_max, task.attempt_timeout_ms / 1000 / 4)
 
         def wait_for(wait: Callable[..., bool]) -> bool:
@@ -165,7 +169,7 @@ class _LastingLoop:
         history = self._histories[name]
         self._runs.add(run)
         self._in_use.set()
-        self._entry.release()
+        self._entry.release()  # `_enter` has acquired it in the attempt's thread.
         self._owners[asyncio.current_task()] = run
         _current.set(run)
         try:
@@ -190,7 +194,9 @@ class _LastingLoop:
         if run is not None:
             self._owners[task] = run
             task.add_done_callback(self._owners.pop)
-            if not _is_called_by_a_library(run.name):  # A connection pool needs its background tasks later.
+            # Asyncio tasks that a library starts are not cancelled with the attempt: a connection pool needs them
+            # later.
+            if not _is_called_by_a_library(run.name):
                 run.subtasks.add(task)
                 task.add_done_callback(run.subtasks.discard)
         return task

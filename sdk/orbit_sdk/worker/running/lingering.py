@@ -23,7 +23,9 @@ class LingeringAttempts:
 
     def __init__(self, leases: LeaseClock) -> None:
         self._leases = leases
-        self._known: dict[Attempt, tuple[float, KnownOutcome]] = {}  # with the time at which each is due
+        # The outcomes, each with the time at which it stops waiting. A `KnownOutcome` is a function that returns the
+        # report.
+        self._known: dict[Attempt, tuple[float, KnownOutcome]] = {}
         self._reported_at: dict[Attempt, float] = {}
 
     def __len__(self) -> int:
@@ -33,6 +35,7 @@ class LingeringAttempts:
         """Remember an attempt's outcome, and until when it may wait for its observers."""
         due_at = elapsed() + WAIT_SECONDS
         if has_receivers:
+            # Signal receivers get longer, but not beyond the attempt's timeout or the task's deadline (`time_limit`).
             due_at = max(due_at, min(elapsed() + RECEIVERS_SECONDS, self._leases.time_limit(attempt)))
         self._known.setdefault(attempt, (due_at, outcome))
 

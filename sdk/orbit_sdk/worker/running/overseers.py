@@ -23,6 +23,7 @@ class SetOverseer:
     overseer: Overseer | None
 
 
+# The function that sends a message to the worker. A child sets it for each job, and elsewhere it does nothing.
 to_worker: ContextVar[Callable[[SetOverseer], None]] = ContextVar("orbit_to_worker", default=lambda message: None)
 
 

@@ -53,7 +53,7 @@ class PoolOptions:
 
     start: StartProcess = spawn
     size: int = 0  # This many children are kept ready. Others start when a task needs one.
-    routine: Routine = Routine()
+    routine: Routine = Routine()  # each child's setup, and its limits of tasks and memory
     on_loss: Callable[[Context, Loss, str], Report | None] = report_of_loss
 
 
@@ -66,11 +66,12 @@ class Pool:
         self._options = options
         self._lock = threading.RLock()
         self._children: dict[int, Child | None] = {}  # by index; None while it is being started
-        self._idle: list[Future[Child]] = []  # includes the replacements that are not ready yet
+        # The children without a job. The future of one that is still starting is not done yet.
+        self._idle: list[Future[Child]] = []
         self._busy: set[Child] = set()
         self._replacing: list[threading.Thread] = []
         self._is_closed = False
-        self._check_at = 0.0
+        self._check_at = 0.0  # when `maintain` next looks for dead children
 
     def execute(
         self, handler: Handler, context: Context, attempt: Attempt, *, with_traceback: bool, on_outcome: OnOutcome
@@ -91,9 +92,8 @@ class Pool:
             credentials=self.credentials,
             wants_outcome=True,
         )
-        known_report: Report | None = (
-            None  # The outcome that the child has announced counts even if it dies afterwards.
-        )
+        # A child announces its outcome before its observers run. That outcome counts even if the child then dies.
+        known_report: Report | None = None
 
         def note_outcome(outcome: Outcome) -> None:
             nonlocal known_report
@@ -132,17 +132,17 @@ class Pool:
         if self._options.size and now >= self._check_at:
             self._check_at = now + CHECK_SECONDS
             with self._lock:
-                dead = [ready for ready in self._idle if _is_ready(ready) and ready.result().has_died_idle]
-                for ready in dead:
-                    self._idle.remove(ready)
-                    child = ready.result()
+                dead = [future for future in self._idle if _is_ready(future) and future.result().has_died_idle]
+                for future in dead:
+                    self._idle.remove(future)
+                    child = future.result()
                     self._replace(child.index, child)
 
     @property
     def unready(self) -> int:
         """The number of children that are starting, and for which no task waits."""
         with self._lock:
-            return sum(not child.done() for child in self._idle)
+            return sum(not future.done() for future in self._idle)
 
     def pids(self) -> list[int]:
         with self._lock:
@@ -159,7 +159,7 @@ class Pool:
         """Let idle children exit, and kill the others. Python would wait for a spawned child when it exits."""
         self.interrupt()
         with self._lock:
-            idle = [ready.result() for ready in self._idle if _is_ready(ready)]
+            idle = [future.result() for future in self._idle if _is_ready(future)]
             self._idle = []
         for child in idle:
             child.ask_to_exit()
@@ -177,12 +177,13 @@ class Pool:
         while True:
             with self._lock:
                 # The child that ran last has its pages in the cache, and perhaps a connection.
-                ready = next(filter(_is_ready, reversed(self._idle)), None)
-                if ready is None:
-                    ready = self._next_to_start()
-                self._idle.remove(ready)
-            is_new = not ready.done()
-            child = ready.result()
+                future = next(filter(_is_ready, reversed(self._idle)), None)
+                if future is None:
+                    future = self._next_to_start()
+                self._idle.remove(future)
+            # A child that this call waits for has only just started, so it is not checked for having died while idle.
+            is_new = not future.done()
+            child = future.result()
             with self._lock:
                 if not self._is_closed and (is_new or not child.has_died_idle):
                     self._busy.add(child)
@@ -208,19 +209,19 @@ class Pool:
             if child.is_spent or self._is_closed:
                 self._replace(child.index, child)
             else:
-                ready: Future[Child] = Future()
-                ready.set_result(child)
-                self._idle.append(ready)
+                future: Future[Child] = Future()
+                future.set_result(child)
+                self._idle.append(future)
 
     def _replace(self, index: int, old: Child | None) -> Future[Child]:
         """In another thread, end `old` and start the next child with that index. The caller holds the lock.
 
         A child beyond the pool's size gets no successor, and the returned future is then of no use.
         """
-        ready: Future[Child] = Future()
-        ready.add_done_callback(lambda _: self._on_started())
+        future: Future[Child] = Future()
+        future.add_done_callback(lambda _: self._on_started())
         needs_successor = old is None or index < self._options.size
-        successor = ready if needs_successor else None
+        successor = future if needs_successor else None
         thread = threading.Thread(target=self._renew, args=(index, old, successor), daemon=True)
         try:
             thread.start()
@@ -228,30 +229,30 @@ class Pool:
             self._children.pop(index, None)
             if old is not None:
                 old.kill()
-            ready.set_exception(NotStarted(str(error)))
+            future.set_exception(NotStarted(str(error)))
         else:
             self._children[index] = old
             self._replacing = [replacer for replacer in (*self._replacing, thread) if replacer.is_alive()]
         if needs_successor:
-            self._idle.append(ready)
-        return ready
+            self._idle.append(future)
+        return future
 
-    def _renew(self, index: int, old: Child | None, ready: Future[Child] | None) -> None:
-        """End `old`, if any, and start a successor if `ready` waits for one. Without a successor, free the index."""
+    def _renew(self, index: int, old: Child | None, future: Future[Child] | None) -> None:
+        """End `old`, if any, and start a successor if `future` waits for one. Without a successor, free the index."""
         if old is not None:
             old.ask_to_exit()
             old.end(timeout=processes.EXIT_SECONDS, spares_descendants=not self._is_closed)
-        if ready is not None:
+        if future is not None:
             try:
-                ready.set_result(self._start(index))
+                future.set_result(self._start(index))
                 return
             except NotStarted as error:
-                ready.set_exception(error)
+                future.set_exception(error)
                 if self._options.size and not self._is_closed:
                     logger.error("a child process did not start: %s", error)
         with self._lock:
             del self._children[index]
-            self._idle = [other for other in self._idle if other is not ready]
+            self._idle = [other for other in self._idle if other is not future]
 
     def _start(self, index: int) -> Child:
         """Start a child and wait until it is ready. Raises NotStarted."""

@@ -63,7 +63,8 @@ class _Job:
     lease_ends_at: float
     with_traceback: bool
     credentials: Credentials
-    wants_outcome: bool = False  # After an upgrade in place, the worker may be too old to read an `_Outcome`.
+    # Whether the child may send an `_Outcome`. A worker of an older release cannot read one, and does not set this.
+    wants_outcome: bool = False
     # A lost lease does not kill the child. This is not part of the pickled `handler`, whose form must stay the same so
     # that a child of another release can load it.
     outlives_lease: bool = False
@@ -133,7 +134,7 @@ def _serve(pipe: Connection, credentials: Credentials, routine: Routine | None =
         # Not SIG_IGN, which programs that a handler starts would inherit.
         signal.signal(number, lambda number, frame: None)
     if sys.platform != "win32":
-        leave_terminal()
+        leave_terminal()  # Handlers must not wait for input from the worker's terminal.
         os.setpgid(0, 0)
         os.set_inheritable(pipe.fileno(), False)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
@@ -141,13 +142,15 @@ def _serve(pipe: Connection, credentials: Credentials, routine: Routine | None =
     detach_on_fork(pipe)
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)  # A child that has to be killed cannot flush its output.
+    # Processes that handlers fork must not inherit this child's signal handlers, pipe or database connections.
     with guarded_forks(in_main_thread=True):
         runner = _JobRunner(pipe, credentials, routine or Routine())
         runner.run(index)
     return not runner.is_replaced
 
 
-# After an upgrade in place, a worker and its spawned children differ in their release, so pickles keep the old names.
+# Pickles contain the names with an underscore. Those must stay, because after an upgrade in place a worker and its
+# spawned children are of different releases. Other modules use these aliases.
 Job = _Job
 Outcome = _Outcome
 serve = _serve
@@ -165,7 +168,7 @@ class _JobRunner:
     """The child's side: its main thread runs one job at a time, another thread listens to the worker."""
 
     def __init__(self, pipe: Connection, credentials: Credentials, routine: Routine) -> None:
-        self.is_replaced = False
+        self.is_replaced = False  # True once the child has reached a limit of its `Routine`.
         self._pipe = pipe
         self._routine = routine
         self._credentials = credentials
@@ -174,7 +177,7 @@ class _JobRunner:
         self._running: _Job | None = None
         self._lock = threading.Lock()  # for sending, and for the end of the running job
         self._unsent_progress: Progress | None = None
-        self._next_progress_at = 0.0
+        self._next_progress_at = 0.0  # 0.0 while no thread runs `_send_progress_regularly`
 
     def run(self, index: int) -> None:
         """Set up the child, and run jobs until the worker asks it to exit."""
@@ -188,7 +191,7 @@ class _JobRunner:
             if self._routine.set_up is None:  # A pool's own setup includes logging.
                 inherit_logging()
             inherit_json_output()  # Loading a task may have added log handlers.
-            to_worker.set(partial(self._send, job))
+            to_worker.set(partial(self._send, job))  # `set_overseer` sends its message through this function.
             with self._routine.around_job():
                 on_outcome = partial(self._send_outcome, job)
                 report = execute(job.handler, context, with_traceback=job.with_traceback, on_outcome=on_outcome)
@@ -307,7 +310,10 @@ class _JobRunner:
         return context
 
     def _watch_lease(self, context: Context, ends_at: float, *, worker_knows: bool) -> None:
-        """Wait for the worker's next message. If the lease ends first, cancel the handler; later, end the process."""
+        """Wait for the worker's next message. If the lease ends first, cancel the handler; later, end the process.
+
+        `worker_knows` means that the worker itself has reported the lost lease, and so is not frozen.
+        """
         if self._pipe.poll(max(0.0, ends_at - elapsed())):
             return
         context._cancel("LEASE_LOST")

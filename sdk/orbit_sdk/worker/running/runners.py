@@ -18,7 +18,7 @@ from orbit_sdk.worker.running.pool import Pool, PoolOptions
 from orbit_sdk.worker.session.attempts import Attempt
 from orbit_sdk.worker.session.messages import Profile
 
-JOIN_SECONDS = 0.5
+JOIN_SECONDS = 0.5  # how long `stop` waits for busy threads
 
 
 class ProcessPools:
@@ -47,6 +47,7 @@ class Runners:
     """Starts the handlers of a worker's attempts.
 
     It calls `on_outcome` when an attempt's outcome is known, and `on_end` after its cleanup, both in any thread.
+    `on_outcome` gets a function that returns the report, and whether a project's signal receivers run next.
     """
 
     def __init__(
@@ -80,7 +81,8 @@ class Runners:
     def withdraw(self, attempt: Attempt) -> None:
         """Return a task to its queue if it is a coroutine that has not begun."""
         if self.coroutines.withdraw(attempt.attempt_id):
-            # A wait that is already over uses none of the task's retries.
+            # The attempt reports a wait until a time that has passed. That queues the task again, and uses none of its
+            # retries.
             until = format_instant(OfferedTask(attempt.task).available_at)
             self._on_end(attempt, Report("WAITING", wait=encode_text({"until": until})))
 
@@ -108,6 +110,8 @@ class Runners:
     async def _run_coroutine(self, attempt: Attempt, handler: Handler, context: Context) -> None:
         report = None
 
+        # `database_thread` is bound by the `async with` below. It runs the coroutine's `sync_to_async` calls, and is
+        # None without Django.
         def on_outcome(outcome: KnownOutcome, has_receivers: bool) -> None:
             if database_thread is None:
                 self._on_outcome(attempt, outcome, has_receivers)

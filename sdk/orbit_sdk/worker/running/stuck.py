@@ -1,4 +1,9 @@
-"""Finds handlers that keep running after their attempt has ended. Python cannot kill a thread or a coroutine."""
+"""Finds handlers that keep running after their attempt has ended. Python cannot kill a thread or a coroutine.
+
+An attempt has *ended* if its lease is lost for certain and it may not continue without one, or if it has reached its
+`hard_deadline`, which follows from its timeout. Its handler is *stuck* if it still runs GRACE_SECONDS later, or
+OVERDUE_SECONDS after the hard deadline if that is sooner.
+"""
 
 from orbit_sdk.errors import OrbitError
 from orbit_sdk.worker.session.attempts import Attempt
@@ -15,7 +20,8 @@ class StuckHandlers:
     """Watches the handlers that were cancelled. Used in the connection's event loop only."""
 
     def __init__(self) -> None:
-        self._watched: dict[Attempt, float | None] = {}  # The value is when the attempt was found to have ended.
+        # The value is when the attempt was found to have ended, or None while it has not.
+        self._watched: dict[Attempt, float | None] = {}
         self._stuck: set[Attempt] = set()
 
     def __len__(self) -> int:

@@ -1,6 +1,8 @@
 """Copies an exception for log handlers: the same class name and lines, a masked message, and no local variables.
 
 The exception itself cannot be changed, because the task may still handle it, and its frames may still be running.
+
+A `Mask` is a function that replaces a sensitive task's arguments in a text with `***`.
 """
 
 import traceback
@@ -53,7 +55,9 @@ def _copy(error: BaseException, members: list[BaseException], mask: Mask) -> Bas
         copy = _class_named(*names, is_group=False)(mask(text_of(error)))
     for note in vars(error).get("__notes__") or ():
         copy.add_note(mask(text_of(note)))
-    vars(copy)[_ORIGINAL] = lambda: error  # A handler that prints the attributes sees only a function.
+    # The original is kept inside a function, so that a log handler that prints the copy's attributes does not reveal
+    # it.
+    vars(copy)[_ORIGINAL] = lambda: error
     return copy.with_traceback(_without_variables(error.__traceback__))
 
 
@@ -78,6 +82,7 @@ def _without_variables(frames: TracebackType | None) -> TracebackType | None:
         code = _empty.__code__.replace(
             co_filename=real.co_filename, co_name=real.co_name, co_qualname=real.co_qualname, co_firstlineno=line
         )
+        # Python cannot create a frame directly. An unstarted generator supplies one, with the real frame's names.
         generator = FunctionType(code, {"__name__": frame.f_globals.get("__name__", "")})()
         copied = TracebackType(copied, generator.gi_frame, 0, line)
     return copied

@@ -1,4 +1,9 @@
-"""Hides the arguments of sensitive tasks in the records of `logging`, and in structlog's events if it is imported."""
+"""Hides the arguments of sensitive tasks in the records of `logging`, and in structlog's events if it is imported.
+
+A `Mask` replaces those arguments with `***`: in a text when it is called, and in nested data with `in_data`.
+`mask_for(error)` returns the running task's mask, or else the one attached to the exception, or None if there is
+nothing to hide.
+"""
 
 import logging
 import sys
@@ -14,7 +19,7 @@ _STRUCTLOG_KEYS = ("event", "exc_info")
 
 
 def install() -> None:
-    """Install the hooks that mask log records, unless they are in place. `scopes.py` calls this for each block."""
+    """Install the hooks that mask log records, unless they are in place. This runs whenever masking begins."""
     if not isinstance(logging.getLogRecordFactory(), _MaskedRecords):
         logging.setLogRecordFactory(_MaskedRecords())
     structlog = sys.modules.get("structlog")

@@ -18,6 +18,7 @@ def masking(payload: object, *, when: bool) -> AbstractContextManager[None]:
 
     It includes the effect of `masking_errors`.
     """
+    # If a mask already applies, it stays in use.
     return _applying(mask_for() or Mask(payload)) if when else nullcontext()
 
 
@@ -32,8 +33,8 @@ def masking_errors(payload: object, *, when: bool) -> AbstractContextManager[Non
 def also_masking(values: set[str], *, in_logging: bool) -> AbstractContextManager[None]:
     """Return a context that also hides these values, which the payload does not show.
 
-    A mask that already applies keeps them after the block. Without `in_logging`, a new mask applies only to `masked`
-    and `masked_json`.
+    If a mask already applies, the values are added to it, and stay hidden after the block. Otherwise a new mask is
+    made. Without `in_logging`, only `masked` and `masked_json` use that new mask, and logs and Sentry do not.
     """
     scope = attempt_scope.current()
     mask = scope.mask if isinstance(scope.mask, Mask) else Mask(None, in_logging=in_logging)

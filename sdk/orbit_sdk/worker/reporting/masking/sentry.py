@@ -2,6 +2,10 @@
 
 It uses the client's `before_…` options. An event processor would run too early: Sentry adds a Celery task's arguments
 and the current stack after it.
+
+A `Mask` replaces those arguments with `***`. `mask_for(error)` returns the running task's mask, or else the one
+attached to the exception, or None. Masked log records carry a *copy* of their exception, and `original_of` returns the
+real one.
 """
 
 import sys
@@ -17,6 +21,7 @@ Item = dict[str, Any]  # an event, a breadcrumb, a span, a log line or a metric
 _EVENT_HOOKS = ("before_send", "before_breadcrumb")
 _OTHER_HOOKS = ("before_send_transaction", "before_send_span", "before_send_log", "before_send_metric")
 _OWN_TABLES = ("orbit_outbox_", "orbit_celery_")
+# The attribute that marks an exception as already sent.
 _SENT = "_orbit_sent_to_sentry"
 # The program chooses the keys and values in these members.
 _DATA = {"attributes", "data", "extra", "params", "request", "tags", "user"}
@@ -29,7 +34,7 @@ _STRUCTURE = {
 
 
 def install() -> None:
-    """Mask everything that Sentry sends while a mask applies. `scopes.py` calls this for each block."""
+    """Mask everything that Sentry sends while a mask applies. This runs whenever masking begins."""
     _wrap(*_EVENT_HOOKS, *_OTHER_HOOKS)
 
 
@@ -82,7 +87,9 @@ class _Hook:
         if mask is None:
             return item
         if error is not None and self.is_for_errors:
-            if vars(error).get(_SENT):  # Sentry cannot tell that a log record has a copy of an exception that it knows.
+            # Sentry drops a repeated exception, but does not recognize a log record's copy as a repeat. So the
+            # duplicate is dropped here.
+            if vars(error).get(_SENT):
                 return None
             vars(error)[_SENT] = True
         return _masked_item(item, mask)

@@ -11,14 +11,16 @@ from orbit_sdk.encoding.safe_text import text_of
 from orbit_sdk.encoding.text_forms import printed_forms
 from orbit_sdk.models import attempt_scope
 
-# Values that are shorter than this are not masked: they would match by chance, and the text would grow.
+# The replacement text. Values that are shorter than it are not masked: they would match by chance, and the text would
+# grow.
 MASK = "***"
 _DISTINCT_LENGTH = 8  # A value of this length is masked even inside a word.
 _TOKEN = re.compile(rf"[\w-]{{{_DISTINCT_LENGTH},}}")  # such as the secret part of a link
 _CUT_TOKEN = re.compile(rf"(?<![\w-]){_TOKEN.pattern}(?=\.\.\.)")  # Sentry and Celery shorten long texts.
 _FIELD_NAME = re.compile(r"[A-Za-z_]+")  # Any other key of a dictionary may be data, such as a token or an address.
+# The members that the payload of a Django task or an App task can have. Only `args` and `kwargs` are secret.
 _CALL_MEMBERS = {"id", "args", "kwargs", "priority", "typed"}
-_ATTACHED = "_orbit_mask"
+_ATTACHED = "_orbit_mask"  # the attribute of an exception that has its mask
 
 
 class Mask:
@@ -53,7 +55,7 @@ class Mask:
         return MASK if any(found[0] in form for form in self._forms) else found[0]
 
     def in_data(self, value: object, within: tuple[int, ...] = ()) -> object:
-        """Return a copy of nested data in which each key or value whose text has an argument is that text, masked.
+        """Return a copy of nested data. Each key or value that shows an argument is replaced by its masked text.
 
         `within` has the ids of the enclosing containers, because data can contain itself.
         """
@@ -76,7 +78,8 @@ class Mask:
         vars(error).setdefault(_ATTACHED, self)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return bool, ()  # A pickled exception must not contain the values, or need the SDK to be loaded.
+        # A mask is unpickled as False. A pickled exception must not contain the values, or need the SDK to be loaded.
+        return bool, ()
 
     @cached_property
     def _forms(self) -> list[str]:

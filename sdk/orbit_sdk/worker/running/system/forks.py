@@ -20,9 +20,11 @@ class _HasDescriptor(Protocol):
     def fileno(self) -> int: ...
 
 
-_private: set[_HasDescriptor] = set()  # the sockets and pipes that forked processes must not keep open
+_private_channels: set[_HasDescriptor] = set()  # the sockets and pipes that forked processes must not keep open
 _guards: list[bool] = []  # one for each open `guarded_forks`: whether it covers the main thread
-_forking = threading.local()  # During a fork, `mask` is the signal mask to restore, or None if it is not guarded.
+# The state of this thread's current fork. `mask` is the signal mask to restore, or None if the fork is not guarded.
+# `connections` has the database connections that the new process must leave to its parent.
+_forking = threading.local()
 
 
 @contextmanager
@@ -54,9 +56,9 @@ def stop_signals_blocked() -> Iterator[None]:
 
 def detach_on_fork(channel: _HasDescriptor) -> None:
     """Keep the processes that handlers fork from inheriting this socket or pipe."""
-    closed = [other for other in list(_private) if _descriptor(other) < 0]
-    _private.difference_update(closed)
-    _private.add(channel)
+    closed = [other for other in list(_private_channels) if _descriptor(other) < 0]
+    _private_channels.difference_update(closed)
+    _private_channels.add(channel)
 
 
 def _descriptor(channel: _HasDescriptor) -> int:
@@ -93,6 +95,7 @@ def _after_fork_in_child() -> None:
         # Ctrl-C reaches the whole process group. It drains the worker, so running tasks must be able to finish.
         signal.signal(signal.SIGINT, lambda number, frame: None)
         detach_private_descriptors()
+        # The parent's connections are neither used nor closed, and this process opens its own.
         django_connections.disown(_forking.connections)
     finally:
         _restore_mask()
@@ -104,12 +107,12 @@ def detach_private_descriptors() -> None:
     Closing them would free numbers that their objects still use.
     """
     null = os.open(os.devnull, os.O_RDWR)
-    for channel in list(_private):
+    for channel in list(_private_channels):
         descriptor = _descriptor(channel)
         if descriptor >= 0:
             os.dup2(null, descriptor, inheritable=False)
     os.close(null)
-    _private.clear()
+    _private_channels.clear()
 
 
 if hasattr(os, "register_at_fork"):

@@ -25,7 +25,7 @@ class LateState:
     """
 
     environ: dict[str, str]
-    mark: tuple[int, int]
+    mark: tuple[int, int]  # The mark is a value of RLIMIT_RSS, so this is that limit's soft and hard value.
 
     @classmethod
     def of_this_process(cls) -> Self:
@@ -73,7 +73,8 @@ class ExitHandlers:
         """
         self._runs_inherited = self._keeps_inherited and worker_stops
         python.run_finalizers()
-        _send_errors_and_spans()  # A thread that never ends must not hold them back.
+        # These are sent before the threads are joined, because a thread may never end.
+        _send_errors_and_spans()
         python.join_threads()
         python.run_atexit_handlers()
 
@@ -82,7 +83,8 @@ class ExitHandlers:
         try:
             _send_errors_and_spans()
             _flush_provider("opentelemetry._logs", "get_logger_provider")
-            if not self._runs_inherited:  # They may log, and one of them is this call.
+            # If the inherited functions run, logging must stay open for them. One of them is `logging.shutdown` itself.
+            if not self._runs_inherited:
                 with errors_printed("closing the log handlers"):
                     logging.shutdown()
             _flush_provider("opentelemetry.metrics", "get_meter_provider")

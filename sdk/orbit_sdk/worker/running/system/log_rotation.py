@@ -23,6 +23,7 @@ class _Reopener:
 
     def __init__(self, handler: logging.FileHandler) -> None:
         self._handler = handler
+        # When the first rotation is due. A handler that rotates by size has no such time.
         self._first_deadline: int = getattr(handler, "rolloverAt", 0)
 
     def filter(self, record: logging.LogRecord) -> bool:
@@ -53,6 +54,7 @@ class _Reopener:
         if handler.when.startswith(("MIDNIGHT", "W")):
             deadline = handler.computeRollover(written_at)
             return deadline if deadline > written_at else handler.computeRollover(written_at + 1)
-        # An interval that began at the last write would never end for short-lived children.
+        # Intervals are counted from the first deadline. If each began at the last write, short-lived children would
+        # keep postponing the rotation.
         seconds_into_interval = (written_at - self._first_deadline) % max(handler.interval, 1)
         return written_at + handler.interval - seconds_into_interval

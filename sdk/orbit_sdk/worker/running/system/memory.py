@@ -14,11 +14,11 @@ def resident_kib(child_pids: Iterable[int] = ()) -> int:
         import resource
 
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-        return peak // 1024 if sys.platform == "darwin" else peak
+        return peak // 1024 if sys.platform == "darwin" else peak  # macOS reports bytes, and others KiB.
     pages = 0
     for pid in ("self", *child_pids):
         with suppress(OSError), open(f"/proc/{pid}/statm", "rb") as statm:  # A child may have just exited.
-            pages += int(statm.read().split()[1])
+            pages += int(statm.read().split()[1])  # The second field counts the resident pages.
     return pages * os.sysconf("SC_PAGE_SIZE") // 1024
 
 

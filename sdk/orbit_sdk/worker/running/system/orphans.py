@@ -17,9 +17,9 @@ from orbit_sdk.worker.reporting.observers import errors_printed
 from orbit_sdk.worker.running.system.forks import detach_on_fork, stop_signals_blocked
 
 _REAPER = Path(__file__).with_name("reaper.py")
-_MARK_MIN = 2**60
+_MARK_MIN = 2**60  # far above any real memory limit
 _RESTART_SECONDS = 1.0  # between two restarts
-_reapers: list["_Reaper"] = []
+_reapers: list["_Reaper"] = []  # this process's reaper, if it has one
 
 
 def guard_against_orphans() -> ExitStack:
@@ -51,7 +51,9 @@ def _start_reaper(guard: ExitStack) -> None:
     limits = resource.getrlimit(resource.RLIMIT_RSS)
     resource.setrlimit(resource.RLIMIT_RSS, (mark, limits[1]))
     guard.callback(resource.setrlimit, resource.RLIMIT_RSS, limits)
-    with stop_signals_blocked():  # A service manager sends them to every process. The new thread inherits the mask.
+    # A service manager sends stop signals to every process, and the reaper must survive them. It inherits the blocked
+    # signals, and so does the thread that restarts it.
+    with stop_signals_blocked():
         reaper = _Reaper((os.getpid(), os.getsid(0), mark))
     _reapers.append(reaper)
     guard.callback(_reapers.clear)
@@ -81,12 +83,14 @@ class _Reaper:
             self._command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, start_new_session=True
         )
         if process.stdin is not None:
+            # The reaper acts when this pipe closes, so a forked process must not keep it open.
             detach_on_fork(process.stdin)
         return process
 
     def _supervise(self) -> None:
         while True:
-            with self._process:  # closes the pipe, which a living reaper would take for the worker's death
+            # The block's end closes the pipe. That must follow the reaper's exit, or it would take the worker for dead.
+            with self._process:
                 self._process.wait()
             with self._replacing:
                 if self._stopping.is_set():

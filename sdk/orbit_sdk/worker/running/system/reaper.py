@@ -1,6 +1,9 @@
-"""A program that waits for its worker to die, then kills the processes that carry the worker's mark. See `orphans`.
+"""A program that waits for its worker to die, then kills the processes that carry the worker's mark.
 
 It imports only the standard library, so that it starts quickly and stays small.
+
+The *mark* is a random value of RLIMIT_RSS that the worker sets in `orphans.py`, and that all its descendants inherit.
+`worker` is the worker's process ID.
 """
 
 import os
@@ -17,7 +20,7 @@ def main(worker: int, session: int, mark: int) -> None:
 def kill_orphans(worker: int, session: int, mark: int) -> None:
     """Kill every process in the worker's POSIX session that has its mark, except the worker itself."""
     seen = {worker}  # A worker that restarts itself keeps its id and its mark.
-    # A process may start another one before it is killed.
+    # A process may start another one before it is killed, so the search is repeated until it finds no more.
     while found := [pid for pid in _all_processes() if pid not in seen and _is_orphan(pid, session, mark)]:
         seen.update(found)
         # All are stopped first. Otherwise a shell script would go on to its next command when its child is killed.
@@ -38,7 +41,7 @@ def _is_orphan(pid: int, session: int, mark: int) -> bool:
         if os.getsid(pid) != session or resource.prlimit(pid, resource.RLIMIT_RSS)[0] != mark:
             return False
         with open(f"/proc/{pid}/cmdline", "rb") as command:
-            # The tracker frees the shared memory of the others, and then exits.
+            # Python's resource tracker is spared. It frees the shared memory of the killed processes, and then exits.
             return b"multiprocessing.resource_tracker" not in command.read()
     except (ProcessLookupError, FileNotFoundError, PermissionError):  # It has exited, or belongs to another user.
         return False

@@ -33,7 +33,8 @@ class Template:
     """
 
     def __init__(self, *, keeps_exit_handlers: bool = False) -> None:
-        require(FORK_NAMES)
+        require(FORK_NAMES)  # This raises ConfigError if Python lacks a private name that forking needs.
+        # The worker and its children share log files, and must not each rotate them.
         log_rotation.follow_rotations()
         self._requests, requests = socket.socketpair()
         for end in (self._requests, requests):
@@ -53,6 +54,7 @@ class Template:
         channel, other_end = Pipe()
         detach_on_fork(channel)
         with other_end:
+            # The byte has no meaning. Descriptors can only be sent along with some data.
             socket.send_fds(self._requests, [b"f"], [pipe.fileno(), other_end.fileno()])
         if not channel.poll(FORK_SECONDS_MAX):
             raise TimeoutError(f"the template process did not answer within {FORK_SECONDS_MAX:g} s")
@@ -104,11 +106,14 @@ class _Forker:
     """Runs in the template process: forks a child for each request, and reports each child's exit."""
 
     def __init__(self, requests: socket.socket, worker_pid: int, keeps_exit_handlers: bool) -> None:
+        # The worker's sockets, input, subprocesses and buffered log records remain the worker's alone.
         detach_private_descriptors()
         inheritance.disown_resources()
         self._exit_handlers = inheritance.ExitHandlers(_exit, keeps_inherited=keeps_exit_handlers)
         self._requests = requests
         self._channels: dict[int, Connection] = {}  # by the child's ID
+        # Python writes to `_wakeup` when a signal arrives, such as SIGCHLD. That makes `_signaled` readable, and wakes
+        # `run`.
         self._signaled, self._wakeup = os.pipe()
         os.set_blocking(self._wakeup, False)
         signal.set_wakeup_fd(self._wakeup)
@@ -132,7 +137,7 @@ class _Forker:
                 os.read(self._signaled, 4096)
                 self._report_exits()
             if self._requests in ready:
-                request, descriptors, _, _ = socket.recv_fds(self._requests, 1, 2)
+                request, descriptors, _, _ = socket.recv_fds(self._requests, 1, 2)  # one byte and two descriptors
                 if not request:
                     break
                 ends = [Connection(descriptor) for descriptor in descriptors]
@@ -177,8 +182,8 @@ class _Forker:
             sibling.close()
         with channel:
             state, target = channel.recv()
-        state.apply()
-        run_fork_handlers()
+        state.apply()  # This sets what the worker has changed since the template was forked.
+        run_fork_handlers()  # With these, libraries such as kombu drop their inherited connections.
         worker_stops = target(pipe)
         self._exit_handlers.run(worker_stops=worker_stops)
 

@@ -1,4 +1,8 @@
-"""The WebSocket endpoint of storage nodes, `/v1/nodes/connect`: each binary message holds whole frames."""
+"""The WebSocket endpoint of storage nodes, `/v1/nodes/connect`: each binary message holds whole frames.
+
+A *storage node* is a machine that downloads and keeps the files. `NodeConnection` speaks the protocol. This module
+authenticates the handshake and moves the bytes.
+"""
 
 import asyncio
 import contextlib
@@ -17,10 +21,12 @@ from tasks_app.runtime.threads import PoolSaturated
 from tasks_app.wire import handshakes
 
 CLOSE_NORMAL = 1000
-_REASON_BYTES_MAX = 123
+_REASON_BYTES_MAX = 123  # WebSocket's limit for the reason in a close frame
 
 
 class WebSocketTransport:
+    """Lets a `NodeConnection` send to and close an ASGI WebSocket."""
+
     def __init__(self, scope: dict[str, Any], send: Any) -> None:
         client = scope.get("client")
         self.peer = f"{client[0]}:{client[1]}" if client else "?"
@@ -39,16 +45,19 @@ class WebSocketTransport:
 
 
 class _Refused(Exception):
-    """The handshake is refused. The arguments are those of `close`; before the accept a close code becomes a status."""
+    """Refuses the handshake. The arguments are those of `WebSocketTransport.close`.
+
+    The socket has not been accepted yet, so the server turns the close code into an HTTP status.
+    """
 
 
 async def storage_node_socket(scope: dict[str, Any], receive: Any, send: Any) -> None:
     """The ASGI application of one connection: the handshake's credential, bytes in, bytes out."""
-    await receive()
+    await receive()  # websocket.connect
     transport = WebSocketTransport(scope, send)
     try:
         gateway = NodeGateway.current
-        if gateway is None:
+        if gateway is None:  # This process does not serve storage nodes, or is starting or stopping.
             raise _Refused(CloseReason.TRY_LATER)
         principal = await _principal(gateway, scope)
         connection = NodeConnection(gateway, transport, principal=principal, whole_messages=True)
@@ -73,7 +82,7 @@ async def storage_node_socket(scope: dict[str, Any], receive: Any, send: Any) ->
         else:
             await connection.feed(message["bytes"])
     transport.is_closed = True
-    await connection.feed(None)
+    await connection.feed(None)  # None reports the disconnect.
     with contextlib.suppress(asyncio.CancelledError):
         await serving
 
@@ -85,8 +94,8 @@ async def _principal(gateway: NodeGateway, scope: dict[str, Any]) -> Principal:
     if not (token := handshakes.bearer_token(scope)):
         raise _Refused(CloseReason.UNAUTHENTICATED)
     try:
-        # Not the bare token: an anonymous client could send an application's id as its token and use that application's
-        # share.
+        # The pool shares its threads among keys, and other jobs use an application's id as their key. If the key were
+        # the bare token, an anonymous client could send such an id and use up that application's share.
         return await gateway.pool.run(partial(storage_nodes.authenticate_node, token), key=("token", token))
     except Unauthenticated:
         raise _Refused(CloseReason.UNAUTHENTICATED) from None

@@ -5,6 +5,9 @@ RECOVERED    the owning process died or failed before it recorded the outcome
 LOOKUP       the upstream's response to a read-only lookup
 REPORT       a storage node reported on the intent while it was UNKNOWN
 NODE_ERROR   a storage node failed to run a delete command
+
+An *intent* is the record of a download's submission to the *upstream*, an external service. The table lists the kinds
+of entries.
 """
 
 import json

@@ -1,6 +1,10 @@
 """Fixed limits of the lifecycle, with their unit in the name.
 
 What an operator may tune (`ORBIT_UPSTREAM_TIMEOUT_MS`, `ORBIT_RETAIN_REPORTS`) is a setting.
+
+A *gid* is the integer that identifies a download. A *storage node* is a machine that downloads and keeps the files. An
+*Orbit node* is a server. The *upstream* is the external service that downloads are submitted to. An *intent* is the
+record of a submission.
 """
 
 from collections.abc import Iterator, Sequence
@@ -24,8 +28,8 @@ PARTIAL_FRAMES_BYTES_MAX = 64 * KIB * KIB  # in incomplete frames, across all co
 FRAME_JSON_DEPTH_MAX = 8  # no message is nested deeper than 3 levels
 NODE_CONNECTIONS_MAX = 1024  # of one process, over TCP and WebSocket together
 CLOSING_CONNECTIONS_MAX = 32  # in addition, connections that are being closed
-IDENTITY_SECONDS = 5
-HELLO_SECONDS = 5
+IDENTITY_SECONDS = 5  # for a storage node to send its first frame, or be disconnected
+HELLO_SECONDS = 5  # for it to send its hello after that, or be treated as a node with the old protocol
 REPORT_ID_LENGTH_MAX = 128
 REVISION_MAX = 2**63 - 1
 REPORT_TASKS_MAX = 50_000  # entries of one report: more than fit into a frame with a status each
@@ -36,7 +40,7 @@ UPSTREAM_ANSWER_BYTES_MAX = 256 * KIB  # a longer response is treated as unreada
 UPSTREAM_EXCERPT_LENGTH_MAX = 2000  # of a response body, kept as evidence
 UPSTREAM_CALLS_MAX = 4  # at once and per process, and never more than half of the API's threads
 SUBMIT_DELAY_SECONDS_MAX = 10  # between the commit of SUBMITTING and the call; later, the call is not made at all
-QUANTITY_MAX = 2**53 - 1
+QUANTITY_MAX = 2**53 - 1  # of the usage that one submission adds; JavaScript's greatest safe integer
 
 # -- Database
 ROWS_PER_STATEMENT = 500
@@ -57,6 +61,7 @@ DELIVERY_SCAN_SECONDS = 0.5
 DELIVERY_BATCH = 200
 STALE_CONNECTION_SECONDS = 10  # after this, a connection that its process does not hold is marked as closed
 OFFLINE_SECONDS = 60  # after this, a disconnected storage node with unfinished rows needs an operator
+# A TCP connection is aborted if this much output is waiting, or if a write waits for this long.
 UNSENT_BYTES_MAX = 4 * KIB * KIB
 UNSENT_SECONDS_MAX = 5
 

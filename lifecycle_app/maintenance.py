@@ -2,6 +2,9 @@
 
 Every process that may own an intent runs the heartbeat and recovery. Those with the role `nodes` or `maintenance` send
 notifications. The role `maintenance` also records Orbit nodes as stopped when they have long had no heartbeat.
+
+An *intent* records a download's submission to an external service, and the process that submits it is its *owner*.
+*Recovery* resolves the intents of owners that have died, which it recognizes by their heartbeats.
 """
 
 import threading
@@ -52,7 +55,8 @@ def current_owner() -> Owner:
 
 
 def _beat_and_sweep(owner: Owner) -> None:
-    if not ownership.beat(owner, roles="api"):
+    owns_name = ownership.beat(owner, roles="api")  # False if a newer process has taken this one's name
+    if not owns_name:
         telemetry.fenced(owner.node_id)
     recovery.sweep(owner)
 
@@ -79,7 +83,7 @@ class LifecycleMaintenance:
         self._count_workers = count_workers
         self._has_name = False  # whether a heartbeat has claimed the node's name for this process yet
         self._refused: str | None = None  # why a reachable database rejects the heartbeat
-        self._uncommitted_since: float | None = None
+        self._uncommitted_since: float | None = None  # when it began to try the heartbeat that is still uncommitted
         self._loops = [
             Loop("heartbeat", HEARTBEAT_SECONDS, self._beat, load=load),
             Loop("recovery", RECOVERY_SWEEP_SECONDS, self._recover, load=load),
@@ -91,7 +95,7 @@ class LifecycleMaintenance:
 
     def recover_first(self) -> None:
         """Records the first heartbeat and runs the startup recovery. After a failure, the loop retries."""
-        if first_start.holds_work():
+        if first_start.holds_work():  # The database has not been migrated yet.
             self._order.recovery_ended(NOT_MIGRATED)
             return
         self._beat(NodeState.STARTING)
@@ -128,7 +132,7 @@ class LifecycleMaintenance:
                 crash_points.point("lifecycle.recovery.done")
                 recovery.record_run(self._owner, None)
                 self._order.recovery_ended(None)
-                wakeups.DELIVER.set()
+                wakeups.DELIVER.set()  # Commands to storage nodes may now be sent.
         except DATABASE_ERRORS as error:  # startup continues after any database error, but nothing is dispatched
             self._recovery_failed(error)
 
@@ -160,7 +164,9 @@ class LifecycleMaintenance:
             self._refused = self._uncommitted_since = None
         except DATABASE_ERRORS as error:
             if is_lost(error) and not self._is_commit_overdue():
-                self._uncommitted_since = None  # `/readyz` sees an outage itself, and sees its end sooner.
+                # The connection is lost. The query of `/readyz` notices that too, and notices the end of the outage
+                # before the next heartbeat would. So this time does not count as a slow commit.
+                self._uncommitted_since = None
             code = error_code(error)
             is_transient = is_lost(error) or code in ROLLED_BACK_CODES
             self._refused = f"the database does not accept writes (error {code})" if code and not is_transient else None

@@ -1,6 +1,9 @@
 """Starts and stops the lifecycle part of an Orbit node: periodic work and, by role, storage node endpoints.
 
 It starts in the order that `startup.py` enforces. All code here runs on the event loop.
+
+A *storage node* is a machine that downloads and keeps the files. The *startup recovery* resolves the submissions of
+downloads that crashed servers left open.
 """
 
 import asyncio
@@ -54,8 +57,10 @@ class LifecyclePart:
 
         Raises OSError if the TCP address cannot be bound.
         """
+        # The API's views submit downloads under this identity.
         set_owner(self.owner)
-        self.order.bound()
+        self.order.bound()  # the first step of the start order, after which recovery may run
+        # `/readyz` fails while either function returns a problem.
         readiness.register("lifecycle recovery", self.order.problem)
         readiness.register("changes", self._maintenance.problem)
         await asyncio.to_thread(self._maintenance.recover_first)

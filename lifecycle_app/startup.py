@@ -1,8 +1,10 @@
 """Enforces the order in which a process starts: recovery before connections, connections before deliveries.
 
-    bind report handler and resolver -> recovery -> accept node connections -> automatic redelivery
+    set up -> recovery -> accept connections of storage nodes -> deliver commands to them
 
 If recovery fails, nodes may connect, but nothing is dispatched until it succeeds; `/readyz` says so.
+
+*Recovery* resolves the operation intents, the records of submitted downloads, that crashed processes left open.
 """
 
 from enum import IntEnum
@@ -14,9 +16,9 @@ class StartOrderViolation(Exception):
 
 class Step(IntEnum):
     NEW = 0
-    BOUND = 1
-    RECOVERY_TRIED = 2
-    CONNECTING = 3
+    BOUND = 1  # The process is set up, and recovery may run.
+    RECOVERY_TRIED = 2  # Recovery has run once, and may have failed.
+    CONNECTING = 3  # Storage nodes may connect.
 
 
 class StartOrder:
@@ -28,7 +30,7 @@ class StartOrder:
         self.is_recovered = False
 
     def bound(self) -> None:
-        """Records that the report handler and the decision resolver are bound."""
+        """Records that the process is set up, so that recovery may run."""
         self._advance(Step.NEW, Step.BOUND)
 
     def recovery_ended(self, error: str | None) -> None:

@@ -1,6 +1,10 @@
 """States of an operation intent, their groups, and the table of allowed transitions.
 
 Only `domain/transitions.py` changes an intent's state; nobody else spells a state as a string.
+
+An *intent* records a download's submission to the *upstream*, an external service. A *storage node* is a machine that
+downloads and keeps the files. A *generation* is one life of a download, from creation to deletion. To *reconcile* is an
+operator's decision about an intent, and to *meter* is to count usage.
 """
 
 from django.db import models
@@ -34,7 +38,7 @@ TRANSITIONS: dict[IntentState, frozenset[IntentState]] = {
 NOT_CERTAIN = frozenset({S.RESERVED, S.SUBMITTING, S.UNKNOWN})
 CALL_MAY_BE_OPEN = frozenset({S.SUBMITTING, S.UNKNOWN})  # the process that made the call may still report its outcome
 DELETING = frozenset({S.DELETE_PENDING, S.DELETED})  # carry a delete_operation_id
-HAS_TASK = frozenset(set(S) - {S.DELETED})
+HAS_TASK = frozenset(set(S) - {S.DELETED})  # have a `LifecycleTask`, the download as callers see it
 
 
 class StorageProtocol(models.TextChoices):
@@ -55,6 +59,8 @@ COMMANDS: dict[str, CommandAction] = {S.SUBMITTED: CommandAction.DOWNLOAD, S.DEL
 
 
 class AckResult(models.TextChoices):
+    """What the server answers to a storage node's report."""
+
     APPLIED = "APPLIED", _("Applied")  # something changed
     IGNORED = "IGNORED", _("Ignored")
     DUPLICATE = "DUPLICATE", _("Duplicate")
@@ -70,6 +76,7 @@ class Decision(models.TextChoices):
     REASSIGN = "REASSIGN", _("Reassign storage node")
 
 
+# The decisions that each state allows.
 DECISIONS: dict[IntentState, frozenset[Decision]] = {
     S.RESERVED: frozenset(),
     S.SUBMITTING: frozenset(),

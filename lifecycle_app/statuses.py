@@ -1,4 +1,4 @@
-"""Display statuses of objects, with their Chinese and English texts."""
+"""The statuses of downloads that users see, with their Chinese and English texts."""
 
 from enum import IntEnum, StrEnum
 from typing import Final
@@ -18,7 +18,8 @@ class DisplayStatus(StrEnum):
 
 D = DisplayStatus
 
-RELEASED: Final = "RELEASED"  # Only notifications have this status, because a release removes the generation.
+# A download that was never submitted is *released*: its record is removed. So only notifications have this status.
+RELEASED: Final = "RELEASED"
 
 TEXTS: Final[dict[str, dict[str, str]]] = {
     D.SUBMITTING: {"zh": "提交中", "en": "Submitting"},

@@ -37,7 +37,7 @@ def node_negotiated(name: str, protocol: StorageProtocol) -> None:
 
 def node_closed(name: str | None, peer: str, reason: CloseReason | None, detail: str) -> None:
     """Logs the end of a connection; without a reason, the node itself left."""
-    if name is not None:
+    if name is not None:  # Only a node that was identified has a name, and was counted.
         NODES_CONNECTED.dec()
     label = "LEFT" if reason is None else reason.name
     NODE_CLOSES.labels(reason=label).inc()
@@ -58,7 +58,7 @@ def intents_recovered(*, unknown: int, released: int) -> None:
 
 
 def recovery_failed(error: str) -> None:
-    if should_log("lifecycle recovery"):
+    if should_log("lifecycle recovery"):  # limits how often the same line is repeated
         logger.error("recovery failed: nothing is sent to storage nodes until it succeeds", extra={"error": error})
 
 

@@ -18,7 +18,10 @@ admin.site.unregister([User, Group])
 
 
 class GlobalAdmin(admin.ModelAdmin):
-    """Denies users who are restricted to applications: they could create or take over an unrestricted account."""
+    """Denies users who are restricted to applications: they could create or take over an unrestricted account.
+
+    `application_ids` returns None for a user who is not restricted.
+    """
 
     def has_view_permission(self, request: HttpRequest, obj: Any = None) -> bool:
         return application_ids(request) is None and super().has_view_permission(request, obj)

@@ -29,7 +29,7 @@ async def application(scope: dict[str, Any], receive: Any, send: Any) -> None:
         return
     await receive()  # websocket.connect
     logger.warning("refused a WebSocket", extra={"detail": HTTP_ONLY})
-    if SUBPROTOCOL in scope.get("subprotocols", ()):
+    if SUBPROTOCOL in scope.get("subprotocols", ()):  # Only workers ask for it.
         await _refuse_worker(receive, send)
     else:
         await send({"type": "websocket.close"})
@@ -38,7 +38,7 @@ async def application(scope: dict[str, Any], receive: Any, send: Any) -> None:
 async def _refuse_worker(receive: Any, send: Any) -> None:
     """Answers `hello` with an error, because Daphne drops the reason of a refused handshake and of a close."""
     await send({"type": "websocket.accept", "subprotocol": SUBPROTOCOL})
-    with contextlib.suppress(TimeoutError):  # A silent worker gets the same answer.
+    with contextlib.suppress(TimeoutError):  # A worker that sends no `hello` gets the same answer.
         message = await asyncio.wait_for(receive(), settings.ORBIT.hello_timeout_ms / 1000)
         if message["type"] == "websocket.disconnect":
             return

@@ -13,7 +13,7 @@ def main() -> None:
         sys.stdout.write(f"{VERSION}\n")
         return
     if _is_help_request(sys.argv[1:]):
-        # Help must work even if the settings are missing or invalid.
+        # Help must work even if the settings are missing or invalid. In debug mode, every setting has a default.
         for name in [name for name in os.environ if name.startswith("ORBIT_")]:
             del os.environ[name]
         os.environ["ORBIT_DEBUG"] = "1"

@@ -1,4 +1,8 @@
-"""Defines the messages and close codes of `/v1/events/connect`, and builds its AsyncAPI document."""
+"""Defines the messages and close codes of `/v1/events/connect`, and builds its AsyncAPI document.
+
+Subscribers receive task events over this WebSocket. They can also ask for the depth of queues, and for the status of
+*operations*, the downloads that the lifecycle app tracks by an integer `gid`.
+"""
 
 from enum import IntEnum, StrEnum
 from typing import Final
@@ -25,7 +29,7 @@ from tasks_app.wire.json_schema import (
 
 EVENTS_PATH: Final = "/v1/events/connect"
 HEARTBEAT_SECONDS: Final = 10
-DEPTH_SECONDS: Final = 1
+DEPTH_SECONDS: Final = 1  # the shortest time between two `queue.depth` messages about a queue
 DEPTH_QUEUES_MAX: Final = 50
 
 
@@ -46,9 +50,11 @@ class CloseCode(IntEnum):
 
 
 _BY_PRIORITY: Final[Schema] = {"type": "object", "additionalProperties": integer(0)}
+# Subscribers are never told of SUBMITTING. They are told of a deletion, although no download shows that status.
 _STATUSES: Final = [
     status.value for status in (*DisplayStatus, IntentState.DELETED) if status is not DisplayStatus.SUBMITTING
 ]
+# The summary of each message, and the schema of its `data`.
 _MESSAGES: Final[dict[MessageType, tuple[str, Schema]]] = {
     MessageType.TASK_EVENT: ("An event of the feed.", ref("TaskEvent")),
     MessageType.OPERATION_STATUS: (

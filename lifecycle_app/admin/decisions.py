@@ -1,4 +1,9 @@
-"""Admin actions that reconcile an operation intent."""
+"""Admin actions that reconcile an operation intent.
+
+A *gid* is the integer that identifies a download. Its *intent* is the authoritative record, and `intent.task` is the
+download that callers see, or None after its deletion. The *upstream* is the external service that downloads are
+submitted to. To *reconcile* an intent is to decide an outcome that Orbit could not determine.
+"""
 
 from typing import Any
 
@@ -16,7 +21,11 @@ from tasks_app.domain.operators.rights import Operator
 
 
 class DecisionForm(ReasonForm):
-    """A decision that changes the intent requires the operator to confirm the statement in `check`."""
+    """The confirmation form of one decision. `_action` makes a subclass that sets `decision` and `check`.
+
+    `check` is a statement that the operator must tick, or empty if the decision changes nothing. The field `reason` and
+    the attribute `target`, which is the intent, are inherited.
+    """
 
     field_order = ("checked", "reason")
     decision: Decision
@@ -26,6 +35,7 @@ class DecisionForm(ReasonForm):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
+        # The page shows this warning if the last lookup at the upstream does not support the decision.
         self.caution = None if self.target is None else caution(self.decision, entries_of(self.target.evidence))
         if self.check:
             self.fields["checked"].label = str(self.check)
@@ -45,9 +55,10 @@ def _action(
     def run(operator: Operator, intent: OperationIntent, values: dict[str, Any]) -> Outcome:
         seen = intent.namespace_id, intent.gid, intent.operation_id, IntentState(intent.state)
         node_id = None if intent.task is None else intent.task.storage_node_id
+        # The decision is refused if the intent is no longer as `seen`. "" says that it had no storage node.
         verdict = Verdict(*seen, decision, values["reason"], node_id or "")
         looked_up = reconcile_as_operator(operator, verdict, upstream=configured_upstream())
-        if looked_up is None:
+        if looked_up is None:  # Only LOOKUP returns a result.
             is_deleted = not OperationIntent.objects.filter(pk=intent.pk).exists()
             return Outcome(_("Action completed: %(decision)s.") % {"decision": decision.label}, is_deleted=is_deleted)
         if looked_up.is_other_generation(intent.operation_id):
@@ -64,6 +75,7 @@ def _action(
         run=run,
         form=type("DecisionForm", (DecisionForm,), {"decision": decision, "check": check}),
         applies_to=lambda intent: decision in DECISIONS[IntentState(intent.state)],
+        # The action is refused if this text changes while the form is open.
         seen=lambda intent: f"{IntentState(intent.state).label} · {node_name(intent)} · {intent.operation_id}",
         is_seen_readable=True,
         is_dangerous=is_dangerous,

@@ -1,4 +1,7 @@
-"""The admin action that retries a failed deletion."""
+"""The admin action that retries a failed deletion.
+
+A deletion has failed if the storage node, the machine that keeps a download's files, reported an error for it.
+"""
 
 from django.utils.translation import gettext_lazy as _
 
@@ -23,5 +26,6 @@ RETRY_DELETION = AdminAction(
     right=Right.RECONCILE,
     run=_retry,
     applies_to=lambda intent: intent.task is not None and intent.task.status == DisplayStatus.DELETE_FAILED,
+    # The action is refused if the download was deleted and created again while the form was open.
     seen=lambda intent: intent.operation_id,
 )

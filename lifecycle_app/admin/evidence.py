@@ -1,4 +1,8 @@
-"""Formats an intent's evidence for display, and warns about decisions that contradict it."""
+"""Formats an intent's evidence for display, and warns about decisions that contradict it.
+
+An intent is the record of a download. Its *evidence* is a list of entries, each a dict with `kind`, `at` and further
+*facts*. The *upstream* is the external service that downloads are submitted to.
+"""
 
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -42,6 +46,7 @@ _FACTS: dict[str, StrOrPromise] = {
 }
 _PAYLOAD_FACTS = ("answer", "error")  # the text that the upstream or a storage node sent
 _VALUES: dict[tuple[str, object], StrOrPromise] = {
+    # (fact, value) -> the text that is shown for the value
     ("found", True): _("Yes"),
     ("found", False): _("No"),
     ("names_operation", False): _("No. The report may refer to an earlier operation for this gid."),
@@ -72,6 +77,8 @@ def line(entry: Entry, *, may_read_payload: bool) -> EvidenceLine:
     facts: list[tuple[StrOrPromise, StrOrPromise]] = [
         (_FACTS[name], _value(name, entry[name])) for name in _FACTS if name in entry
     ]
+    # The status is shown after the request, or else first. It is a storage node's code in a REPORT, and otherwise
+    # HTTP's.
     place = 1 if "request" in entry else 0
     if "status" in entry and kind == Kind.REPORT:
         facts.insert(place, (_("Reported status"), status_label(DISPLAY_STATUSES[NodeStatus(entry["status"])])))
@@ -98,7 +105,7 @@ def caution(decision: Decision, entries: Sequence[Entry]) -> StrOrPromise | None
     if not lookups:
         return _("The upstream service has not been checked yet. Use “Check upstream” first.")
     found = lookups[-1].get("found")
-    if "known_generation" in lookups[-1]:
+    if "known_generation" in lookups[-1]:  # present only if the upstream named another operation id
         return _("The last check found this gid under a different operation. It does not show the outcome of this one.")
     if decision is Decision.NOT_SUBMITTED and found:
         return _("The last check found this gid in the upstream service.")

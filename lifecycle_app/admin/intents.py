@@ -1,4 +1,8 @@
-"""Admin pages that list operation intents and show the evidence for reconciling them."""
+"""Admin pages that list operation intents and show the evidence for reconciling them.
+
+An *intent* is the authoritative record of a download. `intent.task` is the download that callers see, or None after its
+deletion. The *evidence* lists what is known about an outcome that an operator must decide.
+"""
 
 from typing import Any
 
@@ -26,6 +30,7 @@ from tasks_app.admin.dashboard import index
 from tasks_app.admin.display import columns
 from tasks_app.domain.operators.rights import Operator, Right
 
+# A tile on the admin home page counts the UNKNOWN intents, and the menu shows the same count as a badge.
 index.add_tile(
     "intents",
     _("Operations with an unknown outcome"),
@@ -50,6 +55,7 @@ def state_badge(intent: OperationIntent) -> str:
 
 
 def _lists_all(request: HttpRequest) -> bool:
+    """Whether the default of `WaitingFilter` is off, because the operator chose all operations or a state."""
     return request.GET.get(WaitingFilter.parameter_name) == "all" or "state__exact" in request.GET
 
 
@@ -91,17 +97,19 @@ class NodeFilter(admin.SimpleListFilter):
 
 @admin.register(OperationIntent)
 class OperationIntentAdmin(OrbitModelAdmin):
-    _FIRST = ("gid", "shown_state", "shown_status", "name", "requester", "storage_node")
-    list_display = (*_FIRST, "namespace", "created")
+    _SUMMARY_FIELDS = ("gid", "shown_state", "shown_status", "name", "requester", "storage_node")
+    list_display = (*_SUMMARY_FIELDS, "namespace", "created")
     list_select_related = ("namespace__application", "task", "task__storage_node")
     list_filter = (WaitingFilter, NodeFilter, "state")
     search_fields = ("=gid", "=operation_id", "=task__requester")
     search_help_text = _("Search by exact gid, operation ID or requester.")
+    # These fields are shown only to operators who may read payloads.
     payload_fields = ("evidence", "tombstone")
     object_actions = (RETRY_DELETION, *DECISION_ACTIONS)
     panel_template = "admin/lifecycle_app/operationintent/panel.html"
     list_before_template = "admin/lifecycle_app/operationintent/tabs.html"
-    keyset = "operation_id"  # ordered by creation time, so a lookup does not move an intent in the list
+    # The list is sorted and paged by this column. It follows creation time, so an update does not move an intent.
+    keyset = "operation_id"
     is_oldest_first = True
 
     created = columns.time_column("created_at", _("Created"))
@@ -111,7 +119,7 @@ class OperationIntentAdmin(OrbitModelAdmin):
 
     def get_fields(self, request: HttpRequest, obj: Any = None) -> list[str]:
         return [
-            *self._FIRST,
+            *self._SUMMARY_FIELDS,
             *("operation_id", "delete_operation_id", "last_revision", "legacy", "quantity", "namespace"),
             *("owner_node_id", "owner_incarnation", "created_at", "submitted_at", "updated_at"),
         ]
@@ -137,6 +145,7 @@ class OperationIntentAdmin(OrbitModelAdmin):
         return node_name(intent)
 
     def panel(self, target: OperationIntent, operator: Operator) -> dict[str, Any]:
+        """Returns the context of `panel_template`, which the intent's page shows."""
         # An operator who decides about the intent needs all of the evidence.
         may_read = operator.may(Right.READ_PAYLOAD) or operator.may(LifecycleRight.RECONCILE)
         entries = entries_of(target.evidence)

@@ -1,4 +1,7 @@
-"""Read-only admin pages for downloads, storage nodes, usage and related records."""
+"""Read-only admin pages for downloads, storage nodes, usage and related records.
+
+A *gid* is the integer that identifies a download. A *storage node* is a machine that downloads and keeps the files.
+"""
 
 from typing import Any
 
@@ -42,6 +45,7 @@ class LifecycleTaskAdmin(OrbitModelAdmin):
 
 
 _OFFLINE_TITLE = _("Offline storage nodes with unfinished downloads")
+# This tile of the admin home page links to the list of storage nodes, with `OfflineFilter` on.
 index.add_tile(
     "storage_nodes",
     _OFFLINE_TITLE,
@@ -61,6 +65,7 @@ class OfflineFilter(filters.OnlyFilter):
 
 
 def _nodes_with(credential_id: str) -> list[str]:
+    """Returns the names of the storage nodes that revoking this credential would disconnect."""
     found = models.StorageNode.objects.filter(credential_id=credential_id, connection_id__isnull=False)
     return list(found.order_by("name").values_list("name", flat=True))
 
@@ -79,11 +84,13 @@ class StorageNodeAdmin(OrbitModelAdmin):
     last_seen = columns.time_column("last_seen_at", _("Last seen"))
 
     def panel(self, target: models.StorageNode, operator: Operator) -> dict[str, Any]:
+        """Gives `panel_template` the link to the storage node's unfinished operations."""
         address = reverse("admin:lifecycle_app_operationintent_changelist")
         return {"unfinished": f"{address}?waiting=all&node={target.pk}"}
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
         with reading() as tx:
+            # This annotates each row with `is_connected`.
             return storage_nodes.with_connected(tx, super().get_queryset(request))
 
     @admin.display(description=_("connected"), boolean=True)
@@ -93,6 +100,7 @@ class StorageNodeAdmin(OrbitModelAdmin):
 
 @admin.register(models.RecoveryRun)
 class RecoveryRunAdmin(OrbitModelAdmin):
+    # These rows describe servers, and belong to no tenant.
     tenant_path = NO_TENANT
     list_display = ("orbit_node_id", "succeeded", "error", "created_at")
 

@@ -1,4 +1,8 @@
-"""JSON Schemas of the lifecycle's API."""
+"""JSON Schemas of the lifecycle's API.
+
+A *gid* is the integer that identifies a download. An *operation* is its submission to an external service, the
+*upstream*, and what became of it.
+"""
 
 from collections.abc import Mapping
 from typing import Any, Final
@@ -55,6 +59,7 @@ _EVIDENCE: Final[Schema] = open_object(
     },
 )
 
+# The leading list names the required members in `request_object`, but the optional ones in `response_object`.
 COMPONENTS: Final[Mapping[str, Schema]] = {
     "OperationRequest": request_object(
         ["gid", "name", "requester"], gid=_GID, name=text(1, limits.NAME_LENGTH_MAX), requester=_REQUESTER
@@ -118,7 +123,7 @@ _EXAMPLES: Final[Mapping[str, dict[str, Any]]] = {
         "reason": "The upstream lists the download.",
     },
 }
-add_components(COMPONENTS, _EXAMPLES)
+add_components(COMPONENTS, _EXAMPLES)  # to the OpenAPI document, where `ref(name)` finds them
 
 GID_IN_PATH: Final = Parameter("gid", _GID, "A decimal integer.", required=True, location="path", example=7)
 REQUESTER_IN_PATH: Final = Parameter("requester", _REQUESTER, required=True, location="path", example="ana")

@@ -1,4 +1,10 @@
-"""Views of `/v1/operations`: create, list, read, delete and reconcile operations."""
+"""Views of `/v1/operations`: create, list, read, delete and reconcile operations.
+
+A *gid* is the integer that identifies a download. An *operation* is the gid's *intent*, its authoritative record,
+together with its *row* (`intent.task`), which has the name and progress. A *tombstone* is a deleted intent. The
+*upstream* is the external service that downloads are submitted to. A *generation* is one life of a gid, from creation
+to deletion, and has its own operation id.
+"""
 
 import re
 from collections.abc import Collection
@@ -37,6 +43,7 @@ class _OperationChange(Endpoint):
     """An endpoint with a method that responds with an operation but needs only `operations:write`."""
 
     def shown(self, intent: OperationIntent) -> dict[str, Any]:
+        """Returns the operation's document, reduced to what the credential may read."""
         return self.readable(_document(intent), contents=("name", "requester", "evidence"))
 
     def readable(self, document: dict[str, Any], *, contents: Collection[str]) -> dict[str, Any]:
@@ -74,13 +81,15 @@ class Operations(_OperationChange):
         _require_printable("name", name, limits.NAME_LENGTH_MAX)
         _require_printable("requester", requester, limits.REQUESTER_LENGTH_MAX)
         generation = Generation(self.principal.namespace_id, gid, name, requester, current_owner(), self.actor)
+        # This calls the upstream. It returns SUBMITTED or UNKNOWN, and raises for any other outcome.
         is_submitted = generation.create(configured_upstream()) is IntentState.SUBMITTED
         try:
             intent = operations.get(self.principal.namespace_id, gid)
         except UNAVAILABLE_ERRORS:
             if is_submitted:
                 raise
-            intent = generation.as_unknown()  # the caller must get UNKNOWN, not "try again"
+            # The upstream may have the submission, so the caller must be told UNKNOWN rather than "try again".
+            intent = generation.as_unknown()
         headers = {"Location": f"/v1/operations/{gid}"}
         return self.respond({"operation": self.shown(intent)}, status=201 if is_submitted else 202, headers=headers)
 
@@ -98,7 +107,7 @@ class Operations(_OperationChange):
             _require_printable("requester", requester, limits.REQUESTER_LENGTH_MAX)
         namespace_id = self.principal.namespace_id
         return self.respond_with_page(
-            ["operations", namespace_id, states, requester],
+            ["operations", namespace_id, states, requester],  # A cursor is valid only for these values.
             lambda limit, behind: operations.page(namespace_id, states, requester, limit=limit, behind=behind),
             lambda intent: _document(intent, with_evidence=False),
         )
@@ -132,9 +141,9 @@ class Operation(_OperationChange):
         error_statuses=[404, 409],
     )
     def delete(self, request: Request, gid: str) -> HttpResponse:
-        namespace_id, number = self.principal.namespace_id, _gid_of(gid)
-        deletion.request_delete(namespace_id, number, actor=self.actor)
-        return self.respond({"operation": self.shown(operations.get(namespace_id, number))}, status=202)
+        namespace_id, parsed_gid = self.principal.namespace_id, _gid_of(gid)
+        deletion.request_delete(namespace_id, parsed_gid, actor=self.actor)
+        return self.respond({"operation": self.shown(operations.get(namespace_id, parsed_gid))}, status=202)
 
 
 class OperationReconcile(_OperationChange):
@@ -160,17 +169,17 @@ class OperationReconcile(_OperationChange):
         error_statuses=[404, 409, 502],
     )
     def post(self, request: Request, gid: str) -> HttpResponse:
-        namespace_id, number = self.principal.namespace_id, _gid_of(gid)
+        namespace_id, parsed_gid = self.principal.namespace_id, _gid_of(gid)
         fields = self.fields()
         operation_id = fields.required_identity("operation_id")
         state = IntentState(_one_of(fields, "state", IntentState.values))
         decision = Decision(_one_of(fields, "decision", Decision.values))
-        verdict = Verdict(namespace_id, number, operation_id, state, decision, fields.required_string("reason"))
+        verdict = Verdict(namespace_id, parsed_gid, operation_id, state, decision, fields.required_string("reason"))
         looked_up = reconciliation.reconcile(verdict, upstream=configured_upstream(), actor=self.actor)
-        data: dict[str, Any] = {"operation": None}  # if it was released, respond as if it had never been created
+        data: dict[str, Any] = {"operation": None}  # The decision NOT_SUBMITTED may have removed the operation.
         with suppress(NotFound):
-            data["operation"] = self.shown(operations.get(namespace_id, number))
-        if looked_up is not None:
+            data["operation"] = self.shown(operations.get(namespace_id, parsed_gid))
+        if looked_up is not None:  # Only LOOKUP returns a result.
             named = {} if looked_up.operation_id is None else {"operation_id": looked_up.operation_id}
             lookup = {"found": looked_up.found, **named, **looked_up.evidence}
             data["lookup"] = self.readable(lookup, contents=looked_up.evidence.keys())
@@ -192,11 +201,11 @@ class OperationFavorite(Endpoint):
         error_statuses=[404],
     )
     def post(self, request: Request, gid: str, requester: str) -> HttpResponse:
-        self.fields()
-        number = _gid_of(gid)
+        self.fields()  # only to validate the body, which has no members
+        parsed_gid = _gid_of(gid)
         _require_printable("requester", requester, limits.REQUESTER_LENGTH_MAX)
-        favorite, is_new = operations.add_favorite(self.principal.namespace_id, number, requester)
-        document = {"gid": number, "requester": requester, "created_at": format_rfc3339(favorite.created_at)}
+        favorite, is_new = operations.add_favorite(self.principal.namespace_id, parsed_gid, requester)
+        document = {"gid": parsed_gid, "requester": requester, "created_at": format_rfc3339(favorite.created_at)}
         return self.respond({"favorite": document}, status=201 if is_new else 200)
 
     @operation(
@@ -208,9 +217,9 @@ class OperationFavorite(Endpoint):
         responses={200: Returns(response_object(favorite={"type": "null"}), "The gid is no longer a favourite.")},
     )
     def delete(self, request: Request, gid: str, requester: str) -> HttpResponse:
-        number = _gid_of(gid)
+        parsed_gid = _gid_of(gid)
         _require_printable("requester", requester, limits.REQUESTER_LENGTH_MAX)
-        operations.remove_favorite(self.principal.namespace_id, number, requester)
+        operations.remove_favorite(self.principal.namespace_id, parsed_gid, requester)
         return self.respond({"favorite": None})
 
 

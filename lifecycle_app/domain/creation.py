@@ -8,6 +8,12 @@
 
 If the call may have been made and no certain outcome is stored, the intent becomes UNKNOWN, here or in `recovery.py`.
 The submission is never repeated.
+
+A *gid* is the integer that identifies a download. An *intent* is the authoritative record of a download, and its *row*
+(a `LifecycleTask`) is what callers see. A *generation* is one life of a gid, from creation to deletion, and has its own
+operation id. The *upstream* is the external service that downloads are submitted to. To *release* a generation is to
+remove it, because it certainly did not reach the upstream. To *meter* is to count a submission toward its requester's
+weekly usage. `run_transaction` calls `on_unknown` if the response to COMMIT is lost.
 """
 
 import time
@@ -61,14 +67,15 @@ class Generation:
         """
         if upstream is None:
             raise Unavailable("no upstream is configured")
+        # While this block runs, recovery does not take the intent for one that this process has abandoned.
         with in_flight(self.operation_id):
             self._reserve()
             crash_points.point("lifecycle.create.reserved")
             try:
-                with upstream_limiter().slot():
+                with upstream_limiter().slot():  # Raises Unavailable if too many calls are in progress.
                     outcome = self._call(upstream)
             except DATABASE_ERRORS as error:
-                # SUBMITTING may or may not be committed, and the call was not made. Recovery resolves it.
+                # SUBMITTING may or may not be committed, and the call was not made. Recovery resolves the intent.
                 raise Unavailable() from error
             except Exception:
                 self._release_reservation()
@@ -110,16 +117,19 @@ class Generation:
                     raise
 
     def _insert(self, tx: Tx) -> bool:
-        """Inserts the placeholder row and reserves the intent. Raises AlreadyExists or QuotaExceeded."""
-        tombstone = transitions.lock_intent(self.namespace_id, self.gid)
-        has_row = tombstone is None and LifecycleTask.objects.of(self.namespace_id, self.gid).exists()
+        """Inserts the placeholder row and reserves the intent. Raises AlreadyExists or QuotaExceeded.
+
+        It always returns True, so that its result has the type of the `on_unknown` check in `_reserve`.
+        """
+        existing = transitions.lock_intent(self.namespace_id, self.gid)
+        has_row = existing is None and LifecycleTask.objects.of(self.namespace_id, self.gid).exists()
         if has_row:
             # A locking read of a missing intent locks nothing, so a concurrent create may have committed both rows
             # since.
-            tombstone = transitions.lock_intent(self.namespace_id, self.gid)
-        if tombstone is not None and tombstone.state != IntentState.DELETED:
-            raise _already_exists(state=tombstone.state, operation_id=tombstone.operation_id)
-        if tombstone is None and has_row:
+            existing = transitions.lock_intent(self.namespace_id, self.gid)
+        if existing is not None and existing.state != IntentState.DELETED:
+            raise _already_exists(state=existing.state, operation_id=existing.operation_id)
+        if existing is None and has_row:
             raise _already_exists(state=IntentState.SUBMITTED.value)  # a row that predates intents
         now = to_datetime(tx.now_us)
         task = LifecycleTask.objects.create(
@@ -133,7 +143,9 @@ class Generation:
             updated_at=now,
         )
         context = AuditContext(self.actor, "operation.create", data={"requester": self.requester})
-        transitions.reserve(tx, task, tombstone, context, operation_id=self.operation_id, owner=self.owner)
+        # `existing` is now None or the DELETED intent of an earlier generation, which is reused.
+        transitions.reserve(tx, task, existing, context, operation_id=self.operation_id, owner=self.owner)
+        # This counts the new reservation too, and raises WeekRowMissing for `_reserve` to handle.
         metering.check_weekly_limit(tx, self.namespace_id, self.requester)
         crash_points.point("lifecycle.create.before_reserved")
         return True
@@ -144,7 +156,7 @@ class Generation:
         """Prepares the submission, commits SUBMITTING, and submits.
 
         Returns None without submitting if this process stalled after it began that commit. Another process may by then
-        be about to take it for dead and recover the intent.
+        be about to take this one for dead and recover the intent.
         """
         prepared = upstream.prepare(self.gid)
         crash_points.point("lifecycle.create.prepared")

@@ -1,6 +1,10 @@
 """Requests the deletion of a download's files, and retries a deletion that has failed.
 
 The row stays until the storage node confirms (`reporting.py`) or an operator does (`reconciliation.py`).
+
+A *gid* is the integer that identifies a download. An *intent* is the authoritative record of a download, and its *row*
+(a `LifecycleTask`) is what callers see. A *generation* is one life of a gid, from creation to deletion, and has its own
+operation id. `run_transaction` calls `on_unknown` if the response to COMMIT is lost.
 """
 
 from lifecycle_app.domain import transitions
@@ -31,6 +35,7 @@ def request_delete(namespace_id: str, gid: int, *, actor: Actor) -> None:
         if task is None:
             raise NotFound(ABSENT)
         # A locking read of a missing intent locks nothing, so the previous holder of the row's lock may have added one.
+        # If there is still none, the row predates intents, and `adopt` creates its intent.
         intent = intent or transitions.lock_intent(namespace_id, gid) or transitions.adopt(tx, task)
         if intent.state in NOT_CERTAIN:
             reason = "must be reconciled first" if intent.state == IntentState.UNKNOWN else "is being submitted"
@@ -80,9 +85,11 @@ def retry_as_operator(operator: Operator, namespace_id: str, gid: int, *, operat
             raise FailedPrecondition("the operation has no failed deletion to retry")
         return True
 
+    # If the lost COMMIT took effect, the deletion no longer counts as failed. So the second try must not raise.
     run_transaction(run, on_unknown=lambda: run_transaction(retry_if_failed))
 
 
 def _send_again(tx: Tx, intent: OperationIntent, task: LifecycleTask, actor: Actor, reason: str | None = None) -> None:
+    """Queues the delete command for the storage node again, by setting `delivery` to WAITING."""
     transitions.set_status(tx, intent, task, DisplayStatus.DELETE_PENDING, delivery=Delivery.WAITING)
     transitions.write_audit(tx, intent, AuditContext(actor, "operation.retry_delete", reason))

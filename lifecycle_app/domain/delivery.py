@@ -3,6 +3,10 @@
 A row's `delivery` is WAITING from its submission, reassignment or delete request until the node's report on that is
 applied. Its command is sent once per connection, by the process that holds that connection. The row is marked as sent
 and committed first, so after a crash in between, the command is sent on the next connection with the same operation id.
+
+A *gid* is the integer that identifies a download. An *intent* is the authoritative record of a download, and its *row*
+(a `LifecycleTask`) is what callers see. A *storage node* is a machine that downloads and keeps the files. A *command*
+tells it to download or delete a gid.
 """
 
 from collections.abc import Collection
@@ -37,18 +41,18 @@ def assign_waiting(namespace_ids: Collection[str]) -> None:
 
 def _assign(tx: Tx, *, namespace_id: str, gids: list[int]) -> None:
     """Locks each gid's intent, and assigns its row to the least loaded storage node if it is still unassigned."""
-    load = None
+    load = None  # the number of unfinished rows, by the id of each connected storage node
     for gid in gids:
         intent = transitions.lock_intent(namespace_id, gid)
         if intent is None or intent.state not in COMMANDS:
             continue
         # The load is read once, after the first lock, so that it includes another process's assignments.
         load = load or unfinished_rows(tx, namespace_id)
-        if not load:
+        if not load:  # No storage node is connected.
             return
         chosen = least_loaded(load)
         row = _WAITING.filter(pk=intent.task_id, storage_node__isnull=True)
-        load[chosen] += row.update(storage_node_id=chosen, updated_at=tx.now_us)
+        load[chosen] += row.update(storage_node_id=chosen, updated_at=tx.now_us)  # 0 if it is no longer unassigned
     crash_points.point("lifecycle.deliver.before_assigned")
 
 
@@ -74,6 +78,7 @@ def with_work(connections: Collection[Connected]) -> list[Connected]:
     )
     local_ids = {connected.connection_id for connected in connections}
     sent = rows.values_list("storage_node_id", "sent_connection_id").distinct()
+    # A command is unsent unless it was marked as sent on one of these connections.
     node_ids = {node_id for node_id, connection_id in sent if connection_id not in local_ids}
     return [connected for connected in connections if connected.storage_node_id in node_ids]
 
@@ -81,8 +86,8 @@ def with_work(connections: Collection[Connected]) -> list[Connected]:
 def take_commands(connected: Connected, protocol: StorageProtocol) -> list[Command]:
     """Returns the commands to send on this connection, after marking them as sent and committing.
 
-    Legacy messages have no operation id, so the intent is marked `legacy` first: the node's reports will have none
-    either.
+    A node with the legacy protocol is sent no operation id, so its reports have none either. The intent is therefore
+    marked `legacy`, which lets such reports apply to it.
     """
     rows = _WAITING.filter(storage_node_id=connected.storage_node_id)
     unsent = rows.exclude(sent_connection_id=connected.connection_id)
@@ -96,7 +101,7 @@ def take_commands(connected: Connected, protocol: StorageProtocol) -> list[Comma
         intents = OperationIntent.objects.select_for_update().filter(namespace_id=connected.namespace_id, gid__in=gids)
         commands = []
         for intent in intents.order_by("gid"):
-            action = COMMANDS.get(intent.state)
+            action = COMMANDS.get(intent.state)  # None if nothing is sent in this state
             candidates = rows if include_sent else unsent
             task = candidates.select_for_update().filter(pk=intent.task_id).first()
             if action is None or task is None:

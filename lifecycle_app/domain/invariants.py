@@ -1,4 +1,9 @@
-"""Checks the rules of the lifecycle's tables that no CHECK constraint can express, for `orbit_check` and tests."""
+"""Checks the rules of the lifecycle's tables that no CHECK constraint can express, for `orbit_check` and tests.
+
+A *gid* is the integer that identifies a download. An *intent* is the authoritative record of a download, and its *row*
+(a `LifecycleTask`) is what callers see. A *tombstone* is a DELETED intent, which has no row. An operation is *metered*
+once it has a `UsageEntry`.
+"""
 
 from typing import Any
 
@@ -27,6 +32,7 @@ def rules() -> dict[str, QuerySet[Any, Any]]:
     is_deleted = Exists(intents.filter(same_gid, state=IntentState.DELETED))
     is_metered = Exists(UsageEntry.objects.filter(_same("operation_id")))
     week_sum = UsageEntry.objects.filter(same_week).values("week").annotate(total=Sum("quantity")).values("total")
+    # `^` is true if only one side is: the intent has the state but its row lacks the status, or the reverse.
     shows_another_state = (
         (Q(state__in=[IntentState.RESERVED, IntentState.SUBMITTING]) ^ Q(task__status=DisplayStatus.SUBMITTING))
         | (Q(state=IntentState.UNKNOWN) ^ Q(task__status=DisplayStatus.SUBMIT_UNKNOWN))
@@ -45,6 +51,7 @@ def rules() -> dict[str, QuerySet[Any, Any]]:
             Exists(own_row), shows_another_state
         ),
         "every operation submitted through Orbit is metered": (
+            # An intent with NO_OWNER was made for a row that predates intents, so it has no entry.
             intents.filter(~is_metered, state__in=HAS_TASK - NOT_CERTAIN).exclude(owner_node_id=NO_OWNER)
         ),
         "no operation with an uncertain outcome is metered": intents.filter(is_metered, state__in=NOT_CERTAIN),

@@ -1,4 +1,8 @@
-"""Meters what a requester creates per week, in the transaction that confirms it, and enforces the weekly limit."""
+"""Meters what a requester creates per week, in the transaction that confirms it, and enforces the weekly limit.
+
+A requester is the person who asks for a download. To *meter* a submission is to add its quantity to the requester's sum
+for the week. An *open reservation* is a submission whose outcome is not certain yet, so it is not metered.
+"""
 
 from datetime import timedelta
 
@@ -17,8 +21,8 @@ class WeekRowMissing(Exception):
 
 
 def record_usage(tx: Tx, intent: OperationIntent, task: LifecycleTask) -> None:
-    """Meters a generation. Doing it again changes nothing."""
-    # The intent is locked, so no other transaction meters this generation. The UNIQUE constraint is a safeguard.
+    """Meters the submission that the intent records. Doing it again changes nothing."""
+    # The intent is locked, so no other transaction meters this submission. The UNIQUE constraint is a safeguard.
     if UsageEntry.objects.filter(operation_id=intent.operation_id).exists():
         return
     week = iso_week(tx.now_us)
@@ -44,8 +48,8 @@ def ensure_week(namespace_id: str, requester: str) -> None:
 def check_weekly_limit(tx: Tx, namespace_id: str, requester: str) -> None:
     """Raises QuotaExceeded if this week's sum, plus 1 per open reservation, reaches the namespace's limit.
 
-    The open reservations include the caller's own. Locking the week's row serialises a requester's concurrent creates,
-    so the limit is exact. Raises WeekRowMissing if that row does not exist.
+    The caller has already inserted its own reservation, which is subtracted. Locking the week's row serialises a
+    requester's concurrent creates, so the limit is exact. Raises WeekRowMissing if that row does not exist.
     """
     limit = Namespace.objects.values_list("weekly_limit", flat=True).get(pk=namespace_id)
     if limit is None:
@@ -67,6 +71,7 @@ def check_weekly_limit(tx: Tx, namespace_id: str, requester: str) -> None:
 
 
 def _add_to_week(tx: Tx, key: list[str], quantity: int) -> None:
+    """Adds to the sum in the row that `key` identifies, and creates the row if it is missing."""
     unique = ("namespace_id", "requester", "week")
     tx.execute(*tx.dialect.insert_or_add("orbit_weekly_usage", unique, ["quantity"], [[*key, quantity]]))
 
@@ -81,4 +86,4 @@ def ms_to_next_week(at_us: int) -> int:
     """How long until the week changes: Monday 00:00 UTC."""
     moment = to_datetime(at_us)
     monday = (moment + timedelta(days=7 - moment.weekday())).replace(hour=0, minute=0, second=0, microsecond=0)
-    return -((moment - monday) // timedelta(milliseconds=1))
+    return -((moment - monday) // timedelta(milliseconds=1))  # The negation rounds up.

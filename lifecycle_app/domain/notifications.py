@@ -2,6 +2,11 @@
 
 A crash between commit and sending loses nothing, and a slow receiver blocks no request. Every delivery of a
 notification has the same id. There is one for each change of status, and the ids of a gid ascend in that order.
+
+A *gid* is the integer that identifies a download. Its *intent* is its authoritative record. A *generation* is one life
+of a gid, from creation to deletion, and has its own operation id. A *release* removes a generation that was never
+submitted. A status is *announced* once it has a notification. `next_attempt_at` is NULL if a notification is delivered,
+or is not meant for the webhook.
 """
 
 import json
@@ -36,15 +41,15 @@ def add(
     Subscribers of the event feed receive all of them. Unless the setting `notify_all_changes` is on, the webhook gets
     neither a release nor a status that the generation has had before.
 
-    A report that names a gid several times can end on the status that it began with. If one of these `unchanged_gids`
-    passes through no new status, the report is a repeat, and announces nothing.
+    A storage node's report can name a gid several times, and leave it with the status that it had before. Such gids are
+    the `unchanged_gids`. If all statuses in between were announced before, the report is a repeat, and adds nothing.
     """
     if not changes:
         return
     announced, newest_ids = _history([intent for intent, _status in changes])
     gids_with_news = {intent.gid for intent, status in changes if (intent.operation_id, status) not in announced}
     now = to_datetime(tx.now_us)
-    outbox = []
+    to_store = []
     for intent, status in changes:
         if intent.gid in unchanged_gids and intent.gid not in gids_with_news:
             continue
@@ -61,9 +66,9 @@ def add(
             next_attempt_at=now if is_posted else None,
             created_at=now,
         )
-        outbox.append(notification)
-    Notification.objects.bulk_create(outbox, batch_size=limits.ROWS_PER_STATEMENT)
-    tx.after_commit(wakeups.NOTIFY.set)
+        to_store.append(notification)
+    Notification.objects.bulk_create(to_store, batch_size=limits.ROWS_PER_STATEMENT)
+    tx.after_commit(wakeups.NOTIFY.set)  # wakes the loop that calls `send_due`
 
 
 def _history(intents: Sequence[OperationIntent]) -> tuple[set[tuple[str, str]], dict[int, str]]:
@@ -129,7 +134,8 @@ def _postpone_successors(tx: Tx, due: list[Notification]) -> list[Notification]:
     for notification_id, namespace_id, gid in sorted(undelivered.values_list("pk", "namespace_id", "gid")):
         first_ids.setdefault((namespace_id, gid), notification_id)
     successors = {row.pk for row in due if row.pk != first_ids[row.namespace_id, row.gid]}
-    # `_record_delivery` ends this wait sooner, unless the earlier one's server has no `notify_all_changes`.
+    # `_record_delivery` makes a successor due as soon as its predecessor is delivered. This time is the fallback for a
+    # predecessor that is delivered by a server with `notify_all_changes` off.
     later = tx.now_us + limits.NOTIFY_BACKOFF_MS_MAX * US_PER_MS
     if Notification.objects.filter(pk__in=successors).update(next_attempt_at=later):
         tx.after_commit(wakeups.NOTIFY.set)  # More may be due, even if nothing of this batch is left.
@@ -164,7 +170,7 @@ def _send(due: Notification, url: str) -> None:
 
 
 def _record_delivery(tx: Tx, sent: Notification) -> None:
-    """Marks a notification as delivered, and makes the one that waits for it due."""
+    """Marks a notification as delivered, and makes its gid's next one due if `_postpone_successors` delayed it."""
     Notification.objects.filter(pk=sent.pk, delivered_at__isnull=True).update(
         delivered_at=tx.now_us, next_attempt_at=None
     )
@@ -176,4 +182,5 @@ def _record_delivery(tx: Tx, sent: Notification) -> None:
 
 def backoff_ms(attempts: int) -> int:
     """How long to wait after the `attempts`-th failure: doubling, up to five minutes."""
+    # The exponent is capped only to keep the number small. 20 doublings are far beyond the maximum.
     return min(limits.NOTIFY_BACKOFF_MS_MAX, limits.NOTIFY_BACKOFF_MS_MIN * 2 ** min(attempts - 1, 20))

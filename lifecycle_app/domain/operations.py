@@ -2,6 +2,11 @@
 
 A row without an intent predates intents. It was submitted, but has no generation and so no `operation_id`. It is shown
 with an unsaved intent until its first report or its deletion creates a real one.
+
+A *gid* is the integer that identifies a download. Its *intent* is the authoritative record, and its *row* is a
+`LifecycleTask`. A *generation* is one life of a gid, from creation to deletion, and has its own operation id. A
+*tombstone* is a DELETED intent, which has no row. `run_transaction` calls `on_unknown` if the response to COMMIT is
+lost.
 """
 
 import heapq
@@ -19,7 +24,7 @@ from tasks_app.instants import to_datetime
 
 ABSENT = "no such operation"
 _OLD_ROW = "-"  # begins a cursor that has reached the rows without an intent; sorts below every operation id
-_FIRST_SEARCH_ROWS = 250
+_FIRST_SEARCH_ROWS = 250  # the first limit that `_of_requester` tries
 _NEWEST_FIRST = OperationIntent.objects.select_related("task__storage_node").order_by("-operation_id")
 
 
@@ -55,12 +60,13 @@ def page(
     if requester is not None:
         intents = _of_requester(intents, namespace_id, requester, limit + 1)
     found = list(intents[: limit + 1])
+    # Old rows fill the rest of the page. They all count as SUBMITTED.
     if len(found) <= limit and (not states or IntentState.SUBMITTED in states):
         found += map(_of_old_row, old_rows.select_related("storage_node").order_by("-pk")[: limit + 1 - len(found)])
     if len(found) <= limit:
         return found, None
     last = found[limit - 1]
-    return found[:limit], last.operation_id or f"{_OLD_ROW}{last.task_id}"
+    return found[:limit], last.operation_id or f"{_OLD_ROW}{last.task_id}"  # An old row's operation id is "".
 
 
 def _of_requester(
@@ -77,14 +83,16 @@ def _of_requester(
     requester_of_row = Subquery(LifecycleTask.objects.filter(pk=OuterRef("task_id")).values("requester"))
     own_intents = intents.alias(requester=requester_of_row).filter(requester=requester)
     size = _FIRST_SEARCH_ROWS
+    # While the requester has more than `size` rows, look for theirs among the newest `size` intents.
     while rows[: size + 1].count() > size:
         boundary = intents.values_list("operation_id", flat=True)[size : size + 1].first()
-        if boundary is None:
+        if boundary is None:  # There are at most `size` intents, so it is cheap to read them all.
             return own_intents
         newest = own_intents.filter(operation_id__gt=boundary)
         if len(newest.values_list("pk")[:count]) == count:
             return newest
         size *= 2
+    # The requester has at most `size` rows. Read the operation id of each, which is NULL without a matching intent.
     intent_of_row = using_index(intents.filter(gid=OuterRef("gid")).order_by(), "intent_gid_unique")
     operation_ids = rows.values_list(Subquery(intent_of_row.values("operation_id")), flat=True)
     newest_ids = heapq.nlargest(count, filter(None, operation_ids))

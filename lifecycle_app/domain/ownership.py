@@ -5,6 +5,9 @@ change the intent. If it dies, the outcome is lost, and recovery records that.
 
 `orbit_serve` registers its node's identity and maintains the heartbeat. Other processes, such as those of a plain WSGI
 server, get their own identity here, because several of them may share one ORBIT_NODE_ID.
+
+An *intent* is the record of a download's submission to the *upstream*, an external service. A `Node` row has the
+heartbeat of one server, under its name, `node_id`.
 """
 
 import os
@@ -61,16 +64,19 @@ def beat(
         now = RawSQL(tx.now_sql, ())  # noqa: S611 - the dialect's clock
         if rows.filter(incarnation=owner.incarnation).update(heartbeat_at=now, **columns):
             return True
+        # No row has this process's incarnation: this is its first heartbeat, or another process has taken the name.
         columns["heartbeat_at"] = tx.now_us
         node = rows.select_for_update().first()
         if node is None or node.incarnation != owner.incarnation:
             if node is not None and not take_name:
                 return False
             columns |= {"incarnation": owner.incarnation, "started_at": tx.now_us}
+            # No worker could answer inquiries between a restore and this start, so their waiting time restarts.
             start_waiting_for_workers(tx)
         if node is None:
             Node.objects.create(node_id=owner.node_id, **columns)
         else:
+            # If the row is an older release's, keep a copy under another name, as proof that such a server has run.
             older_servers.remember(tx, node)
             rows.update(**columns)
         return True

@@ -3,6 +3,11 @@
 UNKNOWN         SUBMITTED · NOT_SUBMITTED · LOOKUP (asks the upstream, read-only; changes nothing)
 DELETE_PENDING  DELETED: the files are gone, whatever the node says
 SUBMITTED       REASSIGN: another storage node takes the row over
+
+The table lists the decisions that each state allows. A *gid* is the integer that identifies a download. An *intent* is
+the authoritative record of a download, and its *row* (a `LifecycleTask`) is what callers see. A *generation* is one
+life of a gid, from creation to deletion, and has its own operation id. The *upstream* is the external service that
+downloads are submitted to. `run_transaction` calls `on_unknown` if the response to COMMIT is lost.
 """
 
 import json
@@ -31,6 +36,8 @@ _ACTION = "operation.reconcile"
 
 
 class Right(Enum):
+    """The Django permissions that this app requires of operators."""
+
     RECONCILE = "lifecycle_app.reconcile_operationintent"
 
 
@@ -84,6 +91,7 @@ def reconcile(verdict: Verdict, *, upstream: Upstream | None, actor: Actor) -> L
         if verdict.decision is Decision.SUBMITTED:
             transitions.mark_submitted(tx, intent, context)
         elif verdict.decision is Decision.NOT_SUBMITTED:
+            # This removes the generation and its row, so that the gid can be submitted again.
             transitions.release(tx, intent, context)
         elif verdict.decision is Decision.DELETED:
             transitions.mark_deleted(tx, intent, context)
@@ -111,7 +119,7 @@ def _reassign(tx: Tx, intent: OperationIntent, verdict: Verdict, context: AuditC
     current = task.storage_node_id or ""
     if verdict.seen_storage_node_id not in (None, current):
         raise _changed(verdict, intent.operation_id, intent.state)
-    load = delivery.unfinished_rows(tx, intent.namespace_id)
+    load = delivery.unfinished_rows(tx, intent.namespace_id)  # a count for each connected storage node, by its id
     load.pop(current, None)
     if not load:
         raise FailedPrecondition(
@@ -119,7 +127,7 @@ def _reassign(tx: Tx, intent: OperationIntent, verdict: Verdict, context: AuditC
             details=[{"field": "decision", "reason": "no other storage node is connected"}],
         )
     chosen = delivery.least_loaded(load)
-    # Delivery restarts, so neither the old node's reports nor its protocol count any more.
+    # Both columns describe the old node: the revision of its last report, and whether it used the old protocol.
     transitions.update(tx, intent, last_revision=0, legacy=False)
     columns = {"delivery": Delivery.WAITING, "progress": 0, "storage_node_id": chosen}
     transitions.set_status(tx, intent, task, DisplayStatus.SUBMITTED, **columns)
@@ -128,7 +136,7 @@ def _reassign(tx: Tx, intent: OperationIntent, verdict: Verdict, context: AuditC
 
 def _look_up(verdict: Verdict, upstream: Upstream | None, actor: Actor) -> LookupResult:
     """Queries the upstream outside any transaction, then stores the answer if the intent has not changed."""
-    run_transaction(lambda tx: _locked_as_seen(verdict))
+    run_transaction(lambda tx: _locked_as_seen(verdict))  # only to raise before the upstream is asked
     if upstream is None:
         raise Unavailable("no upstream is configured")
     looked_up = upstream.lookup(verdict.gid)

@@ -5,6 +5,10 @@
 
 Each intent is recovered in its own transaction, based on the state read under its lock. Recovery may be interrupted
 anywhere, run twice, or run on two nodes at once, and each intent is still recovered by one of them.
+
+An *intent* is the record of a download's submission to the *upstream*, an external service. To *release* it is to
+remove that submission's record. An *orphan* is an intent in one of these two states whose process will never finish it.
+The argument `owner` is always the identity of this process.
 """
 
 from collections import Counter
@@ -32,7 +36,7 @@ def sweep(owner: Owner) -> Counter[str]:
     if not _has_open_intents():
         return recovered
     rows = OperationIntent.objects.filter(state__in=_OPEN).order_by("pk")
-    last = ""
+    last = ""  # sorts before every id
     while page := list(rows.filter(pk__gt=last)[:_PAGE]):
         for intent in page:
             if not _is_orphan(intent, owner):
@@ -72,7 +76,7 @@ def _is_orphan(intent: OperationIntent, owner: Owner) -> bool:
     if node is None or node.incarnation != intent.owner_incarnation:
         return True
     if intent.owner_incarnation == owner.incarnation:
-        return not is_in_flight(intent.operation_id)
+        return not is_in_flight(intent.operation_id)  # No thread of this process is submitting it.
     return run_transaction(
         lambda tx: from_datetime(node.heartbeat_at) < tx.now_us - OWNER_SILENCE_SECONDS_MAX * US_PER_SECOND
     )
@@ -92,6 +96,7 @@ def _recover(seen: OperationIntent, owner: Owner) -> str | None:
         else:
             transitions.mark_unknown(tx, intent, evidence.Kind.RECOVERED, facts, context)
         crash_points.point("lifecycle.recovery.before_commit")
+        # `mark_unknown` has also changed the state of the object.
         return "unknown" if intent.state == IntentState.UNKNOWN else "released"
 
     result = run_transaction(run)
@@ -100,7 +105,7 @@ def _recover(seen: OperationIntent, owner: Owner) -> str | None:
 
 
 def record_run(owner: Owner, error: str | None) -> None:
-    """Stores the result of the startup recovery, for the admin site."""
+    """Stores the result of the startup recovery, for the admin site. `error` is None if it succeeded."""
 
     def run(tx: Tx) -> None:
         columns = {"incarnation": owner.incarnation, "error": error and error[:1000], "created_at": tx.now_us}

@@ -1,6 +1,11 @@
 """Applies a storage node's report in one transaction, which is committed before the report is acknowledged.
 
 `reports.py` decides the effect of each entry. This module locks, reads and updates the rows.
+
+A *report* lists the status of downloads on a storage node, with one *entry* for each. A *gid* is the integer that
+identifies a download. An *intent* is the authoritative record of a download, and its *row* (a `LifecycleTask`) is what
+callers see. A *generation* is one life of a gid, from creation to deletion, and has its own operation id. A *receipt*
+records that a report was applied.
 """
 
 from functools import partial
@@ -64,28 +69,28 @@ def _apply_entries(tx: Tx, node: Connected, report: TaskReport) -> AckResult:
     tasks = _lock_by_gid(LifecycleTask, node.namespace_id, gids)
     # A locking read of a missing intent locks nothing, so the previous holder of the row's lock may have added one.
     intents |= _lock_by_gid(OperationIntent, node.namespace_id, sorted(tasks.keys() - intents.keys()))
-    taken = _taken_operation_ids(report, intents)
-    moved = ReportedRows()
+    ids_in_use = _taken_operation_ids(report, intents)
+    moved = ReportedRows()  # collects changes of status and progress, and writes them in bulk at the end
     result = AckResult.IGNORED
     for entry in report.tasks:
         intent, task = intents.get(entry.gid), tasks.get(entry.gid)
-        adoptable = entry.operation_id not in taken
+        adoptable = entry.operation_id not in ids_in_use
         decision = reports.decide(intent, task, entry, report.revision, node.storage_node_id, adoptable=adoptable)
         if isinstance(decision, IgnoredBecause):
             if intent is not None and intent.state == IntentState.UNKNOWN and decision in _IS_EVIDENCE:
                 transitions.add_evidence(tx, intent, evidence.Kind.REPORT, _facts(node, entry, report.revision))
             continue
         result = AckResult.APPLIED
-        if intent is None:
+        if intent is None:  # The row predates intents, so it gets one now.
             intent = intents[entry.gid] = transitions.adopt(tx, tasks[entry.gid], operation_id=entry.operation_id)
-            taken.add(intent.operation_id)
+            ids_in_use.add(intent.operation_id)
         if isinstance(decision, Move):
             moved.move(intent, tasks[entry.gid], *decision)
         elif decision is DeleteAnswer.CONFIRMED:
             transitions.mark_deleted(
                 tx, intent, AuditContext(SYSTEM, "operation.deleted", data={"storage_node": node.name})
             )
-        else:
+        else:  # DeleteAnswer.FAILED
             facts = {"storage_node": node.name, "error": entry.error}
             transitions.add_evidence(tx, intent, evidence.Kind.NODE_ERROR, facts)
             transitions.set_status(tx, intent, tasks[entry.gid], DisplayStatus.DELETE_FAILED, delivery=Delivery.SETTLED)
@@ -102,10 +107,10 @@ def _taken_operation_ids(report: TaskReport, intents: dict[int, OperationIntent]
     for entry in report.tasks:
         if entry.operation_id and entry.gid not in intents and ids.is_id(entry.operation_id):
             named.append(entry.operation_id)
-    taken: set[str] = set()
+    ids_in_use: set[str] = set()
     for batch in batches(named):
-        taken.update(OperationIntent.objects.filter(operation_id__in=batch).values_list("operation_id", flat=True))
-    return taken
+        ids_in_use.update(OperationIntent.objects.filter(operation_id__in=batch).values_list("operation_id", flat=True))
+    return ids_in_use
 
 
 def _lock_by_gid(model: type[Row], namespace_id: str, gids: list[int]) -> dict[int, Row]:
@@ -118,6 +123,7 @@ def _facts(node: Connected, entry: ReportedTask, revision: int | None) -> eviden
     facts = {
         "storage_node": node.name,
         "revision": revision,
+        # This fact is recorded only when it is false, because None is left out below.
         "names_operation": False if entry.operation_id is None else None,
         "status": entry.status,
         "progress": entry.progress,

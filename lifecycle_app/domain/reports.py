@@ -1,8 +1,13 @@
 """Decides the effect of one entry of a storage node's report, by the rules in docs/lifecycle/node-protocol.md.
 
 Two rules hold for every report of progress. It is ignored while the generation is uncertain (RESERVED, SUBMITTING,
-UNKNOWN), because every download must be metered first. It is also ignored if its revision is not newer, whichever node
+UNKNOWN), because its usage must be counted first. It is also ignored if its revision is not newer, whichever node
 sends it. An answer to a delete command is recognized by its delete id, and its revision is not checked.
+
+A *gid* is the integer that identifies a download. An *intent* is the authoritative record of a download, and its *row*
+(a `LifecycleTask`, here `task`) is what callers see. A *generation* is one life of a gid, from creation to deletion,
+and has its own operation id. A *revision* is a number that rises with each report about a gid. A *legacy* node sends
+neither revisions nor operation ids.
 """
 
 from enum import Enum, auto
@@ -18,16 +23,16 @@ from tasks_app.ids import is_id
 class IgnoredBecause(Enum):
     """Why an entry changed nothing. It is still acknowledged, so that the node stops resending it."""
 
-    UNKNOWN_GID = auto()
-    TOMBSTONE = auto()
-    DELETE_PENDING = auto()
-    OTHER_STORAGE_NODE = auto()
-    OTHER_GENERATION = auto()
-    NO_OPERATION_ID = auto()
-    NOT_CERTAIN = auto()
-    OLD_REVISION = auto()
-    NOT_DELETING = auto()
-    NOTHING_SAID = auto()
+    UNKNOWN_GID = auto()  # The gid has no row.
+    TOMBSTONE = auto()  # The download was deleted.
+    DELETE_PENDING = auto()  # A deletion is pending, and the entry does not answer it.
+    OTHER_STORAGE_NODE = auto()  # The row is assigned to another node.
+    OTHER_GENERATION = auto()  # The entry's operation id is not the current one.
+    NO_OPERATION_ID = auto()  # The entry has none, and the intent is not marked as legacy.
+    NOT_CERTAIN = auto()  # The submission is not confirmed yet.
+    OLD_REVISION = auto()  # A report that is at least as new was applied.
+    NOT_DELETING = auto()  # The entry confirms a deletion that nobody requested.
+    NOTHING_SAID = auto()  # The entry has neither a status nor a progress.
 
 
 class DeleteAnswer(Enum):
@@ -75,7 +80,7 @@ def decide(
     if is_deleting:
         # A confirmation with an error is contradictory. Treating it as a failure is the safe choice.
         return DeleteAnswer.CONFIRMED if entry.error is None else DeleteAnswer.FAILED
-    if intent is None:
+    if intent is None:  # The row predates intents.
         # An id that Orbit could not have made, or that belongs to another gid, is not this row's generation.
         if entry.operation_id is not None and not (adoptable and is_id(entry.operation_id)):
             return IgnoredBecause.OTHER_GENERATION

@@ -2,6 +2,9 @@
 
 A status change is stored as a `Notification`. Like an event, it is *sequenced* after its commit: a reader gives it the
 next position from the namespace's counter. Events use the same counter, so one cursor covers both.
+
+An *operation* is the submission of a download, and a *gid* is the integer that identifies the download. `since` is a
+time in microseconds, and 0 means from the beginning.
 """
 
 from collections.abc import Sequence
@@ -47,7 +50,9 @@ def read_feed(
 
 def start_now(namespace_id: str) -> Place:
     """Returns the place from which a reader gets every event and status change that commits from now on."""
+    # No transaction can still commit an entry from before this time.
     since = event_feed.committed_until()
+    # Sequence what has already committed, so that it comes before the returned position.
     for _ in range(event_feed.ROUNDS_MAX):
         if not has_unsequenced(namespace_id, since):
             break
@@ -70,7 +75,7 @@ def has_changes_after(namespace_id: str, position: int) -> bool:
 
 def _sequence(namespace_id: str, since: int, limit: int, tx: Tx) -> None:
     """Gives positions to the oldest `limit` notifications from `since` on that have none."""
-    head = EventHead.objects.select_for_update().get(namespace_id=namespace_id)
+    head = EventHead.objects.select_for_update().get(namespace_id=namespace_id)  # the namespace's counter
     oldest = list(_unsequenced(namespace_id, since).only("pk", "gid")[:limit])
     if since and oldest:
         oldest = _skipped_before(oldest, namespace_id) + oldest
@@ -91,6 +96,7 @@ def _skipped_before(batch: Sequence[Notification], namespace_id: str) -> list[No
 
 
 def _unsequenced(namespace_id: str, since: int) -> QuerySet[Notification]:
+    # Ids are ordered by time, and `id_floor` is the lowest id of an instant.
     return _in_order(namespace_id).filter(position=None, pk__gte=ids.id_floor(since))
 
 

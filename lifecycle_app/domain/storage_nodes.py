@@ -1,4 +1,8 @@
-"""Records which storage node is connected where, and which connection of a node is the current one."""
+"""Records which storage node is connected where, and which connection of a node is the current one.
+
+A *storage node* (`StorageNode`) is a machine that downloads and keeps files. An *Orbit node* (`Node`) is a server, and
+`owner` is this server's identity. A storage node's *rows* are the downloads (`LifecycleTask`) assigned to it.
+"""
 
 from collections.abc import Collection
 from dataclasses import dataclass
@@ -166,9 +170,11 @@ def offline_with_work(rows: QuerySet[Any]) -> QuerySet[Any]:
 
     Those rows make no progress until the node reconnects or an operator reassigns them.
     """
-    # COMPLETE sorts first, so one index entry answers this. For EXISTS, MariaDB would read all of a node's rows.
+    # COMPLETE sorts before every other status, so a node has incomplete rows if its greatest status is another one.
+    # That reads one index entry. For EXISTS, MariaDB would read all of a node's rows.
     statuses = LifecycleTask.objects.filter(storage_node=OuterRef("pk")).order_by("-status").values("status")
     with_work = rows.alias(last_status=Subquery(statuses[:1])).filter(last_status__gt=DisplayStatus.COMPLETE)
     with reading() as tx:
+        # `disconnected_at` is NULL if the server died without recording the end of the connection.
         ended = Q(disconnected_at__isnull=True) | Q(disconnected_at__lt=tx.now_us - OFFLINE_SECONDS * US_PER_SECOND)
         return with_connected(tx, with_work).filter(ended, is_connected=False)

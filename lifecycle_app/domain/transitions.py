@@ -5,6 +5,9 @@ was read, its row count is checked, and a change of state writes an audit entry.
 
 An intent is the authoritative record of a download, and its *row* (a `LifecycleTask`) is what callers see. A
 *generation* is one life of the download, from creation to deletion. A DELETED intent is a *tombstone*.
+
+A *gid* is the integer that identifies a download. The *upstream* is the external service that downloads are submitted
+to. To *announce* a status is to store a notification of it.
 """
 
 import json
@@ -29,7 +32,7 @@ from tasks_app.domain import audit
 from tasks_app.instants import from_datetime, to_datetime
 
 OBJECT_TYPE = "operation"
-NO_OWNER = "-"  # of an adopted row, for which no process calls the upstream
+NO_OWNER = "-"  # the `owner_node_id` of an intent that `adopt` made: no process calls the upstream for it
 DATABASE_ERRORS = (Error, CommitOutcomeUnknown)
 
 
@@ -111,6 +114,7 @@ def adopt(tx: Tx, task: LifecycleTask, *, operation_id: str | None = None) -> Op
         operation_id=operation_id or ids.new_id(tx.now_us),
         legacy=True,
         owner_node_id=NO_OWNER,
+        # The column needs an id although there is no owner, so it gets the lowest id of the row's creation time.
         owner_incarnation=ids.id_floor(from_datetime(task.created_at)),
         submitted_at=task.created_at,
     )
@@ -186,6 +190,7 @@ def set_status(tx: Tx, intent: OperationIntent, task: LifecycleTask, status: Dis
     """Sets the row's display status, with a notification if that changes it; `columns` change with it."""
     is_new = task.status != status
     if columns.get("delivery") is Delivery.WAITING:
+        # A new command waits for the storage node. Mark it as unsent, and wake the thread that sends commands.
         columns |= {"sent_connection_id": None, "sent_at": None}
         tx.after_commit(wakeups.DELIVER.set)
     _save(tx, task, LifecycleTask.objects.filter(pk=task.pk, status=task.status), {"status": status, **columns})
@@ -233,14 +238,15 @@ class ReportedRows:
 
     def write(self, tx: Tx, storage_node_id: str) -> None:
         """Writes the recorded changes and their notifications. Rows with the same change share a statement."""
+        # Primary keys of intents by (state, new revision or None), and of rows by (old status, new status, progress).
         intents: defaultdict[tuple[str, int | None], list[str]] = defaultdict(list)
         tasks: defaultdict[tuple[str, str, int], list[str]] = defaultdict(list)
         for intent, task, revision_before, status_before in self._rows.values():
-            newer = None if intent.last_revision == revision_before else intent.last_revision
-            intents[intent.state, newer].append(intent.pk)
+            new_revision = None if intent.last_revision == revision_before else intent.last_revision
+            intents[intent.state, new_revision].append(intent.pk)
             tasks[status_before, task.status, task.progress].append(task.pk)
-        for (state, newer), keys in intents.items():
-            revision = {} if newer is None else {"last_revision": newer}
+        for (state, new_revision), keys in intents.items():
+            revision = {} if new_revision is None else {"last_revision": new_revision}
             _update_all(OperationIntent.objects.filter(state=state), keys, updated_at=tx.now_us, **revision)
         # The node has these rows: their commands need not be sent again.
         settled = {"delivery": Delivery.SETTLED, "storage_node_id": storage_node_id, "updated_at": tx.now_us}

@@ -2,6 +2,9 @@
 
 Old report receipts and delivered notifications are deleted. Tombstones, metering and intents are kept. A report that is
 repeated after its receipt was deleted cannot undo a download's progress, because its revision is not newer.
+
+An *intent* is the record of a download's submission to the *upstream*, an external service. A *tombstone* is a deleted
+intent, and *metering* is the record of usage. `tenants` limits a summary to some applications, and None means all.
 """
 
 from collections import Counter
@@ -25,6 +28,7 @@ CHECK = "lifecycle"
 
 def register() -> None:
     checks.register(CHECK, _findings)
+    # These two summaries count things that need an operator's attention.
     observation.register_attention_kind("unknown_operations", unknown_intents)
     observation.register_attention_kind("away_storage_nodes", offline_storage_nodes)
     retention.register(retention.aged("reports", "orbit_report_receipt", "receipt_id", _retained_days))
@@ -37,7 +41,9 @@ def _delivered_notifications() -> retention.Kind:
     An undelivered notification is kept, and so are the later ones of its operation. Otherwise it would be the last that
     subscribers see, although its status is out of date.
     """
+    # `aged` makes a rule that deletes old rows that match `where`. Its `find` selects the rows to delete.
     kind = partial(retention.aged, "notifications", "orbit_notification", "notification_id", _retained_days)
+    # COUNT skips NULL, and `next_attempt_at` is NULL if there is nothing left to deliver.
     all_delivered = (
         "(SELECT COUNT(earlier.next_attempt_at) FROM orbit_notification earlier"
         " WHERE earlier.operation_id = orbit_notification.operation_id"
@@ -61,7 +67,7 @@ def unknown_intents(tenants: Tenants = None) -> AttentionSummary:
     """Intents whose outcome at the upstream is not known, of those applications, and how old the oldest of them is."""
     intents = filter_by_tenants(OperationIntent.objects.all(), "namespace__application_id", tenants)
     unknown = intents.filter(state=IntentState.UNKNOWN)
-    # By operation id, which is time-ordered: asking the upstream changes `updated_at`.
+    # Operation ids are ordered by time. `updated_at` would not do, because each lookup at the upstream changes it.
     oldest = unknown.order_by("operation_id").values_list("created_at", flat=True).first()
     by_application = Counter(unknown.values_list("namespace__application__name", flat=True)[: COUNTED_MAX + 1])
     names = tuple(name for name, _count in by_application.most_common())

@@ -3,6 +3,11 @@
 A gid is the integer that identifies a download. Its intent is the authoritative record, and stays as a tombstone after
 the download is deleted. The visible row is deleted with the files. Creating a deleted gid again begins a new generation
 of its intent.
+
+The *upstream* is the external service that downloads are submitted to. A *storage node* is a machine that downloads and
+keeps the files. An operation is *uncertain* until Orbit knows that the upstream accepted it. In the constraints,
+`exactly_when` requires a column to be set if and only if the condition holds, and `only_when` requires NULL unless it
+holds.
 """
 
 from typing import Self, TypeVar

@@ -1,4 +1,9 @@
-"""Models of the records that belong to intents: metering, favourites, reports, notifications, recovery runs."""
+"""Models of the records that belong to intents: metering, favourites, reports, notifications, recovery runs.
+
+A *gid* is the integer that identifies a download. Its *intent* is its authoritative record. A *generation* is one life
+of a gid, from creation to deletion, and has its own operation id. A submission is *certain* once the upstream, an
+external service, is known to have accepted it. *Metering* counts it toward its requester's usage.
+"""
 
 from django.db import models
 from django.db.models import Q
@@ -14,6 +19,8 @@ from tasks_app.models import Namespace
 from tasks_app.models.constraints import at_least, in_range, is_member, only_when
 
 WEEK_LENGTH = len("2026-W48")
+# The statuses that a notification can have. SUBMITTING is never announced. The last two are not statuses of a row: they
+# say that the download was deleted, or was removed because it had never been submitted.
 _NOTIFIED = [
     *(choice for choice in STATUS_CHOICES if choice[0] != DisplayStatus.SUBMITTING),
     ("DELETED", _("Deleted")),

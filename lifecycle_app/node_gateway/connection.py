@@ -2,6 +2,9 @@
 
 Both transports use it. One asyncio task handles a connection sequentially, so the next frame is read only after the
 previous report was committed and acknowledged. Only commands arrive from outside that task.
+
+The *session* (`NodeSession`) is the protocol's state machine, without I/O. Its methods, including `close`, return the
+events that they cause.
 """
 
 from __future__ import annotations
@@ -72,18 +75,18 @@ class NodeConnection:
         self._inbox: asyncio.Queue[bytes | None] = asyncio.Queue(_INBOX_MAX)
         self._loop = asyncio.get_running_loop()
         self._sending = asyncio.Lock()
-        self.has_unsent_commands = False
-        self._closed: Closed | None = None
-        self._is_over = False
-        self.is_closing = False
+        self.has_unsent_commands = False  # While this is true, the gateway delivers no further commands.
+        self._close_event: Closed | None = None  # why this side ended the connection; None if it has not
+        self._has_run_ended = False  # After `run`, nothing reads the inbox.
+        self.is_closing = False  # `close` was called, although the event loop may not have acted on it yet.
         self._tasks: set[asyncio.Task[None]] = set()
-        self.connected: Connected | None = None
+        self.connected: Connected | None = None  # the node's identity, once it is authenticated and recorded
 
     # -- From the transport
 
     async def feed(self, data: bytes | None) -> None:
         """Queues received bytes; None means a disconnect. Waits while the queue of an open connection is full."""
-        if not self._is_over:
+        if not self._has_run_ended:
             await self._inbox.put(data)
 
     # -- From other threads
@@ -126,11 +129,11 @@ class NodeConnection:
                     waiting.extendleft(reversed(follow_ups))  # They are handled next, in their order.
                     await self._flush()
         except OSError:
-            self._closed = self._closed or Closed(*_NOT_READING)
+            self._close_event = self._close_event or Closed(*_NOT_READING)
         except Exception as error:
             # A bug on this side. Nothing was committed or acknowledged, and the node may reconnect.
             telemetry.loop_failed("connection", error)
-            self._closed = Closed(CloseReason.TRY_LATER, "internal error")
+            self._close_event = Closed(CloseReason.TRY_LATER, "internal error")
         finally:
             await self._finish()
 
@@ -157,10 +160,10 @@ class NodeConnection:
                 return await self._negotiated(self.connected, event)
             case TaskReport() if self.connected:
                 await self._reported(self.connected, event)
-            case FrameType():
+            case FrameType():  # the type of a frame that the session ignored
                 telemetry.legacy_message_ignored(self._name, int(event))
             case Closed():
-                self._closed = event
+                self._close_event = event
         return []
 
     async def _identify(self, identity: Identity) -> list[Event]:
@@ -189,13 +192,13 @@ class NodeConnection:
 
     async def _negotiated(self, connected: Connected, protocol: StorageProtocol) -> list[Event]:
         try:
-            current = await self._run(lambda: storage_nodes.negotiated(connected, protocol))
+            is_current_connection = await self._run(lambda: storage_nodes.negotiated(connected, protocol))
         except UNAVAILABLE_ERRORS:
             return self._session.close(*_DATABASE_UNAVAILABLE)
-        if not current:
+        if not is_current_connection:
             return self._session.close(*REPLACED)
         telemetry.node_negotiated(connected.name, protocol)
-        wakeups.DELIVER.set()
+        wakeups.DELIVER.set()  # The gateway can now send this node's commands.
         return []
 
     async def _reported(self, connected: Connected, report: TaskReport) -> None:
@@ -220,8 +223,8 @@ class NodeConnection:
 
     async def _end(self, reason: CloseReason, detail: str) -> None:
         """Closes the session and the transport from outside the connection's own task, and wakes that task."""
-        if self._session.close(reason, detail):
-            self._closed = Closed(reason, detail)
+        if self._session.close(reason, detail):  # It returns no event if the session was closed already.
+            self._close_event = Closed(reason, detail)
         await self._transport.close(reason, detail)
         if self._inbox.empty():
             self._inbox.put_nowait(None)  # wakes `_next_events`
@@ -233,12 +236,13 @@ class NodeConnection:
 
     async def _finish(self) -> None:
         """Cleans up when `run` ends: closes the transport, logs the reason and records the disconnect."""
-        self._is_over = True
+        self._has_run_ended = True
         self._gateway.set_buffered(self, 0)
         while not self._inbox.empty():
             self._inbox.get_nowait()  # unblocks `feed`, because the inbox is no longer read
-        closed = self._closed
+        closed = self._close_event
         reason, detail = (None, "the storage node disconnected") if closed is None else (closed.reason, closed.detail)
+        # The session only has to stop. Its event is discarded, so the substitute reason is never seen.
         self._session.close(reason or CloseReason.PROTOCOL, detail)
         await self._transport.close(reason, detail)
         telemetry.node_closed(self._name, self.peer, reason, detail)

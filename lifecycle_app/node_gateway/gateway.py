@@ -2,6 +2,10 @@
 
 There is one gateway per process, for both TCP and WebSocket. From the first connection on, a thread polls twice a
 second for commands that any process committed, and immediately after a commit in this process.
+
+A *storage node* is a machine that downloads and keeps the files. A *command* tells it to download or delete something.
+A connection is *identified* once its node has authenticated, and then has a `Connected` record. The *startup recovery*
+resolves the submissions that crashed servers left open.
 """
 
 from __future__ import annotations
@@ -54,7 +58,7 @@ class NodeGateway:
         self._open: dict[NodeConnection, None] = {}  # identified or not, oldest first
         self._identified: dict[str, tuple[Connected, NodeConnection]] = {}  # by storage node
         self._buffered: dict[NodeConnection, int] = {}  # bytes of incomplete frames
-        self._held_bytes = 0
+        self._held_bytes = 0  # the sum of `_buffered`
         # The first connection sets this. Until then, the delivery thread has nothing to send or to clean up.
         self._delivery_needed = threading.Event()
         self._stopping = threading.Event()
@@ -167,9 +171,10 @@ class NodeGateway:
 
     def _deliver_until_stopped(self) -> None:
         self._delivery_needed.wait()
-        checked_at = 0.0
+        checked_at = 0.0  # long ago, so that the first round checks
         while not self._stopping.is_set():
-            # Each scan covers all connections, and each new connection triggers one. Under overload, only poll.
+            # Each new connection sets DELIVER, and each scan covers all connections. That is too costly under overload,
+            # so the thread then ignores DELIVER and waits for the whole interval.
             wakeup = self._stopping if self._load.is_heavy else wakeups.DELIVER
             wakeup.wait(limits.DELIVERY_SCAN_SECONDS)
             wakeups.DELIVER.clear()
@@ -191,10 +196,12 @@ class NodeGateway:
         """Sends pending commands to this process's storage nodes. Does nothing until recovery has succeeded."""
         ready = {}
         for connected, connection in self.identified().items():
+            # `protocol` is None until it has been negotiated.
             if connection.protocol and not connection.has_unsent_commands:
                 ready[connected] = connection
         if not ready or not self.order.may_dispatch:
             return
+        # Give unassigned downloads to storage nodes. Then take each node's commands, which marks them as sent.
         delivery.assign_waiting({connected.namespace_id for connected in ready})
         for connected in delivery.with_work(ready):
             protocol = ready[connected].protocol
@@ -207,6 +214,7 @@ class NodeGateway:
     def _close_invalid(self) -> None:
         """Closes connections that were replaced on another server, or whose credential is no longer valid."""
         connections = self.identified()
+        # This corrects the database where it lists a connection that this process no longer has.
         storage_nodes.clear_stale_connections(self.owner, connections)
         if not connections:
             return

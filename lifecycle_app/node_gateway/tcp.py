@@ -1,4 +1,8 @@
-"""The TCP endpoint of storage nodes (`ORBIT_NODE_ADDR`, `manage.py orbit_node_gateway`)."""
+"""The TCP endpoint of storage nodes (`ORBIT_NODE_ADDR`, `manage.py orbit_node_gateway`).
+
+A *storage node* is a machine that downloads and keeps the files. `NodeConnection` speaks the protocol, and the gateway
+limits the number of connections. This module moves the bytes.
+"""
 
 import asyncio
 import contextlib
@@ -98,7 +102,7 @@ async def _serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, con
         with contextlib.suppress(OSError):  # treat a connection reset as EOF
             while data := await reader.read(READ_BYTES):
                 await connection.feed(data)
-        await connection.feed(None)
+        await connection.feed(None)  # None reports the disconnect.
 
     reading = asyncio.create_task(read())
     try:

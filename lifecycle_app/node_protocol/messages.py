@@ -3,6 +3,10 @@
 Types 0 to 9 are frozen, because old nodes reject unknown fields. Unknown fields from nodes are ignored, because other
 node implementations add their own state to an entry. A known name with a different spelling (`operationIDs`) is
 rejected, because ignoring it would acknowledge a report that was not understood.
+
+A *node* here is a storage node, a machine that downloads and keeps files. A *gid* is the integer that identifies a
+download. An *operation id* identifies one submission of it. A *legacy* node speaks the protocol before v2, which calls
+a download a gallery.
 """
 
 import json
@@ -93,7 +97,7 @@ def _frame(frame_type: FrameType, **members: Any) -> bytes:
 
 
 def parse(frame: Frame) -> Identity | StorageProtocol | TaskReport:
-    """Parses a node's frame of type 0, 3, 10 or 12. A hello becomes the negotiated protocol. Raises FrameRefused."""
+    """Parses a node's frame of a type in `_PARSERS`. A hello becomes the negotiated protocol. Raises FrameRefused."""
     try:
         document = parse_document(frame.body, depth_max=limits.FRAME_JSON_DEPTH_MAX)
         if document.kind != "object":
@@ -111,7 +115,10 @@ class _Invalid(Exception):
 
 
 class _Members:
-    """The members of an object, read by type."""
+    """The members of a JSON object, read by type. The methods raise _Invalid if a member is missing or wrong.
+
+    `known` lists the names that the message defines, only so that other spellings of them can be rejected.
+    """
 
     def __init__(self, node: JsonNode, *known: str) -> None:
         self._members = node.members()
@@ -125,6 +132,7 @@ class _Members:
         return key in self._members and self._members[key].kind != "null"
 
     def node(self, key: str, kind: str, what: str, *, size_max: int | None = None) -> JsonNode:
+        """Returns the member, which must be of this JSON `kind`. `what` describes it in the error message."""
         node = self._members.get(key)
         if node is None or node.kind != kind or (size_max is not None and node.size > size_max):
             raise _Invalid(f"{key} must be {what}")
@@ -214,6 +222,7 @@ def _reported_task(entry: _Members, operation_ids: dict[int, str]) -> ReportedTa
     progress = entry.integer("progress", 0, 100) if entry.has("progress") else None
     deleted = entry.has("deleted") and entry.node("deleted", "boolean", "a boolean").boolean
     error = entry.node("error", "string", "a string").text if entry.has("error") else None
+    # The text is stored as evidence, so NUL characters are replaced and its length is limited.
     error = error and error.replace("\x00", "�")[: limits.NODE_ERROR_LENGTH_MAX]
     return ReportedTask(gid, status, progress, deleted, error, operation_ids.get(gid))
 

@@ -5,6 +5,9 @@ against the messages that the codec builds, accepts and rejects.
 
 The server's messages allow no additional fields. A node's messages do, because other node implementations add their own
 state to an entry. Those fields are ignored.
+
+A *node* here is a storage node, a machine that downloads and keeps files, and the *site* is the server. A *gid* is the
+integer that identifies a download.
 """
 
 from typing import Final
@@ -113,6 +116,7 @@ def _description() -> str:
 
 
 def _values() -> dict[str, Schema]:
+    """Returns the schemas of single values, which the messages refer to by name."""
     printable = "^[^\\u0000-\\u001f\\u007f-\\u009f]*$"
     node_name = (
         "Printable characters, with no leading or trailing space. A new connection replaces an existing one with "
@@ -133,6 +137,7 @@ def _values() -> dict[str, Schema]:
 
 
 def _from_node() -> dict[str, Schema]:
+    """Returns the schemas of a node's messages. `open_object` takes the required members, then the optional ones."""
     token = {
         "type": ["string", "null"],
         "maxLength": codec.TOKEN_LENGTH_MAX,
@@ -190,6 +195,7 @@ def _from_site() -> dict[str, Schema]:
 
 
 def _closed(**required: Schema) -> Schema:
+    """Returns the schema of an object with exactly these members."""
     return exact_object(required)
 
 
@@ -203,6 +209,7 @@ def _channel(description: str, messages: _Messages) -> Schema:
 
 
 def _receive(name: str) -> Schema:
+    """Returns the AsyncAPI operation that receives this message. Only a report has a reply."""
     operation = {"action": "receive", **asyncapi.on("node", name), "security": asyncapi.SECURITY}
     return {**operation, "reply": asyncapi.on("site", "report_ack")} if name == "report" else operation
 

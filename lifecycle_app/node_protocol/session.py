@@ -20,11 +20,11 @@ from lifecycle_app.states import AckResult, StorageProtocol
 
 
 class SessionState(Enum):
-    OPEN = auto()
-    IDENTIFYING = auto()
-    NEGOTIATING = auto()
+    OPEN = auto()  # waits for the node's identity
+    IDENTIFYING = auto()  # waits for the caller to authenticate the node
+    NEGOTIATING = auto()  # waits for the node's hello
     V2 = auto()
-    LEGACY = auto()
+    LEGACY = auto()  # the protocol before version 2, in which reports are not acknowledged
     CLOSED = auto()
 
 
@@ -156,6 +156,7 @@ class NodeSession:
                 if isinstance(event, Identity):
                     self.state, self.deadline = SessionState.IDENTIFYING, None
                 elif isinstance(event, StorageProtocol):
+                    # A hello was parsed into V2 or LEGACY, and the states have the same names.
                     self.state, self.deadline = SessionState[event.name], None
                 events.append(event)
         except FrameRefused as refused:

@@ -8,6 +8,10 @@ repeated: it makes one request and classifies the response. Any ambiguous outcom
     4xx                                                      REFUSED
     anything else: 5xx, a redirect, another 2xx, a body      UNKNOWN
     that is not a JSON object, timeout, connection error
+
+The *upstream* is the external service that downloads are submitted to. A *gid* is the integer that identifies a
+download. A *generation* is one life of a gid, from creation to deletion, and has its own operation id. *Evidence* is
+what an operator is shown about a call.
 """
 
 from dataclasses import dataclass, field
@@ -23,7 +27,7 @@ from tasks_app.outbound.http_call import CallFault, CallResult, call_once
 from tasks_app.wire.strict_json import JsonNode, parse_document
 
 Evidence = dict[str, Any]
-QUANTITY_DEFAULT = 1
+QUANTITY_DEFAULT = 1  # the usage that is counted if the upstream reports no size
 
 
 @dataclass(frozen=True)
@@ -147,6 +151,7 @@ def evidence_of(request: str, answer: CallResult) -> Evidence:
 
 def excerpt(body: bytes) -> str:
     """The beginning of an answer, safe to show: no control characters, whatever the bytes were."""
+    # A character takes at most 4 bytes in UTF-8.
     text = body[: 4 * limits.UPSTREAM_EXCERPT_LENGTH_MAX].decode("utf-8", errors="replace")
     return "".join(c if c.isprintable() else " " for c in text)[: limits.UPSTREAM_EXCERPT_LENGTH_MAX]
 

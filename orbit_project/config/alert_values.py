@@ -1,4 +1,8 @@
-"""Types of the settings that say where alerts go."""
+"""Types of the settings that say where alerts go.
+
+Each type is a `Kind`: a description of the expected text, and a parser. A parser raises InvalidValue to add advice to
+the error message, and otherwise a bare ValueError.
+"""
 
 import re
 from dataclasses import dataclass, field, replace
@@ -33,6 +37,7 @@ def _parse_mail_server(value: str) -> MailServer:
     if bool(user) != bool(password) or not (user + password).isascii():
         raise InvalidValue("A login needs both a user and a password, in ASCII.")
     has_tls = parts.scheme == "smtps"
+    # The standard ports: 465 for TLS, 587 for a login after STARTTLS, and 25 without a login.
     plain_port = 587 if user else 25
     return MailServer(parts.hostname, parts.port or (465 if has_tls else plain_port), has_tls, user, password)
 
@@ -45,8 +50,8 @@ def _parse_address(value: str) -> str:
 
 def _parse_chat_url(value: str) -> str:
     """Validates a webhook's URL. It may have a query, because some services put their token there."""
-    WEB_URL.parse(value.partition("?")[0])
-    if not re.fullmatch(r"[!-~]+", value) or "#" in value:
+    WEB_URL.parse(value.partition("?")[0])  # only to raise if the part before the query is invalid
+    if not re.fullmatch(r"[!-~]+", value) or "#" in value:  # `!-~` is printable ASCII without the space.
         raise ValueError
     return value
 

@@ -90,6 +90,7 @@ def _setting(
     kind: Kind, default: str | None, meaning: str, *, unit: str = "", secret: bool = False, default_note: str = ""
 ) -> Any:
     """A field of `Configuration` and the variable that it is read from, which has the field's name."""
+    # A field does not know its name yet. `VARIABLES` completes this call with `name` and `attribute`.
     variable = partial(Variable, kind, default, meaning, unit, secret, default_note)
     return dataclasses.field(metadata={"variable": variable})
 
@@ -364,7 +365,10 @@ BY_NAME: Final = {variable.name: variable for variable in VARIABLES}
 
 @dataclass(frozen=True, slots=True)
 class Relation:
-    """A constraint between settings. `expected` completes the sentence "`name` must be …"."""
+    """A constraint between settings. `expected` completes the sentence "`name` must be …".
+
+    `holds` checks the constraint. If it is broken, `found` describes the actual values for the error message.
+    """
 
     name: str
     expected: str
@@ -449,7 +453,7 @@ def load(environ: Mapping[str, str], *, base: Path | None = None) -> Configurati
             problems.append(variable.problem(text, error))
     if problems:
         raise ConfigurationError("\n".join(problems))
-    if name := instance_name(environ):
+    if name := instance_name(environ):  # only on Cloud Run, where the host name is not unique
         given.setdefault("node_id", name)
     if "database_url" not in given and base is not None and (base / DEFAULT_DATABASE_FILE).is_file():
         return _complete(given, database_url=parse_database_url(DEFAULT_DATABASE_URL))
@@ -474,6 +478,7 @@ def _complete(given: Mapping[str, Any], **overrides: Any) -> Configuration:
             "retain_audit_days", min(known["retain_tasks_days"], known["retain_audit_days"])
         ),
     }
+    # Later entries win. `given` and `overrides` are repeated so that they also take precedence over `derived`.
     configuration = Configuration(**{**known, **derived, **given, **overrides}, given=given)
     required = {
         "ORBIT_DATABASE_URL": f"{values.DATABASE_URL.expected} (required unless ORBIT_DEBUG is 1)",
@@ -497,6 +502,7 @@ def default_node_id(address: Address) -> str:
 
 def _unknown_names(environ: Mapping[str, str]) -> Iterator[str]:
     """Yields a problem for each `ORBIT_…` variable that is neither a setting nor meant for another program."""
+    # `service_links` are the variables that Kubernetes or Docker sets for a service whose name begins with `orbit`.
     for name in sorted(environ.keys() - BY_NAME.keys() - FOREIGN_NAMES - service_links(environ)):
         if trimmed(name) in BY_NAME.keys() | FOREIGN_NAMES:
             continue

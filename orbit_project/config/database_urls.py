@@ -58,11 +58,12 @@ class DatabaseUrl:
 
     @property
     def option(self) -> dict[str, str]:
+        """A new dict of `options`, which the caller may change."""
         return dict(self.options)
 
     @property
     def ssl_mode(self) -> str | None:
-        """The mode in force: any TLS file asks for full verification. None leaves TLS to the client library."""
+        """MySQL's TLS mode. A TLS file makes full verification the default. None leaves TLS to the client library."""
         has_tls_file = any(name in TLS_FILE_OPTIONS for name in self.option)
         return self.option.get("ssl_mode", "VERIFY_IDENTITY" if has_tls_file else None)
 
@@ -132,14 +133,14 @@ def _parse_mysql(value: str) -> DatabaseUrl:
     name = unquote(parts.path.removeprefix("/"))
     if not re.fullmatch(r"[^/\x00-\x1f`]{1,64}", name):
         raise InvalidValue("The database name must have 1 to 64 characters, without slashes or backticks.")
-    options = _parse_options(parts.query)
+    options = _parse_mysql_options(parts.query)
     if not parts.hostname and "unix_socket" not in options and not has_option_file:
         raise InvalidValue("The host is missing.")
     user, password = unquote(parts.username or ""), unquote(parts.password or "")
     return DatabaseUrl("mysql", name, user, password, parts.hostname or "", port, tuple(options.items()))
 
 
-def _parse_options(query: str) -> dict[str, str]:
+def _parse_mysql_options(query: str) -> dict[str, str]:
     """The options by their usual names. `SSL-CA` is `ssl_ca`, as in the option files of the MySQL client."""
     options: dict[str, str] = {}
     for written_name, text in parse_qsl(query, keep_blank_values=True):
@@ -167,11 +168,13 @@ def _check_tls_options(options: dict[str, str]) -> None:
 
 def _parse_postgresql(after_scheme: str) -> DatabaseUrl:
     parts = _POSTGRESQL_URL.fullmatch(after_scheme)
+    # An @ before the query's first = suggests that an unencoded ? in the password was taken for the query's start.
     if parts is None or re.match(r"[^=]*@", parts["query"] or ""):
         raise InvalidValue(f"The URL is malformed. {_ENCODING_ADVICE}")
     if "\x00" in unquote(after_scheme):
         raise InvalidValue("The URL must not contain %00.")
     options = _parse_postgresql_options(parts["query"] or "")
+    # As in libpq, a parameter in the query overrides the same part of the URL.
     user = options.pop("user", unquote(parts["user"] or ""))
     password = options.pop("password", unquote(parts["password"] or ""))
     name = options.pop("dbname", unquote(parts["name"] or ""))
@@ -181,7 +184,7 @@ def _parse_postgresql(after_scheme: str) -> DatabaseUrl:
     hosts, ports = options.pop("host", hosts), options.pop("port", ports)
     if not all(re.fullmatch(r"[0-9]{0,5}", port) and int(port or 0) <= 65535 for port in ports.split(",")):
         raise InvalidValue(_PORT_ADVICE)
-    if re.search(r"[,/@]", hosts + ports):  # several hosts, or a socket
+    if re.search(r"[,/@]", hosts + ports):  # Several hosts, or a socket (/path or @name), stay in the options.
         address = [(key, text) for key, text in (("host", hosts), ("port", ports)) if text.strip(",")]
         return DatabaseUrl("postgresql", name, user, password, options=(*address, *options.items()))
     return DatabaseUrl("postgresql", name, user, password, hosts, int(ports) if ports else None, tuple(options.items()))

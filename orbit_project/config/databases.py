@@ -70,7 +70,8 @@ def database_settings(url: DatabaseUrl, *, base: Path) -> dict[str, Any]:
             "ENGINE": "tasks_app.databases.sqlite",
             "NAME": str(base / url.name),
             "OPTIONS": {
-                # A transaction that begins as a reader and then writes fails at once, whatever the time-out.
+                # Take the write lock at BEGIN. A transaction that began as a reader would fail at once if it met
+                # another writer, whatever the time-out.
                 "transaction_mode": "IMMEDIATE",
                 "timeout": time_limits.SQLITE_LOCK_SECONDS,
                 "init_command": "PRAGMA journal_mode=WAL; PRAGMA synchronous=FULL; PRAGMA foreign_keys=OFF",
@@ -78,7 +79,7 @@ def database_settings(url: DatabaseUrl, *, base: Path) -> dict[str, Any]:
         }
     if url.engine == "postgresql":
         return {**common, **_postgresql_settings(url)}
-    option = url.option
+    option = url.option  # What follows is for MySQL and MariaDB.
     return {
         **common,
         "ENGINE": "tasks_app.databases.mysql",
@@ -104,7 +105,7 @@ def database_settings(url: DatabaseUrl, *, base: Path) -> dict[str, Any]:
 
 
 def _postgresql_settings(url: DatabaseUrl) -> dict[str, Any]:
-    option = url.option
+    option = url.option  # a copy, so `url.option` below still has the host after it is popped here
     return {
         "ENGINE": "tasks_app.databases.postgresql",
         "NAME": url.name,
@@ -154,4 +155,4 @@ def _system_authorities() -> dict[str, str]:
 def _uses_mariadb_connector() -> bool:
     import MySQLdb  # noqa: PLC0415  (an optional dependency)
 
-    return str(MySQLdb.get_client_info()).startswith("3.")
+    return str(MySQLdb.get_client_info()).startswith("3.")  # MySQL's own library reports 5.x or later.

@@ -26,11 +26,13 @@ def _parse_entry(text: str) -> LoginKey:
     return LoginKey(application, key)
 
 
+# The type of a setting that is a list of entries. `LOGIN_KEY_LIST` is the same type with one more check.
 _ENTRIES: Final = list_of("application=key", _parse_entry, separator=",")
 
 
 def _parse(text: str) -> tuple[LoginKey, ...]:
     entries: tuple[LoginKey, ...] = _ENTRIES.parse(text)
+    # An entry may be repeated exactly. If there are fewer keys than distinct entries, two applications share one.
     if len({entry.key for entry in entries}) != len(set(entries)):
         raise InvalidValue("Two applications cannot have the same key.")
     return entries

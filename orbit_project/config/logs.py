@@ -61,12 +61,13 @@ class DirectLogger:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._level = logging.getLogger(name)
+        self._stdlib_logger = logging.getLogger(name)
 
     def info(self, event: str, **fields: Any) -> None:
-        if self._level.isEnabledFor(logging.INFO):
+        if self._stdlib_logger.isEnabledFor(logging.INFO):
             now = datetime.now(UTC).isoformat().replace("+00:00", "Z")
             event_dict = {**fields, "event": event, "level": "info", "logger": self._name, "timestamp": now}
+            # The last renderer turns the dict into the text of the line.
             for render in _renderers:
                 event_dict = render(None, "info", event_dict)
             with contextlib.suppress(OSError):  # as in `logging`, a full disk drops the line but fails no request

@@ -16,6 +16,7 @@ def service_links(environ: Mapping[str, str]) -> set[str]:
     """
     ports = [name for name, value in environ.items() if name.endswith("_PORT") and value.startswith(_LINK_SCHEMES)]
     prefixes = {name.removesuffix("PORT") for name in ports}
+    # A name qualifies if it can be split, after any underscore, into one of the prefixes and a link's suffix.
     return {
         name
         for name in environ
@@ -27,4 +28,5 @@ def service_links(environ: Mapping[str, str]) -> set[str]:
 def instance_name(environ: Mapping[str, str]) -> str | None:
     """A unique name on Cloud Run, where all instances have the same host name. None elsewhere."""
     service = next((environ[name] for name in _CLOUD_RUN_NAMES if environ.get(name)), None)
+    # The service's name is shortened, so that the result fits into the 64 characters of a node id.
     return service and f"{service[:40]}/{secrets.token_hex(6)}"

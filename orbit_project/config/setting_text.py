@@ -9,6 +9,8 @@ FOUND_LENGTH_MAX: Final = 120
 # White space, the byte order mark, and the zero-width space that comes along when text is copied from a web page.
 _PADDING: Final = re.compile(r"\A[\s\ufeff\u200b]+|[\s\ufeff\u200b]+\Z")
 _QUOTE_PAIRS: Final = ('""', "''", "“”", "\u2018\u2019")
+# The password, after `user:`, is matched but not captured. `place` is the host and port, and `rest` is the query or the
+# fragment with its leading ? or #.
 _URL: Final = re.compile(
     r"(?P<scheme>[\w+.-]+://)"
     r"(?:(?P<user>[^:/?#@\s]*):[^?#=]*@)?"
@@ -44,7 +46,7 @@ def for_message(text: str) -> str:
 def without_password(url: str, *, show_path: bool = True) -> str:
     """A URL without its password, query and fragment. Text whose parts cannot be told apart is hidden as a whole.
 
-    A password that should have been percent-encoded may hold any character: it ends at the last @.
+    A password that was not percent-encoded may itself contain @, so it is taken to end at the last @.
     """
     match = _URL.fullmatch(url)
     if match is None:

@@ -33,10 +33,10 @@ Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 class Kind:
     """How one kind of value is read from text, shown again, and described."""
 
-    expected: str
+    expected: str  # describes valid text, after the word "expected" in an error message
     parse: Callable[[str], Any]
     show: Callable[[Any], str] = str
-    found: Callable[[str], str] = for_message  # a wrong text in an error message; it must not show a password
+    found: Callable[[str], str] = for_message  # formats invalid text for an error message, without any password
     unset: Any = None  # the value of a setting that is not given and has no default
     clean: Callable[[str], str] = unquoted  # applied before `parse`
 
@@ -119,7 +119,7 @@ def parse_address(value: str) -> Address:
     if not match or int(match[3]) > 65_535:
         raise ValueError(f"not an address: {value!r}")
     if match[1] is not None:
-        ipaddress.IPv6Address(match[1])
+        ipaddress.IPv6Address(match[1])  # only to raise ValueError if the text in brackets is invalid
     return Address(match[1] or match[2] or ALL_INTERFACES, int(match[3]))
 
 
@@ -181,7 +181,7 @@ def _parse_web_url(value: str) -> str:
     if parts.port == 0 or " " in value:
         raise ValueError
     if parts.username is not None or parts.query:
-        raise ValueError  # credentials have a setting of their own, and paths are appended to it
+        raise ValueError  # Credentials have their own setting. A query would break the paths that Orbit appends.
     return value.rstrip("/")
 
 
@@ -190,7 +190,7 @@ WEB_URL: Final = Kind(
     _parse_web_url,
     found=partial(without_password, show_path=False),  # the path of a webhook is often its secret
 )
-WEBHOOK_URL: Final = replace(WEB_URL, show=WEB_URL.found)
+WEBHOOK_URL: Final = replace(WEB_URL, show=WEB_URL.found)  # hides the path of a valid value too
 IGNORED: Final = Kind("any text", str, show=lambda value: HIDDEN)
 
 

@@ -22,7 +22,7 @@ def is_tracing_enabled(environ: Mapping[str, str]) -> bool:
 
 def start_tracing_if_enabled() -> None:
     """Raises CommandError if tracing is enabled and the extra is not installed."""
-    if not settings.TRACES_WANTED:
+    if not settings.TRACES_WANTED:  # the result of `is_tracing_enabled`
         return
     try:
         from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter

@@ -15,12 +15,14 @@ from django.utils import autoreload
 
 from tasks_app.shared.stop_signals import request_stop, stop_signals
 
-RELOAD_STATUS = 3  # Django's. Its own `runserver` takes the place of either process while an app cannot be imported.
+# The exit status with which the child asks to be restarted. It must equal Django's, because while an app cannot be
+# imported, Django's own `runserver` runs in place of the parent or the child.
+RELOAD_STATUS = 3
 
 
 def run_with_reloader(load: Callable[[], None], serve: Callable[[Callable[[], None]], None]) -> None:
     """Runs `load` and then `serve` in a child process. `serve` calls its argument once it handles SIGTERM."""
-    if os.environ.get(autoreload.DJANGO_AUTORELOAD_ENV) != "true":
+    if os.environ.get(autoreload.DJANGO_AUTORELOAD_ENV) != "true":  # This is the parent.
         sys.exit(_run_children())
     try:
         autoreload.check_errors(load)()
@@ -30,6 +32,7 @@ def run_with_reloader(load: Callable[[], None], serve: Callable[[Callable[[], No
         autoreload.run_with_reloader(autoreload.raise_last_exception)  # prints the error, and waits for a change
         return
     changed = threading.Event()
+    # `serve` starts the watcher's thread when it is ready, and returns when the node has stopped.
     serve(threading.Thread(target=_stop_on_change, args=[changed], name="orbit-reloader", daemon=True).start)
     if changed.is_set():
         sys.exit(RELOAD_STATUS)
@@ -40,7 +43,7 @@ def _run_children() -> int:
     environ = {**os.environ, autoreload.DJANGO_AUTORELOAD_ENV: "true"}
     while True:
         child = subprocess.Popen(autoreload.get_child_arguments(), env=environ, close_fds=False)  # noqa: S603
-        with stop_signals(child.terminate) as received:
+        with stop_signals(child.terminate) as received:  # `received` lists the stop signals that arrive.
             status = child.wait()
         if received:
             return 0

@@ -51,8 +51,9 @@ class Command(DjangoMigrate):
         connection = connections[options["database"]]
         connection.close()  # the system checks opened it with a node's timeouts
         pre_migrate.connect(prepare_plan, sender=apps.get_app_config("tasks_app"))  # Every app sends the same plan.
-        waits = WaitReporter(self.stderr.write)
+        waits = WaitReporter(self.stderr.write)  # tells the user why the command is waiting
         try:
+            # `long_statements` replaces a server's short timeouts, which a migration of a large table would exceed.
             with backend_of(connection).long_statements(), connection.execute_wrapper(waits):
                 self._migrate_when_tables_are_free(connection, waits, options)
         except MigrationLockTimeout:
@@ -68,7 +69,8 @@ class Command(DjangoMigrate):
     ) -> None:
         """Retries a migration that could not lock a table.
 
-        The migration lock is free between tries, because 1.9.0 and earlier releases need it to start.
+        The migration lock lets one process migrate at a time. It is released between tries, because servers of 1.9.0
+        and earlier need it to start.
         """
         self._chosen_verbosity = options["verbosity"]
         while not self._try_to_migrate(connection, waits, options):
@@ -79,7 +81,7 @@ class Command(DjangoMigrate):
 
     def migration_progress_callback(self, action: str, migration: Any = None, fake: bool = False) -> None:
         if action in ("apply_success", "unapply_success"):
-            self.verbosity = self._chosen_verbosity  # A silent retry has got past its table.
+            self.verbosity = self._chosen_verbosity  # Retries run at verbosity 0 until a migration succeeds.
         super().migration_progress_callback(action, migration, fake)
 
     def before_pause(self) -> None:
@@ -87,7 +89,8 @@ class Command(DjangoMigrate):
 
     def _try_to_migrate(self, connection: BaseDatabaseWrapper, waits: WaitReporter, options: dict[str, Any]) -> bool:
         """Returns False if a migration met another transaction. It was then rolled back, or can be repeated."""
-        # Taking the lock creates its table or file. Django applies `--prune` even with `--plan` or `--check`.
+        # A read-only run takes no lock, because that would create the lock's table or file. A run with `--prune` is not
+        # read-only: Django applies that option even with `--plan` or `--check`.
         is_read_only = (options["plan"] or options["check_unapplied"]) and not options["prune"]
         on_busy = partial(self._wait_only_if_needed, connection, waits, options)
         with nullcontext() if is_read_only else backend_of(connection).upkeep.migration_lock(on_busy):
@@ -131,6 +134,8 @@ def prepare_plan(plan: Sequence[tuple[Migration, bool]], using: str, **kwargs: o
     For speed, each operation rebuilds only the model classes that it needs. If the database can roll back schema
     changes, each migration is recorded as applied in the transaction that applies it.
     """
-    limit_rendering(plan)  # This comes first, or it would render all models for the operation added below.
+    # `record_atomically` adds an operation to the migrations. If `limit_rendering` ran after it, all models would be
+    # rendered for that operation.
+    limit_rendering(plan)
     if connections[using].features.can_rollback_ddl:
         record_atomically(plan)

@@ -29,6 +29,10 @@ The node sends these lines. It stops when the socket is shut down or the parent 
     restored ID   in its place, if the database has lost the task `last_sent`; `restored-copy ID` for such a copy
     ready         when it accepts requests
     login_refused with the database's message as JSON, if it keeps refusing the login; the parent should exit
+
+The parent may be of an older release, which omits the keys that it does not know. A *copy* is a database that was
+duplicated from another, and must be confirmed before a node uses it. *Admission* is the parent's answer that lets the
+node use the database.
 """
 
 import asyncio
@@ -75,7 +79,7 @@ from tasks_app.runtime.periodic import Loop
 from tasks_app.shared.driver_errors import refuses_login
 
 POLL_SECONDS = 0.2
-EXIT_POLL_SECONDS = 5.0  # where the system reports the parent's exit
+EXIT_POLL_SECONDS = 5.0  # replaces POLL_SECONDS where the system reports the parent's exit
 HEARTBEAT_SECONDS = 1.0
 DRAIN_SECONDS = 5.0  # The parent's worker has already drained, so this is only for the requests of other processes.
 EXIT_SECONDS = 10.0
@@ -91,7 +95,8 @@ class Command(BaseCommand):
             raise CommandError("only `manage.py orbit` can run this command; use orbit_serve")
         # systemd and Heroku send SIGTERM to every process, but the worker needs its node until it has drained.
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
-        signal.signal(signal.SIGINT, signal.default_int_handler)  # `Parent` uses it, and it may have been ignored.
+        # `Parent.watch` stops the node with SIGINT, which this process may have inherited as ignored.
+        signal.signal(signal.SIGINT, signal.default_int_handler)
         line = sys.stdin.readline()
         if not line:
             return  # The parent has already stopped.
@@ -109,7 +114,7 @@ class Command(BaseCommand):
                 _set_up(setup)
         watch_login(parent.report_refused_login)
         _trust_project(setup)
-        guard.install()
+        guard.install()  # From now on, transactions are refused if the database is a copy or is being recovered.
         connection.close()
         try:
             start_tracing_if_enabled()
@@ -177,7 +182,7 @@ def _obstacles(setup: dict[str, Any], *, is_copy: bool) -> list[str]:
     if "tenant" not in setup:
         return []
     tenant = setup["tenant"]
-    outbox = None if is_copy else _outbox(setup)  # Confirming a copy releases its namespaces.
+    outbox = None if is_copy else _outbox(setup)  # Confirming a copy makes it forget the outboxes of the original.
     with as_command_errors():
         found = objections_to_project(
             tenant["application"], tenant["namespace"], tenant["policy"], tenant["tokens"], outbox
@@ -194,6 +199,7 @@ def _set_up(setup: dict[str, Any]) -> None:
     if "tenant" in setup:
         with as_command_errors():
             set_up_project(**setup["tenant"], outbox=_outbox(setup), actor=audit.command("orbit"))
+        # This loop keeps the project's tokens from expiring.
         renewal(setup["tenant"]["tokens"], actor=audit.command("orbit")).start()
     elif not Path(setup["bootstrap"]["credentials"]).exists():
         call_command("orbit_bootstrap", *setup["bootstrap"]["arguments"])
@@ -278,11 +284,11 @@ class Parent:
             while os.getppid() == self._pid:
                 readable, _, _ = select.select([self._channel.fileno(), *exits], [], [], seconds)
                 if self._channel.fileno() in readable:
-                    if not self._channel.recv(1):
+                    if not self._channel.recv(1):  # An answer is one byte, a newline. No byte means end of file.
                         break
                     self._admitted.set()
         self.has_disconnected = True
-        if self._loop is not None:
+        if self._loop is not None:  # The node is serving, so let it stop in order before the exit is forced.
             if self._is_burst:
                 catch_up(CATCH_UP_SECONDS)
             os.kill(os.getpid(), signal.SIGINT)

@@ -26,18 +26,18 @@ class Command(BaseCommand):
     requires_system_checks: list[str] = []
 
     def handle(self, *args: Any, **options: Any) -> None:
-        watchdog.start()
-        first_start.watch()
-        CopyGuard().install()
+        watchdog.start()  # ends the process if a thread dies or hangs
+        first_start.watch()  # lets work wait if `migrate` has not run yet
+        CopyGuard().install()  # refuses transactions while the database is a copy or is being recovered
         with pooling(settings.ORBIT.database_connections), asyncio.Runner() as runner:
             stop = asyncio.Event()
             on_stop_signal(runner.get_loop(), stop.set)
             maintenance = [*loops(), *outbox_relay.loops()]
-            counts = counting()
+            counts = counting()  # This loop stores counters, also when it stops, so it is stopped last.
             for loop in (*maintenance, counts):
                 loop.start()
             order = StartOrder()
-            order.bound()
+            order.bound()  # the step that must precede `recover_first`
             # Use a separate node id, so that a node on this machine is not mistaken for an earlier run of this process.
             lifecycle = LifecycleMaintenance(new_process_owner(), order, roles=[MAINTENANCE])
             lifecycle.recover_first()

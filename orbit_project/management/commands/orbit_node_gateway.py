@@ -1,4 +1,7 @@
-"""`manage.py orbit_node_gateway --bind :9090`: serves storage nodes over TCP in a separate process."""
+"""`manage.py orbit_node_gateway --bind :9090`: serves storage nodes over TCP in a separate process.
+
+A *storage node* is a machine that downloads and keeps files for the lifecycle app.
+"""
 
 import argparse
 import asyncio
@@ -43,9 +46,9 @@ class Command(ServerCommand):
     def handle(self, *args: Any, bind: Address | None, **options: Any) -> None:
         if bind is None:
             raise CommandError("no address to listen on: pass --bind HOST:PORT or set ORBIT_NODE_ADDR", returncode=2)
-        watchdog.start()
-        first_start.watch()
-        CopyGuard().install()
+        watchdog.start()  # ends the process if a thread dies or hangs
+        first_start.watch()  # lets work wait if `migrate` has not run yet
+        CopyGuard().install()  # refuses transactions while the database is a copy or is being recovered
         try:
             with pooling(settings.ORBIT.database_connections):
                 asyncio.run(self._serve(bind))
@@ -62,6 +65,7 @@ class Command(ServerCommand):
             owner=Owner(node_id),
             roles=[NODES],
             node_address=(bind.host, bind.port),
+            # The limit on file descriptors may allow fewer.
             connections_max=connections_allowed(NODE_CONNECTIONS_MAX),
         )
         await part.start()

@@ -2,6 +2,9 @@
 
 The command first collects *objections*, the reasons why it must not run, and reports them together. It then passes the
 outbox entries whose tasks the backup lacks to `tasks_app.domain.recovery`, and prints the report.
+
+A *copy* is a database that was duplicated from another, its *original*. A task's *fate* is what the recovery does with
+it. The exit status is 2 for most objections, and 3 if some tasks could not be recovered.
 """
 
 import argparse
@@ -79,12 +82,12 @@ class Command(ServerCommand):
         with arguments.as_command_errors():
             objections = list(_objections_to_backup(options["database_id"]))
             if objections:  # The other checks would describe the wrong database, or cannot read it.
-                _refuse([*objections, *_objections_to_stop(stopped_at, last=None)])
+                _refuse_if_any([*objections, *_objections_to_stop(stopped_at, last=None)])
             is_copy = CopyGuard().is_copy()
             if not is_copy:
                 objections += _objections_to_project(options["project_copy_id"])
             if options["resume"]:
-                _refuse(objections)
+                _refuse_if_any(objections)
                 self.stdout.write(f"Queues resumed: {recovery.resume()}")
                 return
             objections += _objections_to_stop(stopped_at, last=Attempt.objects.order_by("pk").last())
@@ -96,7 +99,7 @@ class Command(ServerCommand):
                     lost += lost_tasks.missing(_entries(*outbox))
                 except CommandError as objection:
                     objections.append(objection)
-            _refuse(objections)
+            _refuse_if_any(objections)
             report = recovery.recover(lost, stopped_at=stopped_at, again=again, dry_run=dry_run)
         if is_copy:
             copies = "Orbit's database and the project's" if options["project_copy_id"] else "Orbit's database"
@@ -108,7 +111,7 @@ class Command(ServerCommand):
 
 def _lines(report: recovery.Report, outboxes: Sequence[str], *, dry_run: bool) -> Iterator[str]:
     """Yields the lines of the printed report."""
-    if report.continues is None:
+    if report.continues is None:  # Otherwise it is the time of a finished recovery, to which this run only added.
         groups = {
             "Affected tasks in the backup": report.kept,
             "Scheduled runs due since the backup": report.scheduled,
@@ -129,7 +132,7 @@ def _lines(report: recovery.Report, outboxes: Sequence[str], *, dry_run: bool) -
         yield "The queues are paused. Start Orbit, repeat those changes, and then run `orbit_recover --resume`."
 
 
-def _refuse(objections: Sequence[CommandError]) -> None:
+def _refuse_if_any(objections: Sequence[CommandError]) -> None:
     """Raises the objections, if there are any, as one error with the exit status of the first."""
     if objections:
         raise CommandError(".\nAlso, ".join(map(str, objections)), returncode=objections[0].returncode)
@@ -145,6 +148,7 @@ def _objections_to_backup(database_id: str | None) -> Iterator[CommandError]:
     elif not is_migrated or not Namespace.objects.exists():
         yield CommandError("the database is empty; load the backup first", returncode=2)
         return
+    # A backup from an earlier release may lack the table that has the database's id.
     has_id = is_migrated or DatabaseIdentity._meta.db_table in connection.introspection.table_names()
     if database_id is not None and has_id and not DatabaseIdentity.objects.filter(database_id=database_id).exists():
         message = f"this is not the project's Orbit database {database_id}; check NODE and the backup that you loaded"
@@ -162,7 +166,7 @@ def _objections_to_project(project_copy_id: str | None) -> Iterator[CommandError
             f"Orbit database, run `manage.py orbit_confirm_database {project_copy_id}`, and repeat this command",
             returncode=2,
         )
-    if OUTBOX_VARIABLE in os.environ:
+    if OUTBOX_VARIABLE in os.environ:  # A project passes the identity of its outbox in this variable.
         application, namespace, fingerprint = json.loads(os.environ[OUTBOX_VARIABLE])
         if objection := objection_to_outbox(application, namespace, ProjectOutbox(fingerprint)):
             yield CommandError(objection)

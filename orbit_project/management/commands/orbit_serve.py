@@ -1,4 +1,8 @@
-"""`manage.py orbit_serve`: one node, in one process or in several behind one port."""
+"""`manage.py orbit_serve`: one node, in one process or in several behind one port.
+
+With several processes, this one only supervises: it runs the same command again for each, with `--handover`, the socket
+over which that process receives its connections.
+"""
 
 import asyncio
 import os
@@ -26,7 +30,7 @@ from tasks_app.runtime import readiness
 from tasks_app.runtime.first_start import first_start
 
 EXIT_GRACE_SECONDS = 10.0  # extra time for a process to exit after its drain timeout
-HTTP_ROLES = ("api", "admin")  # These run no work, and let operators prepare a copy.
+HTTP_ROLES = ("api", "admin")  # These roles run no tasks or periodic work, so they may use a copy of a database.
 
 
 class Command(BaseCommand):
@@ -136,9 +140,9 @@ def run_node(
 ) -> None:
     """Serves in this process until SIGTERM or SIGINT."""
     start_tracing_if_enabled()
-    first_start.watch()
+    first_start.watch()  # lets work wait if `migrate` has not run yet
     if not set(HTTP_ROLES).issuperset(roles):
-        CopyGuard().install()
+        CopyGuard().install()  # refuses transactions while the database is a copy or is being recovered
     node = compose(roles, is_multiprocess=isinstance(source, Receiver))
     with pooling(settings.ORBIT.database_connections):
         node.run(source, drain_seconds=drain_seconds, on_ready=on_ready)

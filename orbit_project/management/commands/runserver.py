@@ -41,6 +41,7 @@ class Command(runserver.Command):
             self._serve(options, lambda: None)
 
     def _load(self, options: dict[str, Any]) -> None:
+        """Imports and checks the code before serving, so that the reloader can catch an error and wait for a fix."""
         import_module("orbit_project.management.commands.orbit_serve")
         if not options["skip_checks"]:
             self.check(display_num_errors=True)
@@ -58,7 +59,7 @@ class Command(runserver.Command):
             self.stderr.write(f"warning: serving only the API and the admin site, so no tasks run here: {obstacle}")
 
         def announce() -> None:
-            on_ready()
+            on_ready()  # starts the reloader's file watcher, if there is one
             self.stdout.write(f"Starting development server at http://{address}/")
             self.stdout.write(f"For workers and clients, set ORBIT_URL=http://{address}")
             self.stdout.write("Quit the server with CONTROL-C. In production, use orbit_serve.")
@@ -71,7 +72,8 @@ class Command(runserver.Command):
     def _configure(self, address: Address, *, use_threading: bool) -> None:
         """Adapts `settings.ORBIT` to the bound address.
 
-        It ignores ORBIT_NODE_ID and ORBIT_NODE_ADDR, which an `orbit_serve` with the same environment needs.
+        It ignores ORBIT_NODE_ID and ORBIT_NODE_ADDR, so as not to take the name and port of an `orbit_serve` that runs
+        with the same environment.
         """
         if settings.ORBIT.node_addr is not None:
             self.stderr.write("warning: runserver ignores ORBIT_NODE_ADDR; use orbit_serve or orbit_node_gateway")
@@ -101,7 +103,9 @@ def _obstacle_to_work() -> str | None:
     except ImproperlyConfigured as error:
         return str(error)
     except (DatabaseHeld, OperationalError):
-        return None  # It is not migrated yet. `/readyz` reports that, and the node's own guard checks it afterwards.
+        # The database is unreachable or not migrated yet. `/readyz` reports that, and `run_node` installs a guard that
+        # checks for a copy later.
+        return None
     finally:
         connection.close()
     return None

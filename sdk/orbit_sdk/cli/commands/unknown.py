@@ -1,8 +1,8 @@
 """`orbit task unknown` and `orbit task reconcile-all`: list UNKNOWN tasks by incident, and resolve many of them.
 
 A task is UNKNOWN if Orbit cannot tell whether its interrupted attempt took effect. An *incident* groups the tasks that
-became UNKNOWN together. An *open step* has started and has no recorded result. A task is *automatic* while Orbit is
-still trying to resolve it, and `needs_operator` otherwise.
+have the same cause, such as the loss of one worker. An *open step* has started and has no recorded result. A task is
+*automatic* while Orbit is still trying to resolve it, and `needs_operator` otherwise.
 """
 
 import sys

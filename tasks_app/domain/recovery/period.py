@@ -1,4 +1,7 @@
-"""Defines the lost period: the time between a backup and its restore, of which Orbit has no record."""
+"""Defines the lost period: the time between a backup and its restore, of which Orbit has no record.
+
+A *recovery* (`orbit_recover`) runs after the restore, and deals with the tasks that may have run in that period.
+"""
 
 from enum import Enum, auto
 from typing import Final, NamedTuple
@@ -12,7 +15,8 @@ ACTOR: Final = audit.command("orbit_recover")
 class LostPeriod(NamedTuple):
     """The end of the lost period, and the fencing token that marks the tasks that may have run in it.
 
-    No task started after `ended_at`. `token` is the time of the recovery, to which fencing tokens are raised.
+    No task started after `ended_at`. `token` is the time of the recovery. The recovery raises fencing tokens to it,
+    and such a large token is recognizable, because ordinary ones only count a task's claims.
     """
 
     ended_at: int
@@ -22,7 +26,7 @@ class LostPeriod(NamedTuple):
 class Fate(Enum):
     """What a recovery does with a task."""
 
-    UNKNOWN = auto()
+    UNKNOWN = auto()  # It may have run, and is not safe to repeat.
     REPEATED = auto()  # It may have run, and is safe to repeat.
     NOT_DUE = auto()  # It cannot have run.
     ENDED = auto()  # It had ended without success before the backup, and may have been replayed since.

@@ -1,7 +1,10 @@
 """Runs the steps of a recovery. Each skips what it has already done, so an interrupted recovery can be continued.
 
-Nodes start no transaction while a recovery is unfinished (`upkeep/copies.py`). The queues stay paused after it, so that
-an operator can repeat the cancellations and other changes that the restore has undone.
+Servers start no transaction while a recovery is unfinished (`upkeep/copies.py`). The queues stay paused after it, so
+that an operator can repeat the cancellations and other changes that the restore has undone.
+
+A recovery follows the restore of a backup. The *lost period* is the time between the two. *Kept* tasks are in the
+backup, and *lost* tasks are known only from a project's outbox. A task's `Fate` is what the recovery does with it.
 """
 
 import time
@@ -39,7 +42,7 @@ class Report:
     scheduled: Counter[Fate] = field(default_factory=Counter)  # runs of schedules that have become due since
     lost: Counter[Fate] = field(default_factory=Counter)  # tasks from outboxes
     failures: list[str] = field(default_factory=list)
-    bulk_operations: int = 0
+    bulk_operations: int = 0  # those that were running in the backup, which the recovery stops
     continues: int | None = None  # the time of the finished recovery to which this run only adds outbox entries
 
 
@@ -48,7 +51,9 @@ def recover(
 ) -> Report:
     """Starts a recovery, continues an interrupted one, or adds outbox entries to the one that has just finished.
 
-    `lost` is the result of `lost_tasks.missing`. Raises FailedPrecondition if no new restore is evident.
+    `lost` has the outbox entries of which Orbit has no record. `stopped_at` ends the lost period earlier than the start
+    of the recovery. `again` starts a new recovery even if no new restore is evident. Without it, FailedPrecondition is
+    raised in that case, if work has resumed since the last recovery.
     """
     identity = DatabaseIdentity.objects.first() or DatabaseIdentity()
     if identity.recovering_since is not None:
@@ -64,14 +69,16 @@ def recover(
     if not dry_run:
         run_idempotent_transaction(lambda tx: _begin(period))
         _pause_queues()
-        time.sleep(CHECK_SECONDS)  # A node that was left running notices the recovery within this time.
+        time.sleep(CHECK_SECONDS)  # A server that was left running notices the recovery within this time.
+        # Without a time for their next batch, the bulk operations are stopped.
         run_idempotent_transaction(lambda tx: running_operations.update(run_at=None, step_at=None))
     report.kept = kept_tasks.recover(period, dry_run=dry_run)
     report.scheduled, schedule_failures = schedules.recover(period, dry_run=dry_run)
     report.lost, entry_failures = lost_tasks.recover(period, lost, dry_run=dry_run)
     report.failures = schedule_failures + entry_failures
     if not dry_run:
-        _pause_queues()  # Lost tasks may have needed new ones.
+        _pause_queues()  # Recovering the lost tasks may have created queues.
+        # A database that was restored elsewhere looks like a copy. This records that it is now the original.
         CopyGuard().confirm(DatabaseIdentity.objects.get().database_id)
         run_idempotent_transaction(lambda tx: _finish(tx, period))
     return report
@@ -82,6 +89,7 @@ def resume() -> int:
     if DatabaseIdentity.objects.filter(recovering_since__isnull=False).exists():
         raise FailedPrecondition("the recovery is unfinished; run orbit_recover without --resume first")
     paused = list(held_queues())
+    # A database that still looks like a copy has not been recovered since its restore.
     if not paused or CopyGuard().is_copy():
         raise FailedPrecondition(
             "there is no recovery to resume. If you have restored a backup and not yet recovered it, "
@@ -106,12 +114,14 @@ def _is_restored_since(recovered_at: int, lost: Sequence[Entry]) -> bool:
 
     A backup contains the record of every earlier recovery, so that record alone proves nothing.
     """
+    # IDs begin with their time. A task from after that recovery can be missing only because of a later restore.
     first_id = ids.id_floor(recovered_at)
     return CopyGuard().is_copy() or any(entry.task_id > first_id for entry in lost)
 
 
 def _add_entries(period: LostPeriod, lost: Sequence[Entry], *, dry_run: bool) -> Report:
     """Repeats a finished recovery. Only an outbox that it did not read can have anything left to recover."""
+    # IDs begin with their time, so the second condition means that no attempt has started since the recovery.
     is_still_paused = held_queues().exists() and not Attempt.objects.filter(pk__gt=ids.id_floor(period.token)).exists()
     if not is_still_paused:
         raise FailedPrecondition(
@@ -125,7 +135,7 @@ def _add_entries(period: LostPeriod, lost: Sequence[Entry], *, dry_run: bool) ->
 
 
 def _begin(period: LostPeriod) -> None:
-    create_identity()
+    create_identity()  # This inserts the table's only row, unless it exists.
     DatabaseIdentity.objects.update(recovering_since=period.token)
     # Readers of the feed may hold positions from the lost period. New events must come after all of them.
     EventHead.objects.filter(position__lt=period.token).update(position=period.token)

@@ -2,6 +2,9 @@
 
 Counts are capped at `COUNTED_MAX`: beyond that the exact number does not matter, and a page must not count millions of
 rows.
+
+A *dead letter* is a FAILED task that was neither replayed nor dismissed. The column `Task.attention` is DEAD for those,
+UNKNOWN for tasks in that state, and otherwise NULL.
 """
 
 from collections import Counter
@@ -25,7 +28,7 @@ COUNTED_MAX: Final = 1000
 AGED_MAX: Final = 100  # rows read per namespace to find the oldest and newest
 GROUPED_MAX: Final = 5000  # dead letters read per namespace for grouping
 SILENT_NODE_SECONDS: Final = 30
-LATE_SECONDS: Final = 15
+LATE_SECONDS: Final = 15  # work that has been due for this long counts as missed by maintenance
 FAILING_WEBHOOK_SECONDS: Final = 300  # a receiver that is only restarting needs no operator
 FULL_NAME: Final = ("namespace__application__name", "namespace__name", "name")  # of a queue or a webhook
 QUEUE_IS_FULL: Final = Q(unfinished__gte=F("max_unfinished")) | Q(running__gte=F("max_running"))
@@ -131,6 +134,7 @@ def late(tenants: Tenants = None) -> AttentionSummary:
     """Applications with a due task, deadline, lease or plan that maintenance, which runs every second, has missed."""
     with reading() as tx:
         before = tx.now_us - LATE_SECONDS * US_PER_SECOND
+        # `since` maps each application with overdue work to the time at which the oldest of it was due.
         since = dict(due_by_application(tx, before))
     plans = Plan.objects.filter(next_fire_at__lte=before).values_list("namespace__application_id")
     for application_id, at in plans.annotate(Min("next_fire_at")):
@@ -202,6 +206,7 @@ def loads_of(queues: QuerySet[Queue]) -> list[QueueLoad]:
 def tiers_of(tx: Tx, queue: QueueLoad, *, rows_max: int | None = None) -> list[Tier]:
     """Returns the queue's tiers, highest priority first. `rows_max` limits how many index entries are read."""
     names = (queue.queue_id, queue.application, queue.namespace, queue.queue)
+    # `found` maps each priority to the number of its due tasks and their oldest `available_at`.
     found = statistics.backlog(tx, queue.queue_id, tx.now_us, rows_max=rows_max)
     starved = starving_priorities(tx, queue.queue_id, statistics.oldest_of(found))
     tiers = []
@@ -233,6 +238,7 @@ def starving(tenants: Tenants = None) -> AttentionSummary:
         ):
             if unfinished > statistics.LONG_QUEUE:
                 oldest = statistics.longest_waits(tx, queue_id, tx.now_us)
+                # Under AGED, priorities are mixed in one order, so one may have no task in the front that was read.
                 is_minimum |= policy == Policy.AGED
             else:
                 oldest = statistics.oldest_of(statistics.backlog(tx, queue_id, tx.now_us))

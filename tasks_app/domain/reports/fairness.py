@@ -23,6 +23,7 @@ class Share:
 def shares(tenants: Tenants = None) -> list[Share]:
     """Returns the tenants' shares, ordered by running tasks, most first."""
     applications = list(Application.objects.all())
+    # The first period is the last hour. Each line of the overview is one application, and `now` has its figures.
     hour = throughput.overview(PERIODS[0], by="application")
     figures = {line.identity: line.now for line in hour.lines}
     all_starts = hour.total.now.count_of(EventType.STARTED)
@@ -32,7 +33,7 @@ def shares(tenants: Tenants = None) -> list[Share]:
     for application in applications:
         if tenants is not None and application.pk not in tenants:
             continue
-        own = figures.get(application.pk, Figures(60))
+        own = figures.get(application.pk, Figures(minutes=60))  # An idle application has no line, and gets zeros.
         starts = own.count_of(EventType.STARTED)
         running_share = _percent(application.running, all_running)
         found.append(Share(application, running_share, starts, _percent(starts, all_starts), own))

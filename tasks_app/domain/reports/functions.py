@@ -1,6 +1,9 @@
 """Sums the stored tallies for each task function: a handler of a namespace, with all its versions and queues.
 
 No task row is read, so the cost depends on the number of functions and not on the number of tasks.
+
+*Tallies* are event counts, stored per *span*: a minute, ten minutes or an hour, depending on the report's period. A
+`handler_ref` is the ID of one version of a handler.
 """
 
 from collections import defaultdict
@@ -54,6 +57,7 @@ def report(period: Period, tenants: Tenants = None) -> FunctionReport:
     functions = []
     for (namespace_id, name), refs in versions.items():
         accepted, failed = _total([counts[ref] for ref in refs])
+        # `RUN_COLUMNS` are the number of UNKNOWN endings, followed by the histogram of run times.
         unknown, *buckets = _total([runs[ref] for ref in refs])
         p50, p95 = (percentile(RUN_BUCKETS_MS, buckets, percent) for percent in (50, 95))
         namespace, is_paused = namespaces[namespace_id], (namespace_id, name) in paused
@@ -64,7 +68,7 @@ def report(period: Period, tenants: Tenants = None) -> FunctionReport:
 def _sums(
     tx: Tx, table: str, columns: Sequence[str], period: Period, since: int, tenants: Tenants
 ) -> defaultdict[int, list[int]]:
-    """The sums of the columns by handler reference."""
+    """Returns the sums of the columns by `handler_ref`. A handler without rows has zeros."""
     sums = ", ".join(f"SUM({column})" for column in columns)
     sql = f"SELECT handler_ref, {sums} FROM {table} WHERE span_seconds = %s AND began_at >= %s"
     if tenants is not None:

@@ -34,7 +34,7 @@ def of_tenants(tenants: Tenants = None) -> QuerySet[TaskSequence]:
 
 
 def of_namespace(namespace_id: str, queue_scope: Collection[str] | None) -> QuerySet[TaskSequence]:
-    """Like `of_tenants`, for the sequences whose head is in one of the queues."""
+    """Like `of_tenants`, for the sequences whose head is in one of the queues. None stands for all queues."""
     halted = of_tenants().filter(namespace_id=namespace_id)
     if queue_scope is None:
         return halted
@@ -62,6 +62,7 @@ def page(halted: QuerySet[TaskSequence], *, limit: int, after: Position | None) 
 
 def with_counts(sequences: Collection[TaskSequence]) -> list[Halt]:
     """Counts the waiting tasks of each sequence that is halted."""
+    # The counts include the head's own place, which is subtracted below.
     counts = dict(_places([sequence.pk for sequence in sequences]).values_list("sequence_id").annotate(n=Count("*")))
     return [
         Halt(sequence.sequence_key, sequence.head_id, from_datetime(sequence.halted_at), counts[sequence.pk] - 1)
@@ -84,6 +85,7 @@ def _places(sequence_ids: Iterable[str]) -> QuerySet[SequencePlace]:
 
 
 def halted_sequences(tenants: Tenants = None) -> AttentionSummary:
+    """Summarizes the halted sequences, with their keys as names. Counts stop just above `COUNTED_MAX`."""
     halted = of_tenants(tenants)
     found = list(halted.values_list("halted_at", "sequence_key")[: COUNTED_MAX + 1])
     if not found:

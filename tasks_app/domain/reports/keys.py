@@ -2,6 +2,9 @@
 
 A key is listed while it has exceptions or such tasks. Tasks are counted from `task_of_fairness_key`, without locks and
 without reading their rows.
+
+An *exception* is a setting of the key's own, or a hold. A key's *load* is its numbers of ready and running tasks. A
+queue is *long* if it has more than `statistics.LONG_QUEUE` unfinished tasks.
 """
 
 import time
@@ -35,7 +38,7 @@ class KeyReport:
     key: str
     weight: int
     max_running: int | None
-    start_rate: tuple[int, int] | None
+    start_rate: tuple[int, int] | None  # a number of starts, and the period in which they are allowed
     paused: bool
     ready: int
     running: int
@@ -61,7 +64,7 @@ def page(
 
     `only` limits the list to that key. Raises NotFound, PermissionDenied.
     """
-    queues.get(principal, queue_id)
+    queues.get(principal, queue_id)  # This only checks that the principal may see the queue.
     if only is not None:
         report = get(queue_id, only)
         is_listed = report.ready or report.running or _exceptions(queue_id).filter(fairness_key=only).exists()
@@ -94,16 +97,17 @@ class _Ranking:
     loads: Mapping[str, _Load]  # busiest first
     total: int
     seconds: float  # how long the ranking took
-    valid_until: float
+    valid_until: float  # in monotonic seconds
 
 
-_long_queues: dict[tuple[str, int], _Ranking] = {}
+_long_queues: dict[tuple[str, int], _Ranking] = {}  # the cache, by queue ID and number of keys
 
 
 def busiest(queue: Queue, count: int) -> Busiest:
     """The `count` keys with the most ready and running tasks. The caller must have checked permissions.
 
-    This counts every such task, so the counts of a long queue are cached like its statistics. Settings are current.
+    This counts every such task, so the counts of a long queue are cached, for `CACHE_FACTOR` times as long as
+    counting took. The keys' settings are always read anew.
     """
     is_long = queue.unfinished > statistics.LONG_QUEUE
     ranking, now = _long_queues.get((queue.pk, count)), time.monotonic()
@@ -145,6 +149,7 @@ def _rank(queue_id: str, count: int) -> _Ranking:
 
 
 def _loads(tx: Tx, queue_id: str, keys: Collection[str]) -> dict[str, _Load]:
+    # `seek_lists` splits the keys into lists that this database reads by seeks instead of a scan.
     queries = [
         (_loads_sql(tx, f"fairness_key IN ({dialect.placeholders(some)})"), [queue_id, *some] * len(_ACTIVE))
         for some in tx.dialect.seek_lists(keys)
@@ -194,7 +199,7 @@ def _tasks_of_queue(tx: Tx) -> str:
 
 
 def _exceptions(queue_id: str) -> QuerySet[FairnessKey]:
-    """Returns the keys with a hold or with settings of their own. Only the rows of the latter never expire."""
+    """Returns the keys with a hold or with settings of their own. A row with settings has no `expires_at`."""
     return FairnessKey.objects.filter(Q(expires_at=None) | Q(held_until__gt=process_now_us()), queue_id=queue_id)
 
 

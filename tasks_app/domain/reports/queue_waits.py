@@ -1,4 +1,7 @@
-"""Counts the due and the retrying tasks of many queues at once. Each count stops at `COUNTED_MAX`."""
+"""Counts the due and the retrying tasks of many queues at once. Each count stops at `COUNTED_MAX`.
+
+A due task is either READY, or *waking*: still SCHEDULED, because no sweep has made it READY yet.
+"""
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
@@ -40,19 +43,20 @@ def of_queues(queues: Sequence[Queue]) -> dict[str, QueueWaits]:
         now_us = tx.now_us
         all_ready = _count(tx, queue_ids, "state = 'READY'")
         all_retrying = _count(tx, queue_ids, _RETRYING)
-        all_waking, cut_applications = _due_but_scheduled(tx, {queue.application_id for queue in queues}, now_us)
+        all_waking, truncated_applications = _due_but_scheduled(tx, {queue.application_id for queue in queues}, now_us)
         for queue in queues:
             ready = all_ready.get(queue.pk, _Counted())
             waking = all_waking.get(queue.pk, _Counted())
             retrying = all_retrying.get(queue.pk, _Counted())
             times = [at for at in (ready.oldest_at, waking.oldest_at) if at is not None]
             if ready.tasks > COUNTED_MAX:  # The count may not have reached the handler with the oldest task.
+                # `longest_waits` reads each handler's first tasks, and returns the oldest time by priority.
                 times += statistics.longest_waits(tx, queue.pk, now_us).values()
             due = ready.tasks + waking.tasks
             found[queue.pk] = QueueWaits(
                 due=min(due, COUNTED_MAX),
                 longest_wait_us=max(0, now_us - min(times)) if times else None,
-                is_minimum=due > COUNTED_MAX or queue.application_id in cut_applications,
+                is_minimum=due > COUNTED_MAX or queue.application_id in truncated_applications,
                 retrying=retrying.tasks,
             )
     return found
@@ -71,6 +75,7 @@ def count_text(count: int) -> str:
 
 
 def _count(tx: Tx, queue_ids: Sequence[str], condition: str) -> dict[str, _Counted]:
+    """Counts the tasks that meet the SQL `condition`, by queue. `for_each` runs the SELECT once per `{queue}`."""
     select = (
         "SELECT queue_id, COUNT(*), MIN(available_at) FROM"
         f" (SELECT queue_id, available_at FROM orbit_task{tx.dialect.force_index('task_to_claim')}"
@@ -82,6 +87,8 @@ def _count(tx: Tx, queue_ids: Sequence[str], condition: str) -> dict[str, _Count
 
 def _due_but_scheduled(tx: Tx, application_ids: Collection[str], now_us: int) -> tuple[dict[str, _Counted], set[str]]:
     """Counts, by queue, the due tasks that no sweep has made READY yet. Also returns the applications with too many."""
+    # `wake_at` is when a sweep must next check a task for any reason, so only some rows are due SCHEDULED tasks.
+    # `after_bookmark` adds a condition that only skips dead rows.
     due_at = f"CASE WHEN state = 'SCHEDULED' AND available_at <= {now_us} THEN available_at END"
     select = (
         "SELECT application_id, queue_id, COUNT(*) AS seen, COUNT(due_at) AS due, MIN(due_at) FROM"

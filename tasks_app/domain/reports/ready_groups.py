@@ -1,4 +1,7 @@
-"""Lists the groups of a queue's READY tasks in the claim index, so that a report can read the front of each."""
+"""Lists the groups of a queue's READY tasks in the claim index, so that a report can read the front of each.
+
+A *group* is the tasks with one lane, handler version (`handler_ref`) and tier. It is one range of the index.
+"""
 
 from collections.abc import Iterator, Sequence
 
@@ -19,6 +22,7 @@ def ready_groups(tx: Tx, queue_id: str) -> Iterator[tuple[int, int, int]]:
     while row is not None:
         lane, handler_ref, tier = row
         yield lane, handler_ref, tier
+        # The next group is this handler's next tier, or else this lane's next handler, or else the next lane.
         row = (
             first("lane = %s AND handler_ref = %s AND tier > %s", lane, handler_ref, tier)
             or first("lane = %s AND handler_ref > %s", lane, handler_ref)
@@ -27,4 +31,5 @@ def ready_groups(tx: Tx, queue_id: str) -> Iterator[tuple[int, int, int]]:
 
 
 def ready_tasks_sql(tx: Tx) -> str:
+    """Returns the SQL after FROM for a queue's READY tasks. Its one parameter is the queue's ID."""
     return f"orbit_task{tx.dialect.force_index('task_to_claim')} WHERE queue_id = %s AND state = 'READY'"

@@ -1,4 +1,7 @@
-"""Reports the database snapshots that have been held for long enough to slow claims."""
+"""Reports the database snapshots that have been held for long enough to slow claims.
+
+While a snapshot is open, the database keeps the index entries of deleted and changed rows, and claims must pass them.
+"""
 
 from typing import Final
 
@@ -16,6 +19,7 @@ def old_snapshots(tenants: Tenants = None) -> AttentionSummary:
 
     They slow every tenant, but only an operator of all tenants sees who holds them.
     """
+    # `since` maps a description of each snapshot's holder to the time since which it has been open.
     since = backend_of(connections[DATABASE]).upkeep.old_snapshots(seconds_ago(OLD_SECONDS))
     names = sorted(since, key=lambda name: since[name]) if tenants is None else []
     return AttentionSummary(len(since), min(since.values(), default=None), tuple(names))

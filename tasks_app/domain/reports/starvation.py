@@ -7,7 +7,8 @@ The indexes have no column for the priority, so the queries derive it from this 
 
     available_at - dispatch_at = (priority + tier) * STEP_US
 
-Under STRICT, `tier` is the negated priority, and both sides are 0. Under AGED, `tier` is 0.
+`dispatch_at` orders the tasks within a tier. A namespace has one of two policies. Under STRICT, `tier` is the negated
+priority, and both sides are 0. Under AGED, `tier` is 0, and each level of priority is a head start of `STEP_US`.
 
 A group is a (lane, handler_ref, tier) that has READY tasks. Its tasks are one range of the claim index.
 """
@@ -39,9 +40,11 @@ def starving_priorities(tx: Tx, queue_id: str, oldest_at: Mapping[int, int]) -> 
     overdue = [priority for priority, at in oldest_at.items() if at <= due_by]
     if not overdue:
         return []
+    # `paused` has the `handler_ref` of each paused handler.
     if paused := paused_handlers.in_queue(tx, queue_id):
         others = [(lane, ref, tier) for lane, ref, tier in ready_groups(tx, queue_id) if ref not in paused]
         return [priority for priority in overdue if _starves_among(tx, queue_id, others, priority, due_by, paused)]
+    # This is an SQL expression for the queue's number of unfinished tasks, including its count parts.
     unfinished = count_sql(tx.connection, "q", "queue_id", "unfinished")
     sql = f"SELECT has_fairness_keys, {unfinished} FROM orbit_queue q WHERE queue_id = %s"
     has_keys, tasks = tx.row(sql, [queue_id]) or (False, 0)
@@ -60,7 +63,11 @@ def starving_priorities(tx: Tx, queue_id: str, oldest_at: Mapping[int, int]) -> 
 def _starves_among(
     tx: Tx, queue_id: str, groups: Sequence[tuple[int, int, int]], priority: int, due_by: int, paused: Collection[int]
 ) -> bool:
-    """Whether one of the `groups` has a starving task. The paused backlog is read only if keys block tasks too."""
+    """Whether one of the `groups`, which are those of the unpaused handlers, has a starving task of this priority.
+
+    It checks the first overdue task of each group. Only if fairness keys block all of those does it search the whole
+    queue, which also passes the tasks of the `paused` handlers.
+    """
     sql = (
         f"SELECT fairness_key FROM {ready_tasks_sql(tx)} AND lane = %s AND handler_ref = %s AND tier = %s"
         " AND dispatch_at <= %s AND available_at - dispatch_at = %s ORDER BY dispatch_at LIMIT 1"
@@ -116,7 +123,7 @@ def _has_unblocked_task(tx: Tx, queue_id: str, priority: int, due_by: int, pause
     params = [queue_id, due_by, priority, *paused]
     if tx.row(f"{overdue} AND fairness_key IS NULL LIMIT 1", params):
         return True
-    after = ""
+    after = ""  # The empty string sorts before every key.
     while rows := tx.rows(f"{overdue} AND fairness_key > %s ORDER BY fairness_key LIMIT {SEEK_ROWS}", [*params, after]):
         gates = key_gates.read(tx, queue_id, {key for (key,) in rows})
         if any(gate.closed_reason(tx.now_us) is None for gate in gates.values()):

@@ -2,6 +2,10 @@
 
 Counting 100,000 tasks takes the database half a second, and a dashboard asks every few seconds. The count of a long
 queue is therefore cached, so that counting takes at most a twentieth of the time.
+
+The *backlog* is the due tasks that no worker has claimed, whether READY or still SCHEDULED. A namespace's policy is
+STRICT, where a higher priority always goes first, or AGED, where each level of priority is a head start of
+`AGED_STEP_SECONDS`. That head start is a task's *advantage*.
 """
 
 import time
@@ -36,7 +40,7 @@ class QueueStatistics:
     oldest_waiting_ms: Mapping[int, int]
     starts_left: int | None  # None: the queue has no start rate
     next_start_at: int | None  # now, if a start is left
-    head_task_id: str | None
+    head_task_id: str | None  # the first READY task in claim order
     backing_off: int  # of counts[SCHEDULED]: tried before, and waiting for the next try
     starving_priorities: Sequence[int]
 
@@ -46,7 +50,7 @@ def of_queue(principal: Principal, queue_id: str, *, states: Collection[str] = T
 
     Tasks of other states are not counted: those that ended may be millions. Raises NotFound, PermissionDenied.
     """
-    budget = budget_of(queues.get(principal, queue_id))
+    budget = budget_of(queues.get(principal, queue_id))  # the state of its start rate; None without one
     with reading() as tx:
         now_us = tx.now_us
         count = _count(tx, queue_id, frozenset(states), now_us)
@@ -82,10 +86,10 @@ class _Count:
     backing_off: int
     backlog: Backlog
     seconds: float = 0.0  # how long the count took
-    valid_until: float = 0.0
+    valid_until: float = 0.0  # in monotonic seconds
 
 
-_long_queues: dict[tuple[str, frozenset[str]], _Count] = {}
+_long_queues: dict[tuple[str, frozenset[str]], _Count] = {}  # the cache, by queue ID and counted states
 
 
 def _count(tx: Tx, queue_id: str, states: frozenset[str], now_us: int) -> _Count:
@@ -176,6 +180,7 @@ def longest_waits(tx: Tx, queue_id: str, now_us: int) -> dict[int, int]:
     The result is exact in a STRICT namespace, where each priority is a tier. In an AGED namespace, priorities share a
     tier, and one whose tasks are all behind the first `FRONT_ROWS` is missing.
     """
+    # With `rows_max=0`, this finds only the due SCHEDULED tasks. The loop adds the READY ones.
     oldest = oldest_of(backlog(tx, queue_id, now_us, rows_max=0))
     ready = ready_tasks_sql(tx)
     for lane, handler_ref, tier in ready_groups(tx, queue_id):
@@ -196,7 +201,7 @@ def _head(tx: Tx, queue_id: str) -> str | None:
     index = tx.dialect.force_index("task_to_claim")
     heads = []
     for lane in (Lane.OPEN, Lane.KEYED, Lane.HELD, Lane.YIELDED):
-        handler_ref = 0
+        handler_ref = 0  # This is below every handler's ID.
         while row := tx.row(
             f"SELECT handler_ref, tier, dispatch_at, available_at, task_id FROM orbit_task{index}"
             " WHERE queue_id = %s AND state = %s AND lane = %s AND handler_ref > %s"

@@ -3,6 +3,9 @@
 Every process counts in memory (`tallies.py`). A few times a minute, it adds its counts to the rows for the current
 minute, ten minutes and hour. Short spans are kept for hours. Hourly spans are kept for two weeks, so that a week can be
 compared with the previous one.
+
+These counts are called *tallies*. A *span* is the stretch of time that one row covers, and a *period* is the stretch
+that a report shows.
 """
 
 from __future__ import annotations
@@ -39,6 +42,7 @@ class Period:
 
 
 PERIODS: Final = (Period("hour", 3600, 60), Period("day", 24 * 3600, 600), Period("week", WEEK_SECONDS, 3600))
+# How long rows are kept, by the length of their span in seconds.
 KEPT_SECONDS: Final = {60: 2 * 3600, 600: 26 * 3600, 3600: (KEPT_DAYS * 24 + 2) * 3600}
 _GROUPS: Final = {  # identity, name, and the join that gives them
     "application": ("q.application_id", "a.name", "JOIN orbit_application a ON a.application_id = q.application_id"),
@@ -49,6 +53,7 @@ _GROUPS: Final = {  # identity, name, and the join that gives them
 
 def store() -> None:
     """Adds this process's counts to the table. Called periodically."""
+    # `drain` takes the counts out of memory. After a failure, `restore` puts back those that were not stored.
     counted = iter(tallies.drain().items())
     while batch := dict(islice(counted, BATCH_ROWS)):
         try:
@@ -74,6 +79,7 @@ def add(tx: Tx, counted: Tallies, *, now_us: int | None = None) -> None:
                 sums[index] += number
     # Rows are written in key order, so that nodes that update the same rows cannot deadlock.
     keys = sorted(rows)
+    # The first `THROUGHPUT_COUNTERS` numbers of a tally go to one table. The rest describe runs, and go to another.
     _add_rows(tx, "orbit_throughput", COUNTER_COLUMNS, [(*key, *rows[key][:THROUGHPUT_COUNTERS]) for key in keys])
     runs = []
     for key in keys:
@@ -91,7 +97,10 @@ def _add_rows(tx: Tx, table: str, columns: Sequence[str], values: Sequence[Seque
 
 @dataclass(frozen=True, slots=True)
 class Figures:
-    """What happened in `minutes`: a number for each of `COUNTER_COLUMNS`."""
+    """What happened in `minutes`: a number for each of `COUNTER_COLUMNS`.
+
+    The numbers begin with one count for each event in `COUNTED`. The histogram of waiting times follows.
+    """
 
     minutes: float
     numbers: tuple[int, ...] = (0,) * len(COUNTER_COLUMNS)
@@ -174,7 +183,7 @@ def overview(
         # Only hourly spans remain from a week ago, so use those that overlap the period.
         old_begin, old_end = (at - WEEK_SECONDS * US_PER_SECOND for at in (begin, end))
         old_begin -= old_begin % hour_us
-        old_end += -old_end % hour_us
+        old_end += -old_end % hour_us  # This rounds up to a full hour.
         spans = [period.span_seconds, begin, end, *params]
         points = tx.rows(f"SELECT t.began_at, {sums} {source} {where} GROUP BY t.began_at", spans)
         grouped = f"SELECT {identity}, {name}, {sums} {source} {join} {where} GROUP BY {identity}, {name}"
@@ -198,4 +207,5 @@ def overview(
     idle = Figures(period.span_seconds / 60)
     by_time = {int(at): idle.plus(numbers) for at, *numbers in points}
     every_span = [(at, by_time.get(at, idle)) for at in range(begin, end, span_us)]
-    return Overview(period, every_span, line("", "", names), lines)
+    total = line(identity="", name="", members=names)
+    return Overview(period, every_span, total, lines)

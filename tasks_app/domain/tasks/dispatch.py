@@ -3,6 +3,9 @@
 A transaction costs about the same for one task as for thirty. The rules are those of the separate operations. If the
 shared transaction fails or waits for a lock, it is retried in parts, so that a claim or start never delays a finish.
 `workers_app/connections/commit_queues.py` collects the items and calls `run_cycle`.
+
+An *item* is one finish, release or start that a worker has sent. A `StartBatch` has the items' locked tasks and the
+limits that were read with them. `FirstRead` is a claim's first query of the index, which can share that round trip.
 """
 
 from collections.abc import Sequence
@@ -21,6 +24,7 @@ from tasks_app.domain.tasks.ledger.transitions import Ledger
 from tasks_app.rules.attempt_items import FREES_SLOT, FinishItem, Item, Result, StartItem
 
 SHARED_SECONDS_MAX = 2.0  # the longest that the lock wait of a start or claim can delay a finish
+# The outcome of a claim that was skipped. `may_have_more` makes the claim scheduler try again.
 _CLAIM_AGAIN = ClaimOutcome((), EmptyReason.NO_WORK, may_have_more=True)
 
 
@@ -48,13 +52,14 @@ def run_cycle(items: Sequence[Item], request: ClaimRequest | None = None) -> Cyc
     except Exception as error:
         if request is not None and isinstance(error, RunningLimit):  # Another server has taken the last permits.
             return Cycle(run_cycle(items).results, _claim_separately(request))
+        # Retrying here is no use after a lost connection (`is_lost`), and unsafe if the claim may have committed.
         if _mixes_starts_with_others(items) or isinstance(error, CommitOutcomeUnknown) or is_lost(error):
             raise
         log_fallback("dispatch cycle", error)
-        return run_cycle(items)
+        return run_cycle(items)  # This commits the items without the claim.
     attempts.pass_crash_points(items, "committed")
     if cycle.claimed is not None:
-        claims.committed(cycle.claimed)
+        claims.committed(cycle.claimed)  # This records the claim's metrics.
     return cycle
 
 
@@ -81,7 +86,7 @@ def _in_one_transaction(items: Sequence[Item], request: ClaimRequest | None) -> 
             claimed = _claim(ledger, batch, request, first_read, items, results)
         starting.flush_and_spend(ledger, batch)
         if claimed is not None:
-            claims.confirm(tx, claimed)
+            claims.confirm(tx, claimed)  # This raises RunningLimit if another claim has used up a start rate.
         attempts.pass_crash_points(items, "before_commit")
         return Cycle(results, claimed)
 

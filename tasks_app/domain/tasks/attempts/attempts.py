@@ -10,6 +10,8 @@ however late its message arrives. A refused item never affects the others. With 
 locked by another transaction is answered LOCKED, and the caller tries again.
 
 Every operation is safe to repeat, so `run_idempotent_transaction` simply runs it again if a COMMIT gets no reply.
+
+A `StartBatch` has the transaction's locked tasks, and the limits and credentials that its starts must satisfy.
 """
 
 from collections.abc import Iterator, Sequence
@@ -55,7 +57,10 @@ def move(items: Sequence[Item], *, wait: bool = True) -> list[Result]:
 
 
 def lock(tx: Tx, items: Sequence[Item], *, wait: bool, claim_queries: Sequence[Query] = ()) -> StartBatch:
-    """Locks the tasks of the items and of their successors with one statement."""
+    """Locks the tasks of the items and of their successors with one statement.
+
+    `claim_queries` are sent in the same round trip, for a claim that shares the transaction.
+    """
     starts = [item for item in items if isinstance(item, StartItem)]
     for item in items:
         if isinstance(item, FinishItem) and item.next_start is not None:
@@ -75,7 +80,7 @@ def move_in(ledger: Ledger, batch: StartBatch, items: Sequence[Item]) -> list[Re
 
     finished = finishing.finish_all(ledger, batch.tasks, finishes)
     released = [releasing.release_one(ledger, batch.tasks, item.ref) for item in releases]
-    batch.free_finished_slots(ledger)
+    batch.free_finished_slots(ledger)  # The limits were read before those attempts ended.
     finished = [_with_successor(ledger, batch, item, result) for item, result in zip(finishes, finished, strict=True)]
     started = starting.start_all(ledger, batch, starts)
 
@@ -122,7 +127,7 @@ def _move_with_retries(items: Sequence[Item], *, wait: bool) -> list[Result]:
     for _ in range(_RATE_LIMIT_RACES_MAX):
         try:
             return _move_once(items, wait=wait)
-        except (starting.BudgetConflict, KeyLimit):
+        except (starting.BudgetConflict, KeyLimit):  # the rate of a queue or application, or that of a fairness key
             continue
     # Every race was lost. Tasks with a rate limit are answered LIMITED, so that the others can start.
     return _move_once(items, wait=wait, refuse_rate_limited=True)
@@ -135,6 +140,7 @@ def _move_once(items: Sequence[Item], *, wait: bool, refuse_rate_limited: bool =
             batch.treat_budgets_as_spent()
         ledger = Ledger(tx)
         results = move_in(ledger, batch, items)
+        # This writes the ledger, and subtracts the starts from what their rate limits allow.
         starting.flush_and_spend(ledger, batch)
         pass_crash_points(items, "before_commit")
         return results

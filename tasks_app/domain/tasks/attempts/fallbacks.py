@@ -1,4 +1,7 @@
-"""Logs why a shared transaction is retried in parts. If the parts succeed, nothing else would reveal a bug."""
+"""Logs why a shared transaction is retried in parts. If the parts succeed, nothing else would reveal a bug.
+
+A *shared* transaction combines several operations, such as finishes and a claim, to save commits.
+"""
 
 from tasks_app.databases.transactions import is_database_unavailable
 from tasks_app.domain.limits.quotas import RunningLimit

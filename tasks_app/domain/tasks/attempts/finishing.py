@@ -1,6 +1,10 @@
 """Ends an attempt, when its worker reports an outcome or its lease expires.
 
 `rules/endings.py` decides what happens to the task, and this module records it. `attempts.move` runs the transaction.
+
+A `Report` is the outcome that the worker states, or LEASE_ENDED if the attempt stopped without one. An `Ending` is the
+decision: the next states of the task and the attempt. `losses` counts a task's lost attempts. `Declarations` reads, on
+demand, whether an attempt's worker declared its handler to be atomic or to have a reconcile function.
 """
 
 import json
@@ -44,7 +48,7 @@ _StoredAttempts = dict[tuple[str, str], tuple[int, bytes | None]]
 
 def finish_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[FinishItem]) -> list[Result]:
     """Records each report. A repeated report is answered ALREADY, and a late one LOST."""
-    # This is read at the first late report. After an outage, all of them are late.
+    # After an outage every report is late, so the first late one reads the stored attempts for the whole batch.
     read_stored_attempts = cache(partial(_stored_attempts, ledger.tx, items))
     declarations = Declarations(ledger.tx, tasks.rows.values())
     results: list[Result] = []
@@ -53,7 +57,7 @@ def finish_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[FinishItem]) 
         digest = item.digest()
         report_key = (item.ref.attempt_id, digest)
         running_row = tasks.running(item.ref)
-        if item.ref.task_id in tasks.busy:
+        if item.ref.task_id in tasks.busy:  # Another transaction has locked it, so the answer is LOCKED.
             result = tasks.refusal(item.ref)
         elif report_key in committed:
             result = replace(committed[report_key], answer=Answer.ALREADY)
@@ -134,6 +138,7 @@ def _add_hold(ledger: Ledger, row: TaskRow, snooze: Snooze) -> None:
 
 def _validation_error(tx: Tx, item: FinishItem, ending: Ending) -> str | None:
     """Returns why the report is invalid, or None if it is valid."""
+    # `ending.invalid` means that the task's row does not allow this report. That has two possible causes.
     if ending.invalid and item.outcome is Report.CANCELED:
         return "CANCELED is valid only after a cancellation request, the deadline or the attempt timeout"
     if ending.invalid:
@@ -162,13 +167,14 @@ def _finish_late(
         return Result(ref.attempt_id, Answer.LOST)
     if accepted_digest is not None and bytes(accepted_digest) == digest:
         return Result(ref.attempt_id, Answer.ALREADY, state=row.state, revision=row.revision)
+    # If the task is UNKNOWN, its inquiry is put off: the attempt was active just now, so it is too early to ask.
     inquiry_rows.restart_wait(tx, row, ref)
-    if item.outcome is Report.LEASE_ENDED:  # It is no evidence of an outcome.
+    if item.outcome is Report.LEASE_ENDED:  # This report has no outcome, so only the attempt's end is recorded.
         ledger.also(*late_attempts.ended_statement(ref.attempt_id))
         return Result(ref.attempt_id, Answer.LOST)
     report = {"outcome": item.outcome.name, "result": item.result, "error": item.error_json()}
     if row.is_sensitive and Task.objects.filter(pk=row.task_id, erased_at__isnull=False).exists():
-        report = {"outcome": item.outcome.name}  # Nothing would erase the rest.
+        report = {"outcome": item.outcome.name}  # The erasure is over, so a result or error would stay forever.
     ledger.also(
         "UPDATE orbit_attempt SET late_report = %s, late_report_at = %s WHERE attempt_id = %s AND late_report IS NULL",
         [json.dumps(report, ensure_ascii=False), tx.now_us, ref.attempt_id],
@@ -200,7 +206,9 @@ def _decide_ending(
     running = row.as_running()
     if ends_with_drain:
         running = replace(running, ends_with_drain=True)
-    may_have_waited = row.attempts > row.losses + 1  # Not all earlier attempts were lost.
+    # An attempt that ended in a wait is not a failed try. Counting the waits takes a query, which is needed only if an
+    # earlier attempt ended without being lost.
+    may_have_waited = row.attempts > row.losses + 1
     if may_have_waited and report in _REPORTS_THAT_MAY_RETRY:
         running = replace(running, waits=waits.count(tx, row.task_id))
     decide = partial(ending_of, report=report, now_us=tx.now_us, max_losses=max_losses, random_unit=jitter, **retry)
@@ -229,6 +237,7 @@ def _apply_ending(ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem
     data: dict[str, Any] = {"attempt": row.attempts}
     if error_code is not None:
         data["error_code"] = error_code
+    # The ledger needs to know of a loss, because a lost atomic attempt may have committed its work.
     is_lost = ending.losses > row.losses or ending.attempt_state is AttemptState.LOST
     ledger.move(row, ending.state, event=ending.event, data=data, changes=changes, is_lost=is_lost)
 

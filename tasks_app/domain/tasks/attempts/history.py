@@ -1,4 +1,7 @@
-"""Reads recorded attempts, with the errors and late reports that workers sent for them."""
+"""Reads recorded attempts, with the errors and late reports that workers sent for them.
+
+A *late report* is an outcome that arrived after its attempt had been given up as lost.
+"""
 
 from collections.abc import Sequence
 from typing import Final
@@ -26,6 +29,7 @@ def page(principal: Principal, task_id: str, *, limit: int, after: int | None) -
     Raises NotFound, PermissionDenied.
     """
     require_own(principal, task_id)
+    # Only the lengths are read at first, so that large reports that do not fit into the page are never loaded.
     later = Attempt.objects.filter(task_id=task_id, number__gt=after or 0).order_by("number")
     reports_length = Coalesce(Length("error"), 0) + Coalesce(Length("late_report"), 0)
     lengths = list(later.values_list("number", reports_length)[: limit + 1])

@@ -16,7 +16,7 @@ from tasks_app.domain.tasks.records.rows import require_own
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.limits import LOG_BYTES_MAX
 
-ATTEMPTS_MAX: Final = 20
+ATTEMPTS_MAX: Final = 20  # whose logs are returned for one task
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +33,7 @@ def append(items: Sequence[Lines]) -> None:
 
     def run(tx: Tx) -> None:
         attempt_id_of = attrgetter("attempt_id")
+        # Sorting also makes concurrent transactions lock the rows in the same order.
         for _, of_attempt in groupby(sorted(items, key=attempt_id_of), attempt_id_of):
             _append(tx, reduce(joined, of_attempt))
 
@@ -52,7 +53,7 @@ def _append(tx: Tx, more: Lines) -> None:
 
 def joined(before: Lines, more: Lines) -> Lines:
     """Joins the lines, keeping the newest that fit into `LOG_BYTES_MAX`."""
-    if more.dropped:  # discard the older lines, so that the log has no gap in the middle
+    if more.dropped:  # Lines are missing between the two. Discarding the older ones avoids a gap in the middle.
         before = Lines(before.attempt_id, "", before.dropped + before.text.count("\n"))
     whole = (before.text + more.text).encode()
     dropped = before.dropped + more.dropped
@@ -60,7 +61,7 @@ def joined(before: Lines, more: Lines) -> Lines:
         return Lines(before.attempt_id, whole.decode(), dropped)
     # Cut at the next line break. If a single line is too long, keep its end.
     start = whole.find(b"\n", len(whole) - LOG_BYTES_MAX - 1) + 1
-    if start in (0, len(whole)):
+    if start in (0, len(whole)):  # There is no line break, or only the one at the very end.
         start = len(whole) - LOG_BYTES_MAX
     dropped += max(1, whole.count(b"\n", 0, start))
     return Lines(before.attempt_id, whole[start:].decode(errors="ignore"), dropped)

@@ -1,4 +1,8 @@
-"""Returns a task that a worker has not run to its queue. `attempts.move` runs the transaction."""
+"""Returns a task that a worker has not run to its queue. `attempts.move` runs the transaction.
+
+A claim can start a task that is safe to repeat at once. If the worker then never runs it, for example because the offer
+was not sent, the release has `ref.unsent`, and the start is undone.
+"""
 
 from typing import Any
 
@@ -16,6 +20,7 @@ def release_one(ledger: Ledger, tasks: LockedTasks, ref: AttemptRef) -> Result:
     """Releases a reserved task, or a task that was started by its claim but has not run (`ref.unsent`)."""
     row = tasks.rows.get(ref.task_id)
     expected_state = TaskState.RUNNING if ref.unsent else TaskState.RESERVED
+    # A refusal is LOCKED if another transaction has locked the task, and otherwise LOST.
     if row is None or not row.is_held_by(ref, expected_state):
         return tasks.refusal(ref)
     if ref.unsent and (row.retry_mode != RetryMode.SAFE or row.steps == Steps.OPEN):
@@ -44,7 +49,8 @@ def _release_backoff(tx: Tx, row: TaskRow) -> dict[str, Any]:
     # Every claim takes a new token, so the tokens that led to neither an attempt nor a yield count the other claims.
     unstarted_claims = row.fencing_token - row.attempts - row.yields
     excess_claims = unstarted_claims - _RELEASES_BEFORE_BACKOFF
-    # The delay grows like that of idle restarts, which begins after `IDLE_RESTARTS_FREE` of them.
+    # This reuses the growing delay of workflows that restart without progress. That delay is 0 for the first
+    # `IDLE_RESTARTS_FREE` restarts, so adding that number makes it begin with the first excess claim.
     delay_us = waits.restart_interval_us(waits.IDLE_RESTARTS_FREE + excess_claims)
     if not delay_us:
         return {}

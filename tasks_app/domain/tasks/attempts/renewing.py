@@ -1,4 +1,9 @@
-"""Extends the leases of running attempts and records their progress. `attempts.renew` runs the transaction."""
+"""Extends the leases of running attempts and records their progress. `attempts.renew` runs the transaction.
+
+A task's row has three times. `lease_until` is the stored end of the lease. `stop_by` is when the attempt must have
+ended: its deadline or timeout, plus a grace period. `granted_until` is what the worker is told. It equals
+`lease_until`, except in a sequence, where the lease can outlast `stop_by` but the grant cannot.
+"""
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -27,12 +32,15 @@ def renew_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[RenewItem]) ->
     reporting = {item.ref.task_id for item in items if item.percent is not None and item.with_event}
     may_emit_progress = _below_progress_limit(tx, tasks.rows, reporting & tasks.rows.keys())
     refused = [item.ref for item in items if _renewable(tx, tasks, item.ref) is None]
+    # This records that the refused attempts still run, and returns the IDs of the few that need not stop: Celery tasks
+    # that nothing would repeat or reconcile.
     may_continue = late_attempts.note_renewals(tx, tasks.rows, refused)
     for item in items:
         row, attempt_id = _renewable(tx, tasks, item.ref), item.ref.attempt_id
         if row is None:
             refused_row = tasks.rows.get(item.ref.task_id)
             _keep_running_in_sequence(ledger, refused_row, item.ref)
+            # If the task is UNKNOWN, its inquiry is put off, because the attempt is evidently still running.
             inquiry_rows.restart_wait(tx, refused_row, item.ref, is_running=True)
             results.append(replace(tasks.refusal(item.ref), may_continue=attempt_id in may_continue))
             continue
@@ -72,6 +80,7 @@ def _below_progress_limit(tx: Tx, rows: Mapping[str, TaskRow], task_ids: set[str
     """Returns the tasks whose attempt had fewer than `PROGRESS_EVENTS_PER_LEASE` events in the last lease period."""
     if not task_ids:
         return set()
+    # IDs begin with their time, and `id_floor` is the lowest ID of a time, so comparing IDs compares times.
     index = tx.dialect.force_index("event_of_task")
     found = tx.rows(
         f"SELECT task_id, event_id FROM orbit_event{index} WHERE task_id IN ({dialect.placeholders(task_ids)})"

@@ -2,6 +2,10 @@
 
 Limits and credentials may have changed since the claim, so a start checks them again. A *starter* is the worker session
 that asks for the start. A *budget* is the number of starts that a rate limit still allows.
+
+A `Gate` has the concurrency limit and the budget of a queue or an application, and a `KeyGate` those of a fairness key.
+A refused start is answered LEASE_LOST if the reservation or credential is no longer valid, LIMITED if a limit, a hold
+or a paused handler or key prevents it for now, and LOCKED if another transaction has locked the task.
 """
 
 from collections import defaultdict
@@ -42,7 +46,7 @@ class _StartLimits:
     over_limit: int  # reserved and running tasks beyond a lowered `max_running`
     budget: int | None  # starts left; None without a start rate
     paused: bool
-    spent: int = 0
+    spent: int = 0  # the starts that this transaction has admitted
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +105,8 @@ def lock_and_authorize(
     transaction. The first one reads the claim's limits, and is left out if there are starts, which read limits
     themselves. The rows of the other queries become `claim_rows`.
     """
+    # `LockedTasks` sends the queries `with_clock` after its lock, and keeps their rows in `also_read`. The rows of the
+    # limits include the database's time, from which `by_queue` sets the transaction's clock.
     if not items:
         tasks = LockedTasks(tx, also_lock, wait=wait, with_clock=claim_queries)
         limit_rows, *claim_rows = tasks.also_read
@@ -227,6 +233,7 @@ def _start_one(ledger: Ledger, batch: StartBatch, item: StartItem, *, steps_fit:
         return Result(ref.attempt_id, answer, lease_until=row.granted_until)
     answer = _admit(ledger, batch, row, item.starter, steps_fit=steps_fit)
     if answer is Answer.STARTED:
+        # A task that may have run before a restore, and has a reconcile function, must be checked instead of started.
         if inquiry_rows.is_needed_before_start(row, item.starter):
             restored.make_unknown(ledger, row)
             return Result(ref.attempt_id, Answer.LEASE_LOST)
@@ -305,7 +312,8 @@ def flush_and_spend(ledger: Ledger, batch: StartBatch) -> None:
     tx = ledger.tx
     spending = {queue_id for queue_id, limits in batch.queues.items() if limits.budget is not None and limits.spent}
     if spending and ledger.changed_queues:
-        # Otherwise the counters could lock the application before a queue whose budget is spent.
+        # Queues must be locked before applications. The last flush locks applications, and `_spend` then updates
+        # queues. So all those queues are locked here, between the writes of the tasks and that last flush.
         ledger.flush(is_last=False)
         queue_ids = sorted(spending | ledger.changed_queues)
         queues = f"orbit_queue{tx.dialect.force_primary_key()} WHERE queue_id IN ({dialect.placeholders(queue_ids)})"

@@ -1,4 +1,7 @@
-"""Cancels one locked task, or asks the worker that runs it to stop. `workflows/trees.py` decides which, and when."""
+"""Cancels one locked task, or asks the worker that runs it to stop.
+
+Callers decide which tasks to cancel, and in which order. Descendants are left to `workflows/trees.py`.
+"""
 
 from typing import Any, Final
 
@@ -18,6 +21,7 @@ def require_cancelable(row: TaskRow, revision: int | None) -> None:
     Raises FailedPrecondition if it is UNKNOWN or has ended in another way, and RevisionConflict.
     """
     was_asked_to_stop = row.state is TaskState.RUNNING and row.cancel_requested_at is not None
+    # `is_being_canceled`: the task is UNKNOWN only until a worker confirms that an earlier cancel can take effect.
     if row.state is TaskState.CANCELED or was_asked_to_stop or is_being_canceled(row):
         return
     if row.state is TaskState.UNKNOWN:
@@ -35,9 +39,10 @@ def add_cancel(
 
     `request_data` is added to the CANCEL_REQUESTED event of a running task.
     """
-    revision = row.revision
+    revision = row.revision  # The ledger raises the row's revision, and the audit entry needs the earlier one.
     data = {"reason": reason} if reason else None
     if row.state is TaskState.RUNNING:
+        # `notify_holder` tells the worker session that has the task, if there is one, after the commit.
         ledger.notify_holder(row, HintKind.CANCEL_REQUESTED, "REQUESTED")
         if request_data:
             data = (data or {}) | request_data

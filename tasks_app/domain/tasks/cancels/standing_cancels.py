@@ -19,7 +19,7 @@ from tasks_app.domain.tasks.queries.reads import TaskView
 from tasks_app.instants import US_PER_SECOND, to_datetime
 from tasks_app.models import ActorKind, StandingCancel
 
-TRANSIT_US_MAX: Final = US_PER_SECOND  # up to which a sender's clock counts as right
+TRANSIT_US_MAX: Final = US_PER_SECOND  # A sender's clock counts as right if it differs by no more than this.
 _CLOCK_READ_EVERY_US: Final = 10 * US_PER_SECOND
 
 
@@ -33,7 +33,7 @@ class Criteria(NamedTuple):
     priorities: Sequence[int] | None = None
     resource_key: str | None = None
     fairness_key: str | None = None
-    enqueued_from: int | None = None
+    enqueued_from: int | None = None  # the earliest time of enqueuing that matches
     tag: str | None = None
 
     def matches(self, task: TaskView) -> bool:
@@ -133,7 +133,7 @@ def exists(namespace_id: str, enqueued_at: int | None) -> Query:
 def clock_correction(sent_at: int) -> int:
     """Returns what to add to a sender's times to get the database's, given when it sent its request.
 
-    A small difference is taken for the request's time in transit, and is not corrected.
+    A small difference is assumed to be the request's time in transit, and is not corrected.
     """
     monotonic_us = time.monotonic_ns() // 1000
     # The estimate usually saves reading the database's clock.

@@ -3,6 +3,10 @@
 `ready_index.py` reads plain queues, with one *seek* for each queue, lane and handler. `key_candidates.py` reads the
 queues that have fairness keys. *Spares* are extra candidates, in case other claims take the first ones
 (`lookahead.py`).
+
+`Capacity` says how many more tasks the claim may take, and a queue is *open* while it may take some from it. `Grants`
+has the limits that the transaction has already read. A task is *urgent* if its priority is above 0 in a STRICT
+namespace. A claim has a separate limit for those, `urgent_left`.
 """
 
 from collections import Counter
@@ -26,14 +30,14 @@ from tasks_app.domain.tasks.claims.values import Candidate, ClaimRequest, cap_ur
 from tasks_app.domain.tasks.ledger.transitions import Ledger
 from tasks_app.states import Lane
 
-_READ_AHEAD_TASKS = 32
+_READ_AHEAD_TASKS = 32  # how many candidates `read_ahead` returns at most
 
 
 class FirstRead(NamedTuple):
     """A claim's first look at the index. It needs no limits, so it shares the round trip that reads them."""
 
     spares: int
-    seeks: list[Seek] | None
+    seeks: list[Seek] | None  # None if the query has to find out which seeks have work
     queries: list[Query]  # at most one: for the rows of a few known `seeks`, or else for the seeks with work
     results: Sequence[Sequence[tuple[Any, ...]]] | None = None  # None until the queries have run
 
@@ -59,6 +63,7 @@ def read_with_capacity(
     capacity.contention.spares = first.spares
 
     served = set(request.claimant.handler_refs) - capacity.paused_handlers
+    # If the seeks were not known in advance, the rows of the first read are the seeks.
     possible_seeks = first.seeks or map(Seek._make, rows)
     seeks = [seek for seek in possible_seeks if seek.handler_ref in served]
     rows_are_tasks = bool(first.seeks and first.queries)
@@ -126,6 +131,7 @@ def _read_queues_with_fairness_keys(
     for queue_id in sorted(capacity.fairness.queues):
         own_seeks = [seek for seek in seeks if seek.queue_id == queue_id]
         if own_seeks:
+            # This only creates a generator. `run_together` runs them all, so that they share round trips.
             reads.append(key_candidates.candidates(ledger, queue_id, own_seeks, capacity, tried))
     return list(chain.from_iterable(shared_reads.run_together(ledger.tx, reads)))
 
@@ -164,6 +170,7 @@ def claimable(tx: Tx, request: ClaimRequest) -> tuple[list[Candidate], dict[str,
 
 def has_ready_tasks(queue_ids: Sequence[str]) -> bool:
     """Whether any of the queues may have a ready task. It ignores limits, because a claim must report those."""
+    # Bookmarks exist only while the index has many dead rows. They answer without passing those rows.
     bookmarks = index_bookmarks.current()
     if bookmarks is not None:
         return any(map(bookmarks.may_have_tasks, queue_ids))

@@ -5,6 +5,10 @@ or `start_budgets.confirm` raise `RunningLimit`, and the claim is rolled back.
 
 A *permit* is one place under a `max_running`. A worker's *reserve* is the tasks that it has prefetched, and that wait
 for a free slot. A *slow key* is a fairness key whose latest task on that worker was slow.
+
+A `Gate` has the `max_running` and the start rate (`budget`) of a queue or an application, and a `KeyGate` those of a
+fairness key. A task is *capped* if any `max_running` applies to it, and *limited* if a start rate applies or few
+permits are left.
 """
 
 from collections.abc import Mapping
@@ -57,7 +61,7 @@ class Limits:
 
 @dataclass(slots=True)
 class Contention:
-    """What a claim needs in order to pass concurrent claims (see `lookahead.py`)."""
+    """Concurrent claims read the same first tasks. This lets a claim skip those that the others have locked."""
 
     spares: int = 0  # how many more candidates it reads than it can take
     passed: set[str] = field(default_factory=set)  # the candidates that others have; reads may still show them
@@ -91,9 +95,9 @@ class Capacity:
 
     remaining: int = 0
     urgent_left: int = 0  # how many of the tasks may have a priority above 0
-    by_queue: dict[str, int] = field(default_factory=dict)
-    weights: dict[str, int] = field(default_factory=dict)
-    has_tiers: bool = False  # the namespace is STRICT
+    by_queue: dict[str, int] = field(default_factory=dict)  # how many more each queue allows
+    weights: dict[str, int] = field(default_factory=dict)  # by queue, for dividing the claim among the queues
+    has_tiers: bool = False  # the namespace is STRICT, so each priority is a tier of its own
     paused_handlers: frozenset[int] = frozenset()
 
     reason: EmptyReason | None = None  # why the first closed queue is closed
@@ -141,6 +145,7 @@ def from_gates(ledger: Ledger, request: ClaimRequest, queues: Mapping[str, Queue
         fairness=Fairness(free_slots=request.free_slots, slow_keys=request.slow_keys),
     )
     application_id = request.claimant.application_id
+    # `starts` says how many more tasks each start rate allows, by the ID of its queue or application.
     starts = start_budgets.read(tx, application_id, queues.keys()) if capacity.limits.has_start_rate else {}
 
     # If several reasons apply, a pause is reported before a concurrency limit, and that before a start rate.

@@ -6,6 +6,9 @@ Another follows if a task turns out to be expired or blocked, or if others have 
 
 The worker receives each claimed task as an `Offer`. The task is RESERVED until the worker asks to start it, or already
 RUNNING if it is safe to retry and the worker will run it without asking.
+
+`Grants` has the limits and credentials that the transaction has already read, and `FirstRead` a read of the index that
+it has already made. A *seek* here is a queue, lane and handler whose first tasks are read.
 """
 
 import time
@@ -73,12 +76,15 @@ def _claim_in(
         return ClaimOutcome(offers=(), reason=capacity.reason or EmptyReason.NO_WORK, retry_at=capacity.retry_at)
 
     selection = Selection(ledger, request, grants, capacity, seeks, wait_for_resource_keys=wait_for_resource_keys)
-    selection.limit_to_share(candidates)
+    selection.limit_to_share(candidates)  # This may lower `capacity`, to leave tasks for other workers.
     for round_number in range(_ROUNDS_MAX):  # One round is usually enough.
+        # A claim that has nothing yet gets two rounds, however long they take.
         may_stop_early = bool(selection.offers) or round_number > 1
         if may_stop_early and time.monotonic() >= ends_at:
             capacity.may_have_more = True
             break
+        # Tasks that may have killed a worker are kept apart. If the next ones cannot join this worker, the round is
+        # spent on hiding them from claims.
         if selection.postpone_for_crash_isolation():
             continue
         if round_number > 0:
@@ -86,18 +92,20 @@ def _claim_in(
         taken = selection.take(candidates)
         if selection.is_complete_after(taken):
             break
+    # The more tasks other claims had locked, the more extra candidates the next claim of these queues reads.
     lookahead.remember(request, len(capacity.contention.passed))
     return selection.outcome()
 
 
 def _claim_with_retries(request: ClaimRequest, within_seconds: float) -> ClaimOutcome:
     """Runs the claim's transaction, and repeats it if a concurrent claim has used up a limit first."""
+    # A speculative claim expects no work, so a plain read checks for some before a transaction begins.
     if request.is_empty or (request.is_speculative and not claim_candidates.has_ready_tasks(request.queue_ids)):
         return ClaimOutcome(offers=(), reason=EmptyReason.NO_WORK)
 
     def run(tx: Tx) -> ClaimOutcome:
         ledger = Ledger(tx)
-        outcome = _claim_in(ledger, request, Grants(), None, wait_for_resource_keys=True)
+        outcome = _claim_in(ledger, request, Grants(), first=None, wait_for_resource_keys=True)
         ledger.flush()
         confirm(tx, outcome)
         return outcome

@@ -29,7 +29,7 @@ class CrashIsolation:
     def __init__(self, ledger: Ledger, claimant: Claimant) -> None:
         self._ledger = ledger
         self._claimant = claimant
-        self._refused: set[str] = set()
+        self._refused: set[str] = set()  # the tasks in which `refuse_leading` has found a conflict
         self.postponed_any = False
 
     def admit(self, task: TaskRow) -> bool:
@@ -42,7 +42,8 @@ class CrashIsolation:
     def postpone(self, task: TaskRow) -> None:
         """Hides a locked task from claims for a while."""
         now_us = self._ledger.tx.now_us
-        # The delay grows with the wait, so that claims seldom meet the tasks that wait behind a long one.
+        # The delay is up to a quarter of the time that the task has waited. If the conflicting task runs for long,
+        # claims thus meet and postpone this one less and less often.
         delay_us = min(max((now_us - task.available_at) // 4, _DELAY_US_MIN), _DELAY_US_MAX)
         self._ledger.postpone(task, until=now_us + random.randint(1, delay_us))  # noqa: S311 - jitter
         self.postponed_any = True
@@ -50,7 +51,7 @@ class CrashIsolation:
     def refuse_leading(self, candidates: Sequence[Candidate]) -> list[Candidate]:
         """Returns the candidates before the first one that the session may take. `admit` will refuse them all.
 
-        It takes no locks, so other claims do not skip the tasks behind them.
+        It reads without locks. Locking all candidates would make other claims skip those that this one leaves.
         """
         if not candidates:
             return []

@@ -6,6 +6,9 @@ left the queue, and each claim would have to pass them all. A *bookmark* lets it
 
 A task can become READY at any place, even before the bookmark. If a hint announces it, the bookmark moves back before
 the next claim. A periodic scan finds the others.
+
+A bookmark is a value of `dispatch_at`, the column that orders the tasks within a tier. A task is *announced* when a
+hint has named it, and *placed* once its position in the index has been read.
 """
 
 import threading
@@ -29,6 +32,7 @@ def current() -> "IndexBookmarks | None":
 
     The bookmarks are kept only while an old snapshot keeps dead rows in the index.
     """
+    # `place` returns the object that is stored under this name. It calls `_scanned` to create and to refresh it.
     return bookmarks.place("task_to_claim", _scanned)
 
 
@@ -82,10 +86,12 @@ class IndexBookmarks:
         """Finds all bookmarks again, and wakes the workers of the queues in which a task was hidden before one."""
         with self._lock:
             self._placed = []
+            # These tasks were announced before the scan, which therefore sees them.
             covered = {queue_id: set(task_ids) for queue_id, task_ids in self._announced.items()}
         with reading() as tx:
             rows = tx.rows(_first_rows_sql(tx))
         with self._lock:
+            # The old bookmarks are updated only to learn which had to move back. New ones then replace them.
             with_hidden_tasks = _include(self._starts, rows)
             starts: _Starts = {}
             _include(starts, [*rows, *self._placed])
@@ -115,7 +121,10 @@ def _include(starts: _Starts, rows: Iterable[Sequence[Any]]) -> set[str]:
 
 
 def _first_rows_sql(tx: Tx) -> str:
-    """Selects the first row of each group. It passes a dead row at most once, and skips the empty queues."""
+    """Selects the first row of each queue, lane, handler and tier, passing a dead row at most once.
+
+    A queue is skipped if all its unfinished tasks are running.
+    """
     next_group = (
         f"SELECT {_COLUMNS} FROM orbit_task{tx.dialect.force_index('task_to_claim')}"
         " WHERE queue_id = f.queue_id AND state = 'READY'{} ORDER BY lane, handler_ref, tier, dispatch_at LIMIT 1"

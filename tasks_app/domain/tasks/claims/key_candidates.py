@@ -9,6 +9,10 @@ A *backlog* is one key's READY tasks of one lane, handler and tier, and a *conte
 return a `Read` are generators, which `shared_reads.py` runs.
 
 Nothing here locks or changes a row. Keys whose rows are out of date are noted in the ledger, which corrects them.
+
+A key's `gate` has its limits and counts. The key is *closed* while a pause, a hold or a limit keeps its tasks from
+starting, and its `allowance` is how many more tasks its limits allow (None without limits). A backlog's `opens_at`
+stores that: `OPEN`, the time at which the key opens, or `CLOSED` if no time is known.
 """
 
 from collections import Counter, defaultdict
@@ -52,7 +56,8 @@ def candidates(
     passed = capacity.contention.passed
     for contender in contenders:
         if contender.allowance is not None:
-            # Whoever has locked a task may not be claiming it, so it does not count against the key's limits.
+            # `passed` tasks were locked by other transactions, which need not be claims. They are left out, so that
+            # they do not use up the key's allowance.
             tasks[contender.key] = [task for task in tasks.get(contender.key, ()) if task.task_id not in passed]
     chosen = key_choice.choose(
         contenders, tasks, clock=first.clock, limit=wide.remaining, urgent_limit=wide.urgent_left
@@ -81,6 +86,7 @@ def _stop_at_slow_key(capacity: Capacity, queue_id: str, contenders: Sequence[Co
 
 def _with_spares(capacity: Capacity) -> Capacity:
     """Returns the capacity of a claim that would take the spares too: the tasks whose turns come next."""
+    # If only some slots may go to urgent tasks, those are locked as a separate line, with spares of their own.
     urgent_tasks_have_own_line = 0 < capacity.urgent_left < capacity.remaining
     lines = 2 if urgent_tasks_have_own_line else 1
     spares = capacity.contention.spares
@@ -96,7 +102,7 @@ def _read_keys_and_tasks(
     skipped: set[tuple[str, Group]] = set()
     extra_rows = 0
     for _ in range(_READS_MAX):
-        first = yield from read_first_keys(ledger, queue_id, seeks, wide, tried, skipped, extra_rows)
+        first = yield from read_first_keys(ledger, queue_id, seeks, wide, tried, skipped=skipped, extra_rows=extra_rows)
         closed = [backlog for backlog in first.backlogs if backlog.gate.closed_reason(tx.now_us) is not None]
         usable = [backlog for backlog in first.backlogs if backlog.gate.closed_reason(tx.now_us) is None]
         contenders = {backlog.key: _contender(backlog, tx.now_us) for backlog in usable}
@@ -154,6 +160,7 @@ def _wanted(
     for task in first.keyless_tasks:
         tiers[task.tier][None] = first.keyless
     by_tier = {tier: list(of_tier.values()) for tier, of_tier in tiers.items()}
+    # `most` has, by key and tier, the most tasks that the claim could take from there.
     most = Counter(key_choice.demand(by_tier, limit=capacity.remaining, urgent_limit=capacity.urgent_left))
     if capacity.contention.spares:
         # `demand` allows for every key running out of tasks, so its total grows with the square of the limit. That is
@@ -162,7 +169,7 @@ def _wanted(
         for tier, of_tier in by_tier.items():
             endless = dict.fromkeys(tiers[tier], stand_in_tasks)
             turns = key_choice.choose(of_tier, endless, clock=first.clock, limit=wide.remaining, urgent_limit=0)
-            most |= Counter((key, tier) for key, _ in turns)
+            most |= Counter((key, tier) for key, _ in turns)  # This keeps the larger of each two counts.
     return [(backlog, most[backlog.key, backlog.group.tier]) for backlog in usable]
 
 

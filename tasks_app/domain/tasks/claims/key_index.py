@@ -6,6 +6,11 @@ hold or a limit keeps its tasks from starting.
 
 The stored rows lack this transaction's changes, and those whose writing this server has deferred
 (`fairness/deferred.py`). Both are applied to what is read.
+
+A key's *share* is the slots that it occupies, relative to its weight. Its *turn* is its next place in the queue's round
+robin, on the scale of the queue's `clock`, and `turn_at` is when it got that turn. Its `gate` has its limits and
+counts. The tasks without a key (*keyless*) compete as one key, None. A function that returns a `Read` is a generator:
+it yields queries and receives their rows.
 """
 
 import time
@@ -84,8 +89,9 @@ def read_first_keys(
     tx = ledger.tx
     changes = ledger.keys.for_queue(queue_id)
     unwritten = deferred.unwritten.of(queue_id)
-    outdated = set(unwritten.keys)
-    # The rows of the keys that this claim or this server has served still have their old rank.
+    outdated = set(unwritten.keys)  # the keys whose stored rows lack deferred changes
+    # The rows of the keys that this claim or this server has served still have their old rank. They may
+    # come first although they no longer should, so as many more rows are read.
     claimed = {key for key, change in changes.items() if change.claimed} | {turn.key for turn in unwritten.turns}
     extra_rows += len(skipped) + len(claimed)
     skips_empty = _expects_empty_rows(queue_id, has_found_some=bool(skipped))
@@ -113,12 +119,13 @@ def read_first_keys(
         positions[backlog.key] = Position(backlog.turn, backlog.turn_at, backlog.gate.weight)
     round_robin = RoundRobin(clock, positions)
     round_robin.replay(unwritten.turns, tx.now_us)
-    ledger.keys.note_read(queue_id, round_robin)
+    ledger.keys.note_read(queue_id, round_robin)  # The turns of the tasks that are claimed continue from here.
     for key_and_group, backlog in found.items():
         if backlog.key in outdated:
             position = positions[backlog.key]
             found[key_and_group] = backlog._replace(turn=position.turn, turn_at=position.turn_at)
 
+    # A key is due if it is stored as closed until a time that has passed. `OPEN` is 0, below every time.
     due = {backlog.key for backlog in found.values() if backlogs.OPEN < backlog.opens_at <= tx.now_us}
     for key in due:
         ledger.keys.of(queue_id, key)  # This marks the key as changed, so that the flush reopens it.
@@ -140,7 +147,7 @@ def _expects_empty_rows(queue_id: str, *, has_found_some: bool) -> bool:
     """Whether a read should check that each row has a task. That is slower, but faster than reading twice.
 
     Servers that defer their changes leave the rows of emptied keys behind for a while, and in a short queue most rows
-    are such. So after a claim has found one (`has_found_some`), reads make the check for `_CHECK_ROWS_SECONDS`.
+    are empty. So after a claim has found one (`has_found_some`), reads make the check for `_CHECK_ROWS_SECONDS`.
     """
     if not deferred.applies_to(queue_id):
         return False
@@ -247,6 +254,7 @@ def _unwritten_backlogs(
     tx: Tx, queue_id: str, changes: Mapping[str, KeyChange], found: Mapping[tuple[str, Group], Backlog], clock: int
 ) -> list[Backlog]:
     """Returns the rows that the last flush will add for tasks to which this transaction has passed a resource key."""
+    # A task enters the lane KEYED when its resource key has a free permit for it.
     opened = [(key, group) for key, change in changes.items() for group in change.groups if group.lane == Lane.KEYED]
     missing = [key_and_group for key_and_group in opened if key_and_group not in found]
     if not missing:

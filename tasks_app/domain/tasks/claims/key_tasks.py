@@ -1,4 +1,9 @@
-"""Reads the first tasks of fairness keys from `task_of_fairness_key`, without locks, for `key_candidates.py`."""
+"""Reads the first tasks of fairness keys from `task_of_fairness_key`, without locks, for `key_candidates.py`.
+
+`task_of_fairness_key` is an index of the tasks. A *backlog* is one key's READY tasks of one lane, handler and tier, and
+`backlog_ref` is the ID of its row, or None if that is not written yet. A `Read` is a generator that yields queries and
+receives their rows, so that several reads can share a round trip.
+"""
 
 from collections.abc import Sequence
 from typing import Final, NamedTuple
@@ -47,7 +52,7 @@ def read_first_tasks(tx: Tx, queue_id: str, wanted: Sequence[tuple[Backlog, int]
 
 
 def _single_query(tx: Tx, backlog_refs: Sequence[int]) -> Query:
-    """Selects one task of each backlog. The database plans this once, but each part of a UNION separately."""
+    """Selects one task of each backlog with a join, which is cheaper to plan than a UNION of one SELECT for each."""
     first_task = (
         f"SELECT f.task_id FROM orbit_task f{tx.dialect.force_index('task_of_fairness_key')}"
         " WHERE f.queue_id = b.queue_id AND f.state = 'READY' AND f.fairness_key = b.fairness_key AND f.lane = b.lane"

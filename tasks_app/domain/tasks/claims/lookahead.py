@@ -2,6 +2,9 @@
 
 A claim lines up *spares* behind the tasks that it has chosen, and locks the first free ones in that line. The number of
 spares follows the contention that this process has met, so a server that is alone reads none.
+
+A claim *passes* a task if another transaction has locked or taken it. An *urgent* task has a priority above 0 in a
+STRICT namespace. A claim may take `capacity.remaining` tasks, of which `capacity.urgent_left` may be urgent.
 """
 
 from collections import Counter
@@ -31,6 +34,7 @@ def spares_for(request: ClaimRequest) -> int:
 
 def remember(request: ClaimRequest, passed: int) -> None:
     """Records how many tasks a claim has passed because others had them. Without contention, the spares decay."""
+    # Twice the number passed leaves a margin. Otherwise the spares shrink by an eighth with each claim.
     needed = min(SPARES_MAX, _SPARES_MIN + 2 * passed) if passed else 0
     decayed = spares_for(request) * 7 // 8
     spares = max(needed, decayed)
@@ -61,7 +65,8 @@ def lines(chosen: Sequence[Candidate], candidates: Sequence[Candidate], capacity
 def _line(chosen: Sequence[Candidate], candidates: Sequence[Candidate], spares: int) -> Line:
     """Returns the chosen tasks, followed by up to `spares` other candidates.
 
-    Within a tier, the spares repeat the shares that the policy gave the queues. The queues without a share follow.
+    A queue's *share* is its number of chosen tasks in a tier. The spares keep those proportions: with shares of 2 and
+    1, each repetition has two spares of the first queue and one of the second. The queues without a share follow.
     """
     if not spares:
         return Line(list(chosen), len(chosen))
@@ -77,6 +82,6 @@ def _line(chosen: Sequence[Candidate], candidates: Sequence[Candidate], spares: 
         repetition = seen[group] // (shares[group] or 1)
         ranked.append((candidate.tier, has_no_share, repetition, candidate))
         seen[group] += 1
-    # Only so many were read from each queue, so an unread task could be more urgent than a later one.
+    # Only `spares` extra tasks were read from each queue. Beyond that number, an unread task could rank higher.
     first_spares = [candidate for *_, candidate in sorted(ranked)[:spares]]
     return Line([*chosen, *first_spares], len(chosen))

@@ -4,7 +4,9 @@ The index groups tasks by queue, lane and handler, and keeps each group in claim
 group. `candidates.py` merges the rows.
 
 A READY task is claimable in two lanes: OPEN (it has no resource key) and KEYED (its key has a free permit). Within a
-group, `tier` sorts first. It is below 0 for urgent tasks (see `Candidate`).
+group, `tier` sorts first. It is below 0 for *urgent* tasks, those with a priority above 0 in a STRICT namespace.
+
+Bookmarks exist only while the index has many dead rows. They say where the live tasks of each group and tier begin.
 """
 
 from collections import defaultdict
@@ -36,7 +38,7 @@ def known_seeks(tx: Tx, request: ClaimRequest) -> list[Seek] | None:
     seeks = map(Seek._make, product(queue_ids, lanes, refs))
     bookmarks = index_bookmarks.current()
     if bookmarks is not None:
-        bookmarks.place_announced(tx, queue_ids)
+        bookmarks.place_announced(tx, queue_ids)  # This moves them back to the tasks that have just become READY.
         return [seek for seek in seeks if bookmarks.of(*seek)]
     seek_count = len(queue_ids) * len(lanes) * len(refs)
     return list(seeks) if seek_count <= DIRECT_SEEKS_MAX else None
@@ -50,7 +52,7 @@ def seeks_query(tx: Tx, request: ClaimRequest) -> Query:
     """Selects the seeks that have rows, in unpaused queues. They may include handlers that the session lacks."""
     lowest, highest = min(request.claimant.handler_refs), max(request.claimant.handler_refs)
     ready = f"FROM orbit_task{tx.dialect.force_index('task_to_claim')} WHERE state = 'READY'"
-    if tx.dialect.has_correlated_ranges:  # Each step jumps to the next handler with work.
+    if tx.dialect.has_correlated_ranges:  # Except on MySQL, a recursive query can jump to the next handler with work.
         lanes = " UNION ALL ".join(f"SELECT {lane} AS lane" for lane in _lanes(request))
         sql = (
             f"SELECT * FROM (WITH RECURSIVE s AS (SELECT queue_id, lane, CAST({lowest - 1} AS bigint) AS ref"
@@ -72,7 +74,7 @@ def seeks_query(tx: Tx, request: ClaimRequest) -> Query:
             f" AND h.handler_ref BETWEEN (SELECT MIN(handler_ref) {own}) AND (SELECT MAX(handler_ref) {own})"
             f" AND (SELECT 1 {in_lane} AND handler_ref = h.handler_ref LIMIT 1) = 1"
         )
-        params += [queue_id] * 4
+        params += [queue_id] * 4  # one for the queue's row, and one for each of the three subqueries
     return tx.dialect.union_all(selects), params
 
 
@@ -104,7 +106,8 @@ def rows_query(
     for of_queue, (urgency, limit) in product(starts_by_queue, urgency_limits(wanted, urgent_left)):
         first = f"{select}{urgency} ORDER BY {key_order}{_ORDER} LIMIT {{count}}"
         sql, values = tx.dialect.for_each(first, (*names, "count"), [(*start, limit + tried) for start in of_queue])
-        # Merging saves sending each seek's spares. A database with a single writer needs no spares.
+        # Merging the seeks in the database saves sending the extra rows of each. SQLite has a single writer, so its
+        # claims never compete, and read no spares.
         is_merged = min(len(seeks), len(of_queue)) > DIRECT_SEEKS_MAX and not tx.dialect.has_single_writer
         if is_merged:
             sql = f"SELECT * FROM ({sql}) merged ORDER BY {_ORDER} LIMIT {limit + tried}"

@@ -2,6 +2,9 @@
 
 A `Line` is the chosen tasks followed by their replacements, in case other claims have locked some. A request has a
 *starter* if its worker runs offers at once, so that the claim may start a task instead of only reserving it.
+
+`Grants` has the credentials that the transaction has already read. A *resource key* limits how many tasks use one
+resource at once. `CrashIsolation` keeps apart the tasks that may have killed a worker.
 """
 
 from collections.abc import Sequence
@@ -40,6 +43,7 @@ def lock_tasks(tx: Tx, request: ClaimRequest, lines: Sequence[Line], grants: Gra
 
     The starter's credential is read in the same round trip, unless `grants` has it.
     """
+    # The first column is the database's time. SQLite has no expression for it, and gets a 0.
     columns = (
         f"{tx.dialect.now_us_sql or 0}, {TASK_COLUMNS}, unique_key IS NOT NULL, payload, payload_version,"
         " (SELECT resource_key FROM orbit_resource_key k WHERE k.resource_ref = orbit_task.resource_ref),"
@@ -47,6 +51,7 @@ def lock_tasks(tx: Tx, request: ClaimRequest, lines: Sequence[Line], grants: Gra
     )
     claimable = f"state = 'READY' AND lane IN ({Lane.OPEN.value}, {Lane.KEYED.value})"
     wanted = [([candidate.task_id for candidate in line.candidates], line.wanted) for line in lines]
+    # Each statement locks the first `count` tasks of its line that are claimable and not locked by others.
     locks = [tx.dialect.lock_first(columns, "orbit_task", "task_id", line, claimable, count) for line, count in wanted]
     credential_id = "" if request.starter is None else request.starter.credential_id
     if credential_id and credential_id not in grants.consumers:
@@ -58,7 +63,8 @@ def lock_tasks(tx: Tx, request: ClaimRequest, lines: Sequence[Line], grants: Gra
 
     locked = LockedCandidates([], consumer, [])
     for (task_ids, count), rows in zip(wanted, results, strict=True):
-        # Since the gates were read, an attempt may have ended or a deadline may have passed.
+        # Since the gates were read, an attempt may have ended or a deadline may have passed. So the transaction's
+        # clock is set again, to the time at which the rows were locked.
         tx.set_now(max((now_us for now_us, *_ in rows), default=0), again=True)
         offers = {offer.task.task_id: offer for offer in map(_offer_from, rows)}
         for task_id in task_ids:
@@ -160,6 +166,7 @@ def assign_tasks(
 def _waiting_for_other_runs(tx: Tx, offers: Sequence[Offer]) -> set[str]:
     """Returns the tasks that must wait for an earlier run, or for a task that has borrowed their unique key."""
     waiting = late_attempts.waiting_for_earlier_run(tx, [offer.task for offer in offers])
+    # A task that waits in a sequence lends its unique key to the replay of a failed task before it.
     may_lend_key = [offer.task.task_id for offer in offers if offer.is_exclusive and offer.task.sequence_key]
     return waiting | borrowed_keys.lenders_that_must_wait(may_lend_key)
 
@@ -188,7 +195,7 @@ def _may_start(task: TaskRow, request: ClaimRequest, consumer: Principal | None,
         return False
     if capacity.limits.has_start_rate or task.steps:
         return False  # Only a separate `start` counts against rate limits and sends recorded steps.
-    if request.starts_ahead:
+    if request.starts_ahead:  # The task may have to wait on the worker for a free slot.
         return _may_start_ahead(task) and not capacity.limits.is_limited(task)
     return True
 

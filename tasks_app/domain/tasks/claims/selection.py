@@ -2,6 +2,9 @@
 
 A round chooses among the candidates, locks them and assigns them to the worker. A task is *tried* once the claim has
 locked or refused it, and *passed* if another transaction had it. *Spares* replace the passed ones (`lookahead.py`).
+
+*Crash isolation* keeps apart the tasks that may have killed a worker, by postponing them. A *slow key* is a fairness
+key whose latest task on this worker was slow. Once it has a slot, its tasks may not be prefetched.
 """
 
 from collections.abc import Sequence
@@ -22,7 +25,7 @@ class Taken(Enum):
     """How much a round got."""
 
     EVERYTHING = auto()  # No candidate is left that the claim could take.
-    ALL_CHOSEN = auto()
+    ALL_CHOSEN = auto()  # It got every task that it chose, but there were further candidates.
     FEWER = auto()  # Some tasks were expired, blocked or locked by others.
 
 
@@ -48,7 +51,7 @@ class Selection:
         self._permits = ResourcePermits(ledger.tx, wait=wait_for_resource_keys)
         self._isolation = CrashIsolation(ledger, request.claimant)
         self._tried: set[str] = set()
-        self._left_to_others = False
+        self._left_to_others = False  # whether `limit_to_share` has lowered the capacity
 
     def limit_to_share(self, candidates: Sequence[Candidate]) -> None:
         """Lowers the capacity to the worker's share of the tasks, so that other workers do not stay idle.
@@ -103,6 +106,8 @@ class Selection:
         fairness, passed = self._capacity.fairness, self._capacity.contention.passed
         if taken is Taken.EVERYTHING or self._capacity.remaining < 1 or len(passed) >= lookahead.SPARES_MAX:
             return True
+        # `needs_free_slot` means that the choice stopped before a slow key's task. The claim has got that far if it
+        # took all it chose, or if the replacements for passed tasks have filled the free slots.
         has_reached_slow_key = taken is Taken.ALL_CHOSEN or (bool(passed) and fairness.free_slots < 1)
         return fairness.needs_free_slot and has_reached_slow_key
 

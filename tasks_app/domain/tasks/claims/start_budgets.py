@@ -2,6 +2,8 @@
 
 A start turns a reservation into a spent start. Budgets and reservations are therefore read by one statement: a start
 that committed between two reads would appear in neither.
+
+A start rate is a token bucket, the *budget*. `budget.starts` is the bucket's size, and `budget.left` what it holds now.
 """
 
 from collections.abc import Collection, Sequence
@@ -37,11 +39,13 @@ def read(tx: Tx, application_id: str, queue_ids: Collection[str]) -> dict[str, S
 
 def confirm(tx: Tx, outcome: ClaimOutcome) -> None:
     """Raises RunningLimit if a concurrent claim has reserved the same starts. Call it after the claim's last flush."""
+    # With a single writer (SQLite), no claim can be concurrent.
     if not outcome.has_start_rate or not outcome.offers or tx.dialect.has_single_writer:
         return
     application_id = outcome.offers[0].task.application_id
     queue_ids = {offer.task.queue_id for offer in outcome.offers}
-    # The flush has not locked this row if the transaction's finishes and claims leave its counters unchanged.
+    # The application's lock makes concurrent claims check one after the other. The flush usually takes it, but not if
+    # the transaction's finishes and claims leave the application's counters unchanged.
     lock = f"SELECT 1 FROM orbit_application WHERE application_id = %s{tx.dialect.for_update()}", [application_id]
     _, rows = tx.queries(lock, _query(tx, application_id, queue_ids))
     if any(starts.free(tx.now_us) < 0 for starts in _by_id(application_id, rows).values()):

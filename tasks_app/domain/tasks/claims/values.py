@@ -1,4 +1,8 @@
-"""The input and the result of a claim. `claims.py` is the operation."""
+"""The input and the result of a claim. `claims.py` is the operation.
+
+A namespace's policy is STRICT, where a higher priority always goes first, or AGED, where a priority only gives a head
+start in waiting time. A `Claimant` describes the worker session that claims.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -15,9 +19,9 @@ class EmptyReason(Enum):
 
     NO_WORK = "no_work"
     QUEUE_PAUSED = "queue_paused"
-    QUEUE_HELD = "queue_held"
-    APPLICATION_LIMIT = "application_limit"
-    QUEUE_LIMIT = "queue_limit"
+    QUEUE_HELD = "queue_held"  # a snoozing task has put the queue on hold
+    APPLICATION_LIMIT = "application_limit"  # the application has reached its `max_running`
+    QUEUE_LIMIT = "queue_limit"  # the queue has reached its `max_running`, or other claims kept using up a limit
     START_RATE = "start_rate"
     KEY_LIMIT = "key_limit"  # a fairness key is paused, or is at or near one of its limits
 
@@ -63,7 +67,8 @@ class ClaimRequest:
     """A session's request for up to `limit` tasks.
 
     `queue_ids` is one queue in an AGED namespace, and all of the session's queues in a STRICT one.
-    `urgent_limit` is how many of the tasks may have a priority above 0 (see `normal_reserved_slots`); None means all.
+    `urgent_limit` is how many of the tasks may have a priority above 0, so that slots stay free for the others.
+    None means all.
     `starter` is set if the session runs its offers immediately. Tasks that are safe to retry are then started in the
     transaction that claims them. With `starts_ahead`, they may have to wait for a slot, so fewer of them qualify.
     The first `free_slots` tasks of a claim can run at once, and the others wait in the worker's *reserve*.
@@ -82,7 +87,7 @@ class ClaimRequest:
     free_slots: int = 0
     slow_keys: frozenset[tuple[str, str | None]] = frozenset()
     is_speculative: bool = False
-    share: Share | None = None
+    share: Share | None = None  # None: the claim need not leave any tasks to other workers
 
     @property
     def is_empty(self) -> bool:

@@ -40,6 +40,7 @@ def yield_reservations(
 def _yield_in(
     tx: Tx, request: ClaimRequest, reservations: Sequence[AttemptRef], free_urgent_slots: int | None
 ) -> list[AttemptRef]:
+    # `candidates` are the tasks that the session could claim now, and `room` says how many more each queue allows.
     candidates, room = claimable(tx, request)
     if not candidates:
         return []
@@ -112,6 +113,7 @@ def _claimable_together(candidates: Sequence[Candidate], room: dict[str, int]) -
 
     For example, five tasks of a queue or resource key with one free permit cause one yield, not five.
     """
+    # `permits` maps each task with a resource key to (the key, its free permits), so `free` has those by key.
     permits = resource_keys.wanted_permits([candidate.task_id for candidate in candidates])
     free = dict(permits.values())
     priorities: list[int] = []
@@ -122,5 +124,5 @@ def _claimable_together(candidates: Sequence[Candidate], room: dict[str, int]) -
         room[candidate.queue_id] -= 1
         if resource_ref is not None:
             free[resource_ref] -= 1
-        priorities.append(-candidate.tier)
+        priorities.append(-candidate.tier)  # Under STRICT, the tier is the negated priority.
     return priorities

@@ -3,6 +3,10 @@
 A cancel makes two passes over the matches (docs/internals/decisions/cancels.md). The first *defers* the tasks whose end
 would let another matching task start, such as running ones. The second cancels those. The client's cursor has a
 `Position`, which says where in which pass to continue.
+
+A `Cancel` says how to cancel one task. Its `Outcome` is CANCELED, REQUESTED (the worker was asked to stop), SKIPPED
+(not cancelable), REFUSED (a descendant is outside the principal's scope), DEFERRED (left to the second pass) or
+UNFINISHED (the time ran out, so the cancel must be repeated). `is_over()` says whether the request's time has run out.
 """
 
 import json
@@ -81,6 +85,7 @@ def cancel_page(
     the second, and has its result then. Raises NotFound or PermissionDenied for the queue of the filter.
     """
     began_at = database_now_us()
+    # A final cancel defers nothing.
     cancel = replace(cancel, is_final=start.is_second_pass)
     done, rest = _cancel_next(principal, _cancelable(wanted), cancel, start, is_over)
     if start.is_second_pass:
@@ -124,6 +129,7 @@ def _cancel_next(
     Returns the results, and the position to continue from, which is None at the end of the pass.
     """
     task_ids, after = reads.matching_ids(principal, wanted, limit=PAGE_TASKS_MAX, after=start.after)
+    # A resumable cancel ends a task after its descendants, so that the filter finds it again after a crash.
     cancel = replace(cancel, stops_running=TaskState.RUNNING in wanted.states, is_resumable=True)
     spared: set[str] = set()  # the `on_failure` and `on_settled` tasks that this cancel has caused
     if wanted.parent_task_id is None:
@@ -136,7 +142,7 @@ def _cancel_next(
         done.update(trees.cancel_tasks(principal, cancels, is_over=is_over))
         if is_over():
             break
-    handled = done.leading(task_ids)
+    handled = done.leading(task_ids)  # the tasks before the first one that is unfinished or was not reached
     if len(handled) == len(task_ids):
         return done, None if after is None else start._replace(after=after)
     for task_id in task_ids[len(handled) :]:
@@ -170,6 +176,7 @@ def _cancel_orphans(principal: Principal, wanted: TaskFilter, cancel: Cancel, *,
             and wanted.parent_task_id in (None, task.parent_task_id)
         ]
         spared = caused_by_cancel([principal.namespace_id], criteria, selected)
+        # `spares_root` cancels only the descendants.
         cancels = {task_id: replace(cancel, spares_root=True) for task_id in selected if task_id not in spared}
         count += trees.cancel_tasks(principal, cancels).descendants
     return count
@@ -183,7 +190,7 @@ def cancel_on_arrival(principal: Principal, wanted: TaskFilter, cancel: Cancel, 
     if wanted.parent_task_id is not None:  # Children do not pass through an outbox.
         return
     if wanted.queue_id is not None:
-        queues.get(principal, wanted.queue_id)
+        queues.get(principal, wanted.queue_id)  # This only checks that the principal may see the queue.
     order = standing_cancels.Order(before, _criteria(principal, wanted), cancel.actor, cancel.reason)
     standing_cancels.store([principal.namespace_id], order)
 

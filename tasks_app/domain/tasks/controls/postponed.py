@@ -19,7 +19,7 @@ from tasks_app.states import Lane, TaskState
 
 TASKS_MAX: Final = 500
 HORIZON_US: Final = 15 * US_PER_SECOND  # how far ahead one call schedules tasks
-TOLERANCE_US: Final = 5 * US_PER_SECOND  # A backlog that is on time causes no writes.
+TOLERANCE_US: Final = 5 * US_PER_SECOND  # A task that is due at most this much too late is not rescheduled.
 
 
 class _Postponed(NamedTuple):
@@ -35,6 +35,7 @@ def advance(principal: Principal, queue_ids: Collection[str], handler: str, *, d
     """
     for queue_id in queue_ids:
         principal.require_queue(queue_id)
+    # The offsets are the times from now at which the first task, the second and so on should be due.
     offsets = range(delay_ms * US_PER_MS, HORIZON_US, max(1, interval_ms * US_PER_MS))[:TASKS_MAX]
     queues = Queue.objects.filter(namespace_id=principal.namespace_id, pk__in=queue_ids, paused=False)
     handlers = Handler.objects.filter(namespace_id=principal.namespace_id, handler=handler)
@@ -54,8 +55,8 @@ def advance(principal: Principal, queue_ids: Collection[str], handler: str, *, d
 def _first_postponed(tx: Tx, queue_id: str, handler_ref: int, *, limit: int) -> list[_Postponed]:
     """Returns a handler's first postponed tasks in a queue.
 
-    They are SCHEDULED although their `orbit_wait.until` has passed. For a postponed task, that column has the time at
-    which it was due. For a wait that the task has asked for, it has the end of the wait.
+    `orbit_wait.until` tells them from tasks that asked to wait. For those, it is the end of the wait, which lies ahead.
+    For a postponed task, it is the time at which the task was originally due, which has passed.
     """
     found = tx.rows(
         f"SELECT t.available_at, t.task_id, t.attempts FROM orbit_task t{tx.dialect.force_index('task_to_claim')}"

@@ -1,4 +1,9 @@
-"""Applies the cancels that a relay delivers from a project's outbox."""
+"""Applies the cancels that a relay delivers from a project's outbox.
+
+A request's scope is TASK for the task alone. Every other scope includes its descendants, and TAGGED also accepts a task
+that is UNKNOWN. With `defer`, the relay has further tasks to cancel, so a task whose end would let others start is
+answered DEFERRED and canceled later. UNFINISHED means that the time ran out.
+"""
 
 import time
 from collections.abc import Mapping

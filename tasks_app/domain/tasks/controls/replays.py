@@ -115,10 +115,12 @@ def replay(
         handler_ref = handler_refs(principal.namespace_id, [handler], with_steps=True)[handler]
 
     def inherit(tx: Tx, task: TaskView) -> None:
-        if steps_status:
+        if steps_status:  # `Steps.NONE` is 0.
             copy_to_replay(tx, source_id, task.task_id, steps_status, edits, author)
         _inherit_parent(tx, source_id, task.task_id)
 
+    # `accept` calls `before_insert` and `after_insert` in its transaction. The fencing token is 0, unless it marks the
+    # replay as one that may have run before a restore. `if_held` applies if another task has the unique key.
     submission = Submission(
         key=key,
         request=request,
@@ -223,6 +225,7 @@ def _mark_replayed(
     """Locks the original, checks that it may be replayed, and records `task` as its replay.
 
     `source` is the original as it was read without a lock, before its steps were read.
+    `row` is its locked, current row.
     """
     family = _lock_with_parent(tx, source.task_id)
     row = family.get(source.task_id)
@@ -239,7 +242,8 @@ def _mark_replayed(
     if revision is not None:
         require_revision(row, revision)
     if source.state not in REPLAYABLE:
-        # It may have completed a once-only step since, which the replay would not inherit.
+        # The task was unfinished when its steps were read. It may have completed a step since then that must run only
+        # once, and the replay would not inherit that step.
         message = "the task ended during this request: replay it again"
         raise errors.FailedPrecondition.about("task_id", "was still unfinished", message)
     if was_undone(source):
@@ -327,7 +331,7 @@ def dismiss(principal: Principal, task_id: str, *, revision: int, reason: str, a
             require_revision(row, revision)
             ledger = Ledger(tx)
             ledger.note(row, event=EventType.DISMISSED, data={"reason": reason}, changes={"dismissed_at": tx.now_us})
-            ledger.sequences.note_end(row, leaves=True)
+            ledger.sequences.note_end(row, leaves=True)  # If the task has halted a sequence, that now continues.
             ledger.write_audit(actor, "task.dismiss", row, revision=revision, reason=reason)
             ledger.flush()
 
@@ -396,7 +400,7 @@ def _frozen_selection(principal: Principal, criteria: ReplayCriteria, key: str, 
     identity = {"namespace_id": namespace_id, "operation": operation, "idempotency_key": key}
     content = {**asdict(criteria), "states": states}
     if criteria.tag is None:
-        del content["tag"]  # so that stored digests still match
+        del content["tag"]  # Digests from before tags existed lack this member, and must still match.
     digest = _digest(_REPLAY_MANY_DIGEST_PREFIX, content)
 
     def run(tx: Tx) -> list[str]:
@@ -435,7 +439,7 @@ def _require_valid(principal: Principal, criteria: ReplayCriteria) -> None:
         allowed = sorted(state.value for state in REPLAYABLE)
         raise errors.InvalidArgument.field("states", "must contain only CANCELED, EXPIRED and FAILED", allowed=allowed)
     errors.require_range("priority", criteria.priority, *priority_range(principal.policy))
-    queues.get(principal, criteria.queue_id)
+    queues.get(principal, criteria.queue_id)  # This only checks that the principal may see the queue.
 
 
 def _select(principal: Principal, criteria: ReplayCriteria) -> list[str]:

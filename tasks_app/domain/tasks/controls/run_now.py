@@ -80,11 +80,12 @@ def _make_due(ledger: Ledger, row: rows.TaskRow, revision: int, reason: str | No
         raise rows.wrong_state(row, "cannot be run now", message)
     if is_placeholder(row):
         raise rows.wrong_state(row, "cannot be run now", _CANCELED)
-    if sequences.is_behind(row):
+    if sequences.is_behind(row):  # An earlier task of its sequence must end first.
         raise rows.wrong_state(row, "cannot be run now", sequences.BEHIND_MESSAGE)
     rows.require_revision(row, revision)  # A task that has failed again keeps its new backoff.
     if row.state is not TaskState.SCHEDULED or row.available_at <= now_us:
         return
+    # `wait` is set if the last attempt ended by suspending the task. Such a wait cannot be cut short.
     wait = waits.current(row) if row.attempts else None
     if wait is not None:
         is_already_due = wait.until is not None and from_datetime(wait.until) <= now_us
@@ -119,7 +120,7 @@ def select_page(
         handler=criteria.handler,
         fairness_key=criteria.fairness_key,
         tag=criteria.tag,
-        created_to=as_of + 1,
+        created_to=as_of + 1,  # The bound is exclusive.
     )
     # A task that waits for a retry is in the lane BACK_OFF.
     has_wanted_wait = "(t.lane = %s OR t.attempts = 0)" if criteria.delayed else "t.lane = %s"

@@ -35,8 +35,8 @@ from tasks_app.states import REPLAYABLE
 logger = logging.getLogger(__name__)
 _RENEWAL_INTERVAL: Final = timedelta(hours=1)
 _LIFETIME: Final = WATCH_PERIOD + _RENEWAL_INTERVAL
-_COMMIT_LAG: Final = timedelta(seconds=2 * TRANSACTION_SECONDS_MAX)  # from an event's time to its commit
-_ID_LEAD: Final = timedelta(seconds=2)  # by which the time in an ID can be ahead
+_COMMIT_LAG: Final = timedelta(seconds=2 * TRANSACTION_SECONDS_MAX)  # the longest from an event's time to its commit
+_ID_LEAD: Final = timedelta(seconds=2)  # IDs begin with a time, which can be this far ahead of the clock.
 _EVENTS_MAX: Final = 50_000  # that one request searches; the limit does not apply to the last `_COMMIT_LAG`
 CONFIRMED: Final = 2**62  # the `watch_id` of a confirmed failure that a search must not record again
 UNDONE_REPLAY: Final = "the replay was undone"  # the reason of a cancel that is no failure
@@ -47,10 +47,11 @@ def watch(principal: Principal, handlers: Collection[str], *, after: str | None 
     now = to_datetime(database_now_us())
     watches = FailureWatch.objects.filter(namespace_id=principal.namespace_id, handler__in=handlers)
     active = list(watches.filter(expires_at__gt=now))
+    # A watch is current if it was renewed within the last `_RENEWAL_INTERVAL`. The others are renewed below.
     current = [watch_row for watch_row in active if watch_row.expires_at >= now + WATCH_PERIOD]
     if active and _may_lack_failures(active, now):
         _catch_up(principal.namespace_id, active, now)
-        current = active
+        current = active  # `_catch_up` has renewed them as far as it searched. Renewing further would skip failures.
     watch_ids = [watch_row.pk for watch_row in current]
     outdated = set(handlers) - {watch_row.handler for watch_row in current}
     if outdated:
@@ -104,6 +105,7 @@ def _failures_among(
     events: QuerySet[Event], namespace_id: str, watches: Collection[FailureWatch]
 ) -> dict[str, tuple[str, str, int]]:
     """Returns the rows of `orbit_failure` for the watched tasks that these events have ended, by task ID."""
+    # The REPLAYABLE states are FAILED, EXPIRED and CANCELED.
     endings = events.filter(state__in=sorted(REPLAYABLE)).values_list("task_id", "namespace_id", "data")
     own = [(task_id, data) for task_id, namespace, data in endings if namespace == namespace_id]
     undone = {task_id for task_id, data in own if json.loads(data or "{}").get("reason") == UNDONE_REPLAY}

@@ -29,7 +29,7 @@ def make_unknown(ledger: Ledger, row: TaskRow, *, step_details: str | None = Non
     `step_details` describes the task's open step, if it has one.
     """
     if row.state is TaskState.UNKNOWN and _is_looking_for_completion_record(row):
-        return  # Its completion record also answers for the time after the backup.
+        return  # That record is in the project's database, so it also shows whether the task ran after the backup.
     subject = "task" if step_details is None else "step"
     error = error_json(RESTORED, _MESSAGE.format(subject), step_details)
     data = {"attempt": row.attempts, "error_code": RESTORED}
@@ -41,6 +41,7 @@ def make_unknown(ledger: Ledger, row: TaskRow, *, step_details: str | None = Non
         ledger.note(row, event=EventType.UNKNOWN, data=data, changes=changes)
     else:
         ledger.move(row, TaskState.UNKNOWN, event=EventType.UNKNOWN, data=data, changes=changes)
+    # With an open step, the inquiry is about that step, and is opened only if the step has a reconcile function.
     if row.steps == Steps.OPEN:
         inquiry_rows.open_if_declared(ledger.tx, row, UNDECLARED)
     else:
@@ -49,6 +50,7 @@ def make_unknown(ledger: Ledger, row: TaskRow, *, step_details: str | None = Non
 
 def _is_looking_for_completion_record(row: TaskRow) -> bool:
     """Whether an open inquiry asks a worker for the record that an atomic task commits together with its work."""
+    # An inquiry with an `ending` decides between that ending and SUCCEEDED. One without a `due_at` is closed.
     seeks_record = Q(kind=InquiryKind.ATOMIC) | Q(kind=InquiryKind.RESTORED, ending__isnull=False)
     return Inquiry.objects.filter(seeks_record, pk=row.task_id, due_at__isnull=False).exists()
 
@@ -64,6 +66,7 @@ def token_of_replay(source: Task) -> int:
     A task that ended before the recovery may have been replayed already. If the task is safe to repeat, later steps of
     its workflow may have run.
     """
+    # If the task is marked, its fencing token is the time of the recovery, so it can be compared with a time.
     ended_before = source.finished_at is not None and from_datetime(source.finished_at) < source.fencing_token
     is_in_doubt = may_have_run(source.fencing_token) and (ended_before or source.retry_mode == RetryMode.SAFE)
     return int(source.fencing_token) if is_in_doubt else 0

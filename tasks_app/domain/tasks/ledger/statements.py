@@ -25,7 +25,8 @@ def update_tasks(tx: Tx, updates: Mapping[str, TaskUpdate]) -> Query:
     for task_id in task_ids:
         by_state[updates[task_id].state][task_id] = updates[task_id].columns
     names = {name for update in updates.values() for name in update.columns}
-    # `state` is assigned last: MySQL reads columns as already assigned, from left to right.
+    # The other values depend on the old `state`. MySQL assigns from left to right, and later expressions see the new
+    # values, so `state` is assigned last.
     ordered_names = sorted(names, key=lambda name: (name == "state", name))
     assignments: list[str] = []
     change_params: list[Any] = []
@@ -51,6 +52,7 @@ def _value_by_state(name: str, by_state: Mapping[TaskState, Mapping[str, dict[st
     arms: dict[TaskState, Query] = {}
     for state, tasks in by_state.items():
         values = {task_id: columns[name] for task_id, columns in tasks.items() if name in columns}
+        # If all these tasks change the column, equal values need no CASE. Otherwise the others keep their value.
         if len(values) == len(tasks):
             arms[state] = dialect.value_by_id("task_id", list(values), list(values.values()))
         elif values:

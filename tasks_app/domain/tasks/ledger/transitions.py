@@ -11,6 +11,10 @@ One statement updates all tasks, guarded by id, expected state and fencing token
 locked, the whole transaction is rolled back.
 
 A *permit* is one place under a concurrency limit: that of an application, a queue or a resource key.
+
+*Parts* are count parts. The LEASED states are RESERVED and RUNNING, and both count as running. The REPLAYABLE states
+are FAILED, EXPIRED and CANCELED. Claims read the lanes OPEN and KEYED, but not HELD (the task waits for its resource
+key), YIELDED (it is hidden until `visible_at`) or BACK_OFF (it waits for a retry).
 """
 
 import json
@@ -258,7 +262,7 @@ class Ledger:
             self.also(*insert_statement("orbit_audit_entry", AUDIT_COLUMNS, self._audit_entries))
         update = [update_tasks(self.tx, self._updates)] if self._updates else []
         self._run([*update, *self._statements, *self._history_writes()], is_last=is_last)
-        self.keys.note_tasks_written()
+        self.keys.note_tasks_written()  # From now on, counting the task rows includes these changes.
         self._keyless_running.clear()
         if is_last:
             # Send no hint for a permit that this transaction took again: the woken claim would find nothing.
@@ -269,6 +273,7 @@ class Ledger:
             self.keys = KeyChanges()
             self.holds = Holds()
         self.tx.after_commit(partial(_announce, self._hints, self._ended, self._counted))
+        # The announcer tells the other servers that there are new events.
         if self._events:
             self.tx.after_commit(partial(announcer.announce, adds_work=self._adds_work()))
         self._reset()
@@ -317,6 +322,7 @@ class Ledger:
         if is_last and self.holds:
             self.holds.write(self.tx, lock=self.changed_queues)
         parts = count_parts.writer.parts_in(queues)
+        # `check_counters` takes the row counts of `counters`, and raises if a limit has kept one from matching.
         counters, check_counters = counter_statements(queues, applications, parts, checks_limits=self._checks_limits)
         if is_last and self.keys:
             row_counts = self._run_with_fairness_keys(writes, counters, parts)
@@ -331,6 +337,7 @@ class Ledger:
 
         Returns row counts that begin with those of `writes` and end with those of `counters`.
         """
+        # Changes that only reorder keys without limits are kept in memory. Each `apply` first runs `after`.
         if deferred.is_possible(self.tx, self.keys, parts):
             return deferred.apply(self.tx, self.keys, after=[*writes, *counters])
         if self.keys.only_free_slots and all(map(self.running_change, self.keys.queues)) and not parts:
@@ -395,7 +402,10 @@ class Ledger:
             self._erase_if_sensitive(task)
 
     def _add_update(self, task: TaskRow, columns: dict[str, Any]) -> None:
-        """Merges the changes of one task. The database guards the first, and this method the later ones."""
+        """Merges the changes of one task into one update.
+
+        The UPDATE checks the state and token that the first change expects. This method checks those of later changes.
+        """
         update = self._updates.setdefault(task.task_id, TaskUpdate(task.state, task.fencing_token, {}))
         expected_state = update.columns.get("state", update.state)
         expected_token = update.columns.get("fencing_token", update.fencing_token)
@@ -414,7 +424,7 @@ class Ledger:
         permit = _Permit(task.application_id, task.namespace_id, task.queue_id, task.resource_ref)
         if running:
             self._freed[permit] -= running
-        elif unfinished:
+        elif unfinished:  # The task ended without a lease. It still frees a place among the unfinished tasks.
             hint = _permit_freed(permit)
             repeats_last_hint = hint in self._hints[-1:]
             if not repeats_last_hint:

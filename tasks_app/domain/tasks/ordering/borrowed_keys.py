@@ -25,11 +25,13 @@ def lenders_that_must_wait(task_ids: Collection[str]) -> set[str]:
         for task_id, queue_id, handler, unique_key in scopes
         if unique_key is not None
     }
+    # `borrowers` maps the ID of each loan that exists to the task that it names.
     borrowers = dict(with_ids(UniqueKey, loan_ids.values()).values_list("pk", "task_id"))
     if not borrowers:
         return set()
     unfinished = with_ids(Task, borrowers.values()).filter(finished_at=None)
     active = set(unfinished.values_list("pk", flat=True))
+    # A task that is itself the borrower does not wait.
     return {task_id for task_id, loan in loan_ids.items() if borrowers.get(loan) in active - {task_id}}
 
 

@@ -7,6 +7,9 @@ the retry or replay of a Celery task meanwhile, and a task in a sequence keeps i
 
 Most late attempts must stop at once. That of a Celery task which nothing would repeat or reconcile may continue
 (docs/internals/decisions/inquiries.md).
+
+`losses` counts a task's lost attempts. A task's *successor* here is whatever would run its work next: the task itself
+as a retry, or its replay. A *plain* Celery task is one that is not declared safe to repeat.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -53,6 +56,8 @@ def note_renewals(tx: Tx, rows: Mapping[str, TaskRow], refused: Sequence[Attempt
     lease_end = tx.now_us + settings.ORBIT.lease_ms * US_PER_MS
     Attempt.objects.filter(pk__in=[attempt.pk for attempt in running]).update(runs_until=lease_end)
 
+    # An attempt may continue only if nothing else would do its work or take its place: no inquiry, no retry (the task
+    # would be WAITING), no replay, and no other task under a `max_running`.
     not_reconciled = [task_by_attempt[attempt.pk] for attempt in running if not _can_be_reconciled(attempt)]
     celery_tasks = _plain_celery_tasks(not_reconciled)
     not_repeated = [row for row in celery_tasks if row.state not in WAITING and row.replayed_as is None]
@@ -129,9 +134,9 @@ def _with_unfinished_celery_run(tx: Tx, tasks: Sequence[TaskRow]) -> set[str]:
 
 def reporting_workers(task_ids: Collection[str]) -> dict[str, str]:
     """Returns the name of the worker for each of the tasks whose last attempt still runs after it was told to stop."""
-    unreported = _last_in(task_ids, [AttemptState.LOST, AttemptState.RUNNING])
-    renewed = [attempt for attempt in unreported if attempt.runs_until is not None]
-    now_us = database_now_us() if renewed else 0
+    without_outcome = _last_in(task_ids, [AttemptState.LOST, AttemptState.RUNNING])
+    renewed = [attempt for attempt in without_outcome if attempt.runs_until is not None]
+    now_us = database_now_us() if renewed else 0  # Without attempts, the time is not used, so its query is saved.
     return {attempt.task_id: attempt.worker_name for attempt in renewed if is_still_reported(attempt, now_us)}
 
 

@@ -33,9 +33,9 @@ from tasks_app.states import FINAL_STATES, TaskState
 BEHIND_MESSAGE: Final = "the task waits for an earlier task of its sequence"
 # Matches the tasks behind a head. No other task is SCHEDULED for `NEVER_AT` before its first attempt.
 IS_BEHIND: Final = Q(attempts=0, available_at=to_datetime(NEVER_AT), finished_at=None)
-# Conditions on the task `t`. They are never NULL, even if an outer join finds no task.
+# The next two are SQL conditions on a task with the alias `t`. They are never NULL, even if an outer join finds none.
 IS_BEHIND_SQL: Final = f"COALESCE(t.attempts = 0 AND t.available_at = {NEVER_AT} AND t.finished_at IS NULL, FALSE)"
-# The task is unfinished, or it is a dead letter that halts its sequence.
+# The task is unfinished, or it is a dead letter (which has an `attention`) that halts its sequence.
 KEEPS_PLACE_SQL: Final = (
     "(t.task_id IS NOT NULL AND (t.finished_at IS NULL OR (t.attention IS NOT NULL AND t.sequence_continues IS NULL)))"
 )
@@ -82,7 +82,7 @@ class Changes:
         self.sequence_ids: set[str] = set()  # whose heads may have changed or failed
         self.leaving: set[str] = set()  # the tasks that give up their places
         self.rechecked: set[str] = set()  # the sequences whose `recheck_at` is being served
-        self.tasks: dict[str, TaskRow] = {}  # locked; their stored rows may be out of date
+        self.tasks: dict[str, TaskRow] = {}  # the locked tasks whose changes the ledger has yet to write
 
     def __bool__(self) -> bool:
         return bool(self.sequence_ids)
@@ -146,6 +146,7 @@ def _set_head(tx: Tx, sequence: SequenceRow, place: Place, head: TaskRow | None,
 def _still_running_heads(tx: Tx, sequences: Collection[SequenceRow], changes: Changes) -> set[str]:
     """Returns the heads that keep their places although they have ended, because a worker still runs their code."""
     leaving = changes.leaving & changes.tasks.keys() & {sequence.head_id for sequence in sequences}
+    # These are the tasks whose lost attempt is still being renewed by its worker.
     return late_attempts.with_reported_run(tx, [changes.tasks[task_id] for task_id in leaving])
 
 
@@ -176,6 +177,7 @@ def _new_heads(tx: Tx, heads: Sequence[tuple[TaskRow, int | None]]) -> list[NewH
     The unusual cases are left to the sweeps, which have the rules for them: a unique key whose canceled task still
     runs, a deadline that has passed, and a task that may have run before a restore.
     """
+    # `must_wait` has the heads whose unique key is that of a canceled task that is still running.
     must_wait = stopping.with_key_of_stopping_task(tx, [task.task_id for task, due_at in heads if due_at is not None])
     new_heads = []
     for task, due_at in heads:
@@ -226,7 +228,7 @@ def halts(task: Task) -> bool:
 
 
 def lock(tx: Tx, sequence_ids: Collection[str], *, after: Sequence[Query] = ()) -> dict[str, SequenceRow]:
-    """Runs the statements `after`, and then locks those of the sequences that exist, in the order of their IDs."""
+    """Locks those of the sequences that exist, in the order of their IDs. The statements in `after` run first."""
     select = (
         f"SELECT {', '.join(_COLUMNS)} FROM orbit_sequence{tx.dialect.force_primary_key()}"
         f" WHERE sequence_id IN ({placeholders(sequence_ids)}) ORDER BY sequence_id{tx.dialect.for_update()}"

@@ -3,6 +3,9 @@
 One statement reads every kind of work. With several, a task could move from one kind to another unseen.
 The clock is read before that statement, so a row that is written in between would not look due yet. The filters
 therefore also match the rows that were due at the time of their own last change.
+
+A queue or fairness key is *closed* while it is paused or on hold. A `Wait` is the row of a task that has suspended
+itself or was postponed, and a `Plan` is a schedule.
 """
 
 from collections.abc import Collection
@@ -63,7 +66,7 @@ def find(
     open_queues = [queue_id for queue_id, closed in is_closed.items() if not closed]
     # The lane precedes the handler in the claim index. Without it, the backlogs of other handlers would be read.
     ready = _unblocked(namespace, now_us).filter(queue_id__in=open_queues, lane__in=Lane.values, handler__in=served)
-    ready = ready.filter(dispatch_at__isnull=False)  # Always true. PostgreSQL needs it to use that index.
+    ready = ready.filter(dispatch_at__isnull=False)  # Always true, but PostgreSQL needs it for the claim index.
     if not resource_keys:
         ready = ready.filter(resource=None)
     reserved = tasks.filter(state=TaskState.RESERVED, handler__in=served)
@@ -74,14 +77,17 @@ def find(
         postponed = postponed.filter(resource=None)
 
     # Maintenance that may make tasks ready.
+    # `wake_at` is when a sweep must next check the task.
     unswept = tasks.filter(application_id=namespace.application_id, wake_at__lte=now_us)
     plans = Plan.objects.filter(namespace=namespace, next_fire_at__lte=now_us)
     sequences = TaskSequence.objects.filter(namespace_id=namespace.pk, recheck_at__lte=now_us)
+    # A waiting parent watches one child, `child_id`. Once that has ended, maintenance must look at the parent.
     live_child = Task.objects.filter(pk=OuterRef("child_id"), finished_at=None)
     # Not a join, which could begin by reading every task of the queues.
     waits = Wait.objects.alias(queue=Subquery(Task.objects.filter(pk=OuterRef("task_id")).values("queue_id")))
     parents = waits.filter(~Exists(live_child), child_id__isnull=False, queue__in=list(is_closed))
 
+    # An inquiry is open while it has a `due_at`. It is being asked if its latest question has no answer yet.
     is_to_be_asked = Q(due_at__lte=now_us) | Q(due_at=F("opened_at"))
     is_being_asked = Q(asked_at__isnull=False, answered_at=None) | Q(asked_at__gt=F("answered_at"))
     inquiries = Inquiry.objects.filter(due_at__isnull=False, queue_id__in=list(is_closed), handler_ref__in=served)
@@ -98,7 +104,7 @@ def find(
 
 def _unpaused_handlers(namespace: Namespace, handlers: Collection[tuple[str, str]]) -> QuerySet[Handler]:
     """Returns those of the worker's handlers that are not paused."""
-    matches = Q(pk__in=[])
+    matches = Q(pk__in=[])  # This matches nothing, whereas an empty Q would match everything.
     for version in {version for _, version in handlers}:
         names = [name for name, its_version in handlers if its_version == version]
         matches |= Q(handler_version=version, handler__in=names)
@@ -127,6 +133,8 @@ def _unblocked(namespace: Namespace, now_us: int) -> QuerySet[Task]:
 
     A task that waits for a resource key is not due work, because an UNKNOWN task can keep the key indefinitely.
     """
+    # A task in the lane HELD waits for its resource key. It may be next only if the key is due for a recheck.
+    # `resource.held` is the number of the key's permits that are in use.
     is_next = ~Q(lane=Lane.HELD) | Q(resource__recheck_at__isnull=False)
     gets_key = Q(resource__held__lt=namespace.resource_limit) & is_next
     return Task.objects.filter(~_has_closed_key(now_us), Q(resource=None) | gets_key, state=TaskState.READY)

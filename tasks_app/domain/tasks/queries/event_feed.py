@@ -7,6 +7,10 @@ is still read, however long its transaction was open (docs/internals/decisions/e
 To *sequence* events is to assign their positions, which has nothing to do with the sequences of tasks. The *head* is
 the last position assigned. A reader that wants only the events `since` some time leaves the older ones unsequenced,
 for whoever wants them.
+
+Events without a position are *unsequenced*, and a `since` of 0 means all events. IDs begin with a time, and
+`ids.id_floor` is the lowest ID of a time. Only PostgreSQL can seek to an ID among the unsequenced events
+(`seeks_among_nulls`). On the other databases, the recent ones are found by reading backwards from the newest.
 """
 
 from collections import defaultdict, deque
@@ -30,8 +34,8 @@ SEQUENCE_BATCH: Final = 1000  # events that get their position in one transactio
 ROUNDS_MAX: Final = 20  # the most batches that one read scans for a credential that can see few of the events
 _STATEMENT_ROWS: Final = 100  # rows per UPDATE; a CASE expression is searched linearly
 _BACKWARD_READS: Final = (32, 2_000, 32_000)  # index entries; each read is tried if the previous one was too short
-_COMMIT_LAG_US: Final = 2 * int(TRANSACTION_SECONDS_MAX) * US_PER_SECOND  # from an event's time to its commit
-_ID_LEAD_US: Final = 2 * US_PER_SECOND  # by which the time in an ID can be ahead
+_COMMIT_LAG_US: Final = 2 * int(TRANSACTION_SECONDS_MAX) * US_PER_SECOND  # the most from event time to commit
+_ID_LEAD_US: Final = 2 * US_PER_SECOND  # The time in an ID can be this far ahead of the clock.
 _POSITION_MAX: Final = 2**63 - 1
 
 
@@ -117,6 +121,7 @@ def start_now(namespace_id: str) -> Place:
             break
     with reading() as tx:
         oldest = _unsequenced_ids(tx, namespace_id, 1)
+    # If no older event is left without a position, the reader has nothing to skip, and needs no `since`.
     has_history = bool(oldest) and oldest[0] < ids.id_floor(since + _ID_LEAD_US)
     return Place(head_position(namespace_id), since if has_history else 0)
 
@@ -127,6 +132,7 @@ def start_before_end(namespace_id: str, count: int) -> Place:
     numbered = using_index(Event.objects.filter(namespace_id=namespace_id, position__gt=0), "event_position_unique")
     position = numbered.order_by("-position").values_list("position", flat=True)[count : count + 1].first() or 0
     with reading() as tx:
+        # `skipped` is the newest unsequenced event that is not among the last `count` of them.
         skipped = tx.row(f"{_newest_sql(tx, 1)} OFFSET {count}", [namespace_id])
     if skipped is None:
         return Place(position)
@@ -159,6 +165,7 @@ def has_new_events(namespace_id: str, *, after: int, since: int = 0) -> bool:
 
 def sequence(namespace_id: str, since: int = 0) -> int:
     """Assigns positions to a batch of committed events from `since` on that have none. Returns how many."""
+    # No position comes after `_POSITION_MAX`, so this asks only for unsequenced events.
     if not has_new_events(namespace_id, after=_POSITION_MAX, since=since):
         return 0
     # After an unknown commit, the caller reads and calls again, which continues after any assigned positions.
@@ -256,7 +263,8 @@ def _unsequenced(tx: Tx, namespace_id: str, limit: int, since: int = 0) -> set[_
 
     That way, the order of one task's events does not depend on where the batch ends.
     """
-    may_skip_events = since or bookmarks.has_old_snapshot  # A task's earlier event can then be before the start.
+    # With `since` or a bookmark, the batch may not begin at the oldest event, so its tasks may have earlier ones.
+    may_skip_events = since or bookmarks.has_old_snapshot
     event_ids = _unsequenced_ids(tx, namespace_id, limit, since)
     if not event_ids:
         return set()

@@ -4,6 +4,9 @@ A task is looked up by id and namespace together, so another tenant's id costs t
 
 No index serves every filter, so a list is read in three steps. `_plan` sorts the filter's conditions by the indexes
 that can serve them, `_search` finds the IDs of a page within a time limit, and `summaries` reads those tasks.
+
+In the SQL, `t` is the task and `g` a row of the tag index. A *summary* is a task without its payload and, by default,
+its result.
 """
 
 import time
@@ -146,7 +149,7 @@ class TaskFilter:
     resource_key: str | None = None
     created_from: int | None = None
     created_to: int | None = None
-    dead: bool | None = None
+    dead: bool | None = None  # whether it is a dead letter: FAILED, and neither replayed nor dismissed
     parent_task_id: str | None = None
     with_results: bool = False  # only with `parent_task_id`
     fairness_key: str | None = None
@@ -225,9 +228,9 @@ def matching_ids(
 class _Order(NamedTuple):
     """The SQL that scans task IDs in one direction."""
 
-    keyword: str
+    keyword: str  # for ORDER BY
     beyond: str  # the comparison for IDs that come after a given one
-    within: str  # its opposite
+    within: str  # the comparison for IDs up to and including a given one
     last_digit: str  # the hex digit that comes last
 
 
@@ -245,7 +248,7 @@ class _Plan:
 
     scan: list[Query]  # served by `scan_index`, in the order of ids
     scan_index: str = "task_in_namespace"
-    rest: list[Query] = field(default_factory=list)  # all others
+    rest: list[Query] = field(default_factory=list)  # all conditions that `scan_index` does not serve
     indexed: list[Query] = field(default_factory=list)  # those of `rest` that `index` serves, in another order
     index: str = "task_in_state"
     handler_refs: Sequence[int] = ()
@@ -402,7 +405,11 @@ def _ids(
 
 
 def _plan(principal: Principal, wanted: TaskFilter) -> _Plan | None:
-    """Returns the query plan for a filter, or None if nothing can match."""
+    """Returns the query plan for a filter, or None if nothing can match.
+
+    Only one `index` can be used. A resource key replaces the choice of a fairness key, which replaces that of the queue
+    and state. The replaced conditions stay in `rest`.
+    """
     namespace_id = principal.namespace_id
     plan = _Plan(scan=[("t.namespace_id = %s", [namespace_id])])
     if wanted.queue_id is not None:
@@ -412,6 +419,7 @@ def _plan(principal: Principal, wanted: TaskFilter) -> _Plan | None:
             return None
         plan.indexed.append(_in_condition("t.queue_id", sorted(principal.queue_scope)))
     only_unknown = set(wanted.states) == {TaskState.UNKNOWN}
+    # The column `attention` is DEAD or UNKNOWN for those tasks, and has a small index of its own.
     if wanted.dead or only_unknown:
         plan.scan_index = "task_needing_attention"
     if wanted.dead:

@@ -1,7 +1,10 @@
 """Lists outbox entries and their tasks' states in the project's admin site, and resends refused entries.
 
-`site/outbox_list.py` keeps the list of a large outbox fast, by limiting it to a *scope*. `site/task_states.py` reads
-the states from Orbit. Several calls of a `unique` task can *share* one task, which the list points out.
+To stay fast in a large outbox, the list covers only a *scope*: the entries in one state, those that match an exact
+search, or a range of consecutive ones. Several calls of a `unique` task can *share* one task, which the list notes.
+
+An entry's `state` says whether it was sent. Its `status` has its task's state and attempts, as read from Orbit, and is
+not a field: `_annotate` sets it on the objects of a page. An entry's `request` is its submission, not an HTTP request.
 """
 
 from collections.abc import Iterable, Iterator
@@ -70,7 +73,7 @@ def _hides_arguments(request: str) -> bool:
     """Whether the request is a Celery call whose arguments must not be shown."""
     try:
         return MESSAGE_MARK in request and hides_arguments(encode_text(outbox.decode_request(request).payload))
-    except InvalidRequest:  # A damaged message may hide some.
+    except InvalidRequest:  # A damaged message cannot be checked, so its arguments count as hidden.
         return True
 
 
@@ -107,6 +110,7 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
         entries: QuerySet[OutboxEntry] = super().get_queryset(request).using(outbox.database())
         # A lookup such as `?request__contains=` would reveal sensitive arguments piece by piece.
         if any(name.partition("__")[0] == "request" for name in request.GET):
+            # A Celery message may have hidden arguments, unless its text has the mark which says that it has none.
             may_hide = Q(request__contains=MESSAGE_MARK) & ~Q(request__contains=SHOWN_MARK)
             return entries.exclude(Q(request__contains='"sensitive":true') | may_hide)
         return entries
@@ -116,11 +120,12 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
     ) -> tuple[QuerySet[OutboxEntry], bool]:
         found, may_have_duplicates = super().get_search_results(request, queryset, search_term)
         reference = search_term.strip().lower()
-        if is_id(reference):
+        if is_id(reference):  # It may be a result ID, which is the reference of an entry's key.
             found |= queryset & outbox.with_reference(reference)
         return found, may_have_duplicates
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
+        # The template links to each mounted admin site of Orbit. `role_of` is None for a user who may not open them.
         sites = {mount.alias: mount.path for mount in mounts()} if role_of(request) else {}
         return super().changelist_view(request, {"orbit_sites": sites, **(extra_context or {})})
 
@@ -153,6 +158,7 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
             except OrbitError as error:
                 text = gettext("Some task states cannot be read from Orbit: %(error)s")
                 self.message_user(request, text % {"error": error}, messages.WARNING)
+            # The destination "" is the main backend. A user without a role in Orbit's site gets no links.
             site_path = mounted_path(destination or None) if role_of(request) else None
             for entry in group:
                 vars(entry).update(status=statuses.get(entry.task_id), site_path=site_path)
@@ -166,9 +172,10 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
         """
         if not entries:
             return
-        nearby = outbox_list.range_for_shared_calls(entries, scope)
+        nearby = outbox_list.range_for_shared_calls(entries, scope)  # the part to count; an empty Q means all
         sharing = self.get_queryset(request).filter(nearby, task_id__in={entry.task_id for entry in entries}).order_by()
         calls = dict(sharing.values("task_id").annotate(calls=Count("pk")).values_list("task_id", "calls"))
+        # Entries with a task are all in the state SENT, so the scope of a state includes every one.
         is_complete = not nearby or (scope is not None and scope.kind is outbox_list.Kind.STATE)
         for entry in entries:
             vars(entry).update(calls=calls.get(entry.task_id, 1), may_have_more_calls=not is_complete)
@@ -199,7 +206,7 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
         status: TaskStatus | None = getattr(entry, "status", None)
         if status is None:
             text = self._task_link(entry, entry.task_id, gettext("Unavailable"))
-        elif status.state is None:
+        elif status.state is None:  # usually because the task was pruned
             text = gettext("Not in Orbit")
         else:
             text = self._task_link(entry, entry.task_id, str(TASK_STATES[status.state]))
@@ -211,6 +218,7 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
         """Yield the notes below a task's state: about its replay, and about the calls that joined or share it."""
         if status and status.replayed_as:
             yield self._task_link(entry, status.replayed_as, pgettext("Orbit task", "Replayed"))
+        # The task is a replay or a scheduled run, so this call did not create it.
         if status and status.created_by_orbit:
             yield gettext("Joined an existing task")
         label = _sharing_label(getattr(entry, "calls", 1), getattr(entry, "may_have_more_calls", False))
@@ -245,6 +253,7 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
     @admin.action(description=_("Resend selected refused entries"), permissions=["change"])
     def send_again(self, request: HttpRequest, entries: QuerySet[OutboxEntry]) -> None:
         refused = entries.filter(state=OutboxState.REFUSED).only("destination")
+        # `retry` returns whether it has made the entry pending again.
         resent_count = sum(outbox.retry(entry) for entry in refused)
         if resent_count:
             text = ngettext("%(count)s entry will be resent.", "%(count)s entries will be resent.", resent_count)

@@ -21,8 +21,8 @@ class OrbitConfig(AppConfig):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        hide_secret_settings()
-        register_project(_main_credentials)
+        hide_secret_settings()  # It keeps the secrets in TASKS out of Django's error reports.
+        register_project(_main_credentials)  # The SDK then finds the project's credentials by default.
         # A project's tests may run its tasks on Django's own backends, so patch those before any task is defined.
         with suppress(ImproperlyConfigured):  # a project that only uses the outbox needs no tasks library
             from orbit_sdk.contrib.django.worker.other_backends import patch_test_backends
@@ -40,8 +40,8 @@ class OrbitConfig(AppConfig):
         from orbit_sdk.contrib.django.server import models  # noqa: F401 (registers the model)
         from orbit_sdk.worker.handling.atomic import register_records
 
-        register_outbox(Outbox(OutboxHandle, OutboxConflict, main_policy))
-        register_records(ProjectRecords())
+        register_outbox(Outbox(OutboxHandle, OutboxConflict, main_policy))  # for App tasks with `outbox=True`
+        register_records(ProjectRecords())  # the completion records of atomic tasks
 
     def ready(self) -> None:
         from orbit_sdk.contrib.django import checks  # noqa: F401 (registers them)
@@ -50,10 +50,10 @@ class OrbitConfig(AppConfig):
         from orbit_sdk.contrib.django.site import checks as site_checks  # noqa: F401
         from orbit_sdk.worker.reporting.masking.sentry import hide_payloads
 
-        check_django()
-        hide_payloads()
+        check_django()  # It warns if Django lacks a private name that Orbit uses.
+        hide_payloads()  # It keeps tasks' arguments in Orbit's frames and queries out of Sentry's events.
 
-        report_waits(self)
+        report_waits(self)  # It keeps a `migrate` that waits for a lock on Orbit's tables from blocking queries.
 
 
 def _main_credentials() -> Credentials | None:

@@ -22,6 +22,9 @@ Orbit's states become READY (SCHEDULED, READY, RESERVED), RUNNING (RUNNING, and 
 SUCCESSFUL or FAILED (FAILED, CANCELED, EXPIRED, and a refused outbox entry). `result.metadata["orbit_state"]` has
 Orbit's own state.
 
+A namespace's *policy* says how it treats priorities. Under STRICT, a higher priority always goes first. Under AGED, a
+task that has waited long enough overtakes more urgent ones.
+
 The class is an entry point. `enqueueing.py` and `bulk.py` enqueue calls, `results/by_id.py` and `results/finding.py`
 read results, and `backend_checks.py` checks the settings.
 """
@@ -98,7 +101,7 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
     supports_get_result = True
     supports_priority = True
 
-    known_tasks: ClassVar[dict[tuple[str, str], DjangoTask]] = DECLARED_TASKS
+    known_tasks: ClassVar[dict[tuple[str, str], DjangoTask]] = DECLARED_TASKS  # by backend alias and module path
 
     # -- Set-up
 
@@ -114,7 +117,7 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
         if "CLIENT" in self.options:
             given: OrbitClient = self.options["CLIENT"]
             return given
-        return in_memory.orbit or self._own_client
+        return in_memory.orbit or self._own_client  # `in_memory.orbit` is set only inside a test's `orbit_in_memory()`.
 
     @cached_property
     def _own_client(self) -> OrbitClient:
@@ -128,7 +131,7 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
         """
         has_given_client = in_memory.orbit or "CLIENT" in self.options
         node = None if has_given_client else node_options(self.options)
-        if node is None or not node.is_derived:
+        if node is None or not node.is_derived:  # A derived server keeps its tables beside the project's.
             return TaskReader(self.client)
         from orbit_sdk.contrib.django.results.database_reader import DatabaseReader  # needs the app registry
 
@@ -182,7 +185,7 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
             raise compat.InvalidTaskError(f"run_after must be at most {HORIZON.days:,} days ahead.")
         # `manage.py check` and `enqueue()` report an invalid setting. It must not stop the import of every task.
         with as_invalid_task(task), suppress(InvalidSetting):
-            checked_options_of(task, self)
+            checked_options_of(task, self)  # It raises ConfigError, which becomes InvalidTaskError.
         self.known_tasks.setdefault((self.alias, task.module_path), task)
 
     # -- Enqueueing
@@ -234,6 +237,7 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
         Raises TypeError or ValueError.
         """
         options = options_of(task, self)
+        # This result, which has no id, only gives the arguments the form in which the task will receive them.
         result = building.new_result(task, "", args=schedule.args, kwargs=schedule.kwargs or {}, alias=self.alias)
         submissions.check_arguments(task, self, result.args, result.kwargs)
         submission = submissions.submission_of(task, Call(result.args, result.kwargs, task.priority), policy, options)
@@ -310,7 +314,7 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
 
     def wait_for(self, result_id: str, timeout: float | None) -> None:
         """Block until the task has ended or its outcome is unknown; see `OrbitTaskResult.wait`."""
-        if by_id.outbox_entry(self, result_id) is None:
+        if by_id.outbox_entry(self, result_id) is None:  # Only Orbit can know this id.
             self.get_result(result_id)  # raises TaskResultDoesNotExist
             self.reader.wait(result_id, timeout)
         else:

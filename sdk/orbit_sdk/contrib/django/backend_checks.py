@@ -55,7 +55,7 @@ def check_settings(backend: SendsToOrbit) -> Iterator[CheckMessage]:
 def check_client(backend: SendsToOrbit) -> Iterator[CheckMessage]:
     """Warn if the backend cannot create its client. Makes no request."""
     try:
-        node_options(backend.options)
+        node_options(backend.options)  # It is called only to validate NODE.
     except ConfigError:
         if apps.is_installed(APP):  # The app's own check reports an invalid NODE as E020.
             return
@@ -93,12 +93,12 @@ def _invalid_values(backend: SendsToOrbit) -> Iterator[str]:
         backend.submit_seconds()
     except ConfigError as error:
         yield str(error)
-    for read_option in (configured_keys, declared_limits):
+    for read_option in (configured_keys, declared_limits):  # They read LOGIN_KEY and QUEUE_LIMITS.
         try:
             read_option(options)
         except ConfigError as error:
             yield str(error)
-    for invalid_setting in setting_errors(options):
+    for invalid_setting in setting_errors(options):  # in DEFAULTS and TASK_OPTIONS
         yield str(invalid_setting)
 
 

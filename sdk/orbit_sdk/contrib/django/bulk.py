@@ -1,4 +1,9 @@
-"""Enqueues many calls of one Django task, for `OrbitBackend.enqueue_many`. `enqueueing.py` handles a single call."""
+"""Enqueues many calls of one Django task, for `OrbitBackend.enqueue_many`. `enqueueing.py` handles a single call.
+
+An idempotency key can be repeated only for the same call. One call has several *forms*, which are submissions that
+differ only in such details as the priority level. The task's *definition* says which other differences a deploy can
+explain: its former names, and the options that the call has not set itself.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import fields
@@ -33,6 +38,7 @@ def enqueue_many(backend: SendsToOrbit, task: DjangoTask, calls: Calls) -> list[
     """Enqueue each call of a validated task as `backend.enqueue` would, and return the results in order."""
     many = _ManyCalls(backend, task)
     is_sensitive = bool(options_of(task, backend).sensitive)
+    # Both contexts concern errors: one masks sensitive arguments, and one turns ConfigError into InvalidTaskError.
     with masking_errors(calls, when=is_sensitive), as_invalid_task(task):
         enqueued = many.write_to_outbox(calls) if backend.uses_outbox else many.submit(calls)
     for result in enqueued:
@@ -50,7 +56,7 @@ class _ManyCalls:
         self._options = options_of(task, backend)
         self._definition = submissions.definition_of(task, self._options)
         self._policy = backend.known_policy()
-        self._results: list[OrbitTaskResult] = []
+        self._results: list[OrbitTaskResult] = []  # `_prepare` adds one for each call.
 
     def write_to_outbox(self, calls: Calls) -> list[OrbitTaskResult]:
         """Write an outbox entry for each call, all or none. A repeated call gets the earlier call's entry."""
@@ -59,8 +65,9 @@ class _ManyCalls:
         from orbit_sdk.contrib.django.outbox.tags import tags_in
 
         template = self._template()
-        check_submission(template)
-        priority, keys = outbox.sending_priority(template), keys_of(template)
+        check_submission(template)  # It raises ConfigError if Orbit would refuse the task.
+        priority = outbox.sending_priority(template)
+        grouping_columns = keys_of(template)  # by which the relay groups entries
         # If only the payloads differ, the rest of the request is encoded once.
         encode = None if self._options.depends_on_arguments else batches.request_encoder(template)
 
@@ -68,15 +75,17 @@ class _ManyCalls:
             key, is_new, call = self._prepare(args, kwargs, has_reference=True)
             if encode:
                 payload = encoded(self._task, call).as_payload()
-                return batches.NewEntry(key, is_new, encode(payload), priority, keys)
+                return batches.NewEntry(key, is_new, encode(payload), priority, grouping_columns)
             submission = self._submission(call)
             return batches.NewEntry(key, is_new, outbox.encode_request(submission), priority, keys_of(submission))
 
+        # `add_many` calls this if a key is in use. `entries` is assigned below.
         def other_forms(index: int) -> list[SubmitTask]:
             return submissions.other_forms(entries[index].key, outbox.decode_request(entries[index].request))
 
         entries = for_each_call(calls, new_entry)
         written = batches.add_many(entries, other_forms, self._definition, backend=self._backend.alias)
+        # `earlier` is the stored entry that already had the call's key, or None.
         for result, entry, earlier in zip(self._results, entries, written.earlier, strict=True):
             if earlier is None:
                 building.set_tags(result, tags_in(entry.request))
@@ -86,6 +95,7 @@ class _ManyCalls:
                 building.set_tags(result, tags_in(earlier.request))
                 update_result(result, enqueued_at=earlier.created_at)
                 result.metadata["orbit_state"] = str(earlier.state)
+                # It makes the result FAILED if that entry was refused or canceled.
                 building.read_refusal(result, earlier)
         return self._results
 
@@ -109,6 +119,7 @@ class _ManyCalls:
                 return earlier_task
 
         items = for_each_call(calls, new_item)
+        # `submit_one` gets the items that a batch has not accepted.
         receipts = submit_many(client, items, submit_one, seconds=seconds)
         for result, item, accepted in zip(self._results, items, receipts, strict=True):
             building.set_tags(result, item.task.tags)
@@ -123,6 +134,7 @@ class _ManyCalls:
 
         `has_reference` is true for a call that goes through the outbox. Its result's id is derived from the key.
         """
+        # The id is set below, or for a direct submission once Orbit has answered.
         result = building.new_result(self._task, "", args=args, kwargs=kwargs, alias=self._backend.alias)
         submissions.check_arguments(self._task, self._backend, result.args, result.kwargs)
         given_key = self._options.key_for(result.args, result.kwargs, submissions.task_parameters(self._task))

@@ -37,8 +37,10 @@ def _check_database(alias: str, tables: set[str]) -> Iterator[CheckMessage]:
             f"The connection to the database {alias!r} uses the character set {connection_set}.",
             f"Set 'charset' to 'utf8mb4' in DATABASES[{alias!r}]['OPTIONS'], and in any SET NAMES statement.",
         )
+    # A column that stores no text has no character set.
     limited_tables = {table: charset for table, charset in columns if charset and charset not in _UNICODE_SETS}
-    if default_set not in _UNICODE_SETS:  # `migrate` runs the check just before it creates the missing tables.
+    # `migrate` runs this check just before it creates the missing tables, which will get the default set.
+    if default_set not in _UNICODE_SETS:
         missing_tables = tables - {table for table, _ in columns}
         limited_tables |= dict.fromkeys(missing_tables, default_set)
     if limited_tables:

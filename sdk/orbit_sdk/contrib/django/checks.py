@@ -3,6 +3,9 @@
 `apps.py` imports this module. The tasks library is imported inside functions, because a project that only uses the
 outbox has none. A project can have both Django tasks (`project.tasks`) and the tasks of an SDK `App` (`project.apps`),
 so several checks cover both kinds.
+
+A *follower* is the task that `on_failure` or `on_settled` names. A code in a comment, such as W010, is the ID of
+another check, which reports the problem that is skipped there.
 """
 
 import os
@@ -56,7 +59,8 @@ def check_tasks(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
         from orbit_sdk.contrib.django.worker.task_worker import ProjectTasks
 
         if package == "django_tasks" and not apps.is_installed(package):
-            yield from backend.check()  # Otherwise, Django or the backport runs this check.
+            # Django runs a backend's own checks. The backport does so only if it is an installed app.
+            yield from backend.check()
         if any(setting_errors(backend.options)):
             continue  # The backend's own check reports these. No task's options can be read until they are fixed.
         project = ProjectTasks(backend.alias)
@@ -90,6 +94,7 @@ def check_libraries(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
     untested = python.untested_version()
     if untested:
         yield Warning(f"{untested}.", hint=ADVICE, id="orbit_sdk.W040")
+    # Each module of `internals` lists the private names that Orbit uses of one library.
     names = [*python.WORKER_NAMES, *python.FORK_NAMES, *django.NAMES, *asgiref.NAMES, *optional.names_in_use()]
     with suppress(ImproperlyConfigured):  # A project that only uses the outbox needs no tasks library.
         from orbit_sdk.contrib.django.compat import package
@@ -109,7 +114,7 @@ def check_connections(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]
 @register(Tags.urls)
 def check_mounts(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
     """Check that requests reach Orbit's admin site. These are warnings, because tasks run without it."""
-    for mount in mounts():
+    for mount in mounts():  # A mount is an `include()` of Orbit's admin site in the project's URLs.
         prefix = "/" + unquote(mount.path).removeprefix(get_script_prefix())
         if not has_project_login():
             yield Warning(
@@ -209,7 +214,7 @@ def _check_outcome_options(project: "ProjectTasks") -> Iterator[CheckMessage]:
         tasks.append((path, options, partial(options.load_reconcile, task.func, takes_context=task.takes_context)))
     for name, options, load_reconcile in tasks:
         try:
-            load_reconcile()
+            load_reconcile()  # It raises ConfigError if the function is invalid.
             if options.atomic:
                 require_migration(database_of(options.atomic))
         except ConfigError as error:
@@ -275,6 +280,8 @@ def _check_schedules(project: "ProjectTasks") -> Iterator[CheckMessage]:
 
 def _check_named_schedules(project: "ProjectTasks") -> Iterator[CheckMessage]:
     """Report each `Schedule` that cannot be converted to a plan, by trying to convert it."""
+    # Each builder has a schedule's name, and a function that converts it. The first list is for Django tasks, with an
+    # unknown policy (None), and the second for App tasks.
     builders = [
         (f"{path}:{schedule.name}", partial(project.backend.plan_of, task, schedule, None))
         for path, task in project.tasks.items()
@@ -298,6 +305,7 @@ def _check_submissions(project: "ProjectTasks") -> Iterator[CheckMessage]:
     """Report tasks that Orbit would refuse. These are warnings, because a call can set other options."""
     for path, task in project.tasks.items():
         try:
+            # The check ignores the payload, so it is None.
             check_submission(SubmitTask(task.queue_name, path, None, retry=options_of(task, project.backend).retry))
         except ConfigError as error:
             yield Warning(f"{path}: {error}", id="orbit_sdk.W015")
@@ -330,7 +338,7 @@ def _check_worker(project: "ProjectTasks") -> Iterator[CheckMessage]:
     try:
         if len(project.queues) > HELLO_QUEUES_MAX:
             problems.append(f"the project has {len(project.queues)} queues; the limit per worker is {HELLO_QUEUES_MAX}")
-        project.register(Handlers())
+        project.register(Handlers())  # A trial registration raises the errors that a worker's would.
     except ConfigError as error:
         problems.append(str(error))
     for problem in problems:

@@ -39,6 +39,7 @@ def _exception(name: str, own: Any) -> Any:
     return type(name, (own, backport_class), {"__module__": __name__, "__doc__": own.__doc__})
 
 
+# Django and the backport have different names for this class.
 _InvalidTask: Any = getattr(_exceptions, "InvalidTask", None) or _exceptions.InvalidTaskError
 InvalidTaskError: Any = _exception("InvalidTaskError", _InvalidTask)
 TaskResultDoesNotExist: Any = _exception("TaskResultDoesNotExist", _exceptions.TaskResultDoesNotExist)

@@ -25,6 +25,8 @@ class DeferredFields:
 
         def __getattr__(self, name: str) -> Any:
             # Python calls this for an empty slot, but also for a missing attribute, which must raise as usual.
+            # `_load_deferred` maps each deferred field to its `DeferredRead`. If that slot is empty itself, looking it
+            # up here would recurse.
             load = None if name == "_load_deferred" else getattr(self, "_load_deferred", {}).get(name)
             if load is not None:
                 if load.is_reading_here:  # A log handler or a query wrapper accesses it during the read itself.
@@ -70,7 +72,7 @@ class DeferredRead:
             try:
                 return thread.submit(self._read).result()
             finally:
-                thread.submit(connections.close_all)
+                thread.submit(connections.close_all)  # It closes the connections that the new thread has opened.
 
 
 def defer_fields(owner: DeferredFields, names: Sequence[str], load: DeferredRead) -> None:
@@ -91,5 +93,6 @@ def _may_query_here() -> bool:
     if any(connection.errors_occurred and connection.vendor != "sqlite" for connection in in_use):
         return False  # The task may have lost that connection.
     in_transaction = [connection for connection in in_use if connection.in_atomic_block]
-    # On SQLite, a second connection could deadlock: it would wait for the write lock of the task's transaction.
+    # SQLite is the exception, where the query runs inside the task's transaction unless that is broken. Another
+    # thread's connection could deadlock there, by waiting for that transaction's write lock.
     return all(connection.vendor == "sqlite" and not connection.needs_rollback for connection in in_transaction)

@@ -5,6 +5,9 @@ OrbitBackend if "default" is another kind of backend. Aliases whose OPTIONS name
 destination.
 
 This module also gives the layers below `backend.py` their access to the project's backends.
+
+A namespace's *policy*, AGED or STRICT, says how it treats priorities. The three functions that return one differ in
+where they look first, and in whether they read credentials.
 """
 
 from abc import ABC, abstractmethod
@@ -67,6 +70,7 @@ def orbit_backends() -> dict[str, SendsToOrbit]:
         return {}  # A project that only uses the outbox needs no tasks library.
     from orbit_sdk.contrib.django.compat import task_backends
 
+    # "default" comes first, and the others keep their order.
     aliases = sorted(settings.TASKS, key=lambda alias: alias != "default")
     backends: dict[str, object] = {alias: task_backends[alias] for alias in aliases}
     return {alias: backend for alias, backend in backends.items() if isinstance(backend, SendsToOrbit)}
@@ -81,6 +85,7 @@ def main_backend() -> SendsToOrbit | None:
 def destination_of(alias: str | None) -> str:
     """Return the value of `OutboxEntry.destination` for the tasks of an alias. None means the main alias."""
     if alias is None:
+        # Without a development server there is no suffix, so the backends need not be loaded.
         may_use_development_server = settings.DEBUG and _is_tasks_setting(getattr(settings, "TASKS", None))
         if not may_use_development_server:
             return MAIN
@@ -118,6 +123,7 @@ def main_policy() -> Policy | None:
     """Return the main alias's policy: that in its credentials, or else its POLICY option. Makes no request."""
     main = next(iter(orbit_backends().values()), None)
     if main is None:
+        # `in_memory.orbit` is the client of a test's `orbit_in_memory()`.
         return None if in_memory.orbit is None else in_memory.orbit.credentials.policy
     with suppress(ConfigError):  # A web process does not need credentials.
         policy = main.client.credentials.policy

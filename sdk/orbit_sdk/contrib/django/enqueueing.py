@@ -2,6 +2,9 @@
 
 The call is written to the outbox or, if the backend does not use the outbox, submitted to Orbit at once. Either way it
 has an idempotency key: the one from the task's `key` option, or a generated one.
+
+A repeated key must come with the same call. One call has several *forms*, which are submissions that differ only in
+such details as the priority level. The task's *definition* says which other differences a deploy can explain.
 """
 
 from collections.abc import Mapping, Sequence
@@ -28,7 +31,9 @@ from orbit_sdk.worker.reporting.masking.scopes import masking
 def enqueue(backend: SendsToOrbit, task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> OrbitTaskResult:
     """Enqueue a call of a validated task, send `task_enqueued`, and return the result."""
     options = options_of(task, backend)
+    # It hides a sensitive task's arguments in logs and error reports.
     with masking([args, kwargs], when=bool(options.sensitive)):
+        # The result has no id yet. Its arguments have the form in which the task will receive them.
         result = building.new_result(task, "", args=args, kwargs=kwargs, alias=backend.alias)
         submissions.check_arguments(task, backend, result.args, result.kwargs)
         with as_invalid_task(task):
@@ -52,7 +57,7 @@ def _write_to_outbox(
     call = Call(result.args, result.kwargs, result.task.priority, reference)
     submission = _submission(backend, result.task, call, options)
     with as_invalid_task(result.task):
-        check_submission(submission)
+        check_submission(submission)  # It raises ConfigError if Orbit would refuse the task.
 
     if given_key is None:  # A generated key cannot be in use, which allows a faster insert.
         enqueued_at = batches.add_new(key, submission, backend=backend.alias)
@@ -71,7 +76,7 @@ def _write_to_outbox(
         entries.require_same_call(entry, forms, submissions.definition_of(result.task, options))
     update_result(result, id=reference, enqueued_at=entry.created_at, metadata={"orbit_state": str(entry.state)})
     building.set_tags(result, tags.tags_in(entry.request))
-    building.read_refusal(result, entry)
+    building.read_refusal(result, entry)  # It makes the result FAILED if an earlier entry was refused or canceled.
 
 
 def _submit_directly(
@@ -83,6 +88,7 @@ def _submit_directly(
     submission = _submission(backend, result.task, call, options)
     client = backend.client
     seconds = backend.submit_seconds()
+    # It caches the queue's ID, with retries while Orbit does not answer.
     look_up_queue(client, submission.queue, seconds=seconds)
     try:
         accepted = client.submit_task_until_known(key, submission, deadline=seconds)
@@ -94,7 +100,7 @@ def _submit_directly(
         accepted = earlier
     update_result(result, id=accepted.task_id, enqueued_at=building.project_time(accepted.receipt.created_at))
     if accepted.task is not None:
-        building.read_state(result, accepted.task)
+        building.read_state(result, accepted.task)  # It copies the task's state into the result.
 
 
 def _submission(backend: SendsToOrbit, task: DjangoTask, call: Call, options: TaskOptions) -> SubmitTask:

@@ -47,6 +47,7 @@ class HeartbeatFile:
         if self._path is None:
             return math.inf
         try:
+            # A time in the future, after a change of the clock, must not count as fresh for long.
             return abs(time.time() - self._path.stat().st_mtime)
         except (FileNotFoundError, PermissionError):
             return math.inf

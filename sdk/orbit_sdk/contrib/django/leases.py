@@ -6,6 +6,8 @@ not renew. On SQLite, renewals and announcements touch a file instead of the row
 
 A lease only avoids duplicate work: a job runs unless another process is known to hold it. The job's own thread renews
 the lease, with single statements outside transactions, so a frozen job loses it and holds no lock.
+
+The columns and attributes named `wanted` are about announcements: a standby *wants* the job.
 """
 
 import hashlib
@@ -50,7 +52,7 @@ _NOW = {  # the same clocks as `Now()`
 class _Row(NamedTuple):
     """The lease as it was last read or written, with the seconds since its renewal and since an announcement."""
 
-    holder: str = ""
+    holder: str = ""  # "" is nobody. So `_Row()` is a free lease, which also stands for one that is unknown.
     age: float = math.inf
     wanted_age: float = math.inf
 
@@ -70,12 +72,12 @@ class Lease:
         is_draining: Callable[[], bool] = lambda: False,
     ) -> None:
         self._name_job = job
-        self._job = ""
+        self._job = ""  # the latest name that `job()` has returned
         self._term = term_seconds
         self._is_draining = is_draining
         self._rows = JobLease.objects.using(router.db_for_write(OutboxEntry))
         self._machine = f"{socket.gethostname()}:"
-        self._name = f"{self._machine}{os.getpid()}:{secrets.token_hex(4)}"
+        self._name = f"{self._machine}{os.getpid()}:{secrets.token_hex(4)}"  # this thread's value for `holder`
         self._row = _Row()
         # These are times of the monotonic clock.
         self._due_at = -math.inf  # of the next refresh
@@ -84,8 +86,8 @@ class Lease:
         self._failed_at = -math.inf  # when the job last failed here
         if connections.settings[self._rows.db]["ENGINE"] == "django.db.backends.dummy":
             self._retry_at = math.inf  # A worker without a relay needs no database.
-        self._has_failed = False
-        self._has_warned = False
+        self._has_failed = False  # True from an error that is not the database's until `record_success`
+        self._has_warned = False  # of the current outage
 
     @property
     def is_held(self) -> bool:
@@ -117,15 +119,17 @@ class Lease:
             return
         try:
             self._read()
-            if not self._write():
+            if not self._write():  # Another process was first, so find out which.
                 self._read()
         except DatabaseError as error:
             self._do_without(error)
             return
         self._has_warned = False
-        if self.is_standby:  # It looks again when the holder's term would end.
+        if self.is_standby:  # A standby looks again when the holder's term would end.
             self._due_at = now + self._term - self._row.age
         else:
+            # The next refresh is due with the next renewal. A holder that is alone does not renew, so the row's age
+            # does not count for it.
             age = self._row.age if self.is_held and self.is_shared else 0.0
             self._due_at = now + RENEW_TERMS * self._term - age
 
@@ -136,7 +140,7 @@ class Lease:
         lease up now, and does not take it again before `record_success`.
         """
         self._failed_at = time.monotonic()
-        if isinstance(error, DatabaseError):  # A release would probably fail too, and only after a long wait.
+        if isinstance(error, DatabaseError):  # Giving the lease up would probably fail too, after a long wait.
             self._row, self._due_at = _Row(), -math.inf
         else:
             self._has_failed = True
@@ -192,7 +196,7 @@ class Lease:
             if not rows:
                 return None
         holder, renewed_at, wanted_at, now = rows[0]
-        if isinstance(now, str):
+        if isinstance(now, str):  # SQLite returns text.
             now = datetime.fromisoformat(now)
         age = min(_age(renewed_at, now), self._heartbeat_file("renewed").age())
         wanted_age = min(_age(wanted_at, now), self._heartbeat_file("wanted").age())
@@ -216,7 +220,7 @@ class Lease:
         return True
 
     def _renew(self) -> bool:
-        if not self._heartbeat_file("renewed").touch():
+        if not self._heartbeat_file("renewed").touch():  # There is no file, so the row is renewed.
             return self._pass_to(self._name)
         self._row = self._row._replace(age=0.0)
         return True

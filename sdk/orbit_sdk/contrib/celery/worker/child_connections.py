@@ -16,7 +16,8 @@ from orbit_sdk.worker.reporting.observers import errors_printed
 def around_task() -> Iterator[None]:
     """Reset the connections around a task, and then close Django's connection pools, as Celery does.
 
-    A connection that only Orbit has used is kept for the next task, and survives its pool.
+    The reset rolls back open transactions, and closes connections that are broken or older than CONN_MAX_AGE. With
+    `keeps_own`, one that has run only Orbit's statements stays open for the next task, even after its pool is closed.
     """
     with fresh_connections(keeps_own=True):
         yield
@@ -26,8 +27,8 @@ def around_task() -> Iterator[None]:
 
 def on_idle() -> None:
     """Close an idle child's connections: all under `celery worker`, and the expired ones under `manage.py orbit`."""
-    if this_worker().has_celery_defaults:
-        release_connections()
+    if this_worker().has_celery_defaults:  # True under `celery worker`
+        release_connections()  # It closes every connection that is not in a transaction.
     else:
         reset_connections()  # This follows CONN_MAX_AGE.
     close_pools()

@@ -2,6 +2,8 @@
 
 With some result backends, Celery finds out that a chord's members have ended by polling: the task `chord_unlock`
 retries itself until they have. Between two polls, nothing is due, and the worker would see no work left.
+
+In this file, a *poll* is a `chord_unlock` task.
 """
 
 import time
@@ -15,15 +17,16 @@ from orbit_sdk.errors import NotFound
 from orbit_sdk.models.tasks import Task
 from orbit_sdk.states import TaskState
 
-DUE_SECONDS_MAX = 3.0  # Celery polls every second, unless the caller asks for a delay.
-WAIT_SECONDS_MAX = 10.0  # The poll's queue may be paused, or have no worker.
-PAUSE_SECONDS = 0.1
+# A poll that is due within this time is awaited. Celery polls every second, unless the caller asks for a delay.
+DUE_SECONDS_MAX = 3.0
+WAIT_SECONDS_MAX = 10.0  # The whole wait is limited, because a poll's queue may be paused or have no worker.
+PAUSE_SECONDS = 0.1  # between two readings of a poll's state
 
 
 def wait_for_next(client: OrbitClient) -> None:
     """Wait until each `chord_unlock` that is due soon has run once more.
 
-    Waiting for it to end would also mean waiting for members that are not due.
+    It does not wait for the poll to end. A poll ends only after all members of its chord, and some may not be due.
     """
     ends_at = time.monotonic() + WAIT_SECONDS_MAX
     for poll in list(_due_soon(client)):
@@ -36,8 +39,8 @@ def _due_soon(client: OrbitClient) -> Iterator[Task]:
     now = time.time()
     soon = Delivery.objects.filter(state=State.WAITING, starts_at__range=(now - DUE_SECONDS_MAX, now + DUE_SECONDS_MAX))
     for task_id, reference in soon.values_list("task_id", "reference"):
-        with suppress(NotFound):  # It is still in the outbox.
-            task = client.get_task(task_id or reference)
+        with suppress(NotFound):  # The task is still in the outbox.
+            task = client.get_task(task_id or reference)  # A delivery has no `task_id` at first.
             if task.handler == CHORD_UNLOCK:
                 yield task
 

@@ -1,6 +1,9 @@
 """Stores how a run ended in one transaction: the delivery's new state, Celery's result and the messages that follow.
 
 The guarded update of the `Delivery` comes first, so only one process stores the result and continues the canvas.
+
+A *run* is one execution of a Celery task, and its *ending* is the state and outcome in which it leaves the delivery.
+The update is *guarded*: it takes effect only if the row has not changed since it was read.
 """
 
 import logging
@@ -30,8 +33,8 @@ class Commit:
     request: Request
     delivery: Delivery
     ending: Ending
-    store_result: Callable[[], object]
-    messages: Sequence[sending.Outgoing] = ()
+    store_result: Callable[[], object]  # writes the outcome to Celery's result backend
+    messages: Sequence[sending.Outgoing] = ()  # what the run sends next, such as a chain's next task
     # Each function creates the record in which the result backend counts the finished members of a new chord.
     chord_counters: Sequence[Callable[[], object]] = ()
     _errbacks: list[Callable[[], object]] = field(default_factory=list, init=False)
@@ -42,17 +45,21 @@ class Commit:
         After an error, this can be called again.
         """
         connection = connections[entries.database()]
+        # `own_statements` limits the time of each statement, and `read_committed` opens the transaction.
         with own_statements(), nullcontext() if self._is_one_statement else read_committed():
-            if not deliveries.end(self.delivery, self.ending):
+            if not deliveries.end(self.delivery, self.ending):  # the guarded update
                 return False
             with (
+                # Errbacks that Celery would call directly are collected for `call_errbacks`. The others are sent as
+                # tasks, through `_send_errbacks`.
                 internals.holding_errbacks(self.request.task.backend, _send_errbacks) as self._errbacks,
                 # A result backend that calls `close_old_connections()` would undo this transaction on every try.
                 internals.replaced(connection, close=lambda: None),
-                origins.continuing(self.delivery),
+                origins.continuing(self.delivery),  # New messages belong to this delivery's canvas.
             ):
                 self._tell_celery()
-            connection.validate_no_broken_transaction()  # Celery catches some errors.
+            # Celery catches some database errors. This raises if one of them has broken the transaction.
+            connection.validate_no_broken_transaction()
         return True
 
     def call_errbacks(self) -> None:
@@ -69,14 +76,14 @@ class Commit:
         for create_counter in self.chord_counters:
             create_counter()
         for outgoing in self.messages:
-            sending.write(outgoing)
+            sending.write(outgoing)  # It inserts the message's delivery and outbox entry.
         self.store_result()
 
     def _forget_revoked_members(self) -> None:
         """Delete the REVOKED results of the chain's later steps that are members of a chord.
 
-        `revoke()` stores such a result before the step is sent. Celery would conclude that the chord has counted the
-        step.
+        `revoke()` stores such a result before the step is sent. If the result stayed, Celery would conclude that the
+        chord has already counted the step, and would not count it now.
         """
         for step in self.request.request_dict.get("chain") or ():
             options = step["options"]
@@ -106,7 +113,7 @@ def _send_errbacks(send: Callable[..., object], *args: object, **kwargs: object)
 def call_hook(hook: Callable[..., object], *args: object, **kwargs: object) -> None:
     """Call the project's code after a commit, and log its errors, which can no longer change the outcome."""
     try:
-        with project_statements():
+        with project_statements():  # The time limit for Orbit's own statements does not apply.
             hook(*args, **kwargs)
     except (Exception, SystemExit):
         _log.exception("A hook or errback failed after its task's outcome was stored.")

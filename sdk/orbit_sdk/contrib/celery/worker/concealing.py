@@ -1,7 +1,7 @@
 """Masks a sensitive task's arguments in errors, logs and Celery's result backend, while the worker handles it.
 
-`secrecy.py` has marked the message as SENSITIVE or HIDDEN when it was sent. Arguments that the caller has only hidden,
-with `argsrepr` or `kwargsrepr`, are masked only in the worker's reports to Orbit.
+The sender has marked the message with its *secrecy*. SENSITIVE arguments are masked in all those places. HIDDEN ones,
+which the caller has only left out of `argsrepr` or `kwargsrepr`, are masked only in the worker's reports to Orbit.
 """
 
 import copy
@@ -22,20 +22,24 @@ from orbit_sdk.worker.reporting.masking.values import values_in
 
 P = ParamSpec("P")
 T = TypeVar("T")
-_CANVAS = ("chain", "chord", "callbacks", "errbacks")
+_CANVAS = ("chain", "chord", "callbacks", "errbacks")  # the members of a request that carry later calls
 
 
 @contextmanager
 def concealing(request: Request) -> Iterator[None]:
     """Mask the request's secret arguments in the block. Use it to run the project's code or store the result."""
     secrecy = request.message.properties.get(SECRECY)
-    if secrecy == Secrecy.SENSITIVE or masks_logging():  # The sender may not have known the task's options.
-        request.request_dict.update(MASKED_REPRS)
+    # A sender that did not know the task's options has not marked the message. But the worker masks logging for a task
+    # that is sensitive, so `masks_logging` shows that case.
+    if secrecy == Secrecy.SENSITIVE or masks_logging():
+        request.request_dict.update(MASKED_REPRS)  # It replaces `argsrepr` and `kwargsrepr`.
         logging.getLogger("celery.app.trace").addFilter(_mask_data)
+        # `values_in` yields the texts to mask in a value.
         values = {value for arguments, _ in _calls(request) for value in values_in(arguments)}
         with (
-            passing_on(request.request_dict),
+            passing_on(request.request_dict),  # Retries and replacements get the same secrecy.
             also_masking(values, in_logging=True),
+            # The backend's writes and exceptions pass through the two functions below, which get its own method first.
             internals.intercepting_storage(request.task.backend, _store, prepare_exception=_prepare_exception),
         ):
             yield
@@ -69,6 +73,7 @@ def _calls(request: Request) -> Iterator[tuple[list[Any], Mapping[str, Any]]]:
 def _hidden_values(request: Request) -> Iterator[str]:
     """Yield the argument values that `argsrepr` and `kwargsrepr` leave out."""
     for arguments, options in _calls(request):
+        # REPRS names the options `argsrepr` and `kwargsrepr`, so each is paired with what it describes.
         for given, described in zip(arguments, map(options.get, REPRS), strict=True):
             if described is not None:
                 yield from (value for value in values_in(given) if value not in str(described))
@@ -94,9 +99,10 @@ def _store(
 def _prepare_exception(prepare: Callable[..., Any], *args: object, **kwargs: object) -> object:
     """Prepare an exception for the result backend, with its arguments and attributes masked."""
     prepared = prepare(*args, **kwargs)
-    if isinstance(prepared, dict):
+    if isinstance(prepared, dict):  # the form for serializers such as JSON
         return {**prepared, "exc_message": masked_json(list(prepared["exc_message"]))}
-    prepared = copy.copy(prepared)  # The serializer takes exceptions, and the task's hooks get the original.
+    # This serializer takes the exception object itself. A copy is masked, because the task's hooks get the original.
+    prepared = copy.copy(prepared)
     prepared.args = tuple(map(masked_json, prepared.args))
     vars(prepared).update({name: masked_json(value) for name, value in vars(prepared).items()})
     return prepared

@@ -11,7 +11,7 @@ from orbit_sdk.contrib.celery.identity import this_worker
 from orbit_sdk.tasks.execution import HandlerFunction
 from orbit_sdk.worker.handling.context import Context
 
-_thread = threading.local()
+_thread = threading.local()  # Its attribute `kept` lists the (variable, value) pairs that the previous task left.
 _UNSET = object()
 
 
@@ -21,7 +21,7 @@ def keeping_variables(run: HandlerFunction, ctx: Context, payload: Any) -> objec
     This applies only under `celery worker`. The variables that Orbit sets for an attempt must end with it, so they are
     not kept.
     """
-    if not this_worker().has_celery_defaults:
+    if not this_worker().has_celery_defaults:  # under `manage.py orbit`
         return run(ctx, payload)
     initial = copy_context()
     for variable, value in getattr(_thread, "kept", ()):
@@ -29,6 +29,7 @@ def keeping_variables(run: HandlerFunction, ctx: Context, payload: Any) -> objec
     try:
         return run(ctx, payload)
     finally:
+        # Keep what this task or an earlier one has set. The names of Orbit's own variables begin with "orbit_".
         _thread.kept = [
             (variable, value)
             for variable, value in copy_context().items()

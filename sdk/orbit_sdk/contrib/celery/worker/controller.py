@@ -5,6 +5,9 @@ Celery's own class reads the options and sends the first signals. Orbit's worker
 
 The *template* is a process that is forked before the worker has threads or connections. It forks the children, which
 run the tasks.
+
+Two objects are called a worker here. The controller stands for Celery's, and the parameter `worker` is Orbit's, which
+receives the tasks. A *background job* is a function that `in_background` runs in a thread, with an event that stops it.
 """
 
 import logging
@@ -43,9 +46,9 @@ from orbit_sdk.worker.running.system.template import Template
 from orbit_sdk.worker.worker import ExtensibleWorker
 
 _log = logging.getLogger("orbit_sdk.celery")
-WATCH_SECONDS = 0.2
-TEMPLATE_SECONDS = 1.0
-PAUSE_SECONDS_MAX = 60.0  # A long heartbeat interval must not look like a hang.
+WATCH_SECONDS = 0.2  # the shortest pause of `_send_signals`, and its pause during a shutdown
+TEMPLATE_SECONDS = 1.0  # between two checks that the template is alive
+PAUSE_SECONDS_MAX = 60.0  # the longest pause of `_send_signals`, so that the job does not seem to hang
 
 
 class Shutdown(NamedTuple):
@@ -64,20 +67,20 @@ class Controller(CeleryWorker):
 
     Blueprint = Bootsteps
     app_path: str | Celery | None = None  # the value of `celery --app`, which older versions replace with the app
-    has_celery_defaults = False  # See `Identity`.
+    has_celery_defaults = False  # True under `celery worker`: where Orbit's worker differs, behave like Celery's.
     heartbeat_seconds = 5.0
 
     def __init__(self, app: Celery, **options: Any) -> None:
         if sys.platform == "win32":  # Time limits, termination and cold shutdowns need POSIX signals.
             raise unsupported("workers for Celery tasks on Windows", "Run the worker in WSL 2 or a container")
-        internals.check_worker()
+        internals.check_worker()  # It raises ConfigError if Celery lacks a private name that Orbit needs.
         self.timer = Timer()
-        self.shutdown = Shutdown()
+        self.shutdown = Shutdown()  # `stops.py` replaces this default when a stop signal arrives.
         self._template: Template | None = None
         self._is_ready = False
-        self._announced: Shutdown | None = None
-        all_tasks(app)
-        internals.adopt_shared_tasks(app)
+        self._announced: Shutdown | None = None  # the latest that `worker_shutting_down` was sent for
+        all_tasks(app)  # It imports the modules that define tasks.
+        internals.adopt_shared_tasks(app)  # It adds the shared tasks that were defined after the app was finalized.
         internals.leave_connections_to_orbit()
         super().__init__(app, **{**options, "use_eventloop": False})
         this_process.identity = Identity(
@@ -107,9 +110,11 @@ class Controller(CeleryWorker):
             if self.pidlock is not None:
                 stack.callback(self.pidlock.release)
             stack.callback(self._stop)
-            self.blueprint.start(self, only=lambda step: not step.requires)  # Children inherit what these set up.
+            # Steps without requirements start before the fork, so that children inherit what they set up.
+            self.blueprint.start(self, only=lambda step: not step.requires)
             self.start_processes(stack)
-            self.blueprint.start(self)
+            self.blueprint.start(self)  # the remaining steps
+            # Building a tracer changes its task for a moment, so it must happen before threads run tasks.
             internals.build_tracers(self.app, self.hostname)
             stack.enter_context(in_background(partial(run_timer, self.timer)))
             yield
@@ -134,16 +139,17 @@ class Controller(CeleryWorker):
     def serving(self, worker: ExtensibleWorker, client: OrbitClient) -> Iterator[None]:
         """Surround the run of Orbit's worker: give it its pool, list it for pings, and send Celery's signals."""
         if self.has_children:
+            # The pool runs the handlers of this version, which are those of Celery tasks.
             worker.use_pool(VERSION, self._pool_options(self._children_kept_ready(worker)))
         self.presence = Presence(self.app, worker, client)
-        ending = threading.Event()
-        worker.while_draining(ending.set)
-        jobs = (self.presence.run, partial(self._send_signals, worker, ending), self._watch_template)
+        draining = threading.Event()
+        worker.while_draining(draining.set)
+        jobs = (self.presence.run, partial(self._send_signals, worker, draining), self._watch_template)
         try:
             self._consumer_steps.start(self.consumer)
             release_connections()
             with in_background(*jobs, on_failure=worker.drain), ExitStack() as stack:
-                stack.callback(ending.set)
+                stack.callback(draining.set)
                 yield
         finally:
             self._announce_shutdown()
@@ -169,6 +175,7 @@ class Controller(CeleryWorker):
                 max_tasks=_limit(self.max_tasks_per_child),
                 max_memory_kib=_limit(self.max_memory_per_child),
             ),
+            # `losses.report` decides what Orbit is told if a child dies.
             on_loss=partial(losses.report, self.app, fails_plain_tasks=self.has_celery_defaults),
         )
 
@@ -178,16 +185,16 @@ class Controller(CeleryWorker):
             if not self._template.is_alive:
                 raise JobFailed(f"the template process {self._template.pid}, which forks the children, has died")
 
-    def _send_signals(self, worker: ExtensibleWorker, ending: threading.Event, stopping: threading.Event) -> None:
+    def _send_signals(self, worker: ExtensibleWorker, draining: threading.Event, stopping: threading.Event) -> None:
         """Send `worker_ready`, `heartbeat_sent` and `worker_shutting_down` when due. This is a background job.
 
-        `ending` is set when the worker begins to drain, and wakes the job early. `stopping` ends it.
+        `draining` is set when the worker begins to drain, and wakes the job early. `stopping` ends the job.
         """
-        heartbeat_at = 0.0
+        heartbeat_at = 0.0  # The first heartbeat is due at once.
         while True:
-            if not ending.is_set():
+            if not draining.is_set():
                 until_heartbeat = max(WATCH_SECONDS, heartbeat_at - time.monotonic())
-                ending.wait(min(until_heartbeat, PAUSE_SECONDS_MAX))
+                draining.wait(min(until_heartbeat, PAUSE_SECONDS_MAX))
             else:
                 stopping.wait(WATCH_SECONDS)
             if stopping.is_set():
@@ -204,7 +211,7 @@ class Controller(CeleryWorker):
         """Send `worker_ready`, unless that has been done."""
         if not self._is_ready:
             self._is_ready = True
-            self.ready_callback(self.consumer)
+            self.ready_callback(self.consumer)  # Celery's name for `on_consumer_ready`, which sends the signal
 
     def _announce_shutdown(self) -> None:
         """Send `worker_shutting_down`, once for each kind of shutdown that has been requested."""
@@ -245,6 +252,7 @@ class ManagedController(Controller):
         They start on demand instead if each must load the project, or if no Celery task is expected.
         """
         served = {worker.credentials.queue_name(queue_id) for queue_id in worker.queue_ids}
+        # A worker that adopts queues also serves those that it discovers later, which may have Celery tasks.
         expects_tasks = worker.adopts_queues or not served.isdisjoint(declared_queues(self.app))
         return worker.concurrency if expects_tasks and self._template is not None else 0
 

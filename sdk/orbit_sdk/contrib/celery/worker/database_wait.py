@@ -21,10 +21,11 @@ from orbit_sdk.shared.stop_signals import stop_signals
 
 _log = logging.getLogger("orbit_sdk.celery")
 T = TypeVar("T")
-STEP_SECONDS = 2
+STEP_SECONDS = 2  # Each pause is this much longer than the one before.
 PAUSE_SECONDS_MAX = 30
-CONNECT_SECONDS = 10
-# These match text, because libpq has no code for a failure to connect, and the server's error comes from its output.
+CONNECT_SECONDS = 10  # the timeout of one try to connect
+# These match an error's text, because libpq has no code for a failure to connect, and because an error of Orbit's
+# server is known only from that process's output. The numbers are MySQL's codes for an unavailable server.
 _NOT_CONNECTED = re.compile(
     r"connection (failed|is bad|timeout|to server)|could not connect|(resolve|translate) host"
     r"|\((1040|1053|2002|2003|2005|2006|2013), "
@@ -64,7 +65,7 @@ class DatabaseWait:
                 with _exiting_on_signals():
                     if pidfile:
                         stack.callback(platforms.create_pidlock(pidfile).release)
-                        pidfile = None
+                        pidfile = None  # It is created only once.
                     _log.error("The database is not available. Trying again in %g seconds: %s", seconds, reason)
                     time.sleep(seconds)
 
@@ -100,8 +101,9 @@ def _exiting_on_signals() -> Iterator[None]:
     """Raise SystemExit in the block on a stop signal, with the status that a running worker would exit with."""
 
     def leave(number: int, frame: object = None) -> None:
-        raise SystemExit(int(number != signal.SIGTERM))
+        raise SystemExit(0 if number == signal.SIGTERM else 1)
 
+    # `stop_signals` appends a signal's number to `received`, and then calls the lambda. It does not cover SIGQUIT.
     with stop_signals(lambda: leave(received[-1])) as received, ExitStack() as stack:
         if threading.current_thread() is threading.main_thread():
             previous_handler = signal.signal(signal.SIGQUIT, leave)

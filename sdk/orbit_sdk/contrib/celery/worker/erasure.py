@@ -16,15 +16,18 @@ from orbit_sdk.errors import NotFound
 
 def holds_secrets(delivery: Delivery) -> bool:
     """Return whether the row stores a sensitive message or retry."""
+    # Both columns have a message as JSON. Only one that contains the property name SECRECY is worth parsing.
     stored = (text for text in (delivery.message, delivery.retry) if text and SECRECY in text)
     return any(Message.of_payload(json.loads(text)).secrecy == Secrecy.SENSITIVE for text in stored)
 
 
 def may_run_again(client: OrbitClient, delivery: Delivery) -> bool:
     """Return whether the delivery's outbox entry can be resent, or its first or its latest task can be replayed."""
+    # A delivery with a task ID has reached Orbit, so its entry no longer matters.
     entry = None if delivery.task_id else entries.find(delivery.reference)
     if entry is not None and entry.state != OutboxState.SENT:
         return entry.error_code != CANCELED
+    # The reference finds the first task, and `task_id` is the latest replay. A replay needs the payload.
     return any(_has_payload(client, task_id) for task_id in (delivery.task_id, delivery.reference) if task_id)
 
 

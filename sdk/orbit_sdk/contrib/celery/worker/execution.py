@@ -3,6 +3,9 @@
 `run_attempt` is the handler of every Celery task. It claims the message's `Delivery`, discards a revoked task, makes an
 early one wait, and lets `runs.Run` call the function. Like any handler, it reports by returning a result, or by raising
 `Fail` or, for a wait, `Suspended`.
+
+An *ending* is the state in which a run leaves the delivery, with an `outcome`: the result, the error or a reason. The
+*follower* is a background job that tells Celery about the endings that no attempt has stored.
 """
 
 import time
@@ -40,14 +43,14 @@ def run_attempt(task: Task, options: TaskOptions, ctx: Context, payload: Any) ->
     with _waiting_out_errors(ctx):
         try:
             delivery = _claim(task, ctx, payload)
-        except Fail as failure:  # Without a delivery, the follower does not see this.
+        except Fail as failure:  # The follower logs only failures that have a delivery, so this one is logged here.
             if not failure.retryable:
                 records.failed_without_result(task.name, ctx.task.task_id, failure.message)
             raise
     if delivery.state not in UNFINISHED:  # An earlier attempt lost its worker after the commit.
         return _report(ctx, deliveries.ending_of(delivery))
     request = requests.request_for(task, delivery, deliveries.message_of(delivery, payload))
-    with concealing(request):
+    with concealing(request):  # It masks sensitive arguments in logs, errors and results.
         return _run_request(ctx, options, request, delivery)
 
 
@@ -63,6 +66,7 @@ def _run_request(ctx: Context, options: TaskOptions, request: Request, delivery:
     _announce(request)
     run = Run(ctx, options, request, delivery)
     continues_canvas = task.name == CHORD_UNLOCK  # Its function sends the chord's body.
+    # `continuing` makes the messages that are sent in the block part of this delivery's canvas.
     with origins.continuing(delivery) if continues_canvas else nullcontext():
         ending = run.to_end()
     return _report(ctx, ending, run.retry_of)
@@ -73,10 +77,11 @@ def _claim(task: Task, ctx: Context, payload: Any) -> Delivery:
     reference = reference_in(payload)
     if reference is None:
         raise Fail("INVALID_PAYLOAD", "the payload is not a Celery message. Send the task with delay() or send_task()")
-    first = deliveries.start_first(ctx, reference)
+    first = deliveries.start_first(ctx, reference)  # None unless the delivery has never run, which needs no lock.
     if first is not None:
         return first
     with deliveries.locked(ctx, reference) as delivery:
+        # The delivery has belonged to another task, or has ended before any task started it.
         is_replay = delivery.task_id != ctx.task.task_id and (delivery.task_id or delivery.has_ended)
         if is_replay:
             requests.reopen(task, payload, delivery, ctx.task.task_id)
@@ -91,7 +96,7 @@ def _waiting_out_errors(ctx: Context) -> Iterator[None]:
     The task's function has not begun, so that is safe for any task.
     """
     try:
-        with own_statements():
+        with own_statements():  # It limits the time of each statement.
             yield
     except (Fail, LookupError, *CANNOT_BE_STORED):
         raise  # Waiting would not help.
@@ -107,20 +112,21 @@ def _discard_if_revoked(ctx: Context, request: Request, delivery: Delivery) -> E
     is_expired = request.expires is not None and request.expires < datetime.now(UTC)
     if not is_expired and not _is_revoked(ctx, request, delivery):
         return None
-    records.received(request)
+    records.received(request)  # Celery's log line "Task … received"
     return requests.revoke(request, delivery, requests.EXPIRED if is_expired else "revoked")
 
 
 def _wait_if_early(ctx: Context, request: Request, delivery: Delivery) -> None:
     """Raise Suspended if the task's retry is not due yet, or if its `rate_limit` makes it wait."""
     if not is_in_worker():
-        return
+        return  # `orbit_in_memory()` skips waits.
     due_at = _unreported_wait(ctx, request, delivery)
     if due_at is not None:
         deliveries.end(delivery, Ending(State.WAITING, due_at=due_at))
+        # Orbit records this error with the attempt. A retry of `chord_unlock` is only a poll, so it gets none.
         cause = Fail("Retry", "an earlier attempt asked for a retry, and then lost its worker")
         raise Suspended(_until(due_at), retry_of=None if request.task.name == CHORD_UNLOCK else cause)
-    ask_again_at = rate_limits.take_start(request.task)
+    ask_again_at = rate_limits.take_start(request.task)  # None if the task may start now
     if ask_again_at is not None:
         deliveries.end(delivery, Ending(State.WAITING))  # It is still due, so its queue's length includes it.
         raise Suspended(_until(ask_again_at), is_postponed=True)
@@ -143,15 +149,18 @@ def _unreported_wait(ctx: Context, request: Request, delivery: Delivery) -> floa
     if delivery.retry is None or request.eta is None:
         return None
     due_at: float = request.eta.timestamp()
+    # The extra millisecond allows for rounding between the two times.
     is_early = due_at > max(time.time(), ctx.task.available_at.timestamp() + 0.001)
     return due_at if is_early and not _was_retry_reported(ctx, delivery) else None
 
 
 def _was_retry_reported(ctx: Context, delivery: Delivery) -> bool:
     """Return whether Orbit knows of the retry. If so, an early start means that an operator has asked for it."""
+    # A worker before 1.8.0 did not record which attempt sent the retry, so the previous one is assumed.
     sent_by = deliveries.attempt_that_retried(delivery) or ctx.attempt - 1
     attempts = AttemptState(ctx).publisher.client.task_attempts(ctx.task.task_id)
     since_retry = (record for record in attempts if record.attempt >= sent_by)
+    # A reported retry leaves a WAITING attempt with the retry's cause as its error.
     return any(record.state == "WAITING" and record.error is not None for record in since_retry)
 
 
@@ -169,9 +178,9 @@ def _report(ctx: Context, ending: Ending, retry_of: Fail | None = None) -> objec
     """
     if ending.state in (State.SUCCESS, State.IGNORED):
         return ending.outcome
-    if ending.state in (State.REVOKED, State.MOVED):
+    if ending.state in (State.REVOKED, State.MOVED):  # MOVED: the retry went to another queue or broker.
         _cancel(ctx, ending, retry_of)
-    if ending.due_at is None:
+    if ending.due_at is None:  # a failure; if it is WAITING, Orbit's retry policy repeats the task
         raise Fail(**ending.outcome, retryable=ending.state is State.WAITING)
     if ending.retry is not None:
         ctx.log.info("%s", ending.outcome)
@@ -181,7 +190,8 @@ def _report(ctx: Context, ending: Ending, retry_of: Fail | None = None) -> objec
 def _cancel(ctx: Context, ending: Ending, retry_of: Fail | None) -> NoReturn:
     """End the running task as CANCELED in Orbit.
 
-    A worker cannot report that state unasked. So this requests a cancel and then waits, which ends the task.
+    A worker cannot report that state unasked. So this requests a cancel, and then suspends the task. Orbit cancels
+    a suspended task that has such a request.
     """
     try:
         DirectControl(AttemptState(ctx).publisher.client, ctx.task.task_id).cancel(ending.outcome)
@@ -214,6 +224,8 @@ def reconciler_for(task: Task, options: TaskOptions) -> HandlerFunction | None:
             raise OrbitError(f"the task cannot be reconciled: {failure}") from failure
         ctx.args, ctx.kwargs = list(request.args), request.kwargs
         with concealing(request):
+            # The lambda stands for the middleware, of which a Celery task has none. `results.stored` converts the
+            # answer's result.
             return reconciler(function, lambda *_: nullcontext(), partial(results.stored, request))(ctx, payload)
 
     return ask

@@ -44,15 +44,16 @@ from orbit_sdk.tasks.settled import pause_after, read_feed
 
 _log = logging.getLogger("orbit_sdk.celery")
 POSITION_ID = 2**33  # the key of the follower's `FeedPosition`, above those that `on_settled` uses
-WAIT_MS = 1000
+WAIT_MS = 1000  # how long a request for events waits if there are none
 URGENT_PER_ROUND = 50
 ROUTINE_PER_ROUND = 25
 ROUTINE_SECONDS = 10.0  # between two rounds of routine checks, so that a large backlog costs little
 BATCH_SECONDS = 300.0  # after which a batch that lost its process is settled one by one
 YIELD_SECONDS = 1.0  # between two rounds, while new tasks wait for the relay to deliver a mass cancel
-PRUNE_SECONDS = 3600.0
+PRUNE_SECONDS = 3600.0  # between two deletions of old revocations
 CLAIM_SECONDS = 20.0  # after which a check that failed, or lost its process, is repeated
 DAY = 86_400.0
+_DUE_NOW = 0.0  # a `check_at` that is due at once, before all others
 # The bounds of the time until the next check, in seconds. Within them, it grows with the delivery's age.
 _PAUSES = {
     NextCheck.SOON: (0.5, 30.0),
@@ -69,15 +70,15 @@ class Follower:
         self._app = app
         self._client = client
         self._lease = Lease(lambda: job_name("celery", client.credentials, app.tasks))
-        self._routine_at = 0.0
-        self._prune_at = 0.0
+        self._routine_at = 0.0  # the monotonic time of the next round of routine checks
+        self._prune_at = 0.0  # the same, for pruning revocations
         # Each batch has the IDs of its outbox entries by reference, and the `check_at` with which it is claimed.
         self._batches: deque[tuple[dict[str, int], float]] = deque()
 
     def run(self, stopping: threading.Event) -> None:
         """Follow the event feed and run the due checks, until `stopping` is set."""
 
-        def check() -> float:
+        def check() -> float:  # It does one round, and returns the seconds until the next.
             is_behind = self._settle_due(stopping)
             is_behind |= bool(self._batches)
             event_count = self._read_events(wait_ms=None if is_behind else WAIT_MS)
@@ -90,7 +91,7 @@ class Follower:
             return 0.0 if is_behind else pause_after(event_count)
 
         def check_in_turn() -> float:
-            pause = in_turn(self._lease, check)
+            pause = in_turn(self._lease, check)  # It calls `check` unless another process has the lease.
             # No other process knows the batches that this one has claimed, so it finishes them without the lease.
             if self._lease.is_standby and self._settle_batch():
                 return 0.0
@@ -119,8 +120,8 @@ class Follower:
         positions = FeedPosition.objects.using(entries.database())
         cursor = positions.get_or_create(pk=POSITION_ID)[0].cursor
         release_pooled_connections()
-        with job_connection.returned():
-            page, _ = read_feed(self._client, cursor or None, wait_ms=wait_ms)
+        with job_connection.returned():  # Other jobs can use the shared connection during the long poll.
+            page, _ = read_feed(self._client, cursor or None, wait_ms=wait_ms)  # The stored cursor is "" at first.
         if page.next_cursor != cursor:
             endings = [event for event in page.items if event.state in ENDS or event.state is TaskState.UNKNOWN]
             self._handle_endings(endings)
@@ -150,7 +151,8 @@ class Follower:
                 doubtful.add(reference)
         if agreed:
             statements.delete(Delivery, agreed)
-        bulk.change(doubtful, partial(bulk.update, is_urgent=True, check_at=0.0))
+        # `bulk.change` locks the deliveries with these references in parts, and calls the function with each part.
+        bulk.change(doubtful, partial(bulk.update, is_urgent=True, check_at=_DUE_NOW))
 
     def _add_batch(self, task_ids: set[str]) -> set[str]:
         """Take canceled tasks out of their queues, and claim their deliveries as a batch for `_settle_batch`.
@@ -159,37 +161,39 @@ class Follower:
         """
         rows = _outbox().filter(task_id__in=task_ids).values_list("pk", "key", "task_id", named=True)
         sent = {reference_of(row.key): row for row in rows}
-        claim = time.time() + BATCH_SECONDS
+        claimed_until = time.time() + BATCH_SECONDS
         covered = {row.task_id for row in sent.values()}  # It includes Django tasks, which have no delivery.
 
+        # It also removes from `covered` the tasks that the batch cannot settle.
         def claim_waiting(locked: list[Delivery]) -> list[Delivery]:
             waiting = []
             for delivery in locked:
+                # "" means that no attempt has begun.
                 is_same_task = delivery.task_id in ("", sent[delivery.reference].task_id)
                 if is_same_task and delivery.state == State.WAITING and not delivery.has_ended:
                     waiting.append(delivery)
                 elif not (is_same_task and _is_settled(delivery)):
                     covered.discard(sent[delivery.reference].task_id)
             deliveries.leave_queue(waiting)
-            return bulk.update(waiting, is_urgent=True, check_at=claim)
+            return bulk.update(waiting, is_urgent=True, check_at=claimed_until)
 
         claimed = bulk.change(sent, claim_waiting)
         if claimed:
             entry_ids = {delivery.reference: sent[delivery.reference].pk for delivery in claimed}
-            self._batches.append((entry_ids, claim))
+            self._batches.append((entry_ids, claimed_until))
         return covered
 
     def _settle_batch(self) -> bool:
         """Store the results of the oldest batch. Return False if there is none."""
         if not self._batches:
             return False
-        entry_ids, claim = self._batches.popleft()
+        entry_ids, claimed_until = self._batches.popleft()
         try:
-            mass_cancels.settle(self._app, self._client, list(entry_ids.values()), claim)
+            mass_cancels.settle(self._app, self._client, list(entry_ids.values()), claimed_until)
         except (Exception, SystemExit):  # Backends can raise anything.
             _log.exception("Celery's results of some canceled tasks will be updated one by one.")
             release_connections()
-        bulk.change(entry_ids, partial(_end_claim, claim))
+        bulk.change(entry_ids, partial(_end_claim, claimed_until))
         return True
 
     def _reference_if_never_begun(self, event: Event) -> str | None:
@@ -222,8 +226,9 @@ class Follower:
     def _settle_delivery(self, reference: str, check_at: float) -> None:
         """Claim and settle one delivery. Then delete it, or schedule its next check."""
         row = Delivery.objects.filter(reference=reference)
-        claim = time.time() + CLAIM_SECONDS
-        is_claimed = row.filter(check_at=check_at).update(check_at=claim)
+        claimed_until = time.time() + CLAIM_SECONDS
+        # The update finds no row if another follower, or a new event, has changed `check_at`.
+        is_claimed = row.filter(check_at=check_at).update(check_at=claimed_until)
         if not is_claimed:
             return
         delivery = row.first()
@@ -243,21 +248,22 @@ class Follower:
         age = abs(time.time() - delivery.starts_at)
         pause = min(max(shortest, age / 2), longest)
         # If an event was read meanwhile, it has replaced the claim, and its urgent check must stay.
-        row.filter(check_at=claim).update(check_at=time.time() + pause, is_urgent=next_check is NextCheck.SOON)
+        row.filter(check_at=claimed_until).update(check_at=time.time() + pause, is_urgent=next_check is NextCheck.SOON)
 
 
 def _outbox() -> QuerySet[OutboxEntry]:
     return OutboxEntry.objects.using(entries.database())
 
 
-def _end_claim(claim: float, locked: list[Delivery]) -> list[Delivery]:
+def _end_claim(claimed_until: float, locked: list[Delivery]) -> list[Delivery]:
     """Schedule the next checks of a batch: after retention for the settled deliveries, and now for the others."""
-    claimed = [delivery for delivery in locked if delivery.check_at == claim]  # A later event replaces the claim.
+    # An event that was read meanwhile has reset `check_at`, and that urgent check must stay.
+    claimed = [delivery for delivery in locked if delivery.check_at == claimed_until]
     settled = [delivery for delivery in claimed if _is_settled(delivery)]
     unsettled = [delivery for delivery in claimed if not _is_settled(delivery)]
     after_retention, _ = _PAUSES[NextCheck.AFTER_RETENTION]
     bulk.update(settled, is_urgent=False, check_at=time.time() + after_retention)
-    return bulk.update(unsettled, check_at=0.0)
+    return bulk.update(unsettled, check_at=_DUE_NOW)
 
 
 def _is_settled(canceled: Delivery) -> bool:

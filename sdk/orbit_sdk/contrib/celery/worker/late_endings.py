@@ -1,8 +1,8 @@
 """Lets a task keep running after its lease is lost, and records how it ends.
 
 This applies to a *plain* task, which nothing would repeat or reconcile, so that stopping it would only destroy its
-work. Orbit makes it UNKNOWN, and accepts only a success as a late report. Any other ending must reach the `Delivery`,
-from which the follower (`follower.py`) resolves the task.
+work. Once the lease has expired, Orbit makes the task UNKNOWN, and accepts only a success as a late report. Any other
+ending must be stored in the `Delivery`. The *follower*, a background job, reads it there and resolves the task.
 """
 
 import json
@@ -26,7 +26,7 @@ from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.outcomes import Report
 
 OUTAGE_SECONDS_MAX = 900.0  # for which an ending waits for the database
-PROBE_SECONDS = 1.0
+PROBE_SECONDS = 1.0  # between two tries to reach the database
 
 
 def is_plain(task: Task) -> bool:
@@ -42,6 +42,7 @@ def outlives_lease(task: Task, ctx: Context) -> bool:
     The call's own flags count too. Orbit repeats a call by the options that it was sent with, and a deploy may have
     changed the task's options since.
     """
+    # Orbit may run a `repeatable` call again. A limit or a key forbids an `exclusive` one to outlive its lease.
     return is_plain(task) and not (ctx.task.repeatable or ctx.task.exclusive)
 
 
@@ -77,6 +78,7 @@ def alert_follower(ctx: Context) -> None:
         return
     try:
         with own_statements():
+            # A `check_at` of 0 is due at once.
             Delivery.objects.filter(pk=reference_in(ctx.task.payload)).update(is_urgent=True, check_at=0.0)
     except DatabaseError as error:
         ctx.log.warning("the task may stay UNKNOWN until its next routine check: %s", error)
@@ -89,7 +91,8 @@ def record_kill(task: Task, ctx: Context, report: Report) -> None:
     task may already be UNKNOWN, and Orbit would refuse the report.
     """
     try:
-        if wait_out_outage(time.monotonic()) or ctx.cancel_reason == "LEASE_LOST":
+        had_outage = wait_out_outage(ended_at=time.monotonic())
+        if had_outage or ctx.cancel_reason == "LEASE_LOST":
             with own_statements():
                 _store_kill(task, ctx, report)
             alert_follower(ctx)

@@ -33,9 +33,13 @@ _log = logging.getLogger("orbit_sdk.celery")
 
 
 class CeleryTasks:
-    """The `TaskLibrary` for Celery tasks. That protocol describes the methods, which may raise ConfigError."""
+    """Implements `TaskLibrary`, through which the Django worker runs another library's tasks beside its own.
 
-    version = VERSION
+    The methods may raise ConfigError.
+    """
+
+    version = VERSION  # of all its handlers
+    # The worker logs this if a task has no handler.
     advice = "Add its module to Celery's setting `imports`, or deploy the code that defines it, and restart the worker."
 
     def __init__(
@@ -65,32 +69,38 @@ class CeleryTasks:
         return [options_of(task) for task in all_tasks(self._app).values()]
 
     def register(self, handlers: Handlers) -> None:
+        """Add a handler for each task."""
         in_children = self._controller is None or self._controller.has_children
         for name, task in list(all_tasks(self._app).items()):
             options = options_of(task)
+            # `run_attempt` is the handler. The wrapper carries context variables over from the thread's previous task.
             run = partial(keeping_variables, partial(run_attempt, task, options))
             register(
                 handlers,
                 run if self._through is None else partial(self._through, run),
                 name=name,
                 version=VERSION,
-                options=TaskOptions(process=in_children).over(options),
-                load=partial(load_in_child, name),
+                options=TaskOptions(process=in_children).over(options),  # This `process` overrides the task's own.
+                load=partial(load_in_child, name),  # A child process calls this to get the same handler.
                 reconcile=reconciler_for(task, options),
             )
+            # Nothing would repeat or reconcile a plain task, so it keeps running after its lease is lost.
             if late_endings.is_plain(task):
                 handlers.let_outlive_lease(name, VERSION, partial(late_endings.record_kill, task))
 
     def set_up_supervisor(self) -> None:
+        """Prepare a process that only supervises workers."""
         prepare_tasks(self._app)
         set_up_logging(self._app)
 
     def running(self, concurrency: int) -> AbstractContextManager[None]:
+        """Return a context for the life of a `manage.py orbit` process. Entering it may fork."""
         self._controller = ManagedController(self._app, concurrency)
         return self._controller.running()
 
     @contextmanager
     def serving(self, worker: ExtensibleWorker, client: OrbitClient) -> Iterator[None]:
+        """Surround the worker's run with Celery's signals, and with the job that wakes rate-limited tasks early."""
         assert self._controller is not None
         self._warn_about_long_tasks(worker.drain_timeout)
         shorten = partial(shorten_waits, self._app, worker, client)
@@ -107,18 +117,22 @@ class CeleryTasks:
             _log.warning(message, longest, limits[longest], drain_timeout)
 
     def follow(self, client: OrbitClient, stopping: threading.Event) -> None:
+        """Keep Celery's results in step with Orbit's tasks. This is a background job."""
         Follower(self._app, client).run(stopping)
 
     def active_queue_ids(self, client: OrbitClient) -> set[str]:
+        """Return the queues of tasks that are running or postponed, which Orbit's READY tasks do not show."""
         begun = Delivery.objects.filter(state__in=UNFINISHED, attempt__gt=0, starts_at__lte=time.time())
-        found = set()
+        found = set()  # A delivery has only its queue's name, so one task of each queue is fetched for the ID.
         for task_id in begun.values("queue").annotate(newest=Max("task_id")).values_list("newest", flat=True):
             with suppress(NotFound):  # The task was pruned.
                 found.add(client.get_task(task_id).queue_id)
         return found
 
     def catch_up(self, client: OrbitClient) -> None:
+        """Do once what `follow` keeps doing. `--burst` calls this instead."""
         Follower(self._app, client).catch_up()
 
     def wait_for_polls(self, client: OrbitClient) -> None:
+        """Let Celery's `chord_unlock` tasks see what has ended, before `--burst` exits."""
         chord_polls.wait_for_next(client)

@@ -29,7 +29,10 @@ from orbit_sdk.worker.running.django_project import load_django_project
 
 
 def set_up(index: int, kind: str = "Fork") -> None:
-    """Give the child its name, signal handlers and logging, and send `worker_process_init`."""
+    """Give the child its name, signal handlers and logging, and send `worker_process_init`.
+
+    `index` is the child's place in the pool, from 0. `kind`, "Fork" or "Spawn", begins its name, as in Celery.
+    """
     from orbit_sdk.contrib.celery.worker import time_limits
 
     app, hostname = celery_app(), this_worker().hostname
@@ -38,16 +41,17 @@ def set_up(index: int, kind: str = "Fork") -> None:
     multiprocessing.current_process().name = name
     internals.name_child(name, index)
     platforms.set_mp_process_title("celeryd", hostname=hostname)
-    guard_connections()
+    guard_connections()  # It keeps Orbit's own statements from hanging on a dead connection.
     internals.forbid_waiting_for_results()
-    time_limits.handle_signals()
-    signal.signal(signal.SIGQUIT, lambda number, frame: None)  # The worker decides how a cold stop ends a task.
+    time_limits.handle_signals()  # The worker interrupts a task with SIGUSR1 and SIGUSR2.
+    # SIGQUIT asks for a cold stop. The child ignores it, because the worker decides how such a stop ends a task.
+    signal.signal(signal.SIGQUIT, lambda number, frame: None)
     app.loader.init_worker_process()
     internals.set_up_child_logging(app, hostname)
     enable_loggers()
     signals.worker_process_init.send(sender=hostname)
     shut_down = partial(signals.worker_process_shutdown.send, sender=hostname, pid=os.getpid(), exitcode=0)
-    add_finalizer(shut_down)
+    add_finalizer(shut_down)  # Unlike `atexit`, this also runs when a forked child exits.
 
 
 def set_up_spawned(worker: Identity, app_path: str | Celery | None, modules: Iterable[str], index: int) -> None:
@@ -76,10 +80,10 @@ def log_like_worker(app_path: str | None, level: int | str, file: str | None, ho
         return
     app = find_app(app_path) if app_path else celery_app()
     is_set_up_by_project = app.log.setup(level, file, hostname=hostname)
-    LogFile(file, hostname).connect()
+    LogFile(file, hostname).connect()  # It makes Orbit's own warnings reach the file.
     if file is not None and app.conf.worker_redirect_stdouts and not is_set_up_by_project:
         log_printed_text(app.conf.worker_redirect_stdouts_level)
-    if own_handlers and app.conf.worker_hijack_root_logger:
+    if own_handlers and app.conf.worker_hijack_root_logger:  # Celery's setup has then removed the project's handlers.
         for handler in own_handlers:
             root.addHandler(handler)
         root.setLevel(min(root.level, own_level))
@@ -87,8 +91,8 @@ def log_like_worker(app_path: str | None, level: int | str, file: str | None, ho
 
 def prepare_tasks(app: Celery) -> None:
     """Make the tasks runnable in a process that neither has a `Controller` nor was forked from one."""
-    all_tasks(app)
-    internals.adopt_shared_tasks(app)
+    all_tasks(app)  # It imports the modules that define tasks.
+    internals.adopt_shared_tasks(app)  # It adds the shared tasks that were defined after the app was finalized.
     internals.leave_connections_to_orbit()
     app.loader.init_worker()
     internals.prepare_tracing(app, this_worker().hostname)
@@ -99,7 +103,8 @@ def load_in_child(name: str) -> HandlerFunction:
     """Return the handler of the Celery task `name`, in the child process that runs it."""
     from orbit_sdk.contrib.celery.worker.execution import run_attempt
 
-    if this_process.identity is None:  # After an upgrade in place, a worker of 1.6.0 has spawned this child.
-        set_up_spawned(replace(this_worker(), pid=os.getppid()), None, (), 0)
+    # A worker that still runs 1.6.0 after an upgrade of its files spawns children without `set_up_spawned`.
+    if this_process.identity is None:
+        set_up_spawned(replace(this_worker(), pid=os.getppid()), app_path=None, modules=(), index=0)
     task = all_tasks(celery_app())[name]
     return partial(keeping_variables, partial(run_attempt, task, options_of(task)))

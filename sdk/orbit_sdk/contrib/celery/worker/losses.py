@@ -1,6 +1,9 @@
 """Decides what the worker reports for a Celery task whose child process has reported nothing.
 
 The child may have failed to start, died, or been killed by a shutdown. The task's `Delivery` shows how far it had come.
+
+Those three cases are the `Loss` values NOT_STARTED, DIED and INTERRUPTED. The cancel reason LEASE_LOST is about
+something else: the worker has lost the attempt's lease. WORKER_LOST is the error code of a task whose child has died.
 """
 
 from celery import Celery
@@ -41,7 +44,9 @@ def report(app: Celery, ctx: Context, loss: Loss, message: str, *, fails_plain_t
     if not was_running or repeats_after_shutdown:
         if was_running:
             _requeue(ctx)
+        # This report makes the task wait and run again.
         return report_of_exception(postponed(ctx, message), asked_to_stop=False, with_traceback=False)
+    # A plain task has no safe retry policy, no `atomic` and no `reconcile`.
     fails_on_death = fails_plain_tasks and is_plain(app.tasks[ctx.task.handler])
     if loss is Loss.DIED and fails_on_death and ctx.cancel_reason != "LEASE_LOST":
         return failure("WORKER_LOST", f"{message}. The task may have taken effect", retryable=True)
@@ -54,6 +59,7 @@ def _requeue(ctx: Context) -> None:
     Its queue's length then counts it, from which an autoscaler learns that it needs a worker.
     """
     attempt = {"task_id": ctx.task.task_id, "fencing_token": int(ctx.fencing_token)}
+    # This unsaved object describes the row as it should be. `end` changes the row only if it matches.
     running = Delivery(reference=reference_in(ctx.task.payload), state=State.RUNNING, **attempt)
     try:
         with own_statements():
@@ -72,7 +78,9 @@ def _was_running(ctx: Context) -> bool:
     row = Delivery.objects.filter(reference=reference_in(ctx.task.payload))
     try:
         with own_statements(), read_committed():
-            entries.begin_writing(row.db)  # The lock waits for a commit that the child has already sent.
+            # This takes SQLite's write lock, and `select_for_update` locks the row elsewhere. Either waits for a commit
+            # that the child sent before it died.
+            entries.begin_writing(row.db)
             found = row.select_for_update().values_list("state", "task_id", "fencing_token").first()
     finally:
         release_connections()

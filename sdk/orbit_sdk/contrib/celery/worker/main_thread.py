@@ -28,13 +28,16 @@ class MainThread:
         """Make the queued calls for as long as `is_needed` returns True."""
         while is_needed():
             try:
+                # The timeout lets this thread handle signals and ask `is_needed` again.
                 function, outcome = self._calls.get(timeout=SIGNAL_POLL_SECONDS)
             except queue.Empty:
                 continue
             try:
+                # A process that the call forks drops the worker's signal handlers and sockets. The database connections
+                # are reset before and after the call.
                 with guarded_forks(in_main_thread=True), fresh_connections():
                     value = function()
-            except BaseException as error:  # `call` raises it.
+            except BaseException as error:  # `call` raises it in the thread that is waiting.
                 outcome.set_exception(error)
             else:
                 outcome.set_result(value)

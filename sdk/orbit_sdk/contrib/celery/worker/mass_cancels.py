@@ -1,6 +1,9 @@
 """Stores Celery's results for a batch of canceled tasks. The follower (`follower.py`) calls it.
 
 It reads the messages from the outbox instead of asking Orbit for each, and stores many results per transaction.
+
+A task in a *canvas* (a chain or a chord) is the exception, and ends in a transaction of its own. `@concealed` masks a
+task's sensitive arguments in whatever the decorated function logs or stores.
 """
 
 from collections.abc import Sequence
@@ -38,26 +41,30 @@ def settle(app: Celery, client: OrbitClient, entry_ids: Sequence[int], claim: fl
     sent = OutboxEntry.objects.using(connection.alias).filter(pk__in=entry_ids)
     columns = ("key", "task_id", "request", "created_at")
     rows = {reference_of(row.key): row for row in sent.values_list(*columns, named=True)}
-    # After a restore of Orbit's database, what follows these endings may already have run. A token tells Orbit so.
+    # After a restore of Orbit's database, the tasks that these endings send may already have run. They are submitted
+    # with a restore token, so that Orbit runs them only if that is safe.
     restored = RestoredEntries(client)
     restore_tokens = {reference: restored.token_of(row.request, row.created_at) for reference, row in rows.items()}
     task_ids = {reference: row.task_id for reference, row in rows.items()}
-    requests: dict[str, Request] = {}
+    requests: dict[str, Request] = {}  # by reference; `end_locked` adds them, and `finish` takes them out
 
     def end_locked(locked: list[Delivery]) -> list[Delivery]:
         """End the claimed deliveries that are in no canvas. Return all claimed ones whose messages are readable."""
         for delivery in locked:
             submission = decode(rows[delivery.reference].request)
+            # A `task_id` of "" means that no attempt has begun.
             is_claimed = delivery.check_at == claim and delivery.task_id in ("", task_ids[delivery.reference])
-            if is_claimed and reference_in(submission.get("payload")) is not None:  # It may have been erased.
+            # The payload of a sensitive task may have been erased from its entry, and then has no reference.
+            if is_claimed and reference_in(submission.get("payload")) is not None:
                 requests[delivery.reference] = Settlement(app, client, delivery).request_in(submission)
         readable = [delivery for delivery in locked if delivery.reference in requests]
         alone = [delivery for delivery in readable if not _is_in_canvas(requests[delivery.reference])]
         deliveries.end_canceled(alone, task_ids)
-        with internals.replaced(connection, close=lambda: None):  # See `Commit.write`.
+        # A result backend that calls `close_old_connections()` would undo the transaction, so `close` is disabled.
+        with internals.replaced(connection, close=lambda: None):
             for delivery in alone:
                 _store_result(requests[delivery.reference])
-        connection.validate_no_broken_transaction()
+        connection.validate_no_broken_transaction()  # Celery may have caught an error that broke it.
         return readable
 
     def finish(committed: list[Delivery]) -> None:
@@ -69,13 +76,15 @@ def settle(app: Celery, client: OrbitClient, entry_ids: Sequence[int], claim: fl
                 if _is_in_canvas(request):
                     Settlement(app, client, delivery).run_canceled(task_ids[delivery.reference], request)
                 else:
-                    with slow_hooks.watching(request, delivery.reference):
+                    with slow_hooks.watching(request, delivery.reference):  # It reports receivers that are slow.
                         _announce(request)
 
     references = list(rows)
     with own_statements():
         for start in range(0, len(references), RESULTS_PER_TRANSACTION):
             part = references[start : start + RESULTS_PER_TRANSACTION]
+            # `change_parts` locks the waiting deliveries, calls `end_locked` with them, commits, and yields what that
+            # returned.
             for committed in bulk.change_parts(part, end_locked, only_waiting=True):
                 finish(committed)
 

@@ -22,9 +22,9 @@ from orbit_sdk.worker.databases.guard import own_statements
 from orbit_sdk.worker.worker import ExtensibleWorker
 
 _log = logging.getLogger("orbit_sdk.celery")
-CONNECT_SECONDS = 0.2
-REVIEW_SECONDS = 1.0
-RECORD_SECONDS = 5.0
+CONNECT_SECONDS = 0.2  # between two checks while the worker is not connected to Orbit
+REVIEW_SECONDS = 1.0  # between two checks while it is connected
+RECORD_SECONDS = 5.0  # between two heartbeats
 FORGET_SECONDS = 3600.0  # after which the row of a killed worker is deleted
 
 
@@ -36,18 +36,21 @@ class Presence:
         self._worker = worker
         self._client = client
         self._name = this_worker().name
-        self._queue_names: dict[str, str] = {}
+        self._queue_names: dict[str, str] = {}  # by queue ID
+        # The tasks that have ended but whose hooks are still running and slow: the start time and process ID, by
+        # reference.
         self._in_hooks: dict[str, tuple[float, int]] = {}
-        self._recorded_at = -math.inf
+        self._recorded_at = -math.inf  # the monotonic time of the latest heartbeat
         self._started_at = time.time()
 
     @property
     def is_listed(self) -> bool:
+        """Whether the latest heartbeat is recent enough for `ping()` to find this worker."""
         return time.monotonic() - self._recorded_at < SILENCE_SECONDS_MAX
 
     def run(self, stopping: threading.Event) -> None:
         with closing(job_connection):
-            poll(stopping, self._check, "answer pings")
+            poll(stopping, self._check, "answer pings")  # The text completes the log message "This worker cannot …".
 
     def _check(self) -> float:
         """Record the worker if that is due or its slow hooks have changed. Return the seconds until the next check."""
@@ -55,7 +58,7 @@ class Presence:
         if not self._worker.connected:
             return CONNECT_SECONDS
         if self._in_hooks != earlier or time.monotonic() >= self._recorded_at + RECORD_SECONDS:
-            with job_connection.borrowed():
+            with job_connection.borrowed():  # The background jobs share one database connection.
                 self._record()
         return REVIEW_SECONDS
 
@@ -70,7 +73,8 @@ class Presence:
     def _record(self) -> None:
         """Record a heartbeat and the worker's description.
 
-        On SQLite, heartbeats go to a file. The row is then dated ahead, and written only if it has changed or run out.
+        On SQLite, heartbeats go to a file. Earlier releases read only the row, so its `seen_at` is then set in the
+        future. The row is written again only if the description has changed, or once that time has passed.
         """
         if not self._queue_names.keys() >= set(self._worker.queue_ids):
             self._queue_names = {queue_id: self._queue_name(queue_id) for queue_id in self._worker.queue_ids}
@@ -83,7 +87,8 @@ class Presence:
             "in_hooks": self._in_hooks,
         }
         text, now = json.dumps(description), time.time()
-        if not heartbeat_file_of(self._name).touch():
+        is_heartbeat_in_file = heartbeat_file_of(self._name).touch()
+        if not is_heartbeat_in_file:
             self._store(text, seen_at=now)
         elif not Worker.objects.filter(name=self._name, description=text, seen_at__gt=now).exists():
             self._store(text, seen_at=now + ROW_LIFETIME.total_seconds())
@@ -99,7 +104,7 @@ class Presence:
         Worker.objects.bulk_create([Worker(name=self._name, description=description, seen_at=seen_at)])
 
     def _queue_name(self, queue_id: str) -> str:
-        name = self._worker.credentials.queue_name(queue_id)
+        name = self._worker.credentials.queue_name(queue_id)  # It returns the ID itself if it knows no name.
         return self._client.get_queue(queue_id).name if name == queue_id else name
 
     def end(self) -> None:

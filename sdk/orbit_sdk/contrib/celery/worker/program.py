@@ -2,6 +2,10 @@
 
 Celery parses the flags, and creates and starts `Worker`. That runs `_Service`, which is the command `manage.py orbit`
 with Celery's options. The *node* is the Orbit server that this command may start as its child.
+
+The *controller* is `Worker`, which stands for Celery's worker. A parameter `worker` is Orbit's, which receives the
+tasks. `log_file.connect()` makes Orbit's warnings reach the `--logfile`. It is called again after each step in which
+Celery or the project may have reconfigured logging.
 """
 
 import logging
@@ -53,15 +57,16 @@ _log = logging.getLogger("orbit_sdk.celery")
 _node_log = logging.getLogger("orbit_sdk.node")
 _NODE_LEVEL = re.compile(r'"level": "(debug|info|warning|error|critical)"')
 POOLS = ("prefork", "threads", "solo")
-HEARTBEAT_SECONDS = 2.0
-BEAT_EXIT_SECONDS = 10.0
-LAST_REPORTS_SECONDS = 5.0
+DEFAULT_PREFETCH_MULTIPLIER = 4  # Celery's
+HEARTBEAT_SECONDS = 2.0  # between two `heartbeat_sent` signals, by default
+BEAT_EXIT_SECONDS = 10.0  # how long a shutdown waits for the process of `--beat`
+LAST_REPORTS_SECONDS = 5.0  # how long a shutdown tries to report results to a server that has failed
 
 
 class Worker(Controller):
     """`app.Worker` of an app whose broker is Orbit."""
 
-    has_celery_defaults = True
+    has_celery_defaults = True  # Where Orbit's worker differs from Celery's, behave like Celery's.
 
     def __init__(self, app: Celery | None = None, hostname: str | None = None, **options: Any) -> None:
         this_process.app = app = app or self.app
@@ -107,14 +112,15 @@ class Worker(Controller):
     def on_start(self) -> None:
         super().on_start()
         self.log_file.connect()
-        repeat_in_children(
+        repeat_in_children(  # Each child that runs a Django task calls `log_like_worker` with these arguments.
             log_like_worker,
             app_path=self.app_path if isinstance(self.app_path, str) else None,
             level=self.loglevel,
             file=self.logfile if self.log_file.path else None,
             hostname=self.hostname,
         )
-        if node_to_start(orbit_backend().alias) is not None:  # Any other worker can start without the database.
+        # Only a worker that starts a server needs the database now. Any other can start without it.
+        if node_to_start(orbit_backend().alias) is not None:
             self.database_wait.until_connected()
         differences = [text for is_given, text in self._flag_differences() if is_given]
         if differences:
@@ -123,7 +129,8 @@ class Worker(Controller):
     def _flag_differences(self) -> Iterator[tuple[object, str]]:
         """Yield each flag that works differently on Orbit, as whether it was given and the text for the warning."""
         yield self.autoscale, f"--autoscale keeps its maximum of {self.concurrency}"
-        yield self.prefetch_multiplier != 4, "--prefetch-multiplier has no effect, as only short tasks are prefetched"
+        has_multiplier = self.prefetch_multiplier != DEFAULT_PREFETCH_MULTIPLIER
+        yield has_multiplier, "--prefetch-multiplier has no effect, as only short tasks are prefetched"
         yield self.optimization == "fair", "-O has no effect, as a task always goes to a free child"
         yield self.task_events, "task events (-E) are not sent, so use the admin site or /metrics"
         yield self.statedb, "--statedb has no effect, as revoked IDs are in the database"
@@ -160,11 +167,11 @@ class Worker(Controller):
 class _Service(orbit.Command):
     """`manage.py orbit` with Celery's options, output and stop signals."""
 
-    reloads = False
+    reloads = False  # The worker does not restart when the code changes.
 
     def __init__(self, controller: Worker) -> None:
         super().__init__()
-        mark_as_from_command_line(self)
+        mark_as_from_command_line(self)  # The command then controls the process's exit, unlike in `call_command()`.
         self._controller = controller
         self._main_thread = MainThread()
         self._has_node_failed = False
@@ -174,7 +181,7 @@ class _Service(orbit.Command):
         defaults = vars(self.create_parser("celery", "worker").parse_args([]))
         chosen = {"backend": orbit_backend().alias, "concurrency": controller.concurrency, "drain_timeout": math.inf}
         if controller.app.conf.get("worker_disable_prefetch"):
-            chosen["prefetch"] = controller.concurrency
+            chosen["prefetch"] = controller.concurrency  # It takes no more tasks than it has slots.
         self.handle(**defaults | chosen)
 
     @contextmanager
@@ -189,22 +196,24 @@ class _Service(orbit.Command):
         worker.name = this_worker().name[-NAME_LENGTH_MAX:]
         worker.before_connecting(partial(self._main_thread.call, self._announce_ready))
         stops = Stops(self._controller, worker)
-        status = 1
+        status = 1  # the exit status, in case threads that tasks have left running force the exit
         with collecting_zombies():
-            orphan_guard = guard_against_orphans()
+            orphan_guard = guard_against_orphans()  # Until it is closed, the children end with this process.
             worker.start()
             stops.install()
             self._main_thread.serve(partial(self._keeps_running, worker))
         try:
-            if not worker.join():
+            unfinished_attempts = worker.join()
+            if not unfinished_attempts:
                 orphan_guard.close()
                 if stops.is_requested and not self._has_node_failed:
                     status = self._controller.shutdown.exitcode
-        except WorkerStuck as error:
+        except WorkerStuck as error:  # WorkerStuck restarts the program, which must not happen after a stop signal.
             if stops.is_requested:
                 raise OrbitError(str(error)) from None
             raise
         finally:
+            # The exit does not wait for threads and processes that tasks have left. `elapsed()` is now.
             abandon_leftovers(at=elapsed(), status=status)
 
     def exit_status(self) -> int:

@@ -2,7 +2,8 @@
 
 Each limited task has a `RateLimit` row, whose `next_start` is the earliest time for another start. An attempt that
 comes too early is given a *turn*, a time at which to ask again, and waits in Orbit until then. Turns are one interval
-apart, so that a backlog does not ask all at once.
+apart, so that a backlog does not ask all at once. The row's `next_turn` is the next one to give out. The *interval* is
+the time between two starts.
 """
 
 import threading
@@ -22,10 +23,12 @@ from orbit_sdk.errors import NotFound
 from orbit_sdk.worker.worker import Worker
 
 SLEEP_SECONDS_MAX = 0.3  # A task that must wait longer frees its slot.
-WAIT_SECONDS_MAX = 3600.0
+WAIT_SECONDS_MAX = 3600.0  # No turn is further away than this.
 LATE_SECONDS_MAX = 5.0  # If a start stays unused for longer, no task is waiting for it.
 CLOCK_SKEW_SECONDS_MAX = 30.0
-CHECK_SECONDS = 10.0  # between two checks of `shorten_waits`. Orbit schedules 15 seconds ahead, so there is no gap.
+# The pause between two checks of `shorten_waits`. Each has Orbit fill the starts of the next 15 seconds, so no start is
+# left unused before the next check.
+CHECK_SECONDS = 10.0
 CATCH_UP_SECONDS = 1.0  # the same, after a check that has moved ADVANCED_MANY tasks or more, as others probably remain
 ADVANCED_MANY = 100
 
@@ -35,11 +38,11 @@ def take_start(task: Task) -> float | None:
     interval = _interval(task)
     if not interval:
         return None
-    digest = reference_of(task.name)
+    digest = reference_of(task.name)  # the row's primary key
     row = RateLimit.objects.filter(name_digest=digest)
     RateLimit.objects.bulk_create([RateLimit(name_digest=digest)], ignore_conflicts=True)
-    with read_committed():
-        entries.begin_writing(row.db)
+    with read_committed():  # a transaction
+        entries.begin_writing(row.db)  # SQLite ignores `select_for_update`, so this takes its write lock.
         limit = row.select_for_update().get()
         now = time.time()
         start = _next_start(limit, interval, now)
@@ -48,6 +51,7 @@ def take_start(task: Task) -> float | None:
             row.update(next_turn=turn + interval)
             return turn
         was_idle = now > limit.next_start + LATE_SECONDS_MAX
+        # If no task has come for its turn, the turns that were given out are no longer in use.
         next_turn = min(limit.next_turn, now) if was_idle else limit.next_turn
         row.update(next_start=start + interval, next_turn=next_turn)
     time.sleep(max(0.0, start - time.time()))

@@ -2,6 +2,9 @@
 
 The tracer is Celery's wrapper around a task's function, which stores the result and calls the hooks. For a revoke, a
 hard time limit or a lost worker, `revoke` and `fail` do that instead.
+
+`@concealed` masks a task's sensitive arguments in whatever the decorated function logs or stores. A `Commit` writes the
+delivery and Celery's result in one transaction, unless the delivery's row has changed since it was read.
 """
 
 from contextlib import suppress
@@ -24,7 +27,7 @@ from orbit_sdk.contrib.celery.worker.concealing import concealed
 from orbit_sdk.encoding.safe_text import text_of
 from orbit_sdk.worker.outcomes import Fail, clean_message, report_of_exception, truncated_traceback
 
-EXPIRED = "expired"
+EXPIRED = "expired"  # the `reason` with which `revoke` ends a task whose `expires` has passed
 
 
 def request_for(task: Task, delivery: Delivery, message: Message) -> Request:
@@ -32,6 +35,7 @@ def request_for(task: Task, delivery: Delivery, message: Message) -> Request:
     received = message.as_kombu(task.app.conf.accept_content, redelivered=delivery.is_repeated)
     try:
         request = Request(received, app=task.app, task=task, hostname=this_worker().hostname)
+        # The body of a Celery message is (args, kwargs, canvas). The canvas has the chain, chord and callbacks.
         request.request_dict.update(received.payload[2] or {}, is_eager=False)
     except Exception as error:  # A serializer can raise anything.
         raise Fail(type(error).__name__, f"the message cannot be read: {text_of(error)}") from error
@@ -48,8 +52,8 @@ def request_without_body(task: Task, message: Message) -> Request:
 def _drop_completed_canvas(request: dict[str, Any], delivery: Delivery) -> None:
     """Remove from the request the parts of its canvas that an earlier run has dealt with.
 
-    A success has sent the chain and the callbacks. A chord counts each member once, even if it failed, and a failure
-    counts for the rest of the member's chain too.
+    An earlier success has sent the chain and the callbacks. Any earlier ending, even a failure, has been counted by the
+    chord, which must count each member only once. A failure is also counted for the later steps of the member's chain.
     """
     if delivery.has_succeeded:
         request.update(chain=None, callbacks=None)
@@ -62,7 +66,7 @@ def _drop_completed_canvas(request: dict[str, Any], delivery: Delivery) -> None:
 def reopen(task: Task, payload: Any, delivery: Delivery, task_id: str) -> None:
     """Give the delivery to the replay `task_id`, and clear the results of the earlier run."""
     with read_committed():
-        if deliveries.reopen(delivery, task_id):
+        if deliveries.reopen(delivery, task_id):  # False if another process has changed the row
             _forget_outcome(task, payload, delivery)
 
 
@@ -72,6 +76,7 @@ def _forget_outcome(task: Task, payload: Any, delivery: Delivery) -> None:
     Results in a chord are left alone, because the chord would not end with a pending member.
     """
     with suppress(Fail):  # The replay itself reports an invalid message.
+        # An empty delivery has no earlier run, so the request keeps its whole canvas.
         request = request_for(task, Delivery(), deliveries.message_of(delivery, payload))
         later_steps = () if delivery.has_succeeded else request.request_dict.get("chain") or ()
         step_options = [step["options"] for step in later_steps]
@@ -94,7 +99,7 @@ def fail(request: Request, delivery: Delivery, error: Exception) -> None:
     """Store the task's failure, and then call its errbacks, hooks and receivers. Do nothing if the row has changed."""
     commit = Commit(request, delivery, failure_of(error), lambda: store_failure(request, error))
     if commit.write():
-        with slow_hooks.watching(request, delivery.reference):
+        with slow_hooks.watching(request, delivery.reference):  # It reports hooks that are slow.
             commit.call_errbacks()
             announce_failure(request, error)
             records.failed_outside_tracer(request, error)
@@ -142,7 +147,7 @@ def revoke(request: Request, delivery: Delivery, reason: str, signal: int | None
     commit = Commit(request, delivery, ending, store)
     if commit.write():
         with slow_hooks.watching(request, delivery.reference):
-            commit.call_errbacks()  # Its chord may have some.
+            commit.call_errbacks()  # A revoke calls none of the task's own, but fails its chord, which may have some.
             cause = {"terminated": signal is not None, "signum": signal, "expired": reason == EXPIRED}
             call_hook(signals.task_revoked.send, request.task, request=context, **cause)
     return ending

@@ -20,7 +20,7 @@ from orbit_sdk.limits import RESULT_BYTES_MAX
 from orbit_sdk.worker.outcomes import Fail
 
 _MARK = "__celery__"
-NOT_KEPT = "INVALID_RESULT"  # the error code
+NOT_KEPT = "INVALID_RESULT"  # the error code of a task whose value is needed, but was replaced with a note
 IGNORED = {_MARK: "ignored"}
 
 
@@ -29,6 +29,7 @@ def stored(request: Request, value: object) -> Any:
 
     This raises no error for either, because Orbit's limits must not fail a task that has done its work.
     """
+    # A later task needs the value as its argument, even if the result is ignored.
     has_successor = any(request.request_dict.get(name) for name in ("chain", "callbacks", "chord"))
     if value is None or (internals.ignores_result(request) and not has_successor):
         return None
@@ -39,6 +40,8 @@ def stored(request: Request, value: object) -> Any:
         return {_MARK: {"omitted": f"a {type(value).__name__} that {backend.serializer} cannot serialize"}}
     if content_type == JSON:
         plain = json.loads(data)
+        # `fits_orbit` says whether Orbit would accept the value and give it back unchanged. A value that has the mark
+        # itself would be misread, so it is wrapped too.
         if fits_orbit(plain, RESULT_BYTES_MAX) and not (isinstance(plain, dict) and _MARK in plain):
             return plain
     body = base64.b64encode(data.encode() if isinstance(data, str) else data).decode()
@@ -60,6 +63,7 @@ def restored(request: Request, result: Any) -> Any:
         case {"__celery__": {"content_type": content_type, "content_encoding": encoding, "body": body}}:
             accept = request.task.backend.accept
             return serialization.loads(base64.b64decode(body), content_type, encoding, accept=accept)
+    # Plain JSON goes through Celery's decoder too, which restores the types that it has tagged, such as dates.
     return serialization.loads(as_text(result), JSON, "utf-8", force=True)
 
 

@@ -2,6 +2,9 @@
 
 `execution.py` creates a `Run` for each attempt. Its base class, in `tracing.py`, decides what the ending is and when to
 store it.
+
+The *tracer* is Celery's wrapper around a task's function, and the *ending* is the state and outcome in which a run
+leaves its delivery. The *follower* is a background job that tells Celery about endings that no attempt has stored.
 """
 
 import time
@@ -49,9 +52,11 @@ class Run(Trace):
     def to_end(self) -> Ending:
         """Run the task and return its ending. Raises Unknown if a retry or a replacement could not be stored.
 
-        The follower can store any other ending later, from what Orbit is told. Those messages exist only here.
+        The messages of a retry or a replacement exist only in this process, so they are then lost. The follower can
+        store any other ending later, from what Orbit is told.
         """
         try:
+            # The task waits for a database connection instead of failing at once, until `should_stop` returns True.
             with waiting_for_database(partial(late_endings.should_stop, self._request.task, self._ctx)):
                 ending = self.run()
         except time_limits.Terminated:
@@ -59,7 +64,8 @@ class Run(Trace):
             raise
         finally:
             close_caches()
-        late_endings.alert_follower(self._ctx)
+        late_endings.alert_follower(self._ctx)  # If the lease was lost, only the follower can report the ending.
+        # `_own` has the task's unsent retry or replacement. MOVED means a retry in another queue or broker.
         if not self.is_committed and (self._own or ending.state is State.MOVED):
             raise Unknown("the task's retry or replacement could not be stored", code="RETRY_NOT_STORED")
         return ending
@@ -68,6 +74,8 @@ class Run(Trace):
         """Store STARTED or RETRY, and only log a failure, because nothing depends on those states."""
         connection = connections[entries.database()]
         try:
+            # Inside a transaction, a savepoint keeps a failure from breaking it. Otherwise, the statements get a time
+            # limit.
             with transaction.atomic(using=connection.alias) if connection.in_atomic_block else own_statements():
                 store()
         except Exception as error:  # Each result backend has its own errors.
@@ -76,6 +84,7 @@ class Run(Trace):
     def _result_of(self, function: Callable[[], object]) -> object:
         """Call the function under its time limits. Turn an error that Orbit's policy will retry into PolicyRetry."""
         task = self._request.task
+        # Celery delivers an `acks_late` task again after a hard timeout, unless it is set to acknowledge it then.
         drops_timeout = getattr(task, "acks_on_timeout", task.acks_on_failure_or_timeout)
         retries_timeout = self._retries_failures or bool(task.acks_late and not drops_timeout)
         limited = partial(time_limits.call_limited, self._request, function, retries_timeout=retries_timeout)
@@ -83,7 +92,7 @@ class Run(Trace):
             if self._options.atomic:
                 return self._call_atomic(self._options.atomic, limited)
             return limited()
-        except (TaskPredicate, Fail):
+        except (TaskPredicate, Fail):  # Celery's Retry, Ignore and Reject, and Orbit's Fail, already say what follows.
             raise
         except Exception as error:
             if self._retries_failures:
@@ -108,13 +117,15 @@ class Run(Trace):
                 result = results.stored(self._request, value)
                 results.require_complete(result)
                 returned.append((result, value))
-            self._write_own_messages()
+            self._write_own_messages()  # A retry or a replacement commits with the work.
             return result
 
         may_repeat = partial(may_repeat_atomic, self._ctx, self._options)
+        # `run_atomic_task` returns the recorded result. It is encoded and decoded to get plain JSON values for
+        # comparison.
         committed = decode(encode_text(run_atomic_task(self._ctx, database, call, may_repeat=may_repeat)))
         for result, value in returned:
-            if result == committed:
+            if result == committed:  # This attempt has committed, so the original object is still at hand.
                 return value
         return results.restored(self._request, committed)
 
@@ -145,12 +156,14 @@ class Run(Trace):
         for pause in COMMIT_PAUSES:
             if pause:
                 time.sleep(pause)
+                # Nothing would repeat such a task, so its ending is worth a long wait for the database.
                 if late_endings.outlives_lease(self._request.task, self._ctx):
                     late_endings.wait_out_outage(ended_at)
             try:
                 if commit.write():
                     return True
-                is_repeated = bool(pause)  # An earlier try may have committed although it raised an error.
+                # The row has changed. An earlier try may have done that, by committing although it raised an error.
+                is_repeated = bool(pause)  # Only the first try has no pause.
                 with own_statements():
                     return is_repeated and deliveries.has_ended_as(self._delivery, commit.ending)
             except CANNOT_BE_STORED:

@@ -3,6 +3,10 @@
 The follower (`follower.py`) runs a `Settlement` for each `Delivery` that is due for a check. Orbit's final state wins
 over what Celery was told. Only for an UNKNOWN task does the delivery decide, if the lost attempt has stored its ending
 there.
+
+The two sides have separate states: `TaskState` is that of Orbit's task, `State` that of the delivery, and `states` has
+Celery's names. An *ending* is a delivery's state and outcome. `requests.revoke` and `requests.fail` end the delivery,
+store Celery's result and call the hooks, unless the row has changed meanwhile.
 """
 
 import enum
@@ -56,10 +60,10 @@ _RECORDED = "The attempt recorded its outcome in the project's database."
 class NextCheck(enum.Enum):
     """When the follower checks a delivery again. NEVER makes it delete the row."""
 
-    SOON = enum.auto()
-    ROUTINE = enum.auto()
-    AFTER_RETENTION = enum.auto()  # Until then, the task can be replayed.
-    UNTIL_ERASED = enum.auto()  # The same, for a sensitive task.
+    SOON = enum.auto()  # Something has just changed, or is about to.
+    ROUTINE = enum.auto()  # Nothing is expected, so the checks become rare.
+    AFTER_RETENTION = enum.auto()  # once Orbit has pruned the task, which can be replayed until then
+    UNTIL_ERASED = enum.auto()  # often, so that the row is deleted soon after a sensitive payload is erased
     NEVER = enum.auto()
 
 
@@ -75,6 +79,7 @@ class Settlement:
         """Settle the delivery, and return when to check it next. One with secrets is kept only while it may run."""
         delivery = self._delivery
         next_check = self._compare()
+        # A finished delivery gets a routine check if its task is missing from Orbit, or has not ended there.
         has_lost_task = next_check is NextCheck.ROUTINE and delivery.state not in UNFINISHED
         if (next_check is NextCheck.AFTER_RETENTION or has_lost_task) and erasure.holds_secrets(delivery):
             return NextCheck.UNTIL_ERASED if erasure.may_run_again(self._client, delivery) else NextCheck.NEVER
@@ -86,21 +91,25 @@ class Settlement:
         entry = None if delivery.task_id else entries.find(delivery.reference)
         if entry is not None and entry.state != OutboxState.SENT:
             return self._settle_unsent(entry)
-        task = self._find(delivery.task_id) or self._find(delivery.reference)  # A restore can change the ID.
-        if task is None or task.replayed_as == delivery.task_id:  # A replay can be pruned before its original.
+        # A restore can give the task a new ID, but its reference stays.
+        task = self._find(delivery.task_id) or self._find(delivery.reference)
+        # In the second case, the delivery's task is a replay that has been pruned, and only its original was found.
+        if task is None or task.replayed_as == delivery.task_id:
             return NextCheck.NEVER if time.time() > delivery.starts_at + ORPHAN_SECONDS else NextCheck.ROUTINE
         if not delivery.task_id and not delivery.has_ended:
-            # The task is read again, because an event that came before this update did not find the delivery.
+            # `link` stores the task's ID. An event that came before that did not find the delivery, so the task is read
+            # again. If the row has changed, `link` returns False.
             return self._compare() if deliveries.link(delivery, task.task_id) else NextCheck.SOON
         current_id = task.replayed_as or task.task_id
-        if current_id != delivery.task_id:
+        if current_id != delivery.task_id:  # The task has been replayed, so the delivery moves to the replay.
             requests.reopen(self._celery_task(task.handler), task.payload, delivery, current_id)
             return NextCheck.SOON
         if task.state is TaskState.UNKNOWN:
             self._resolve_unknown(task)
         if not task.ended:
             return NextCheck.ROUTINE
-        # After a restore of Orbit's database, what follows this ending may already have run. A token tells Orbit so.
+        # After a restore of Orbit's database, the tasks that this ending sends may already have run. They are submitted
+        # with a restore token, so that Orbit runs them only if that is safe.
         with inheriting(restore_token_of(task)):
             return self._settle_ended(task)
 
@@ -123,10 +132,12 @@ class Settlement:
     def _settle_unsent(self, entry: OutboxEntry) -> NextCheck:
         """Settle a delivery whose outbox entry has not reached Orbit. End it if that was canceled or refused."""
         delivery = self._delivery
+        # The entry has yet to be sent, or its cancel is not final yet.
         if is_pending(entry) or entry.error_code == CANCELING:
             return NextCheck.SOON if delivery.is_urgent else NextCheck.ROUTINE
         if delivery.state in UNFINISHED:
             request = self.request_in(decode(entry.request))
+            # The token keeps the tasks that this ending sends from running twice after a restore.
             with inheriting(RestoredEntries(self._client).token_of(entry.request, entry.created_at)):
                 if entry.error_code == CANCELED:
                     requests.revoke(request, delivery, "revoked")
@@ -153,8 +164,10 @@ class Settlement:
                 decide(Decision.SUCCEEDED, result=ending.outcome)
             elif ending.state is State.FAILURE:
                 decide(Decision.FAILED, error=ending.outcome)
+            # The latest attempt has stored a wait, a revoke or a move, which only another attempt can report.
             elif delivery.attempt == task.attempts and not _is_restored(task):
-                if ending.state is State.WAITING and task.cancel_requested:  # RETRY withdraws that request.
+                # The decision RETRY withdraws a request to cancel, so the delivery is revoked first.
+                if ending.state is State.WAITING and task.cancel_requested:
                     requests.revoke(self._request(task.handler, task.payload), delivery, "revoked")
                 decide(Decision.RETRY)  # The next attempt continues from the delivery.
         except (Conflict, PermissionDenied) as error:
@@ -208,7 +221,7 @@ class _KnownSuccess(Trace):
     def __init__(self, request: Request, delivery: Delivery, result: Any) -> None:
         super().__init__(request, delivery)
         self._result = result
-        self._error: Exception | None = None
+        self._error: Exception | None = None  # `_write` sets it, and `tell` raises it.
 
     def tell(self) -> bool:
         """Store the success and continue the canvas. Return False if the delivery has changed."""
@@ -222,7 +235,8 @@ class _KnownSuccess(Trace):
         return results.restored(self._request, self._result)
 
     def _store_progress(self, state: str, store: Callable[[], object]) -> None:
-        if state != states.STARTED:  # That precedes the commit, so it could overwrite the result of a late attempt.
+        # STARTED is written before the guarded commit, so it could overwrite the result of a late attempt.
+        if state != states.STARTED:
             store()
 
     def _write(self, commit: Commit) -> bool:

@@ -1,8 +1,8 @@
 """Tracks the hooks, signal receivers and errbacks that run after a task's ending, which no time limit stops.
 
 `presence.py` calls `review`, so that `inspect().active()` lists a task with slow hooks, and the log names one that
-overruns its limit. A child process tells its worker about its hooks through an `Overseer`, an object that the worker
-calls several times a second until the attempt ends.
+overruns its limit. A child process tells its worker about its hooks by sending it a copy of the `_Watch` as the
+attempt's *overseer*: an object that the worker calls several times a second until the attempt ends.
 
 After an upgrade in place, an older worker imports this module to read a spawned child's `_Watch`.
 """
@@ -22,7 +22,7 @@ from orbit_sdk.worker.running.overseers import set_overseer
 
 _log = logging.getLogger("orbit_sdk.celery")
 SLOW_SECONDS = 2.0  # Hooks that end sooner cost no database write.
-SILENCE_SECONDS = 1.0  # without a call of its overseer, after which a child's attempt has ended
+SILENCE_SECONDS = 1.0  # If the worker has not called a child's overseer for this long, the attempt has ended.
 
 
 @dataclass(eq=False)
@@ -30,12 +30,12 @@ class _Watch:
     """The running hooks of one delivery."""
 
     reference: str
-    label: str
+    label: str  # the task's name and Celery ID, for the log
     pid: int
-    started_at: float
-    slow_at: float
+    started_at: float  # of the task, from which its time limit counts
+    slow_at: float  # from when the hooks count as slow
     limit_seconds: float
-    ends_at: float = math.inf
+    ends_at: float = math.inf  # when `review` drops the copy of a child's watch, unless it is called again
 
     def __call__(self, ctx: object, pid: int) -> None:
         """List a child's slow hooks in the worker's process, for as long as the worker keeps calling this overseer."""
@@ -45,7 +45,7 @@ class _Watch:
             _watches.add(self)
 
 
-_watches: set[_Watch] = set()
+_watches: set[_Watch] = set()  # this process's own watches and, in a worker, the slow ones of its children
 
 
 @contextmanager
@@ -75,7 +75,7 @@ def review() -> dict[str, tuple[float, int]]:
             if now >= watch.started_at + watch.limit_seconds:
                 message = "Task %s has passed its time limit (%gs) in a hook, which keeps running in process %d."
                 _log.error(message, watch.label, watch.limit_seconds, watch.pid)
-                watch.limit_seconds = math.inf
+                watch.limit_seconds = math.inf  # It is logged only once.
     return slow
 
 

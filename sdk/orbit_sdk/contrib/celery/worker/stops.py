@@ -1,4 +1,8 @@
-"""Gives the signals that reach `celery worker` the meaning that they have in Celery."""
+"""Gives the signals that reach `celery worker` the meaning that they have in Celery.
+
+The controller's `shutdown` records the stop that is in progress: the signal's name, "Warm" or "Cold", and the exit
+status. To *drain* is to take no new tasks and stop once the running ones have ended. `drain_within` adds a deadline.
+"""
 
 import os
 import signal
@@ -10,7 +14,7 @@ from orbit_sdk.shared.stop_signals import STOP_SIGNALS, DuplicateFilter
 from orbit_sdk.worker.stopping.exit_reports import process_exit
 from orbit_sdk.worker.worker import ExtensibleWorker
 
-DISCONNECT_SECONDS = 3.0
+DISCONNECT_SECONDS = 3.0  # how long a forced exit waits for the worker to stop
 
 
 class Stops:
@@ -27,12 +31,13 @@ class Stops:
     def install(self) -> None:
         """Install the signal handlers. The worker must already be running."""
         numbers = [*STOP_SIGNALS, signal.SIGQUIT]
+        # SIGHUP restarts the worker, but only if standard output (1) is no terminal.
         if not os.isatty(1):  # Closing a terminal must not restart the worker in the background.
             numbers.append(signal.SIGHUP)
         for number in numbers:
             signal.signal(number, self._handle)
-        install_cry_handler()
-        install_rdb_handler()
+        install_cry_handler()  # Celery's handler for SIGUSR1, which prints all stacks
+        install_rdb_handler()  # Celery's handler for SIGUSR2, which can open its remote debugger
 
     @property
     def is_requested(self) -> bool:
@@ -43,11 +48,13 @@ class Stops:
         is_second_interrupt = number == signal.SIGINT and number in self._received
         is_first = not self.is_requested
         name = signal.Signals(number).name
-        if not self._received.setdefault(number, DuplicateFilter()).admit():
+        # One request can arrive twice in quick succession, for example from a terminal and from a parent process.
+        is_new_request = self._received.setdefault(number, DuplicateFilter()).admit()
+        if not is_new_request:
             return
         if number == signal.SIGQUIT or is_remapped or is_second_interrupt:
             self._stop_cold(name)
-        elif is_first or self._controller.shutdown.sig == "SIGHUP":
+        elif is_first or self._controller.shutdown.sig == "SIGHUP":  # A later stop signal overrides a restart.
             self._controller.shutdown = Shutdown(name, "Warm", exitcode=int(number == signal.SIGINT))
             self._worker.drain()
 

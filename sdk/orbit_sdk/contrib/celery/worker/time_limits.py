@@ -27,7 +27,7 @@ from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.outcomes import Report, failure
 from orbit_sdk.worker.running.overseers import set_overseer
 
-HARD_LIMIT = TimeLimitExceeded.__name__  # the error code
+HARD_LIMIT = TimeLimitExceeded.__name__  # the error code of a task that has exceeded its hard limit
 EXIT_SECONDS = 1.0  # for a task's `finally` blocks, before its process is killed
 KILL_SECONDS_MAX = 30.0  # how long a child that has unwound waits to be killed
 LOOKUP_SECONDS = 1.0  # between two reads of the `Revocation`, once the task is canceled or has lost its lease
@@ -78,7 +78,7 @@ def call_limited(request: Request, function: Callable[[], object], *, retries_ti
     _terminated.clear()
     try:
         _interruptible.set()
-        set_overseer(overseer)
+        set_overseer(overseer)  # It sends the overseer to the worker.
         return function()
     finally:
         _interruptible.clear()
@@ -89,7 +89,10 @@ def call_limited(request: Request, function: Callable[[], object], *, retries_ti
 
 @dataclass
 class _Overseer:
-    """Watches one task from the worker's process, which calls it several times a second. See `Overseer`."""
+    """Watches one task from the worker's process, which calls it several times a second.
+
+    The fields that end in `_at` are times of the monotonic clock, and infinity means never.
+    """
 
     celery_id: str
     soft_at: float
@@ -97,9 +100,9 @@ class _Overseer:
     hard_seconds: float
     retries_timeout: bool
     soft_seconds: float = math.inf
-    look_up_at: float = 0.0
-    revoked_with: int = 0
-    report: Report | None = None
+    look_up_at: float = 0.0  # of the next read of the task's revocation
+    revoked_with: int = 0  # the revocation's signal that has been acted on; 0 is none
+    report: Report | None = None  # what Orbit will be told, once it is decided that the child is killed
     kill_at: float = math.inf
 
     def __call__(self, ctx: Context, pid: int) -> Report | None:
@@ -110,11 +113,13 @@ class _Overseer:
             details = {"seconds": self.hard_seconds}
             self._terminate(pid, failure(HARD_LIMIT, message, details=details, retryable=self.retries_timeout))
             records.hard_limit_exceeded(self.hard_seconds, ctx.task.handler, self.celery_id)
+        # A revoke shows as a requested cancel. Without a lease, the worker would not hear of that, so it looks then
+        # too.
         if self.report is None and ctx.cancel_reason in ("REQUESTED", "LEASE_LOST") and now >= self.look_up_at:
             self.look_up_at = now + LOOKUP_SECONDS
             self._follow_revocation(ctx, pid)
         if self.report is None and now >= self.soft_at:
-            self.soft_at = math.inf
+            self.soft_at = math.inf  # The soft limit is signaled only once.
             records.soft_limit_exceeded(self.soft_seconds, ctx.task.handler, self.celery_id)
             _send(pid, signal.SIGUSR1)
         return self.report if now >= self.kill_at else None
@@ -125,7 +130,7 @@ class _Overseer:
             with own_statements():
                 revocation = revocations.find(self.celery_id)
         except DatabaseError as error:
-            self.look_up_at = time.monotonic() + 10 * LOOKUP_SECONDS
+            self.look_up_at = time.monotonic() + 10 * LOOKUP_SECONDS  # Back off during an outage.
             ctx.log.warning("cannot read whether the task must be terminated: %s", error)
             return
         finally:
@@ -136,8 +141,8 @@ class _Overseer:
         if revocation.signal == signal.SIGUSR1:
             _send(pid, signal.SIGUSR1)
         elif revocation.signal == signal.SIGKILL:
-            self.report, self.kill_at = Report("CANCELED"), 0.0
-        elif revocation.signal:
+            self.report, self.kill_at = Report("CANCELED"), 0.0  # The child is killed at once.
+        elif revocation.signal:  # 0 is a revoke without `terminate`, which lets the task finish.
             self._terminate(pid, Report("CANCELED"))
 
     def _terminate(self, pid: int, report: Report) -> None:

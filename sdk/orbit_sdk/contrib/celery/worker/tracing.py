@@ -7,6 +7,9 @@ that replace it.
 
 The hooks and signals of the ending follow the commit. The exception is a run for which the tracer stores no outcome, as
 after `Ignore`: it is committed when the tracer has returned.
+
+An *ending* is the state and outcome in which a run leaves its delivery. `states` has Celery's states, and `State` the
+delivery's. These add WAITING (for a retry) and MOVED (the retry went to another queue or broker).
 """
 
 import abc
@@ -54,8 +57,8 @@ class _Phase(enum.Enum):
     TRACER = enum.auto()  # before the function, or after it has raised an exception
     FUNCTION = enum.auto()  # The task's function is running.
     RETURNED = enum.auto()  # The function has returned, so what the tracer sends now is a successor.
-    COMMITTING = enum.auto()
-    COMMITTED = enum.auto()
+    COMMITTING = enum.auto()  # The commit is being written, or its errbacks are being called.
+    COMMITTED = enum.auto()  # The ending is stored, so only hooks and signals remain.
 
 
 class Trace(abc.ABC):
@@ -71,7 +74,7 @@ class Trace(abc.ABC):
         self._successors: list[Outgoing] = []
         self._chords: list[Callable[[], object]] = []  # calls that create the counters of successors
         self._started_at = time.time()
-        self._hook_watch = ExitStack()
+        self._hook_watch = ExitStack()  # While it is open, hooks that are slow are reported.
 
     def run(self, *, is_start: bool = True) -> Ending:
         """Run the tracer and return the ending. `is_committed` then says whether that was stored.
@@ -79,11 +82,15 @@ class Trace(abc.ABC):
         Only with `is_start` is the hook `before_start` called, which could refuse a task whose result is already known.
         """
         methods = {name: partial(self._intercept_ending, state) for name, state in _BACKEND_METHODS.items()}
+        # In the block below, a call of one of these backend methods goes to the interceptor, with the method as an
+        # argument.
         backend_calls = internals.intercepting(
             self._request.task.backend, apply_chord=self._defer_chord, store_result=self._intercept_store, **methods
         )
         try:
+            # `holding` offers each message that is sent to `_defer_message`.
             with sending.holding(self._defer_message), backend_calls, self._hook_watch:
+                # The tracer calls the task's function through `_call`. Both values are None after a success.
                 state, error = internals.run_tracer(self._request, self._call, is_start=is_start)
                 if self._phase is not _Phase.COMMITTED:
                     self._end_without_backend(state, error)
@@ -124,14 +131,15 @@ class Trace(abc.ABC):
             value = self._result_of(function)
         except BaseException as error:
             self._phase = _Phase.TRACER
-            if isinstance(error, TaskPredicate):  # If the tracer stores no result, its hooks precede the commit.
+            # After Retry, Ignore or Reject, the tracer may store no result. Its hooks then run before the commit.
+            if isinstance(error, TaskPredicate):
                 self._watch_hooks()
             raise
         self._phase = _Phase.RETURNED
         return value
 
     def _watch_hooks(self) -> None:
-        """Start timing the hooks, or restart that. See `slow_hooks.py`."""
+        """Start timing the hooks, or restart that. No time limit stops them, so slow ones are listed and logged."""
         self._hook_watch.close()
         self._hook_watch.enter_context(slow_hooks.watching(self._request, self._delivery.reference, self._started_at))
 
@@ -146,7 +154,8 @@ class Trace(abc.ABC):
             deferred = self._own
         else:
             return False
-        if outgoing.task.handler == self._request.type:  # As a unique task, it could join the one that is ending.
+        # The message calls the same task. With a unique key, it could join the task that is ending, and never run.
+        if outgoing.task.handler == self._request.type:
             outgoing = replace(outgoing, task=replace(outgoing.task, unique_key=None))
         deferred.append(outgoing)
         return True
@@ -164,6 +173,7 @@ class Trace(abc.ABC):
     def _is_own(self, outgoing: Outgoing) -> bool:
         """Return whether the message is the task's retry or replacement. All messages of `chord_unlock` count too."""
         request, message = self._request, outgoing.message
+        # `replace()` sends its tasks with a nesting level that is one higher than the current task's.
         is_replacement = (message.headers.get("replaced_task_nesting") or 0) > (request.replaced_task_nesting or 0)
         return message.id == str(request.id) or is_replacement or request.type == CHORD_UNLOCK
 
@@ -182,6 +192,7 @@ class Trace(abc.ABC):
 
         Calls by the task's function, by the commit itself or about another task pass through.
         """
+        # The first two arguments are the task's ID, and its value or exception.
         store = partial(method, *args, **kwargs)
         if self._phase in (_Phase.FUNCTION, _Phase.COMMITTING) or len(args) < 2 or args[0] != self._request.id:
             return store()
@@ -213,7 +224,9 @@ class Trace(abc.ABC):
         this attempt has ended.
         """
         sent = self._last_retry()
-        if self._request.type != CHORD_UNLOCK or retry.exc is not None:  # Otherwise, it only waits for the members.
+        # A retry of `chord_unlock` without an exception only waits for the chord's members, so it has no cause to
+        # record.
+        if self._request.type != CHORD_UNLOCK or retry.exc is not None:
             self.retry_of = _cause_of(retry)
         if isinstance(retry, PolicyRetry):
             self._end(replace(requests.failure_of(retry.exc), state=State.WAITING), store)

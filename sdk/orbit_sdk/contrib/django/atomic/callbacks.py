@@ -5,7 +5,8 @@ done. So a callback that only writes to the outbox runs *early*: before the comm
 others run *late*, after the commit, because a rollback would not undo their effects.
 
 The callbacks must still take effect in the order of their registration. If an early callback follows a late one, its
-rows are postponed (see `holds.py`) until the late one has run.
+outbox rows are *postponed*: dated in the future, so that no relay sends them. They are *released*, or made due, once
+the late one has run. `Holds` does both.
 """
 
 from collections.abc import Callable
@@ -55,7 +56,7 @@ class Callbacks:
     def __init__(self, ctx: Caller, connection: BaseDatabaseWrapper) -> None:
         self._ctx = ctx
         self._connection = connection
-        self._start = len(commit_hooks(connection))
+        self._start = len(commit_hooks(connection))  # Callbacks before this position belong to the caller.
         self._after_commit: list[Callback] = []
         self._postponed = Holds(ctx, connection.alias)
 
@@ -64,7 +65,7 @@ class Callbacks:
         connection = self._connection
         follows_late_callback = False
         while not connection.needs_rollback:
-            callbacks = take_commit_hooks(connection, self._start)
+            callbacks = take_commit_hooks(connection, self._start)  # It removes them from Django's list.
             if not callbacks:
                 break
             has_outbox = connection.alias == router.db_for_write(OutboxEntry)
@@ -74,7 +75,9 @@ class Callbacks:
                     self._after_commit.append(partial(self._call_late, callback))
                     if not follows_late_callback:
                         follows_late_callback = getattr(callback, "__module__", None) not in _OWN_MODULES
-                elif follows_late_callback and runs_commit_hooks(connection):  # A TestCase may never release the rows.
+                # A TestCase runs no commit hooks, so postponed rows might never be released there.
+                elif follows_late_callback and runs_commit_hooks(connection):
+                    # It runs the callback now, and postpones its rows.
                     self._postponed.add(partial(self._call_early, callback))
                     self._after_commit.append(self._postponed.release_next)
                 else:
@@ -83,7 +86,7 @@ class Callbacks:
     def after_commit(self) -> None:
         """Run the late callbacks and release the postponed rows, in the order of registration."""
         for callback in self._after_commit:
-            if self._connection.in_atomic_block:  # of a test, or of a caller of the ImmediateBackend
+            if self._connection.in_atomic_block:  # A test, or a caller of the ImmediateBackend, has yet to commit.
                 self._connection.on_commit(callback)
             else:
                 callback()
@@ -107,6 +110,7 @@ class Callbacks:
             return execute(sql, *others)
 
         try:
+            # `renewed` keeps the remaining rows postponed, however long this callback takes.
             with self._postponed.renewed(), self._connection.execute_wrapper(watch):
                 callback()
         except BaseException as error:  # Not even SystemExit or Unknown changes the fact that the work is committed.
@@ -126,6 +130,8 @@ def _only_uses_outbox(callback: Callback) -> bool:
     """Whether the callback certainly has no effect but to write to the outbox. If that is unknown, it is False."""
     if _is_outbox_method(_without_arguments(callback)):
         return True
+    # `calls_in` lists the calls in the callback's bytecode, or returns None if it cannot tell. A call's `callee` may be
+    # an `Attribute`: the unevaluated expression `owner.name`.
     effects = [call for call in calls_in(callback) or () if _may_have_effect(call)]
     return bool(effects) and all(_is_outbox_method(call.callee) for call in effects)
 
@@ -149,6 +155,7 @@ def _is_outbox_method(callee: object) -> bool:
         return False
     owner: Any = callee.owner
     kind = type(owner)
+    # Dispatching on `type()`, like the `issubclass` tests below, does not load a lazy object.
     if sends_through_outbox.dispatch(kind)(owner):
         return True
     if issubclass(kind, AppTask):
@@ -156,8 +163,10 @@ def _is_outbox_method(callee: object) -> bool:
     if issubclass(kind, Flow):
         return all(task.app.config.outbox for task in owner.tasks)
     if issubclass(kind, TaskHandle):
-        # Only the handle of a task in the outbox has a reference. Even its cancel() contacts Orbit at once.
+        # Only the handle of a task that went through the outbox has a reference. Such a handle writes a signal to the
+        # outbox, but its cancel() contacts Orbit at once.
         return callee.name == "signal" and "reference" in vars(owner)
+    # A `Controls` object, such as a result, cancels or signals its `task`.
     return _is_outbox_task(owner.task if issubclass(kind, Controls) else owner)
 
 

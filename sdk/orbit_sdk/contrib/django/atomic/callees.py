@@ -20,11 +20,12 @@ from typing import Any, NamedTuple
 UNKNOWN = object()  # a value that only running the function would give
 _NULL = object()  # the interpreter's placeholder next to a callee
 _LAZY_IMPORT = getattr(types, "LazyImportType", None)  # since Python 3.15
+# These are names of instructions. Those in _LOADS and _COMPUTING are prefixes.
 _LOADS = ("LOAD_GLOBAL", "LOAD_DEREF", "LOAD_FAST")
 _CALLS = ("CALL", "CALL_KW", "CALL_FUNCTION_EX")
 _CONSTANTS = ("LOAD_CONST", "LOAD_COMMON_CONSTANT", "LOAD_SMALL_INT")
 _COMPUTING = (*_CONSTANTS, "BUILD_", "BINARY_", "FORMAT_", "CONVERT_", "LIST_", "DICT_", "CALL_INTR")
-_WITHOUT_VALUE = ("RESUME", "NOP", "EXTENDED_ARG", "COPY_FREE_VARS", "PRECALL", "POP_TOP")
+_WITHOUT_VALUE = ("RESUME", "NOP", "EXTENDED_ARG", "COPY_FREE_VARS", "PRECALL", "POP_TOP")  # They push nothing.
 
 
 class Attribute(NamedTuple):
@@ -74,6 +75,7 @@ def calls_in(callback: Callable[..., object]) -> list[Call] | None:
             attribute = Attribute(value_of(stack[-1]), instruction.argval)
             stack[-1:] = [attribute] * (growth + 1)  # A method takes two places.
         elif name in _CALLS:
+            # A call pops its operands and pushes one result, so it has `1 - growth` operands.
             operands = stack[growth - 1 :]
             callee = next(operand for operand in operands if operand is not _NULL)
             call = Call(callee, _keywords_of_call(name, stack, announced_keywords))
@@ -105,6 +107,8 @@ def value_of(found: object) -> object:
     if type(found) is not Attribute:  # Unlike `isinstance`, `type` does not load a lazy object.
         return found
     value = inspect.getattr_static(found.owner, found.name, UNKNOWN)
+    # A submodule that is imported lazily shows only through `getattr`. That runs no other code, as long as the module
+    # has no `__getattr__`.
     if _LAZY_IMPORT and value is UNKNOWN and type(found.owner) is ModuleType and "__getattr__" not in vars(found.owner):
         return _loaded(partial(getattr, found.owner, found.name))  # `lazy import a.b` leaves no placeholder in `a`.
     return _imported(value)

@@ -26,7 +26,11 @@ def has_records(alias: str) -> bool:
 
 
 def has_table(alias: str, table: str) -> bool:
-    """Whether queries find the table. Routers cannot tell, and django-tenants lists only the tables of one schema."""
+    """Whether queries find the table.
+
+    Routers say only where a table should be. On PostgreSQL, the name is resolved through the search path, because
+    django-tenants makes introspection list only the tables of one schema.
+    """
     connection = connections[alias]
     if connection.vendor != "postgresql":
         return table in connection.introspection.table_names()
@@ -53,5 +57,8 @@ def missing_table(alias: str) -> ConfigError:
 
 
 def is_temporary(connection: BaseDatabaseWrapper, error: Exception) -> bool:
-    """Whether waiting can cure an error. SQLite also raises OperationalError for a missing table."""
+    """Whether waiting can cure an error, as it cannot for a missing table.
+
+    Other databases raise ProgrammingError for that. SQLite raises OperationalError, as for a lock, so the text decides.
+    """
     return "locked" in str(error) if connection.vendor == "sqlite" else not isinstance(error, ProgrammingError)

@@ -24,6 +24,7 @@ from orbit_sdk.models import attempt_scope
 from orbit_sdk.worker.databases.django_connections import known_connections
 from orbit_sdk.worker.workflows.caller import Caller
 
+# It matches a statement that writes: any leading comments, the verb with its modifiers, and the table.
 _WRITE = re.compile(
     r"(?:\s|/\*.*?\*/|--[^\n]*)*+"
     r"(?P<verb>(?:INSERT|UPDATE|DELETE|REPLACE|MERGE|TRUNCATE)\b(?:\s+(?:OR\s+\w+|IGNORE|INTO|FROM|TABLE|ONLY)\b)*)"
@@ -49,6 +50,7 @@ def reporting_escapes(ctx: Caller, connection: BaseDatabaseWrapper) -> Iterator[
         _watch(thread_connection)
     guard = _Guard(ctx, connection)
     try:
+        # The scope is a context variable, from which `_execute_guarded` takes the guard in whichever thread it runs.
         with attempt_scope.entered(attempt_scope.current()._replace(write_guard=guard.check)):
             yield
     finally:
@@ -115,7 +117,7 @@ def _may_repeat(connection: BaseDatabaseWrapper) -> bool:
 def _watch_other_threads() -> None:
     """Install the wrapper on all existing and future connections, once per process."""
     connection_created.connect(_watch)
-    for connection in known_connections():
+    for connection in known_connections():  # those of all threads
         _watch(connection)
 
 

@@ -31,7 +31,7 @@ from orbit_sdk.worker.databases.guard import own_statements
 from orbit_sdk.worker.workflows.caller import Caller
 
 HOLD_SECONDS = 30.0  # how far in the future a postponed row is dated
-RENEW_SECONDS = 5.0
+RENEW_SECONDS = 5.0  # between two moves of that date
 _INSERTS_ENTRIES = re.compile(rf"INSERT INTO \W{OutboxEntry._meta.db_table}\W")
 _KEY_DIGEST = re.compile("[0-9a-f]{64}")
 _NOT_UPDATED = "the outbox cannot be updated, so what on_commit callbacks wrote to it will be sent within %d s: %s"
@@ -51,7 +51,7 @@ class Holds:
         rows = _CallbackRows(self._alias)
         with rows.collecting():
             callback()
-        if not connections[self._alias].needs_rollback:
+        if not connections[self._alias].needs_rollback:  # A broken transaction allows no more queries.
             rows.postpone()
         self._postponed.append(rows)
 
@@ -99,7 +99,7 @@ class _CallbackRows:
     def __init__(self, alias: str) -> None:
         self._alias = alias
         self._connection = connections[alias]
-        self._digests: list[str] = []
+        self._digests: list[str] = []  # the `key_digest` of each entry
         self._command_ids: list[int] = []
         self._digests_by_debounce_group: dict[str, list[str]] = {}
         self._destinations: set[str] = set()
@@ -108,6 +108,7 @@ class _CallbackRows:
     def collecting(self) -> Iterator[None]:
         """Note the rows that this connection inserts into the outbox during the block."""
         post_save.connect(self._note_command, OutboxCommand)
+        # Cancels are inserted in bulk, without `post_save`, so they have a signal of their own.
         cancels.stored.connect(self._note_cancels, self._connection)
         try:
             with self._connection.execute_wrapper(self._note_entries):
@@ -119,8 +120,8 @@ class _CallbackRows:
     def postpone(self) -> None:
         """Date the rows in the future.
 
-        A debounced entry also leaves its debounce group (the column `burst`). Within a group, relays send or supersede
-        even the entries that are not due.
+        A debounced entry also leaves its debounce group (the column `burst`) until `release`. The date alone would not
+        postpone it, because within a group, relays send or supersede even the entries that are not due.
         """
         for entries in self._entries(self._digests):
             for digest, group, destination in entries.values_list("key_digest", "burst", "destination"):

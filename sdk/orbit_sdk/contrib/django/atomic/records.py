@@ -68,10 +68,12 @@ class _Completion:
         # The origin identifies the work across replays: a digest, and the time at which Orbit first accepted it.
         digest, _, seconds = work.ctx.task.origin.partition(":")
         self._ctx = work.ctx
+        # A task and each of its steps have separate records.
         self._key = hashlib.sha256(json.dumps([digest, work.step]).encode()).hexdigest()
         self._origin_time = int(seconds)
         self._alias = database_of(work.database)
         self._connection = connections[self._alias]
+        # The blocks of a test, which lends its connections to the task, are allowed. A worker has none.
         if len(open_blocks(self._connection)) > (borrowed_blocks(self._alias) or 0):
             raise ConfigError("atomic cannot be used inside transaction.atomic(), which could roll the work back later")
 
@@ -84,15 +86,16 @@ class _Completion:
                 if record.result is not None:
                     open_transaction.close()
                     return record.result
+            # `fences` has one for each task ID, because a replay shares the record but has tokens of its own.
             if token <= record.fences.get(self._ctx.task.task_id, 0):
                 raise Fail("ATTEMPT_FENCED", "Orbit has concluded that this attempt did not commit", retryable=True)
-            callbacks = Callbacks(self._ctx, self._connection)
-            with reporting_escapes(self._ctx, self._connection):
+            callbacks = Callbacks(self._ctx, self._connection)  # It takes over the `on_commit` callbacks from here on.
+            with reporting_escapes(self._ctx, self._connection):  # It warns of writes outside this transaction.
                 result = function()
-            callbacks.before_commit()
+            callbacks.before_commit()  # Those that only write to the outbox run now, and the others after the commit.
             self._store(record, result)
             try:
-                open_transaction.close()
+                open_transaction.close()  # the commit
             except DatabaseError as error:
                 record = self._after_failed_commit(error, token)
                 if record.result is None:
@@ -123,8 +126,10 @@ class _Completion:
             used_at=timezone.now(),
         )
         with transaction.atomic(self._alias):
-            record = lock_record(self._connection, new)
-            if abs(record.origin_time - self._origin_time) >= KEY_REUSE_SECONDS:  # other work under the same key
+            record = lock_record(self._connection, new)  # It inserts `new` if no record has its key.
+            # Origins that are this far apart mean that the idempotency key was used again for other work, whose record
+            # replaces the old one.
+            if abs(record.origin_time - self._origin_time) >= KEY_REUSE_SECONDS:
                 new.save(using=self._alias)
                 record = new
             yield record
@@ -140,6 +145,7 @@ class _Completion:
             if not may_be_outage_or_missing_table and not refuses_writes(error):
                 raise
             if not is_temporary(self._connection, error):
+                # The error stands unless the table is missing. In a broken transaction, that cannot be checked.
                 if self._connection.needs_rollback or has_records(self._alias):
                     raise
                 raise missing_table(self._alias) from error
@@ -159,7 +165,7 @@ class _Completion:
         Only the commit's reply may have been lost. Django has closed the connection if it is broken.
         """
         try:
-            return self.read_or_fence(token - 1)
+            return self.read_or_fence(token - 1)  # It fences only the attempts before this one.
         except (RecordUnavailable, DatabaseError) as lookup_error:
             raise CommitUnknown(f"the database did not confirm the commit: {error}") from lookup_error
 

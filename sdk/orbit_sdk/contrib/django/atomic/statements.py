@@ -26,6 +26,7 @@ def lock_record(connection: BaseDatabaseWrapper, new: CompletionRecord) -> Compl
     """
     table, key = _quoted_names(connection)
     used_at = connection.ops.adapt_datetimefield_value(new.used_at)
+    # Django's vendor "mysql" includes MariaDB.
     on_conflict = "ON DUPLICATE KEY UPDATE" if connection.vendor == "mysql" else f"ON CONFLICT ({key}) DO UPDATE SET"
     upsert = (
         f"INSERT INTO {table} ({key}, origin_time, queue_id, handler, used_at, fences)"
@@ -35,7 +36,7 @@ def lock_record(connection: BaseDatabaseWrapper, new: CompletionRecord) -> Compl
     select = f"SELECT {_STORED} FROM {table} WHERE {key} = %s"
     with connection.cursor() as cursor:
         if connection.vendor == "postgresql":
-            set_limit = "set_config('lock_timeout', %s, true)"
+            set_limit = "set_config('lock_timeout', %s, true)"  # `true` limits the setting to this transaction.
             cursor.execute(f"SELECT current_setting('lock_timeout'), {set_limit}", [f"{LOCK_WAIT_SECONDS}s"])
             own_limit = cursor.fetchone()[0]
             # RETURNING restores the limit once the row is locked. After an error, the rollback does.
@@ -62,7 +63,8 @@ def store_result(connection: BaseDatabaseWrapper, record: CompletionRecord, resu
     table, key = _quoted_names(connection)
     used_at = connection.ops.adapt_datetimefield_value(record.used_at)
     with connection.cursor() as cursor:
-        # After a deadlock, MySQL continues in a new transaction. The record then lacks this attempt's `used_at`.
+        # After a deadlock, MySQL rolls back and continues in a new transaction. That undoes the `used_at` which
+        # `lock_record` has written, so this statement then finds no row.
         cursor.execute(
             f"UPDATE {table} SET result = %s, attempt_id = %s WHERE {key} = %s AND used_at = %s AND result IS NULL",
             [result, attempt_id, record.key, used_at],

@@ -17,7 +17,7 @@ from orbit_sdk.tasks.call_types import CallTypes
 if TYPE_CHECKING:
     from orbit_sdk.contrib.django.compat import DjangoTask, TaskResult
 
-_cached_types = lru_cache(HELLO_HANDLERS_MAX)(CallTypes)
+_cached_types = lru_cache(HELLO_HANDLERS_MAX)(CallTypes)  # The cache has room for as many tasks as one worker can have.
 
 
 def types_of(task: "DjangoTask") -> CallTypes:
@@ -28,6 +28,7 @@ def types_of(task: "DjangoTask") -> CallTypes:
 def encoded(task: "DjangoTask", call: Call) -> Call:
     """Return the call as it is stored. Raises TypeError, as Django does for an argument that is not JSON."""
     try:
+        # `payload` returns the converted `args` and `kwargs`, and `typed` if any argument needed converting.
         return replace(call, **types_of(task).payload(call.args, call.kwargs))
     except InvalidRequest as error:
         raise TypeError(f"{task.module_path}: {str(error).removeprefix('payload.')}") from None
@@ -41,6 +42,7 @@ def restore_arguments(result: "TaskResult", call: Call, *, must_fit: bool = Fals
     if call.typed:
         types = types_of(result.task)
         restore = types.arguments if must_fit else types.readable_arguments
+        # `wrapped_arguments` marks the arguments that `typed` lists, and `restore` converts the marked ones.
         args, kwargs = restore(*wrapped_arguments(result.args, result.kwargs, call.typed))
         result.args[:] = args
         result.kwargs.update(kwargs)

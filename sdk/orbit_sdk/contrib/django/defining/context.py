@@ -18,7 +18,7 @@ from orbit_sdk.internals.django import open_blocks
 from orbit_sdk.worker.handling.context import AttemptState, Context
 from orbit_sdk.worker.workflows.step_options import StepRunner
 
-_WAITS = ("sleep", "wait_for", "wait_for_any", "gather")
+_WAITS = ("sleep", "wait_for", "wait_for_any", "gather")  # the methods of `Context` that can suspend the task
 _IN_TRANSACTION = (
     "%s is inside transaction.atomic(). A wait rolls that block back, and a rollback does not undo a recorded step. "
     "Open the transaction inside the step's function instead."
@@ -55,6 +55,8 @@ class OrbitTaskContext(TaskContext):  # type: ignore[misc]  # The stubs omit tha
     def _run_step(self, step: Callable[..., Any], name: str, /, *args: Any, **kwargs: Any) -> Any:
         """Call `step`, a method of the worker's context, with the additions for Django."""
         self._warn_if_in_transaction(f"The step {name!r}")
+        # `AttemptState` gives access to the context's private state. In an async task, `adapt_steps` makes the worker
+        # pass each step's function through the wrapper.
         if AttemptState(self._context).steps.in_coroutine:
             AttemptState(self._context).adapt_steps(_outside_event_loop)
         return step(name, *args, **kwargs)

@@ -21,13 +21,13 @@ _DETAILS = ("state", "error", "result_id")
 
 def follower_of(task: "DjangoTask", backend: HasOptions) -> OrbitTask | None:
     """Return the task's `on_failure` task, if it has one. Raises ConfigError."""
-    wanted = options_of(task, backend).on_failure
+    wanted = options_of(task, backend).on_failure  # a task, its dotted path or None
     if wanted is None:
         return None
     follower = known_task(wanted) if isinstance(wanted, str) else wanted
     if not isinstance(follower, OrbitTask):
         raise ConfigError(f"on_failure must be a Django task on Orbit or its dotted path, not {wanted!r}")
-    # A pattern in TASK_OPTIONS can match the follower too, whose failures would then never end.
+    # A pattern in TASK_OPTIONS can match the follower too. As its own follower, it could fail and follow forever.
     return None if follower.module_path == task.module_path else follower
 
 
@@ -58,4 +58,5 @@ def _signature(task: "DjangoTask") -> Signature:
 
 def _positional_names(signature: Signature) -> list[str]:
     parameters = signature.parameters.values()
+    # The kinds are ordered, so this also includes positional-only parameters.
     return [parameter.name for parameter in parameters if parameter.kind <= Parameter.POSITIONAL_OR_KEYWORD]

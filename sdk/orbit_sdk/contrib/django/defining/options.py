@@ -41,6 +41,8 @@ def options_of(task: "DjangoTask", backend: HasOptions | None = None) -> TaskOpt
     settings = (backend or task.get_backend()).options
     options = _before_defaults(task, settings)
     options = _with_defaults(options, _defaults(settings), task)
+    # `using()` records on the task which options it has turned off, and which tags it has added. Only an OrbitTask has
+    # these attributes.
     options = options.without(getattr(task, "_cleared", ()))
     added_tags = getattr(task, "_added_tags", ())
     if not added_tags:
@@ -51,7 +53,8 @@ def options_of(task: "DjangoTask", backend: HasOptions | None = None) -> TaskOpt
 def retry_on_applies_on_request(task: "DjangoTask", backend: HasOptions) -> bool:
     """Whether the task keeps its `retry_on` in a call with `using(retry=RetryPolicy.on_request())`.
 
-    It keeps a list of its own. A list from `DEFAULTS` applies only if `DEFAULTS` also retries on request.
+    Under that policy, only `Retry` and the exceptions in `retry_on` repeat a task. A `retry_on` from the decorator or
+    `TASK_OPTIONS` is kept. One from `DEFAULTS` applies only if `DEFAULTS` also has that policy.
     """
     settings = backend.options
     return _before_defaults(task, settings).retry_on is not None or _retries_on_request(_defaults(settings))
@@ -61,7 +64,7 @@ def _before_defaults(task: "DjangoTask", settings: Mapping[str, Any]) -> TaskOpt
     """Return the task's own options, completed by the matching entries of `TASK_OPTIONS`."""
     options = own_options(task)
     for pattern in _matching_patterns(settings, task.module_path):
-        options = options.over(_options_for_pattern(settings, pattern))
+        options = options.over(_options_for_pattern(settings, pattern))  # The options so far win over the pattern's.
     return options
 
 
@@ -103,7 +106,7 @@ def unused_patterns(settings: Mapping[str, Any], paths: Iterable[str]) -> list[s
 
 def _with_defaults(options: TaskOptions, defaults: TaskOptions, task: "DjangoTask") -> TaskOptions:
     """Complete the options with the defaults. A default that the task cannot use is left out, and is no error."""
-    usable = defaults.given()
+    usable = defaults.given()  # a dictionary of the options that are set
     if not usable:
         return options
     # `merged` is a live view. A default that is removed from `usable` no longer counts for the rules after it.
@@ -119,7 +122,7 @@ def _with_defaults(options: TaskOptions, defaults: TaskOptions, task: "DjangoTas
     if options.reconcile is None:
         usable.pop("reconcile_after", None)
     elif not _retries_on_request(defaults):
-        usable.pop("retry", None)  # With retries, a crash would repeat the task without asking.
+        usable.pop("retry", None)  # With retries, a crash would repeat the task without asking `reconcile`.
     if options.unique or options.sequence_key is not None:
         usable.pop("debounce", None)
     if options.debounce is not None:

@@ -5,8 +5,10 @@ There are two shapes, and tasks of both may be queued at any time:
     {"id": …, "args": […], "kwargs": {…}, "priority": …}    sent through the outbox; `id` is the id of the result
     {"args": […], "kwargs": {…}, "priority": …}             submitted directly; the result has Orbit's task id
 
-A call with arguments that had to be converted to JSON also has `typed`; see `encoding.typed_marks`.
-Do not add members to the payloads of other calls. Deployed workers refuse members that they do not know, and a repeated
+A call with arguments that had to be converted to JSON also has `typed`, which lists their positions and names.
+"Alias" has two meanings here: a backend's name in TASKS, and a task's former name in its option `aliases`.
+
+Do not add members to ordinary payloads. Deployed workers refuse members that they do not know, and a repeated
 key is the same task only while its payload is equal. A worker reads any other data from the outbox entry or from Orbit.
 A payload that an operator has written by hand may omit `priority`.
 """
@@ -28,7 +30,8 @@ EXPECTED = 'the payload must be {"args": […], "kwargs": {…}}, with or withou
 _REQUIRED = {"args", "kwargs"}
 _PRIORITIES = range(-100, 101)
 
-# Every task that a backend has validated, by alias and module path. Backends are made per thread; tasks are not.
+# Every task that a backend has validated, by backend alias and module path. This is not kept in the backend, because
+# Django creates one of those for each thread.
 DECLARED_TASKS: dict[tuple[str, str], "DjangoTask"] = {}
 
 

@@ -1,5 +1,8 @@
 """Maps Django's priorities, −100 to 100, to the levels of an Orbit namespace. In both, larger is more urgent.
 
+Under the policy STRICT, levels run from −9 to 9, and a higher one always goes first. Under AGED, they run from 0 to 9,
+and a task that has waited long enough overtakes more urgent ones.
+
 The steps are finest near 0, because projects mostly use small numbers. An AGED namespace has no level below 0, so
 there the default priority is level 1, which leaves level 0 for negative priorities. If the policy is not known, the
 default stays at 0: in a STRICT namespace, level 1 would always outrank the default of every other client.
@@ -20,7 +23,7 @@ def orbit_priority(priority: int, policy: Policy | None) -> int:
     if policy is Policy.STRICT:
         return level if priority >= 0 else -level
     if priority > 0:
-        return max(level, _AGED_DEFAULT + 1)
+        return max(level, _AGED_DEFAULT + 1)  # A positive priority must outrank the default.
     return _AGED_DEFAULT if priority == 0 and policy is Policy.AGED else 0
 
 
@@ -28,4 +31,5 @@ def possible_levels(priority: int) -> list[int]:
     """Return every level that a stored task with this priority can have, whichever process or release enqueued it."""
     linear = round(priority * AGED_PRIORITY_MAX / 100)  # the mapping of earlier releases
     current = [orbit_priority(priority, policy) for policy in (*Policy, None)]
+    # Earlier releases used `linear` under STRICT, and otherwise raised it to at least 0. Duplicates are dropped.
     return list(dict.fromkeys([max(0, linear), linear, *current]))

@@ -3,7 +3,9 @@
 A *submission* is the request that creates a task in Orbit. Orbit and the outbox refuse a repeated idempotency key
 unless the submissions are equal. But one call has several *forms*: its payload has an `id` only if it went through the
 outbox, and its priority level depends on the release and on whether the process knew the namespace's policy. A deploy
-can also change the task's name and options.
+can also change the task's name and options. A `Definition` records which of those differences are no conflict.
+
+A parameter `task` is a Django task or, if its type is `SubmitTask`, a submission.
 """
 
 import hashlib
@@ -53,6 +55,7 @@ def submission_of(
     parameters = task_parameters(task)
     if options.unique is True and task.get_backend().options.get("MIDDLEWARE"):
         parameters = parameters.behind_middleware()  # Middleware may insert arguments, which shifts the caller's.
+    # It adds the options, and calls key functions with the arguments.
     return options.apply(submission, call.args, call.kwargs, parameters)
 
 
@@ -66,6 +69,7 @@ def check_arguments(
     """Raise TypeError if the task's function certainly cannot be called with these arguments."""
     if not _checks_arguments.get():
         return
+    # A subclass of Django's task overrides `call`.
     has_own_call = type(task).call.__module__ not in ("django.tasks.base", "django_tasks.base")
     if has_own_call or backend.options.get("MIDDLEWARE"):  # Either can change the arguments in any way.
         return
@@ -97,11 +101,12 @@ def aware_run_after(task: "DjangoTask") -> datetime | None:
 
 def other_forms(key: str, task: SubmitTask) -> list[SubmitTask]:
     """Return the other submissions that mean the same call under `key`. There are none unless it is a Django task."""
-    call = read_payload(decode(encode_text(task.payload)))  # the relay has the payload's numbers as text
-    if call is None or "priority" not in task.payload:  # An App task has none.
+    # A relay keeps the payload's numbers as text. Encoding and decoding turns them into numbers again.
+    call = read_payload(decode(encode_text(task.payload)))
+    if call is None or "priority" not in task.payload:  # An App task's payload has no priority.
         return []
     direct = {name: value for name, value in task.payload.items() if name != "id"}
-    through_outbox = {"id": hashlib.sha256(key.encode()).hexdigest()[:32], **direct}
+    through_outbox = {"id": hashlib.sha256(key.encode()).hexdigest()[:32], **direct}  # The id is the key's reference.
     levels = possible_levels(call.priority)
     forms = []
     for payload in (direct, through_outbox):
@@ -121,7 +126,7 @@ def definition_of(task: "DjangoTask", options: TaskOptions) -> Definition:
     declared = declared_task(task.module_path) or task
     declared_options = options_of(declared, task.get_backend())
     overridden = []
-    for name in (*CALL_NAMES, *SEQUENCE_NAMES):
+    for name in (*CALL_NAMES, *SEQUENCE_NAMES):  # the options that `using()` can set
         if getattr(options, name) != getattr(declared_options, name):
             overridden.append(name)
     if task.queue_name != declared.queue_name:
@@ -154,4 +159,5 @@ def find_same_call(
             continue
     if not isinstance(task.payload, dict) or not is_call(task.payload):
         return None
+    # No form has matched. The call may still differ only by what a deploy has changed.
     return find_earlier_call(client, key, task, definition or _definition_of_entry(task), deadline=deadline)

@@ -46,7 +46,7 @@ from orbit_sdk.tasks.tags import Tags, TagSources, checked_sources
 T = TypeVar("T", bound=DjangoTask)
 
 _DJANGO_CALL_NAMES = ("priority", "queue_name", "run_after", "backend")
-TEST_BACKEND_MODULES = frozenset(
+TEST_BACKEND_MODULES = frozenset(  # the modules of Django's ImmediateBackend and DummyBackend, in either library
     f"{package}.backends.{module}" for package in ("django.tasks", BACKPORT) for module in ("immediate", "dummy")
 )
 _NOT_OPTIONS = ("func", "run_after", "_cleared", "_added_tags")  # fields that a user does not pass to the decorator
@@ -84,7 +84,8 @@ class _DeferrableTask(DeferredFields, Subscriptable, DjangoTask):
 class OrbitTask(_DeferrableTask, Schedulable):
     """A Django task with Orbit's options.
 
-    The fields hold the values as they were given, without those from the settings. See `task` for their meaning.
+    The fields hold the values as they were given, without those from the settings. The decorator `task` documents
+    them. None means that an option is not set.
     """
 
     key: Any = None
@@ -124,7 +125,7 @@ class OrbitTask(_DeferrableTask, Schedulable):
 
     def __post_init__(self) -> None:
         with as_invalid_task(self):
-            options = own_options(self)
+            options = own_options(self)  # It validates the fields.
             if not isinstance(self.priority, Number):  # Django's own check would fail with a TypeError.
                 raise ConfigError(f"priority must be a whole number from -100 to 100, not {self.priority!r}")
         # Validation has turned these lists into tuples, which keep the task hashable.
@@ -133,13 +134,13 @@ class OrbitTask(_DeferrableTask, Schedulable):
         object.__setattr__(self, "schedule", options.schedule)
         object.__setattr__(self, "ignore_in_keys", options.ignore_in_keys)
         object.__setattr__(self, "tags", options.tags)
-        # Not `super()`: a dataclass with slots is not the class that this function was written in.
+        # `super()` would fail: `slots=True` creates a new class, and `super()` still refers to the original one.
         Task.__post_init__(self)
 
     if not TYPE_CHECKING:  # A type checker would accept every misspelled attribute.
 
         def __getattr__(self, name: str) -> Any:
-            if name in DJANGO_TASK_METHODS:
+            if name in DJANGO_TASK_METHODS:  # It maps Celery's methods, such as `delay`, to advice.
                 raise AttributeError(f"A Django task has no method {name}(). {DJANGO_TASK_METHODS[name]}.")
             return DeferredFields.__getattr__(self, name)
 
@@ -165,7 +166,8 @@ class OrbitTask(_DeferrableTask, Schedulable):
                 raise ConfigError(f"run_after must be a datetime, such as timezone.now() + delay, not {run_after!r}")
 
         for_orbit = {name: changes[name] for name in (*CALL_NAMES, *SEQUENCE_NAMES) if changes.get(name) is not None}
-        # What an earlier `using()` turned off stays off, unless this call sets it.
+        # `cleared_by` returns the options that None turns off. Those of an earlier `using()` are passed as None again,
+        # so they stay off unless this call sets them.
         cleared = cleared_by(dict.fromkeys(self._cleared) | changes)
         for name in cleared:
             for_orbit[name] = None
@@ -203,6 +205,7 @@ class OrbitTask(_DeferrableTask, Schedulable):
             raise InvalidTaskError(f"{self.module_path}: TASKS[{self.backend!r}] does not support schedules")
 
     async def _in_thread(self, function: Callable[[], None]) -> None:
+        """Run a blocking call for the async methods of `Schedulable`, which provides `set_schedule` and the like."""
         await sync_to_async(function)()
 
     def get_result(self, result_id: str, *, refresh: bool = True) -> Any:

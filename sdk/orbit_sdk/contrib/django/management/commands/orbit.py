@@ -10,6 +10,9 @@ development server. `handle` chooses one of these roles for the process:
   whenever the code changes.
 
 The Celery integration subclasses the command, and overrides its public methods and those that print.
+
+Two kinds of thing are called a guard: `guard_connections` keeps database statements from hanging, and the objects from
+`guard_for` and `development_guard` refuse a database that the server must not take tasks from, such as a copy.
 """
 
 import logging
@@ -66,8 +69,9 @@ class Command(ServiceCommand):
         "With DEBUG and either node, restart the worker when the code changes."
     )
 
-    starts_node = True  # for the NODE option, and in development if no Orbit is configured
-    reloads = True  # with DEBUG
+    # Whether the command starts a server: that of NODE, or a development server if none is configured.
+    starts_node = True
+    reloads = True  # With DEBUG, restart the worker when the code changes.
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument("--backend", default="default", help="backend alias in TASKS")
@@ -102,9 +106,10 @@ class Command(ServiceCommand):
             repeat_in_children(_log_to_console, level=options["loglevel"])
         # After call_command(), the calling program decides what happens to its process.
         is_program = is_from_command_line(self)
+        # `as_command` makes the exit of the process wait for the worker's reports.
         with process_exit.as_command(self.exit_status) if is_program else nullcontext(), command_errors():
             processes = ProcessOptions(options["processes"], options["max_tasks"], options["max_memory"])
-            supervised = SupervisedProcess.attach(processes)
+            supervised = SupervisedProcess.attach(processes)  # None unless a supervisor has started this process
             needs_node = connection.needs_development_node(orbit_backend(options["backend"]).options)
             is_development = self.starts_node and settings.DEBUG and needs_node
             if supervised is not None:
@@ -126,6 +131,7 @@ class Command(ServiceCommand):
         else:
             node = self.run_node(options)
         with (
+            # It replaces this process if the worker is stuck.
             restarting_when_stuck(command_line()) if is_program else nullcontext(),
             self._prepared(options, runs_worker=not processes.need_supervisor) as libraries,
             serving_health(options["health_addr"]) as health,
@@ -142,11 +148,11 @@ class Command(ServiceCommand):
         thread even to close a connection.
         """
         with self.start_libraries(options, runs_worker=runs_worker) as libraries:
-            notice = patching_notice()
+            notice = patching_notice()  # a warning if a library such as gevent has patched the process
             if notice:
                 self._warn(notice)
             guard_connections()
-            stop_with_reloader()
+            stop_with_reloader()  # If a reloader has started this process, it drains once that parent is gone.
             yield libraries
 
     @contextmanager
@@ -222,7 +228,7 @@ class Command(ServiceCommand):
         if sys.platform == "win32":
             raise CommandError("The development node does not run on Windows. Use WSL 2 or a container.", returncode=2)
         guard = development_guard(alias)
-        admit_worker(guard)
+        admit_worker(guard)  # It raises ConfigError if the guard objects.
         notice = guard.notice()
         if notice:
             self._warn(notice)
@@ -264,12 +270,13 @@ class Command(ServiceCommand):
             admit_worker(guard_for(service.client.credentials, options["backend"]))
             service.warn_if_policy_differs()
             worker = _create_worker(service, options)  # For a supervisor, this only checks the configuration.
-            wait_seconds = PATIENCE_SECONDS if options["burst"] else math.inf
+            wait_seconds = PATIENCE_SECONDS if options["burst"] else math.inf  # how long to wait for Orbit
             service.apply_queue_limits(wait_seconds=wait_seconds)
-            service.watch_failures(wait_seconds=wait_seconds)
+            service.watch_failures(wait_seconds=wait_seconds)  # It puts `on_failure` into effect before any task runs.
             if connection.is_development_node(service.client.credentials):
                 self._list_queues(service)
             has_relay = not options["no_relay"] and service.may_relay()
+            # `burst` sends the outbox itself, and drains the worker once no work is left.
             burst = service.burst(worker, health, has_relay=has_relay) if options["burst"] else None
             jobs = service.background_jobs(
                 health,
@@ -279,12 +286,13 @@ class Command(ServiceCommand):
                 is_draining=lambda: worker.is_draining,
             )
             release_connections()
+            # The health checks cover the worker, and the relay if it runs as a background job.
             with health.watching(worker=True, relay=has_relay and burst is None):
                 if processes.need_supervisor:
                     log = EventLog(quiet=False, as_json=options["json"])
                     supervisor = Supervisor(command_line(), processes.processes or 1, log, worker, health.record_beat)
                     if burst is not None:
-                        share_name(worker)
+                        share_name(worker)  # The children get this name, by which `burst` finds their running tasks.
                         jobs.append(partial(burst.run, drain=supervisor.drain))
                     with in_background(*jobs, on_failure=supervisor.drain):
                         supervisor.run()
@@ -299,7 +307,7 @@ class Command(ServiceCommand):
                     worker.on_beat = health.record_beat
                     with (
                         in_background(*jobs, on_failure=worker.drain),
-                        service.discovering_tasks(worker),
+                        service.discovering_tasks(worker),  # It adds tasks that the worker did not know at its start.
                         service.serving(worker),
                     ):
                         self.run_worker(worker, options)

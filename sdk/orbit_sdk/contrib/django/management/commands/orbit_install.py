@@ -61,8 +61,10 @@ class Command(BaseCommand):
             if not is_published():
                 advice += ". Orbit is not on a package index"
             objections.append(f"cannot find Orbit's server: {reason}. {advice}")
+        # A missing NODE or PYTHON is already among the objections. Those tests only narrow the types.
         if objections or node is None or node.python is None:
             raise ConfigError(".\nAlso, ".join(objections))
+        # pip's requirement includes the driver for the server's database, which by default is of the project's kind.
         requirement = source.requirement(server_extras(node.database_url or derived_database().vendor, *extras))
         self.stdout.write(f"orbit: installing {requirement}")
         self.stdout.flush()
@@ -81,5 +83,5 @@ def _objections_to_node(alias: str, node: NodeOptions | None) -> Iterator[str]:
         objection = objection_to_python(node.python)
         if objection:
             yield objection
-    if node is not None and not node.is_embedded:
+    if node is not None and not node.is_embedded:  # An embedded server is one that `manage.py orbit` runs.
         yield f'TASKS[{alias!r}] runs no server: it has NODE["URL"] but no NODE["DATABASE_URL"]'

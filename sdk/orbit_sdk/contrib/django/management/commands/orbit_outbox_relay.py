@@ -63,26 +63,27 @@ class Command(ServiceCommand):
         guard_connections()
         retention = None if options["prune_after"] is None else timedelta(days=options["prune_after"])
         with (
-            stop_signals() as signals,
+            stop_signals() as signals,  # a list to which each stop signal's number is added
             command_errors(),
             serving_health(options["health_addr"]) as health,
             _client(options["backend"]) as client,
         ):
-            make_missing_queues(client)
+            make_missing_queues(client)  # From now on, the client creates queues that do not exist.
             guard = guard_for(client.credentials, options["backend"], options["database"])
             relay = Relay(
                 client,
                 using=options["database"],
                 batch=options["batch"],
                 backend=options["backend"],
-                before_round=guard.require_original,
+                before_round=guard.require_original,  # It raises ConfigError if the database is a copy.
             )
             if options["retry_refused"]:
                 self.stdout.write(f"{relay.retry_refused()} refused entries will be sent again")
             if options["once"]:
-                with own_statements():
+                with own_statements():  # It limits the time of each statement.
                     self._send_due(relay, retention, signals)
             else:
+                # a job that tries a new connection after trouble with the database
                 watch = DatabaseWatch(options["database"])
                 self._keep_sending(relay, watch, options["interval"], retention, health, signals)
 
@@ -114,10 +115,12 @@ class Command(ServiceCommand):
             outcome = relay.run_once()
             self._report(outcome)
             has_made_progress = outcome.seen != outcome.later  # `later` counts the entries left for a retry.
+            # A round also erases the arguments of some sensitive entries.
             if not has_made_progress and not outcome.has_more_to_erase:
                 break
         while retention is not None and not signals:
-            if not relay.prune_sent(timezone.now() - retention):
+            deleted_count = relay.prune_sent(timezone.now() - retention)
+            if not deleted_count:
                 break
 
     def _report(self, outcome: RoundResult | Exception) -> None:
@@ -151,5 +154,5 @@ def _client(alias: str | None) -> AbstractContextManager[OrbitClient]:
         options = options_by_alias[alias]
     else:
         raise ConfigError(f"--backend: TASKS has no OrbitBackend with the alias {alias!r}")
-    shared = options.get("CLIENT") or in_memory.orbit
+    shared = options.get("CLIENT") or in_memory.orbit  # Neither belongs to this command, so it is not closed.
     return nullcontext(shared) if shared else create_client(options)

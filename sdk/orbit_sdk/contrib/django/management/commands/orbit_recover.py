@@ -2,6 +2,9 @@
 
 A restored Orbit database lacks the tasks that were accepted after the backup, but the outbox still has their entries.
 This command exports those to files, from which the server recovers the tasks.
+
+`alias` names a backend in TASKS, and `using` the outbox's database. A *node* is the server of a backend's NODE option.
+The `ProjectGuard` knows whether the project's database is the original or a copy, which a restored one looks like.
 """
 
 import json
@@ -87,6 +90,8 @@ class Command(DatabaseCommand):
             )
         node = nodes[alias]
         command = [*server_command(node), "orbit_recover", *flags, *_identity_arguments(node, guard)]
+        # The namespace for each destination whose server uses the same database. A node's `name` is
+        # APPLICATION/NAMESPACE.
         namespaces = {
             destination_of(name): other.name for name, other in nodes.items() if other.database_url == node.database_url
         }
@@ -97,6 +102,7 @@ class Command(DatabaseCommand):
                     _export(path, using, destination)
                     command.append(f"--outbox={namespace}={path}")
             environ = server_environment(node, node.port)
+            # The fingerprint identifies the project's outbox to the server.
             environ[OUTBOX_VARIABLE] = json.dumps([node.application, node.namespace, guard.outbox_fingerprint()])
             done = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)  # noqa: S603
         has_recovered = done.returncode in FINISHED_STATUSES and "--dry-run" not in flags and "--resume" not in flags
@@ -105,7 +111,7 @@ class Command(DatabaseCommand):
         self.stdout.write(done.stdout, ending="")
         if done.returncode:
             message = done.stderr.strip().removeprefix("CommandError: ") or "the command was interrupted; run it again"
-            raise CommandError(message, returncode=max(done.returncode, 1))
+            raise CommandError(message, returncode=max(done.returncode, 1))  # A signal gives a negative status.
         self.stderr.write(done.stderr, ending="")
 
 
@@ -131,12 +137,15 @@ def _export(path: Path, using: str, destination: str) -> None:
 
 
 def _entries(using: str, destination: str) -> Iterator[ExportedEntry]:
+    # An entry that was refused only until an upgrade will still be sent, so it counts as pending.
     is_sent_or_pending = ~Q(state=OutboxState.REFUSED) | ENTRY_AWAITS_UPGRADE
     entries = OutboxEntry.objects.using(using).filter(is_sent_or_pending, destination=destination)
     last_id = 0
     while page := list(entries.filter(pk__gt=last_id).order_by("pk")[:PAGE_ENTRIES]):
         for entry in page:
             enqueued_at = entry.created_at.astimezone(UTC).isoformat()
+            # Before 1.6, an entry's delay and deadline counted from its acceptance. The form of the hash shows such an
+            # entry.
             from_acceptance = counts_from_acceptance(entry.fairness_hash)
             yield ExportedEntry(entry.key, entry.request, entry.task_id, enqueued_at, from_acceptance)
         last_id = page[-1].pk

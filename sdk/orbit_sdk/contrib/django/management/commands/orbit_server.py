@@ -31,7 +31,7 @@ class Command(DatabaseCommand):
 
     def handle(self, *args: Any, backend: str, server_arguments: list[str], **options: Any) -> None:
         try:
-            require_platform()
+            require_platform()  # It raises ConfigError on Windows.
             server, environ = _server_command(backend, server_arguments)
         except ConfigError as error:
             raise CommandError(str(error), returncode=2) from None
@@ -53,7 +53,7 @@ def _server_command(alias: str, arguments: list[str]) -> tuple[Sequence[str], di
     )
     if node is None and settings.DEBUG and not uses_other_server:
         return DevelopmentNode(project_folder().name).server_command()
-    if node is None or not node.is_embedded:
+    if node is None or not node.is_embedded:  # An embedded server is one that `manage.py orbit` runs.
         raise ConfigError(f'TASKS[{alias!r}] has no NODE["DATABASE_URL"] in its OPTIONS')
     if node.is_derived and arguments[:1] == ["migrate"]:
         create_derived_database()

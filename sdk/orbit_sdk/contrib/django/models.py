@@ -2,6 +2,9 @@
 
 The outbox stores submissions, cancels and signals, which are committed together with the project's own data. A *relay*
 sends them to Orbit afterwards. The other tables are the bookkeeping of the project's workers.
+
+An entry that is canceled before it is sent gets the state REFUSED too, with one of the error codes below. So does a
+*superseded* entry: one that a newer call of its debounce group has replaced.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ OptionalText: TypeAlias = "models.Field[str | None, str | None]"
 Timestamp: TypeAlias = "models.Field[datetime, datetime]"
 
 # Error codes of a REFUSED entry that was canceled before it was sent. Relays of every release skip REFUSED entries.
-CANCELING = "CANCELING"  # A relay may have sent it already. The cancel command finds out.
+CANCELING = "CANCELING"  # A relay may have sent the entry already. Delivering the cancel command will show that.
 CANCELED = "CANCELED"  # Orbit does not have the task. A superseded entry has this code too.
 CANCEL_REFUSED = "CANCEL_REFUSED"  # The relay was not permitted to check whether Orbit has the task.
 
@@ -25,8 +28,8 @@ CANCEL_REFUSED = "CANCEL_REFUSED"  # The relay was not permitted to check whethe
 class OutboxState(models.TextChoices):
     """An entry is PENDING until its outcome is known.
 
-    A REFUSED entry becomes PENDING again if someone resends it, or if it only waited for an upgrade (see
-    `outbox/old_refusals.py`).
+    A REFUSED entry becomes PENDING again if someone resends it, or if it was refused only because a relay or
+    the server was too old for it (see `outbox/old_refusals.py`).
     """
 
     PENDING = "PENDING", "Pending"
@@ -112,7 +115,8 @@ class OutboxEntry(models.Model):
 class OutboxTag(models.Model):
     """One tag of an entry, so that a call can be found before it has reached Orbit."""
 
-    digest: Text = models.CharField(max_length=32, help_text="of the tag")  # The collation may ignore case.
+    # A digest is stored instead of the tag, because the database's collation may ignore case.
+    digest: Text = models.CharField(max_length=32, help_text="of the tag")
     # Not a foreign key, because the relays of earlier releases delete entries without knowing this table.
     entry_id: models.BigIntegerField[int, int] = models.BigIntegerField(db_index=True)
 
@@ -123,7 +127,7 @@ class OutboxTag(models.Model):
 
 
 class OutboxPlace(models.Model):
-    """The position of an unsent entry in its sequence (see `orbit_sdk.shared.outbox.sequences`)."""
+    """Lists an unsent entry under its sequence. Relays send a sequence's entries in the order of their IDs."""
 
     id: models.BigIntegerField[int, int] = models.BigIntegerField(primary_key=True, help_text="of the entry")
     digest: Text = models.CharField(max_length=32, help_text="of the destination and the sequence key")
@@ -179,8 +183,8 @@ class OutboxCommand(models.Model):
 class FeedPosition(models.Model):
     """The project's position in Orbit's event feed, used for `on_settled`. Each destination has one row.
 
-    Each task with `on_failure` has a row too. Its `cursor` is a time, from which the task's refused and canceled
-    entries count (see `worker/failed_entries.py`).
+    Each task with `on_failure` has a row too. Its `cursor` is a time: only entries that were refused or canceled
+    from then on cause a call of `on_failure` (see `worker/failed_entries.py`).
     """
 
     cursor: Text = models.TextField()  # The cursor of the last processed event.
@@ -202,7 +206,10 @@ class JobLease(models.Model):
 
 
 class CompletionRecord(models.Model):
-    """The result of an atomic task or step, committed together with its writes."""
+    """The result of an atomic task or step, committed together with its writes.
+
+    A row without a `result` records no work. Its `fences` can keep interrupted attempts from committing later.
+    """
 
     key: Text = models.CharField(max_length=64, primary_key=True, help_text="a digest of the origin and the step")
     origin_time: models.BigIntegerField[int, int] = models.BigIntegerField(

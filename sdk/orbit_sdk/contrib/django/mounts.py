@@ -24,10 +24,14 @@ def has_project_login() -> bool:
 
 
 def mounted_path(alias: str | None) -> str | None:
-    """Return the path of the backend's site, such as `/orbit/`, if it has a usable one. None means the main alias."""
+    """Return the path of the backend's site, such as `/orbit/`, or None if it has no usable one.
+
+    An `alias` of None means the main backend.
+    """
     if not has_project_login():
         return None
     for mount in mounts():
+        # Aliases with the same connection to Orbit have the same destination, and so share a site.
         if destination_of(mount.alias) == destination_of(alias):
             return mount.path
     return None
@@ -40,7 +44,7 @@ def mounts() -> Iterator[Mount]:
     for namespace, alias in _mounts(get_resolver(get_urlconf()), "", None):
         try:
             yield Mount(reverse(f"{namespace}index"), namespace.removesuffix(":"), alias)
-        except NoReverseMatch:  # The prefix has parameters.
+        except NoReverseMatch:  # The path of the `include()` has parameters, so it is not fixed.
             continue
 
 

@@ -58,6 +58,7 @@ def check_unread_outboxes(app_configs: Any, databases: Any = None, **kwargs: Any
 
 def _tenant_apps() -> dict[str, Sequence[str]]:
     """Return the apps that are installed in the tenants' schemas, by the name of the setting that lists them."""
+    # TENANT_TYPES and TENANT_APPS are settings of django-tenants, and TENANTS is that of django-pgschemas.
     setting = "TENANT_TYPES" if getattr(settings, "HAS_MULTI_TYPE_TENANTS", False) else "TENANTS"
     kinds = getattr(settings, setting, None)
     apps_by_setting = {}
@@ -112,6 +113,7 @@ def _check_unread_entries(alias: str) -> Iterator[CheckMessage]:
         command = f"manage.py orbit_outbox_relay --database {alias}"
         backend = alias_in(destination)
         hint = f"Run `{command}`." if backend == MAIN else f"Run `{command} --backend {backend}`."
+        # A destination is an alias in TASKS, or MAIN. This suffix reserves its entries for the development server.
         if destination.endswith(DEVELOPMENT):
             hint = f"They are for the development server, so use its settings. {hint}"
         elif destination not in (MAIN, *map(destination_of, orbit_backends())):

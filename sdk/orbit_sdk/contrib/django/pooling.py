@@ -7,7 +7,8 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from orbit_sdk.worker.databases.sharing import SharedConnection
 
-# The one connection that the frequent background jobs share. The relay has its own.
+# One connection to the outbox's database, which the frequent background jobs of a worker borrow in turn. The relay
+# has its own.
 job_connection = SharedConnection(lambda: router.db_for_write(apps.get_model("orbit_outbox", "OutboxEntry")))
 
 
@@ -20,7 +21,7 @@ def release_connections() -> None:
 def release_pooled_connections() -> None:
     """Return this thread's pooled connections, except those in a transaction. Call it before the thread waits.
 
-    A connection without a pool stays open, because every poll would otherwise have to connect.
+    A connection without a pool stays open, because a job that polls would otherwise have to connect each time.
     """
     for connection in connections.all(initialized_only=True):
         if connection.settings_dict["OPTIONS"].get("pool"):
@@ -42,5 +43,6 @@ def close_pools() -> None:
 
 
 def _close_if_idle(connection: BaseDatabaseWrapper) -> None:
+    """Close an open connection unless it may be in a transaction. Closing a pooled one returns it to its pool."""
     if connection.connection is not None and not connection.in_atomic_block and connection.autocommit:
         connection.close()

@@ -2,6 +2,9 @@
 
 `orbit_sdk.app` calls the class methods of `OutboxHandle` to write and find such tasks. Its instances are the handles
 that the caller gets.
+
+The base class `TaskHandle` reads and controls a task through `_reader`, `_control` and `_in_thread`, which are
+overridden here. A sent entry is eventually *pruned*: a relay deletes it from the outbox.
 """
 
 from collections.abc import Callable, Sequence
@@ -54,7 +57,8 @@ class OutboxHandle(TaskHandle[Any]):
         self._deduplicated = deduplicated
         self._app = app
         self.reference = reference
-        # Until then, a missing entry cannot have been pruned: another transaction has yet to commit it.
+        # No entry is pruned sooner than SHORTEST_PERIOD. Before this time, a missing entry therefore means that its
+        # transaction has yet to commit, and the handle keeps waiting for it.
         self._prunable_at = datetime.now(UTC) + SHORTEST_PERIOD
 
     @classmethod
@@ -66,8 +70,9 @@ class OutboxHandle(TaskHandle[Any]):
         try:
             _, created = outbox.get_or_add(entry_key, task, is_new=key is None)
         except outbox.OutboxConflict as conflict:
-            if conflict.entry is None:
+            if conflict.entry is None:  # The key is taken by an entry of another destination.
                 raise
+            # This raises the conflict again, unless the calls differ only in options from the task's `definition`.
             outbox.require_same_call(conflict.entry, [task], definition)
             created = False
         return cls(app, outbox.reference_of(entry_key), deduplicated=not created)
@@ -76,13 +81,16 @@ class OutboxHandle(TaskHandle[Any]):
     def write_many(
         cls, app: App, submissions: Sequence[Submission], legacy_form: LegacyForm, definition: Definition
     ) -> list[TaskHandle[Any]]:
-        """Like `write` for each submission, but all or none."""
+        """Like `write` for each submission, but all or none.
+
+        `legacy_form` converts a task to an older form of the same call, which is no conflict under the same key.
+        """
         entries = []
         for index, (key, task) in enumerate(submissions):
             try:
                 request = outbox.encode_request(task)
             except InvalidRequest as error:
-                prefix_call_index(error, index)
+                prefix_call_index(error, index)  # The message now says which call is invalid.
                 raise
             priority = outbox.sending_priority(task)
             entries.append(NewEntry(key or outbox.new_key(), key is None, request, priority, keys_of(task)))
@@ -97,7 +105,7 @@ class OutboxHandle(TaskHandle[Any]):
         handle = cls(app, result_id)
         entry = outbox.find(result_id)
         task = handle._reader().task(result_id) if entry is None else outbox.decode_request(entry.request)
-        if entry is None or entry.task_id:
+        if entry is None or entry.task_id:  # The task was sent, so a missing entry no longer means uncommitted.
             handle._prunable_at = datetime.now(UTC)
         return Found(handle, task.handler, task.handler_version)
 
@@ -125,7 +133,8 @@ class OutboxHandle(TaskHandle[Any]):
     @property
     def task_id(self) -> str:
         """The Orbit task ID. Raises WaitTimeout if the task has not been sent yet."""
-        return self._wait_until_sent(0)[0]
+        task_id, _seconds_left = self._wait_until_sent(timeout=0)
+        return task_id
 
     @property
     def deduplicated(self) -> bool:
@@ -142,7 +151,7 @@ class OutboxHandle(TaskHandle[Any]):
         slot_waits.warn_if_in_task(timeout)
         try:
             _, seconds_left = self._wait_until_sent(timeout)
-        except ApiError:
+        except ApiError:  # The entry was refused, canceled or superseded.
             newer = outbox.superseded_by(self.reference)
             if newer:
                 raise SupersededInOutbox(self.reference, newer) from None
@@ -154,7 +163,7 @@ class OutboxHandle(TaskHandle[Any]):
         """Cancel the task. If Orbit has it and can be reached, this takes effect at once, even inside a transaction."""
         entry = outbox.find(self.reference)
         if entry is not None and entry.task_id:
-            # If this fails, the request is stored for a relay instead.
+            # If this direct request fails, the base class stores the cancel for a relay, through `_control`.
             with suppress(OutcomeUnknown, Unavailable, ConfigError), without_retries():
                 return DirectControl(self._client, entry.task_id).cancel(reason)
         return super().cancel(reason)
@@ -162,7 +171,7 @@ class OutboxHandle(TaskHandle[Any]):
     def _wait_until_sent(self, timeout: float | None) -> tuple[str, float | None]:
         """Return the Orbit task ID and the remainder of `timeout`, once the task has been sent.
 
-        If there is no entry, it may have been pruned, so Orbit is asked for the task.
+        A missing entry may have been pruned, so Orbit is asked for the task in that case.
         """
         if outbox.find(self.reference) is None:
             try:
@@ -197,6 +206,7 @@ def _state_before_sending(entry: OutboxEntry) -> TaskState | None:
     """Return the state of a task that is only in the outbox, or None if Orbit has accepted or refused it."""
     if entry.superseded_by or entry.error_code == CANCELED:
         return TaskState.CANCELED
+    # CANCELING marks an entry whose cancel no relay has delivered yet. Its task still counts as waiting.
     if not is_pending(entry) and entry.error_code != CANCELING:
         return None
     task = outbox.decode_request(entry.request)

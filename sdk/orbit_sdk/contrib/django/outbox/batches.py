@@ -1,7 +1,9 @@
 """Writes many submissions to the outbox with few statements, all or none.
 
 `add_many` serves bulk enqueues, and `add_new` is the fast path of a single `enqueue()`. Both insert with plain SQL.
-`entries` defines the terms.
+
+An entry's *key* is its idempotency key, and its *request* is the submission as JSON. `alias` names a database, and
+`backend` an alias in TASKS. The module `entries` is imported as `outbox`.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -49,7 +51,7 @@ class NewEntry(NamedTuple):
     is_new: bool
     request: str
     priority: int
-    keys: EntryKeys = NO_KEYS
+    keys: EntryKeys = NO_KEYS  # the columns `fairness_hash` and `burst` (the debounce group); unrelated to `key`
     due_at: datetime | None = None  # by default, the time of the write
 
 
@@ -66,11 +68,12 @@ class Written(NamedTuple):
 
 def request_encoder(template: SubmitTask) -> Callable[[Any], str]:
     """Return a faster `outbox.encode_request` for submissions that differ from `template` only in their payload."""
+    # The payload is the last member of a request, so the text before its value is the same for every call.
     before_payload = outbox.encode_request(replace(template, payload=None)).removesuffix("null}")
 
     def encode(payload: Any) -> str:
         try:
-            text = encode_text(payload, level=2)
+            text = encode_text(payload, level=2)  # The payload is nested inside the request.
         except InvalidJson as error:
             raise InvalidRequest("task", str(error)) from None
         if _size(text) > PAYLOAD_BYTES_MAX:
@@ -90,6 +93,7 @@ def add_many(
     """Write the entries in the current transaction, or in one of their own. Raises OutboxConflict.
 
     `other_forms(index)` gives the other submissions that mean the same call, which are no conflict under its key.
+    Options that come from the task's `definition` cause no conflict either, because a deploy may have changed them.
     """
     alias, destination, now = outbox.database(), destination_of(backend), timezone.now()
     with transaction.atomic(using=alias):
@@ -112,7 +116,7 @@ def add_many(
                 try:
                     _require_same_call(existing, _model(entry, destination, now), index, other_forms, definition)
                 except outbox.OutboxConflict as conflict:
-                    prefix_call_index(conflict, index)
+                    prefix_call_index(conflict, index)  # The message now says which call conflicts.
                     raise
             earlier.append(existing)
     if missing:
@@ -162,7 +166,7 @@ def _require_same_call(
     try:
         outbox.require_same(existing, entry)
     except outbox.OutboxConflict as conflict:
-        if conflict.entry is None:
+        if conflict.entry is None:  # The key is taken by an entry of another destination.
             raise
         outbox.require_same_call(existing, [outbox.decode_request(entry.request), *other_forms(index)], definition)
 
@@ -170,7 +174,7 @@ def _require_same_call(
 def _stored(keys: Sequence[str], alias: str) -> dict[str, OutboxEntry]:
     """Return the stored entries that have these keys, by key."""
     if keys:
-        outbox.begin_writing(alias)
+        outbox.begin_writing(alias)  # On SQLite, a transaction that reads first cannot wait for the write lock.
     found: dict[str, OutboxEntry] = {}
     for first in range(0, len(keys), KEYS_PER_QUERY):
         digests = [outbox.digest_of(key) for key in keys[first : first + KEYS_PER_QUERY]]
@@ -194,11 +198,11 @@ def _insert_unless_taken(
     try:
         with transaction.atomic(using=alias):
             _insert(ordered, alias, destination, now)
-    except IntegrityError:
+    except IntegrityError:  # Another transaction has one of the keys, so the entries are inserted one by one.
         models = [_model(entry, destination, now) for entry in ordered]
         for model in models:
             stored = outbox.get_or_insert(model, alias)
-            if stored is not model:
+            if stored is not model:  # `get_or_insert` returns its argument only if it inserted that.
                 taken[model.key] = stored
     last_calls = {entry.keys.burst: entry.key for entry in entries if entry.keys.burst and entry.key not in taken}
     inserted = [entry for entry in ordered if entry.key not in taken]
@@ -209,7 +213,8 @@ def _insert_unless_taken(
 def _in_lock_order(entries: Sequence[NewEntry], now: datetime) -> list[NewEntry]:
     """Sort as the unique index does, so that transactions with the same keys wait at the first and do not deadlock.
 
-    The IDs then do not follow the calls. Due times that are a microsecond apart make relays send them in order.
+    The IDs then do not follow the calls. Due times that are a microsecond apart make relays send the entries in
+    the order of the calls.
     The calls of a sequence stay together and in order, because their IDs are their places.
     """
     timed = [

@@ -41,10 +41,13 @@ def find_entries(references: Collection[str]) -> dict[str, Entry]:
     if not references:
         return {}
     connection = connections[entries.database()]
+    # A reference is the first 32 digits of `key_digest`. The letter g follows every hexadecimal digit, so the range
+    # from a reference to that reference plus g contains exactly the digests that begin with it.
     select = f"SELECT SUBSTR(key_digest, 1, 32), id, state, destination, task_id FROM {ENTRY_TABLE} WHERE "
     values: list[Any]
     if connection.vendor == "postgresql":
-        # Without the order, the planner can expect a scan of the table to find the entry soon.
+        # The operators with ~ compare bytes, as the index does. Without ORDER BY, the planner might scan the table,
+        # expecting to reach the LIMIT soon.
         first_match = (
             f"{select}key_digest ~>=~ prefix AND key_digest ~<~ (prefix || 'g') ORDER BY key_digest USING ~<~ LIMIT 1"
         )
@@ -64,6 +67,7 @@ def store(tasks: Mapping[str, Entry | None], reason: str | tree_cancels.Payload 
     """Stop the tasks' unsent entries from being sent, and insert a cancel command for each task.
 
     `tasks` maps each reference or task ID to its entry, or to None. `destination` is for the tasks without an entry.
+    `reason` is stored as the commands' payload. A `tree_cancels.Payload` cancels the tasks' descendants too.
     """
     if not tasks:
         return
@@ -71,15 +75,18 @@ def store(tasks: Mapping[str, Entry | None], reason: str | tree_cancels.Payload 
     now = connection.ops.adapt_datetimefield_value(created_at)
     # An entry that Orbit refused is canceled too, or an operator could send it again.
     unsent_ids = [entry.pk for entry in tasks.values() if entry and entry.state != OutboxState.SENT]
-    rows: list[tuple[str, int | None, str]] = []
+    rows: list[tuple[str, int | None, str]] = []  # each command's reference, entry ID and destination
     for reference, entry in tasks.items():
         if entry is None:
             rows.append((reference, None, destination))
         else:
             rows.append((reference, entry.pk, entry.destination))
+    # All commands of one transaction get the same due time, so that relays see them as a group.
     due_at = connection.ops.adapt_datetimefield_value(due_time_of_command(connection.alias, created_at))
     shared_values = (encode_text(reason), due_at, now)
     with connection.cursor() as cursor:
+        # `by_index` gives the entries' table with a hint to use the primary key. IS TRUE keeps the planner from
+        # choosing an index by state instead.
         if unsent_ids:
             cursor.execute(
                 f"UPDATE {by_index(connection, 'PRIMARY')}"

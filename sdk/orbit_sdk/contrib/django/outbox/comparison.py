@@ -9,7 +9,7 @@ from orbit_sdk.shared.derived_keys import is_derived
 from orbit_sdk.shared.outbox.erasures import ERASED, erased
 from orbit_sdk.states import Policy, RetryMode
 
-_WHOLE_REQUEST = "request"
+_WHOLE_REQUEST = "request"  # reported in place of a member's name if a request is not a JSON object
 
 
 def different_members(stored: str, request: str, destination: str) -> list[str]:
@@ -21,10 +21,12 @@ def different_members(stored: str, request: str, destination: str) -> list[str]:
     if stored == request:
         return []
     try:
+        # The stored payload of a sensitive request may have been replaced with its digest. `erased` does the same to
+        # both requests, and leaves those that are not sensitive as they are.
         both = [decode(erased(text), numbers=Numbers.LITERAL) for text in (stored, request)]
         if not all(isinstance(members, dict) for members in both):
             return [_WHOLE_REQUEST]
-        policy = policy_of(destination)
+        policy = policy_of(destination)  # the namespace's priority policy, or None if this process does not know it
         first = _canonical_members(both[0], policy)
         second = _canonical_members(both[1], policy)
     except InvalidJson:  # A damaged entry equals no valid request.
@@ -42,14 +44,15 @@ def _with_defaults(members: dict[str, Any], policy: Policy | None) -> dict[str, 
     complete.pop("restore_token", None)
     complete.pop("tags", None)
     complete.setdefault("sequence_on_failure", "halt")
+    # Releases can derive different keys for `unique=True` from one call, so all derived keys count as equal.
     if is_derived(members.get("unique_key")):
         complete["unique_key"] = True
-    if ERASED in complete:
+    if ERASED in complete:  # This member has the digest of a sensitive payload.
         complete["payload"] = complete.pop(ERASED)
     if "available_at" not in members:  # Orbit refuses `delay_ms` together with `available_at`.
         complete.setdefault("delay_ms", 0)
-    # An omitted priority means 0 only under AGED and without a parent. Otherwise the task gets the priority of its
-    # queue, its namespace or its parent.
+    # An omitted priority means 0 only under the default policy, AGED, and without a parent. Otherwise the task gets the
+    # priority of its queue, its namespace or its parent.
     if policy is Policy.AGED and "parent_task_id" not in members:
         complete.setdefault("priority", 0)
     return complete
@@ -62,6 +65,7 @@ def _complete_retry(retry: Any) -> Any:
     if retry.get("mode") not in (RetryMode.SAFE, RetryMode.ON_REQUEST):
         return {"max_attempts": 1, **retry}
     initial = retry.get("initial_backoff_ms", limits.RETRY_INITIAL_BACKOFF_MS_DEFAULT)
+    # A `Literal` is a JSON number that was kept as it was written.
     exceeds_default_max = isinstance(initial, Literal) and float(initial) > limits.RETRY_MAX_BACKOFF_MS_DEFAULT
     return {
         "max_attempts": limits.RETRY_ATTEMPTS_DEFAULT,

@@ -1,4 +1,7 @@
-"""Cancels and signals a task through the project's database, so that the request commits with the transaction."""
+"""Cancels and signals a task through the project's database, so that the request commits with the transaction.
+
+A task without an outbox entry counts as sent: it was submitted directly, or a relay has since deleted its entry.
+"""
 
 import logging
 from collections.abc import Callable
@@ -45,11 +48,12 @@ class OutboxControl:
 
     def _cancel(self, payload: str | tree_cancels.Payload | None) -> Task | None:
         """Store a cancel. Return the task if the cancel could be delivered at once, or else None."""
-        is_autocommit = self._is_autocommit()
+        is_autocommit = self._is_autocommit()  # The answer would always be false inside the block below.
         with transaction.atomic(using=self._alias):
-            entries.begin_writing(self._alias)
+            entries.begin_writing(self._alias)  # On SQLite, this takes the write lock before the first read.
             entry = self._entry_to_cancel()
             if not is_autocommit or _is_unsent(entry):
+                # This also keeps an unsent entry from being sent, and wakes a relay after the commit.
                 cancels.store({self._reference: entry}, payload, self._destination)
                 return None
             command = self._store(entry, action=OutboxCommand.Action.CANCEL, payload=encode_text(payload))
@@ -77,6 +81,7 @@ class OutboxControl:
 
     def refusals(self) -> list[Refusal]:
         """Return the task's cancels and signals that Orbit refused, oldest first."""
+        # A command that was refused only because a relay or the server was too old will be sent again.
         refused = self._commands.filter(state=OutboxState.REFUSED).exclude(COMMAND_AWAITS_UPGRADE).order_by("id")
         return [Refusal(*row) for row in refused.values_list("action", "name", "error_code", "error_message")]
 
@@ -91,7 +96,9 @@ class OutboxControl:
     def _entry_to_cancel(self) -> cancels.Entry | None:
         """Return the task's outbox entry, or None if it has none."""
         found = cancels.find_entries([self._reference])
-        if not found:  # On MySQL, a change reveals an entry that is newer than the transaction's snapshot.
+        if not found:
+            # On MySQL, the entry may be newer than this transaction's snapshot. An UPDATE still finds such a row, and
+            # makes it visible to the next read.
             unsent = entries.with_reference(self._reference).exclude(state=OutboxState.SENT)
             if unsent.update(updated_at=timezone.now()):
                 found = cancels.find_entries([self._reference])
@@ -129,7 +136,7 @@ class OutboxControl:
         try:
             return CommandRelay(self._client(), using=self._alias, destination=command.destination).deliver(command)
         except OrbitError as error:
-            # A relay has its own credential, which may allow what this one does not.
+            # PermissionDenied is not final here, because a relay's credential may allow what this process's does not.
             is_permanent = isinstance(error, PERMANENT) and not isinstance(error, PermissionDenied)
             if is_permanent and not needs_upgrade(error):
                 self._commands.filter(pk=command.pk).delete()

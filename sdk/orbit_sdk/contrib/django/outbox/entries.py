@@ -3,6 +3,11 @@
 The backend and the App handles call this module in the caller's transaction. An entry's *key* is its idempotency key,
 its *reference* is the start of the key's digest and serves as the result's ID, and its *request* is the submission as
 JSON. Its *destination* says which relay sends it (see `destinations`).
+
+`alias` and `using` name a database, and `backend` an alias in TASKS. A REFUSED entry has an error code from Orbit, or
+one of these if it was canceled before it was sent: CANCELING until a relay has delivered the cancel, then CANCELED, or
+CANCEL_REFUSED if the relay was not permitted to. `is_refused` is false for a REFUSED entry that only waits for a newer
+relay or server.
 """
 
 import hashlib
@@ -46,6 +51,7 @@ from orbit_sdk.tasks.submission_rules import check_request
 POLL_SECONDS = 0.1  # while waiting for an entry to be sent
 # The HTTP status for each code of a refusal, because an entry does not store it. Any other code gets 409.
 _STATUSES = {"INVALID_ARGUMENT": 400, "PERMISSION_DENIED": 403, "NOT_FOUND": 404, "PAYLOAD_TOO_LARGE": 413}
+# What a pending entry waits for, by the code of its last error. A WaitTimeout reports it.
 _WAITS_FOR_BY_CODE = {
     "QUEUE_FULL": "room in its queue",
     "APPLICATION_FULL": "room in its application's quota",
@@ -80,7 +86,8 @@ def submit(key: str, task: SubmitTask, *, using: str | None = None) -> OutboxEnt
     if not transaction.get_connection(alias).in_atomic_block:
         raise transaction.TransactionManagementError("outbox.submit() must be called inside transaction.atomic()")
     check_key(key)
-    check_request(decode_request(encode_request(task)), main_policy)  # as the relay will read it
+    # The task is validated after a round trip through JSON, which is how the relay will read it.
+    check_request(decode_request(encode_request(task)), main_policy)
     return add(key, task, using=alias)
 
 
@@ -142,7 +149,7 @@ def schedule_erasures(entries: Iterable[OutboxEntry], alias: str) -> None:
             entry_id=entry.pk,
             destination=entry.destination,
             action=erasures.ACTION,
-            state=erasures.STATE,
+            state=erasures.STATE,  # DEFERRED, which the relays of earlier releases ignore
             next_attempt_at=entry.created_at + timedelta(seconds=CHECK_SECONDS_MIN),
             created_at=entry.created_at,
         )
@@ -192,12 +199,14 @@ def require_same_call(stored: OutboxEntry, forms: Sequence[SubmitTask], definiti
             if not different:
                 return
             differences.append(different)
-    fewest = min(differences, key=len)
-    causes = set(fewest)
+    causes = set(min(differences, key=len))  # The closest comparison names the fewest members.
+    # `explains` says whether the named members come from the task's definition, and not from the call.
     is_priority_from_definition = definition is not None and definition.explains(["priority"])
     call_has_other_priority = "priority" in differences[0] and not is_priority_from_definition
     if "payload" in causes and call_has_other_priority:
-        causes.add("priority")  # In the other forms, a Django task's priority differs only inside the payload.
+        # A Django task's priority is also in its payload. The closest comparison may see it differ only there, but
+        # the error should name the priority too.
+        causes.add("priority")
     raise _conflict(stored, sorted(causes)) from None
 
 
@@ -224,9 +233,9 @@ def _differences(stored: OutboxEntry, task: SubmitTask, definition: Definition |
         original = decode_request(stored.request)
     except InvalidRequest:  # A damaged entry equals no valid request.
         return
-    if original.handler in definition.aliases:
+    if original.handler in definition.aliases:  # The task has been renamed since the first call.
         task = replace(task, handler=original.handler)
-    if definition.explains(["sensitive"]):  # It decides whether payloads are compared by their digests.
+    if definition.explains(["sensitive"]):  # This option decides whether payloads are compared by their digests.
         task = replace(task, sensitive=original.sensitive)
     for form in _with_priority_of(original, task, definition):
         different = different_members(stored.request, encode_request(form), stored.destination)
@@ -246,7 +255,7 @@ def _with_priority_of(original: SubmitTask, task: SubmitTask, definition: Defini
         priorities = [task.payload["priority"]]
     elif isinstance(original.payload, dict):
         priorities = [original.payload.get("priority")]
-    else:
+    else:  # Django's priorities range from -100 to 100.
         priorities = [priority for priority in range(-100, 101) if original.priority in possible_levels(priority)]
     return [
         replace(task, priority=original.priority, payload={**task.payload, "priority": priority})
@@ -269,6 +278,7 @@ def get_or_insert(entry: OutboxEntry, alias: str) -> OutboxEntry:
     vendor = connections[alias].vendor
     same_key = OutboxEntry.objects.using(alias).filter(key_digest=entry.key_digest)
     # On SQLite, a transaction that has read does not wait for another writer: it fails with "database is locked".
+    # There, the insert therefore comes first.
     if vendor != "sqlite":
         stored = same_key.first()
         if stored is not None:
@@ -325,7 +335,9 @@ def superseded_by(reference: str) -> str | None:
 def with_reference(reference: str) -> QuerySet[OutboxEntry]:
     """Return a query for the entry whose key has this reference."""
     alias = database()
-    # A range depends on the collation: in Danish, "aa" sorts after "z". Each engine needs its own form to use an index.
+    # Each engine needs its own form of this prefix search to use an index. A range is safe only on SQLite, because it
+    # depends on the collation: in Danish, "aa" sorts after "z".
+    # The letter g follows every hexadecimal digit, so it ends the range of digests that begin with the reference.
     if connections[alias].vendor == "sqlite":  # compares bytes, and has no index for LIKE
         has_prefix = {"key_digest__gte": reference, "key_digest__lt": f"{reference}g"}
     elif connections[alias].vendor == "mysql":  # `startswith` is LIKE BINARY, which cannot use the index
@@ -391,7 +403,7 @@ def retry(entry: OutboxEntry) -> bool:
 
     Use this after you fix the cause, for example by creating a queue or granting a permission.
     """
-    # The entry's own database: another one may have an entry with the same number.
+    # The query uses the database that the entry came from, because another may have an entry with the same ID.
     return retry_all(OutboxEntry.objects.using(entry._state.db).filter(pk=entry.pk), entry.destination) == 1
 
 
@@ -424,7 +436,7 @@ def decode_request(text: str) -> SubmitTask:
         members = decode(text)
         if isinstance(members, dict) and "payload" in members:
             members["payload"] = decode(text, numbers=Numbers.LITERAL)["payload"]
-            members.pop(erasures.ERASED, None)
+            members.pop(erasures.ERASED, None)  # the digest of an erased payload, which is no field of a task
         task: SubmitTask = read(SubmitTask, members, "task")
     except InvalidJson as error:
         raise InvalidRequest("task", str(error)) from None

@@ -28,12 +28,14 @@ NO_KEYS = EntryKeys()
 def keys_of(task: SubmitTask) -> EntryKeys:
     """Compute the grouping columns of a submission that `entries.encode_request` accepts."""
     key_hash = 0 if task.fairness_key is None else _hash(task.fairness_key, KEY_BITS)
+    # FIRST_WITH_QUEUE is one high bit. It tells these values from those of older releases, which hash only the key.
     fairness_hash = FIRST_WITH_QUEUE + (_hash(task.queue, QUEUE_BITS) << KEY_BITS) + key_hash
     debounce_group = None if task.debounce is None else _digest(task.queue, task.handler, task.debounce.key)[:32]
     return EntryKeys(fairness_hash, debounce_group)
 
 
 def _hash(name: str, bits: int) -> int:
+    """Return a hash of the name that fits into `bits` bits."""
     return int(_digest(name), 16) % (1 << bits)
 
 

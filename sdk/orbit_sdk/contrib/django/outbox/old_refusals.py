@@ -19,6 +19,7 @@ def _refused_with(*refusals: tuple[str, str]) -> Q:
     return Q(matches, state=OutboxState.REFUSED)
 
 
+# Filters for the REFUSED entries and commands that only wait for an upgrade. `is_too_old` tests the same in Python.
 ENTRY_AWAITS_UPGRADE = _refused_with(UNKNOWN_FIELD_REFUSAL)
 COMMAND_AWAITS_UPGRADE = _refused_with(*COMMAND_REFUSALS)
 
@@ -26,13 +27,14 @@ COMMAND_AWAITS_UPGRADE = _refused_with(*COMMAND_REFUSALS)
 def refused_entries(alias: str, destination: str) -> QuerySet[OutboxEntry]:
     """Return the entries that are refused or canceled, without those that are superseded or wait for an upgrade."""
     refused = OutboxEntry.objects.using(alias).filter(state=OutboxState.REFUSED, destination=destination)
-    # Superseded entries have the hash BEFORE_ALL_KEYS, so an index can skip them. Releases before 1.10.0 do not set
-    # that hash, so `superseded_by` is tested too.
+    # An entry is superseded if a newer call of its debounce group has replaced it. It then gets the lowest
+    # `fairness_hash`, BEFORE_ALL_KEYS, so that an index can skip it. Releases before 1.10.0 do not set that hash, so
+    # `superseded_by` is tested too.
     return refused.filter(fairness_hash__gt=BEFORE_ALL_KEYS, superseded_by=None).exclude(ENTRY_AWAITS_UPGRADE)
 
 
 def is_refused(entry: OutboxEntry) -> bool:
-    """Return whether the entry is REFUSED, and no relay will send it by itself."""
+    """Return whether the entry is REFUSED, and will stay so unless someone resends it."""
     return entry.state == OutboxState.REFUSED and not is_too_old(entry.error_code, entry.error_message)
 
 

@@ -17,13 +17,16 @@ def store(name: str, change: ScheduleChange, *, backend: str | None = None) -> N
     """Store the change as a command. Raises InvalidRequest.
 
     `name` identifies the schedule without its task's name, so that changes stay in order when the task is renamed.
+    `change.name` is the name that the schedule has in Orbit.
     """
     alias, destination, now = entries.database(), destination_of(backend), timezone.now()
     request = None if change.task is None else entries.encode_request(change.task)
+    # The command concerns no task, so its reference is a digest that groups the changes of one schedule.
     reference = entries.digest_of(f"schedule\0{name}")[:32]
     payload = json.dumps({"deleted": change.deleted, "times": change.times, "request": request})
     if change.task is not None and (change.task.tags or change.task.sequence_key):
         # A relay of 1.8.0 refuses these options. The mark lets a newer relay send the change again.
+        # LATEST_CHANGE is the start of a JSON object, with the extra member `"latest": true`.
         payload = LATEST_CHANGE + payload.removeprefix("{")
     _supersede_earlier(alias, destination, reference, change.name)
     OutboxCommand.objects.using(alias).create(
@@ -44,7 +47,7 @@ def _supersede_earlier(alias: str, destination: str, reference: str, plan_name: 
 
     A marked change is sent again after an old relay has refused it, which would undo the new change.
     """
-    entries.begin_writing(alias)
+    entries.begin_writing(alias)  # On SQLite, this takes the write lock before the first read.
     commands = OutboxCommand.objects.using(alias)
     for earlier in commands.filter(reference=reference, name=plan_name, payload__startswith=LATEST_CHANGE):
         if earlier.destination == destination:

@@ -1,8 +1,10 @@
 """Cancels all tasks with a tag through the outbox.
 
-It stores a cancel for each task that has the tag now, in the outbox or in Orbit, so that no clock has to tell which
-tasks came later. A *follow-up* is an `on_failure` or `on_settled` call. It inherits the tags of the task that caused
-it, and its key contains that task's ID. The follow-ups of canceled tasks are spared, so that repeating a cancel does
+It stores a cancel for each task that has the tag now, in the outbox or in Orbit, so that tasks that get the tag later
+are unaffected without any comparison of times.
+
+A *follow-up* is an `on_failure` or `on_settled` call. It inherits the tags of the task that caused it,
+and its key contains that task's ID. The follow-ups of canceled tasks are spared, so that repeating a cancel does
 not cancel what the first one has caused.
 """
 
@@ -33,24 +35,26 @@ def cancel_all(reader: TaskReader, tag: str, reason: str | None, destination: st
     """Store a cancel for each task with the tag and for its descendants, in the caller's transaction."""
     alias = entries.database()
     with transaction.atomic(using=alias):
-        entries.begin_writing(alias)
+        entries.begin_writing(alias)  # On SQLite, this takes the write lock before the first read.
         outbox = UnsentEntries(tag, destination)
         # The outbox is read before Orbit, or an entry that is sent meanwhile would be missed.
         unsent_keys, unsent = _unsent(outbox, destination)
         parents = reader.cancelable_with_tag(tag)  # the parent's ID or None, by task ID
 
-        calls = [(key, "") for key in unsent_keys]
+        calls = [(key, "") for key in unsent_keys]  # pairs of a key and a task ID, which an unsent entry lacks
         calls += _sent_follow_ups(reader, outbox, tag, destination, parents)
         spared = _caused_by_cancels(reader, tag, calls=calls, among={*parents, *parents.values(), *unsent})
 
         # A child needs no cancel of its own: it is canceled or spared together with its parent.
         handled_parents = {*parents, *spared}
         topmost = {task_id: None for task_id in sorted(parents) if parents[task_id] not in handled_parents}
+        # Each task ID or reference to cancel, with its unsent entry or None.
         candidates = {**topmost, **unsent}
         tasks = [(target, entry) for target, entry in candidates.items() if target not in spared]
 
         payload = tree_cancels.payload_of(reason)
-        payload["tree"]["scope"] = "TAGGED"  # If a task becomes UNKNOWN meanwhile, its descendants are still canceled.
+        # With this scope, a task's descendants are canceled even if the task itself has become UNKNOWN meanwhile.
+        payload["tree"]["scope"] = "TAGGED"
         for first in range(0, len(tasks), CANCELS_MAX):
             cancels.store(dict(tasks[first : first + CANCELS_MAX]), payload, destination)
 
@@ -59,6 +63,7 @@ def _unsent(outbox: UnsentEntries, destination: str) -> tuple[list[str], dict[st
     """Return the keys of the entries that can be canceled, and the entries by reference, oldest first."""
     states = (OutboxState.PENDING, OutboxState.REFUSED)
     is_cancelable = Q(state__in=states) & ~Q(error_code__in=(CANCELING, CANCELED))
+    # CURRENT limits the search to pending and refused entries that no newer debounced call has replaced.
     rows = sorted(outbox.columns(CURRENT, is_cancelable, "pk", "key", "state"))
     by_reference = {entries.reference_of(key): cancels.Entry(pk, state, destination, "") for pk, key, state in rows}
     return [key for _, key, _ in rows], by_reference
@@ -73,6 +78,8 @@ def _sent_follow_ups(
     and their parents, and may include other entries. Usually the tag's entries are searched by their keys. If the tag
     has many entries, it is cheaper to find the entry of each task.
     """
+    # Only the top of a tree can have an entry. For a task whose parent is not among these tasks, that may be the
+    # parent.
     topmost = {parent_id or task_id for task_id, parent_id in parents.items() if parent_id not in parents}
     if not topmost:
         return []
@@ -97,7 +104,8 @@ def _references(reader: TaskReader, tag: str, task_ids: Collection[str]) -> list
         if not bypassed_outbox:
             call = read_payload(task.payload)
             references[task.task_id] = None if call is None else call.reference
-    # Only a Django task's payload shows its reference. If the reader uses Orbit's tables, a search returns the others.
+    # Only a Django task's payload shows its reference. A search by tag returns the references of other tasks too, but
+    # only if the reader uses Orbit's tables instead of the API.
     if None in references.values():
         for found in reader.with_tag(TagSearch(tag, PAGE_LIMIT_MAX, states=CANCELABLE)):
             if found.reference is not None and found.task.task_id in references:

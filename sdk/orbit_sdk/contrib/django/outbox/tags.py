@@ -1,4 +1,8 @@
-"""Indexes outbox entries by their tags. Relays do not read the index, because an entry's request has the tags too."""
+"""Indexes outbox entries by their tags. Relays do not read the index, because an entry's request has the tags too.
+
+The index is the table `OutboxTag`. It stores a short hash of each tag, which `reference_of` computes. A *request* is an
+entry's submission as JSON, and `alias` names a database.
+"""
 
 from collections.abc import Iterable
 

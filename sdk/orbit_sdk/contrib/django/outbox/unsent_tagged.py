@@ -2,7 +2,7 @@
 
 Either set can be large, and no index has their intersection. So the search reads growing parts of two indexes in turn,
 and stops when one of them ends: the index of tags, and some `ranges` of the entries' index by state. A caller passes
-one of the constants below as `ranges`. They must contain every entry that meets its `condition`.
+one of the constants below as `ranges`. The ranges must contain every entry that meets the caller's `condition`.
 """
 
 from collections.abc import Iterator
@@ -16,11 +16,12 @@ from orbit_sdk.contrib.django.outbox import entries
 from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.shared.outbox.key_rotation import BEFORE_ALL_KEYS
 
-FIRST_ROWS = 50
-GROWTH = 4
-IDS_PER_QUERY = 900
+FIRST_ROWS = 50  # how many rows the first read of each index takes
+GROWTH = 4  # Each further read takes this many times as many.
+IDS_PER_QUERY = 900  # Old SQLite versions take at most 999 parameters.
 
-# Ranges of the index `orbit_outbox_by_key`. Superseded entries have the hash BEFORE_ALL_KEYS.
+# Ranges of the index `orbit_outbox_by_key`. An entry is superseded if a newer debounced call has replaced it. It is
+# then REFUSED, and has the lowest hash, BEFORE_ALL_KEYS. CURRENT has all unsent entries except those.
 CURRENT = (
     Q(state=OutboxState.PENDING, fairness_hash__gt=BEFORE_ALL_KEYS),
     Q(state=OutboxState.REFUSED, fairness_hash__gt=BEFORE_ALL_KEYS),
@@ -35,6 +36,7 @@ class UnsentEntries:
         self._entries = OutboxEntry.objects.using(entries.database())
         self._tag_rows = OutboxTag.objects.using(entries.database()).filter(digest=reference_of(tag))
         self._destination = destination
+        # Every search begins with the tag's newest entries, so they are queried once, here.
         self._newest = self._tagged_before(None, FIRST_ROWS)
 
     def newest_first(self, ranges: tuple[Q, ...], condition: Q, *, before: int | None) -> Iterator[OutboxEntry]:
@@ -64,11 +66,11 @@ class UnsentEntries:
         tagged = self._newest if before is None else self._tagged_before(before, count)
         while True:
             yield from (entry_id for entry_id, state in tagged if state in (OutboxState.PENDING, OutboxState.REFUSED))
-            if len(tagged) < count:
+            if len(tagged) < count:  # The tag has no further entries.
                 return
             before, _state = tagged[-1]
             unsent = [row for index_range in ranges for row in self._in_range(index_range)[:count]]
-            if len(unsent) < count:
+            if len(unsent) < count:  # These are all the entries in the ranges, so they include the remaining matches.
                 yield from sorted({pk for pk, has_tag in unsent if has_tag and pk < before}, reverse=True)
                 return
             count *= GROWTH

@@ -25,11 +25,14 @@ from orbit_sdk.shared.outbox.wakeups import IS_SUPPORTED, Listener, socket_addre
 
 _log = logging.getLogger("orbit_sdk.outbox")
 STREAM = "stream"  # the payload that announces the longer silence
-REFUSED_SECONDS = 60.0  # between attempts if NOTIFY fails, because each is logged and may wait for a lock
+REFUSED_SECONDS = 60.0  # the pause after a failed NOTIFY, because each failure is logged and may wait for a lock
 
+# By database alias and destination, the object that keeps track of this process's silence.
 _throttles: defaultdict[tuple[str, str], notifications.Throttle] = defaultdict(notifications.Throttle)
-_to_notify: WeakKeyDictionary[BaseDatabaseWrapper, set[str]] = WeakKeyDictionary()  # destinations
-_due_times: WeakKeyDictionary[BaseDatabaseWrapper, datetime] = WeakKeyDictionary()  # of the open transaction's commands
+# For each connection, the destinations that it has written to and not yet notified.
+_to_notify: WeakKeyDictionary[BaseDatabaseWrapper, set[str]] = WeakKeyDictionary()
+# For each connection, the due time that the commands of its open transaction share.
+_due_times: WeakKeyDictionary[BaseDatabaseWrapper, datetime] = WeakKeyDictionary()
 
 
 def due_time_of_command(using: str, now: datetime) -> datetime:
@@ -47,9 +50,10 @@ def due_time_of_command(using: str, now: datetime) -> datetime:
 
 def wake_relay_on_commit(using: str, destination: str) -> None:
     """Wake the relay once the current transaction has committed, or now if there is none. Never raises."""
-    in_memory.note_outbox_entry()
+    in_memory.note_outbox_entry()  # This matters only in tests that use an in-memory Orbit.
     connection = connections[using]
     notifies = uses_notifications(connection)
+    # IS_SUPPORTED says whether this platform has the datagrams, which only Linux does.
     if not (IS_SUPPORTED or notifies) or not runs_commit_hooks(connection):
         return
     if notifies:
@@ -78,7 +82,7 @@ def _notify(connection: BaseDatabaseWrapper, destination: str) -> None:
     session = connection.connection
     throttle = _throttles[connection.alias, destination]
     silence_seconds = throttle.admit()
-    if silence_seconds is None:
+    if silence_seconds is None:  # The silence after the previous notification has not ended.
         return
     payload = STREAM if silence_seconds > notifications.LONE_SECONDS else ""
     try:
@@ -86,7 +90,7 @@ def _notify(connection: BaseDatabaseWrapper, destination: str) -> None:
             notifications.notify(session, channel_of(destination), payload)
     except DatabaseError as error:
         _log.info("The relay cannot be notified, so it finds the entry at its next poll: %s", error)
-        if not session.closed:
+        if not session.closed:  # The database refused NOTIFY itself, so the next one would fail too.
             throttle.pause(REFUSED_SECONDS)
 
 

@@ -66,7 +66,7 @@ STATUS = {
 }
 _PAGE_SIZE = 200
 _HIDDEN_PAYLOAD: dict[str, Any] = {"args": [], "kwargs": {}}  # stands for the payload of a sensitive task
-# The options of a call that the server does not send to the worker with the task.
+# The options of a call that a worker must read separately, because the server's offer lacks them.
 _ENQUEUE_OPTIONS = ("queue_name", "run_after", "retry", "key", "fairness_key", "sequence_on_failure")
 _INCOMPLETE = "The result of task %s is incomplete, because reading it failed: %s"
 
@@ -75,14 +75,17 @@ def new_result(
     task: DjangoTask, result_id: str, *, args: Sequence[Any], kwargs: Mapping[str, Any], alias: str
 ) -> OrbitTaskResult:
     """Return a READY result, with the arguments as the task will receive them. Raises TypeError or ValueError."""
-    call = encoded(task, Call(list(args), dict(kwargs), task.priority))
+    call = encoded(task, Call(list(args), dict(kwargs), task.priority))  # the call as it would be stored
     return _result_of_call(task, result_id, call, alias)
 
 
 def _result_of_call(
     task: DjangoTask, result_id: str, call: Call, alias: str, *, must_fit: bool = False
 ) -> OrbitTaskResult:
-    """Return a READY result for a call in its stored form. See `restore_arguments` for `must_fit`."""
+    """Return a READY result for a call in its stored form, with the arguments converted to their declared types.
+
+    With `must_fit`, an argument that does not fit its type is an error.
+    """
     result = OrbitTaskResult(
         task=task,
         id=result_id,
@@ -138,9 +141,10 @@ def running_result(alias: str, task: DjangoTask, ctx: "Context", call: Call) -> 
     read = partial(_read_enqueue_values, alias, task, offered, call.reference, defaults)
     # With an in-memory Orbit, read at once: a test may inspect the result after that Orbit and its transaction ended.
     if isinstance(result.task, OrbitTask) and in_memory.orbit is None:
+        # The first access to any of the deferred fields calls `read`, which then supplies all of them.
         load = DeferredRead(read, defaults)
         defer_fields(result, ["enqueued_at"], load)
-        # A key function stays, as in `_with_options`.
+        # An option that is a function computes a key from the arguments. It is not replaced with this call's key.
         plain_options = [name for name in _ENQUEUE_OPTIONS if not callable(getattr(task, name))]
         defer_fields(result.task, plain_options, load)
     else:
@@ -150,7 +154,7 @@ def running_result(alias: str, task: DjangoTask, ctx: "Context", call: Call) -> 
     return result
 
 
-@own_statements()
+@own_statements()  # limits the time of each query
 def _read_enqueue_values(
     alias: str, task: DjangoTask, offered: "OfferedTask", reference: str | None, defaults: dict[str, Any]
 ) -> dict[str, Any]:
@@ -288,7 +292,7 @@ def read_refusal(result: OrbitTaskResult, entry: "OutboxEntry") -> None:
             text += f"\nThis does not affect the earlier task with that key. To see it: orbit task show {result.id}"
         error = error_of_class(OrbitTaskFailed, text)
         update_result(result, status=TaskResultStatus.FAILED, finished_at=entry.updated_at, errors=[error])
-    elif entry.state == OutboxState.REFUSED:  # A newer relay will send it.
+    elif entry.state == OutboxState.REFUSED:  # It was refused only for lack of an upgrade, and will be resent.
         result.metadata.update(orbit_state="PENDING")
 
 
@@ -324,8 +328,8 @@ def get_task(reader: TaskReader, task_id: str, result_id: str) -> Task:
 
 def _stored_result(alias: str, result_id: str, handler: str, version: str, payload: Any) -> OrbitTaskResult:
     """Return a READY result for a stored payload. Raises TaskResultDoesNotExist unless it is a task of this project."""
-    call = read_payload(payload) if version == VERSION else None
-    task = None if call is None else known_task(handler)
+    call = read_payload(payload) if version == VERSION else None  # Django tasks all have this handler version.
+    task = None if call is None else known_task(handler)  # None if the project defines no such task
     if call is None or task is None:
         raise TaskResultDoesNotExist(f"{result_id} is not a task of this project: {handler}")
     options = {"sensitive": True} if payload is _HIDDEN_PAYLOAD else {"priority": call.priority}
@@ -355,10 +359,10 @@ def _enqueue_values_of_row(task: DjangoTask, client: OrbitClient, row: Task) -> 
     # A retry moves `available_at`, so it is the requested time only until the first attempt has failed.
     was_rescheduled = row.attempts > 1 or (row.attempts == 1 and STATUS[row.state] is TaskResultStatus.READY)
     is_debounced = getattr(task, "debounce", None) is not None
-    # Debouncing moves it too, and so does reaching the head of a sequence.
+    # Debouncing moves `available_at` too, and so does reaching the head of a sequence.
     shows_requested_time = not was_rescheduled and not is_debounced and row.sequence_key is None
     is_deferred = row.available_at > row.created_at and shows_requested_time
-    queue_name = client.credentials.queue_name(row.queue_id)
+    queue_name = client.credentials.queue_name(row.queue_id)  # the ID itself if the name is not known
     return {
         "enqueued_at": project_time(row.created_at),
         "queue_name": task.queue_name if queue_name == row.queue_id else queue_name,
@@ -374,8 +378,8 @@ def _enqueue_values_of_row(task: DjangoTask, client: OrbitClient, row: Task) -> 
 def _retry_option(retry: dict[str, Any]) -> RetryPolicy | int | None:
     """Convert a stored retry policy to a value for the `retry` option.
 
-    Only a task that is safe to repeat gets a number. A result's task can be enqueued again, and a number declares it
-    safe.
+    Only a task that is safe to repeat gets a number. A result's task can be enqueued again, and `retry` with a
+    number would then declare that repeating it is safe.
     """
     if retry.get("mode") == RetryMode.ON_REQUEST:
         backoff = {name: retry.get(name) for name in ("initial_backoff_ms", "max_backoff_ms", "multiplier")}
@@ -430,12 +434,12 @@ def _starts_in_events(client: OrbitClient, task_id: str) -> list[datetime]:
 def _with_options(task: DjangoTask, **options: Any) -> DjangoTask:
     """Return a copy of the task with the options that it was enqueued with.
 
-    Not `using()`, which validates them again: a result must stay readable after its queue has left the settings.
+    `using()` would validate the options again, but a result must stay readable after its queue has left the settings.
     """
     changed = copy_task(task)
     for name, value in options.items():
-        # A task that was defined for another backend lacks Orbit's options. A key function stays, because the copy
-        # can be enqueued with other arguments.
+        # A task that was defined for another backend lacks Orbit's options. An option that is a function computes a key
+        # from the arguments. It is kept, because the copy can be enqueued with other arguments.
         if hasattr(changed, name) and not callable(getattr(changed, name)):
             object.__setattr__(changed, name, value)
     return changed

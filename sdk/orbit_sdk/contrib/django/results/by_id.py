@@ -25,7 +25,7 @@ def read_result(backend: SendsToOrbit, result_id: str) -> OrbitTaskResult:
         return building.result_of_entry(backend, result_id, entry)
     try:
         return building.result_of_task(backend, result_id)
-    except ConfigError as error:
+    except ConfigError as error:  # No server is configured.
         if not backend.uses_outbox:
             raise
         # A web process without credentials knows only the results in the outbox.
@@ -44,7 +44,8 @@ def outbox_entry(backend: SendsToOrbit, result_id: object) -> "OutboxEntry | Non
     entry = building.find_entry(result_id)
     if entry is None:
         return None
-    # Entries from before the column existed have the main destination, whichever alias wrote them.
+    # MAIN is the main alias's destination. Every backend accepts it, because entries from before the column
+    # `destination` existed have that value, whichever alias wrote them.
     own_aliases = (MAIN, alias_in(destination_of(backend.alias)))
     if alias_in(entry.destination) not in own_aliases:
         raise TaskResultDoesNotExist(f"{result_id} belongs to TASKS[{entry.destination!r}]")
@@ -58,8 +59,9 @@ def wait_through_outbox(backend: SendsToOrbit, result_id: str, timeout: float | 
     try:
         task_id, seconds_left = entries.wait_until_sent(result_id, timeout=timeout)
     except ApiError:
-        if entries.superseded_by(result_id):  # It has ended, like a task that was superseded in Orbit.
+        # If a newer debounced call replaced the entry, the result has finished, which is no error for a wait.
+        if entries.superseded_by(result_id):
             return
         raise
-    with entries.reporting_whole_timeout(timeout):
+    with entries.reporting_whole_timeout(timeout):  # A WaitTimeout then names `timeout`, and not `seconds_left`.
         backend.reader.wait(task_id, seconds_left)

@@ -38,11 +38,13 @@ def call_key(entry: "OutboxEntry | None") -> CallKey | None:
     """Return the entry's sort key in call order.
 
     The entries of one `enqueue_many()` share their time. If the project chose their idempotency keys, their due times
-    have the order of the calls, and their IDs do not.
+    have the order of the calls, and their IDs do not, so the ID is replaced with 0. Entries with generated keys are
+    inserted in the order of the calls.
     """
     if entry is None:
         return None
     entry_id = entry.pk if entry.key.startswith(GENERATED_KEY_PREFIX) else 0
+    # A due time after `created_at` comes from a relay's retry, and says nothing about the order of the calls.
     return entry.created_at, min(entry.next_attempt_at, entry.created_at), entry_id
 
 
@@ -55,13 +57,15 @@ def page_after(read: Read, before: str | None, before_call: CallKey | None, limi
     if before is None:
         return [listed.result for listed in _in_call_order(page)]
 
-    # A later call that follows `before` in Orbit's order may have been on the previous page already.
+    # This page may have a result whose call was later than that of `before`. Sorting may have shown that result above
+    # `before` on the previous page, so the page must begin after the previous page's real end.
     if _has_later_call(page[: limit - 1], before_call):
         previous_end = _end_of_page(read, before, limit)
         if previous_end != before:
             page = read(previous_end, limit)
 
     ordered = _in_call_order(page)
+    # The user will continue from the last result shown. Check that `_end_of_page` can get from it to the real end.
     if page and ordered[-1] is not page[-1]:
         real_end = page[-1]
         next_starts_after = _end_of_page(read, ordered[-1].result.id, limit)
@@ -98,7 +102,7 @@ def _end_of_page(read: Read, last_shown_id: str, limit: int) -> str:
         if any(listed.result.id == last_shown_id for listed in results):
             break
         results += read(results[-1].result.id, requested)
-        requested *= 2
+        requested *= 2  # the total so far, because each read asks for as many as all earlier ones
 
     for start in range(0, len(results), limit):
         page = results[start : start + limit]

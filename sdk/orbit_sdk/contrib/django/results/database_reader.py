@@ -3,6 +3,8 @@
 The backend uses this reader if Orbit's database is *derived*: kept beside the project's own, and reached with the same
 settings (see `server/derived.py`). If the tables cannot be read, the server's API answers instead. The process may have
 a database user without access to them, or an SDK that is newer than the schema.
+
+The project records the ID of the Orbit database that it uses in its table `NodeDatabase`. That database is *on record*.
 """
 
 import logging
@@ -81,6 +83,7 @@ class DatabaseReader(TaskReader):
 
         polls = count(1)
         while True:
+            # If the tables cannot be read, this one call waits through the API for all the remaining time.
             task = self._read(task_id, StoredTasks.task, wait_through_api)
             has_timed_out = not seconds_left()
             if has_timed_out:
@@ -110,7 +113,7 @@ class DatabaseReader(TaskReader):
         one that the project has on record. A project with no database on record never asks the API.
         """
         try:
-            with own_statements(), orbit_tables() as tables:
+            with own_statements(), orbit_tables() as tables:  # `own_statements` limits the time of each query.
                 stored = StoredTasks(tables, self._node.application, self._node.namespace)
                 found = from_tables(stored, wanted)
                 if found is not None:
@@ -119,7 +122,8 @@ class DatabaseReader(TaskReader):
             problem = "they are not those of the database that has the project's tasks"
         except (DatabaseError, ConfigError) as error:
             database_id, problem = None, str(error)
-        # Until its first server has created the tables, a project has no database on record, and no task in Orbit.
+        # If the tables are those of the database on record, their answer is final. A project with no database on record
+        # has never started a server, and so has no task in Orbit.
         if self._recorded_database_id() in (None, database_id):
             return None
         _log.info("Asking a node, because Orbit's tables cannot be read: %s", problem)
@@ -138,6 +142,7 @@ class DatabaseReader(TaskReader):
         """Ask the server about a waiting task, because the reason is computed and not stored."""
         if task.state not in (TaskState.SCHEDULED, TaskState.READY) or task.waiting is not None:
             return task
+        # The request is built here, and not with `client.get_task`, to give it a short time limit.
         call = get(f"/v1/tasks/{task.task_id}", one(Task, "task", task_id=task.task_id))
         try:
             return self.client.call(replace(call, seconds_max=WAIT_REASON_SECONDS))

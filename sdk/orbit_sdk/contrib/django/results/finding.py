@@ -2,6 +2,10 @@
 
 Calls that wait in the outbox come first, because Orbit will accept them after all the tasks that it has.
 `call_order` then sorts each page.
+
+*Orbit's order* is that in which Orbit accepted the tasks, newest first. A page continues after the result `before`, so
+it has older results. An entry is *waiting* while it is on its way to Orbit, and *failed* if it ended in the outbox,
+because it was refused, canceled or replaced by a newer debounced call.
 """
 
 import heapq
@@ -49,11 +53,13 @@ def find_results(
     def read(after: str | None, count: int) -> list[Listed]:
         return _read(backend, search._replace(limit=count), after, entry_of(after))
 
+    # `page_after` calls `read`, possibly several times, and sorts the page by the time of the `enqueue()` calls.
     return page_after(read, before, call_key(entry_of(before)), limit)
 
 
 def _read(backend: SendsToOrbit, search: TagSearch, before: str | None, entry: "OutboxEntry | None") -> list[Listed]:
     """Return the results that follow the result `before` in Orbit's order. `entry` is that result's outbox entry."""
+    # If `before` has a task in Orbit, the search continues after that task. Otherwise it continues after the entry.
     unsent_entry = None
     if entry is not None and not entry.task_id:
         unsent_entry = entry
@@ -72,10 +78,11 @@ def _with_outbox(backend: SendsToOrbit, search: TagSearch, before: "OutboxEntry 
     """
     from orbit_sdk.contrib.django.results.tagged_entries import TaggedEntries, is_waiting  # needs the app registry
 
-    if before is not None and not is_waiting(before):
+    if before is not None and not is_waiting(before):  # A failed entry is placed among Orbit's tasks by its time.
         search = search._replace(before=before.created_at.astimezone())
     outbox = TaggedEntries(search, destination_of(backend.alias), before)
-    # In this order, a call that is sent meanwhile is read twice, and not missed. The later read counts.
+    # The outbox is read before Orbit, so a call that is sent meanwhile is read twice instead of being missed.
+    # `without_duplicates` keeps the later read.
     waiting = list(islice(_of_entries(backend, outbox.waiting()), search.limit))
     failed = list(islice(_of_entries(backend, outbox.failed()), search.limit))
     accepted = islice(_in_orbit(backend, search, outbox), search.limit)
@@ -88,7 +95,7 @@ def _of_entries(backend: SendsToOrbit, entries: Iterable["OutboxEntry"]) -> Iter
     for entry in entries:
         with suppress(TaskResultDoesNotExist):  # It is not a Django task of this project.
             result = building.result_of_entry(backend, reference_of(entry.key), entry)
-            result.metadata.update(progress=None)
+            result.metadata.update(progress=None)  # With this key present, `result.progress` makes no query.
             yield Listed(entry.created_at, result, call_key(entry))
 
 
@@ -96,7 +103,7 @@ def _in_orbit(backend: SendsToOrbit, search: TagSearch, outbox: "TaggedEntries |
     """Yield the results of Orbit's matching tasks, and read further pages as they are needed."""
     while True:
         page = backend.reader.with_tag(search)
-        entries = {} if outbox is None else outbox.of_tasks(page)
+        entries = {} if outbox is None else outbox.of_tasks(page)  # the tasks' outbox entries, by task ID
         for found in page:
             with suppress(TaskResultDoesNotExist):  # It is not a Django task of this project.
                 entry = entries.get(found.task.task_id)
@@ -128,6 +135,7 @@ def _states(given: object) -> list[TaskState]:
 
 
 def _one_or_several(given: object, name: str) -> list[Any]:
+    """Return the argument `name` as a list. An empty list means that it was None, and so filters nothing."""
     if not isinstance(given, list | tuple | set | frozenset):
         return [] if given is None else [given]
     if not given:

@@ -59,7 +59,7 @@ def _postgresql(project: BaseDatabaseWrapper, schema: str) -> Iterator[OrbitTabl
             yield tables
             project.set_rollback(True)  # Rolling back to the savepoint releases the locks on the tables.
     else:
-        # Not from the pool, whose connections may all belong to requests that are waiting for a second one.
+        # The second connection bypasses the pool, whose connections may all belong to requests that want a second one.
         with _second_connection(project, OPTIONS={**project.settings_dict["OPTIONS"], "pool": False}) as connection:
             yield OrbitTables(connection, tables.prefix)
 
@@ -70,7 +70,7 @@ def _mysql(project: BaseDatabaseWrapper, database: str) -> Iterator[OrbitTables]
     given = project.settings_dict["OPTIONS"]
     options = given | _MYSQL_OPTIONS
     has_needed_options = all(given.get(name, value) == value for name, value in _MYSQL_OPTIONS.items())
-    # A transaction would keep its metadata locks until it ends.
+    # A transaction would keep metadata locks on Orbit's tables until it ends, which would block a migration.
     can_share = project.get_autocommit() and has_needed_options
     with nullcontext(project) if can_share else _second_connection(project, OPTIONS=options) as connection:
         yield OrbitTables(connection, f"{project.ops.quote_name(database)}.")
@@ -78,6 +78,7 @@ def _mysql(project: BaseDatabaseWrapper, database: str) -> Iterator[OrbitTables]
 
 @contextmanager
 def _sqlite(project: BaseDatabaseWrapper, path: str) -> Iterator[OrbitTables]:
+    """Open Orbit's own file on a second, read-only connection."""
     uri = f"{Path(path).as_uri()}?mode=ro"  # This mode does not create a missing file.
     with _second_connection(project, NAME=uri, OPTIONS={}) as connection:
         yield OrbitTables(connection, "")

@@ -31,14 +31,19 @@ class ResultBackend(SendsToOrbit):
     """What a result needs from the backend of its task."""
 
     @abstractmethod
-    def wait_for(self, result_id: str, timeout: float | None) -> None: ...
+    def wait_for(self, result_id: str, timeout: float | None) -> None:
+        """Wait until the result's task has finished, or its outcome is unknown."""
 
     @abstractmethod
-    def get_unrefreshed_result(self, result_id: str) -> "OrbitTaskResult": ...
+    def get_unrefreshed_result(self, result_id: str) -> "OrbitTaskResult":
+        """Return the result, without asking Orbit for the task's state if the outbox has its entry."""
 
 
 class _DeferrableResult(DeferredFields, Subscriptable, TaskResult):
-    """Provides the slot that `DeferredFields` needs, which must not be a field of the dataclass."""
+    """A result whose fields can be loaded on first access, as `enqueued_at` is in a running task.
+
+    `DeferredFields` keeps the loader in this slot, which must not be a field of the dataclass.
+    """
 
     __slots__ = ("_load_deferred",)
 
@@ -68,7 +73,7 @@ class OrbitTaskResult(Controls, _DeferrableResult):  # type: ignore[misc]  # The
         if self.metadata.get("orbit_state") == "CANCELED":
             raise ValueError("Task failed: it was canceled")
         stored = super(OrbitTaskResult, self).return_value  # With `slots`, super() needs its arguments.
-        return types_of(self.task).result(stored)
+        return types_of(self.task).result(stored)  # converts the JSON value to the task's declared return type
 
     @property
     def tags(self) -> tuple[str, ...]:
@@ -140,7 +145,7 @@ class OrbitTaskResult(Controls, _DeferrableResult):  # type: ignore[misc]  # The
 
     def child_counts(self) -> ChildCounts:
         """Count the task's direct children by outcome, without loading them."""
-        task_id = self._control().id_in_orbit()
+        task_id = self._control().id_in_orbit()  # None while the task is still in the outbox, and so has no children
         return ChildCounts(0, 0, 0, 0) if task_id is None else self._reader().child_counts(task_id)
 
     async def achild_counts(self) -> ChildCounts:

@@ -12,11 +12,16 @@ from orbit_sdk.worker.outcomes import Fail, report_of_result
 
 
 def storable(types: CallTypes, value: Any) -> Any:
-    """Return a copy of `value` as it is stored. Raises Fail, not retryable, if Orbit cannot store it."""
+    """Return a copy of `value` as it is stored. Raises Fail, not retryable, if Orbit cannot store it.
+
+    `types` has the task's annotations, by which values such as dates and dataclasses are converted to JSON.
+    """
     converted = normalized(types.stored_result(value))
-    # Decimals are valid JSON numbers. If the annotation names them, a mark makes them arrive as Decimals again.
+    # Decimals are valid JSON numbers, so they would be read back as plain numbers. If the annotation declares them,
+    # `marked` labels them with their type. A value that `is_wrapped` has type labels already.
     if not is_wrapped(converted) and types.declares_decimals_of(value):
         converted = marked(converted)
+    # The worker's report is built here only to find out whether the value can be sent. If not, it has an error code.
     report = report_of_result(converted)
     if report.code is not None:
         raise Fail(report.code, report.message)

@@ -25,7 +25,7 @@ from orbit_sdk.states import Policy, RetryMode
 from orbit_sdk.tasks.tag_search import CANCELABLE, FoundTask, TagSearch
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-_ID_LEAD_MS = 2000  # more than the time in a task's ID can be ahead of its `created_at`
+_ID_LEAD_MS = 2000  # A task's ID begins with a time, which is never this far ahead of its `created_at`.
 _MYSQL_NO_SUCH_INDEX = 1176
 _JSON_COLUMNS = ("payload", "result", "error", "tags")
 # A subquery and not a join, so that stale statistics cannot make the planner scan all tasks of the namespace.
@@ -51,6 +51,7 @@ _TASK = """
     LEFT JOIN {orbit}orbit_resource_key k ON k.resource_ref = t.resource_ref
 """
 _TASK_ID = "SELECT t.task_id FROM {orbit}orbit_task t"
+# The task that a call has joined. A call of a unique task creates none if one with its unique key exists already.
 _JOINED = "SELECT task_id FROM {orbit}orbit_joined_call WHERE reference = %s"
 _STATE = "SELECT t.task_id, t.state, t.attempts, t.replayed_as, t.replayed_from, t.plan_id FROM {orbit}orbit_task t"
 _PROGRESS = """
@@ -71,7 +72,9 @@ _PARENT_ID = "(SELECT t.parent_task_id FROM {orbit}orbit_task t WHERE t.task_id 
 
 
 class StoredTasks:
-    """Reads the tasks of one namespace. A method returns None if it finds no task.
+    """Reads the tasks of one namespace. A method returns None if it finds no task, even where an empty list would do.
+
+    After None, `DatabaseReader` checks whether these tables are the right ones.
 
     In place of a task's ID, `task`, `attempts` and `child_counts` also accept its *reference*: the id that `enqueue()`
     returned for a call that went through the outbox.
@@ -116,6 +119,7 @@ class StoredTasks:
 
     def cancelable_with_tag(self, tag: str) -> dict[str, str | None] | None:
         """Map the ID of each cancelable task with the tag to its parent's ID."""
+        # `_matching_ids` ignores the search's own limit, and None means no limit.
         query = self._matching_ids(TagSearch(tag, limit=0, states=CANCELABLE), "ASC", None)
         if query is None:
             return None
@@ -124,7 +128,11 @@ class StoredTasks:
         return {row["task_id"]: row["parent_id"] for row in rows} or None
 
     def _matching_ids(self, search: TagSearch, direction: str, limit: int | None) -> Query | None:
-        """Return the query for the IDs of the matching tasks, or None if there can be none."""
+        """Return the query for the IDs of the matching tasks, or None if there can be none.
+
+        `TagIndex` builds the SQL. A *seek* reads one range of an index of the table of tags, and `ids_query` combines
+        the seeks and filters their rows. Without the newer indexes, one seek reads all of the tag's rows.
+        """
         if "tags" not in self._tables.columns("orbit_task"):  # The schema is older, so no task has a tag.
             return None
         handler_refs = self._handler_refs(search.handlers)
@@ -138,7 +146,10 @@ class StoredTasks:
         return ids_query(seeks, _conditions(index, wanted, search.before), direction, limit)
 
     def _has_tag_indexes(self) -> bool:
-        """Whether the indexes for `TagIndex.seeks` exist. MariaDB refuses the hint while a migration builds one."""
+        """Whether the indexes for `TagIndex.seeks` exist. MariaDB refuses the hint while a migration builds one.
+
+        The column `final_state` was added for those indexes, so its presence stands for theirs.
+        """
         hint = " FORCE INDEX (tag_by_handler)" if self._tables.connection.vendor == "mysql" else ""
         try:
             return "final_state" in self._tables.columns(f"orbit_task_tag{hint}")
@@ -181,7 +192,8 @@ class StoredTasks:
         rows = self._rows_with(select, "reference", task_id)
         for call in self._tables.rows(_JOINED, task_id):  # The call may have joined a unique task.
             rows += self._rows_with(select, "task_id", call["task_id"])
-        # An idempotency key can be used again once its record is pruned. Its reference means the newest task.
+        # An idempotency key can be used again once its record is pruned, so several tasks can have one reference.
+        # The newest of them, which has the highest ID, is meant.
         return max(rows, key=lambda row: str(row["task_id"]), default=None)
 
     def _rows_with(self, select: str, column: str, value: str) -> list[Row]:
@@ -233,6 +245,7 @@ def _task_document(row: Row) -> dict[str, Any]:
     if retry["mode"] != RetryMode.NEVER:
         retry |= {"max_attempts": row["max_attempts"], **backoff}
     shows_priority = columns.pop("policy") == Policy.STRICT or row["priority"]
+    # The API omits members that have their default value. Here they are None, and `_document` drops them.
     computed = {
         "priority": row["priority"] if shows_priority else None,
         "revision": str(row["revision"]),

@@ -2,6 +2,10 @@
 
 Some results exist only in the outbox: calls that wait to be sent, and calls that were refused, canceled or superseded
 there. A task in Orbit needs its entry too, which has the result's id and the time of the call.
+
+*Superseded* means replaced by a newer call of a debounced task. Canceled and superseded entries have the state REFUSED
+too. Two kinds of REFUSED entry still count as waiting: one with the code CANCELING, whose cancel no relay has delivered
+yet, and one that was refused only for lack of an upgrade (ENTRY_AWAITS_UPGRADE).
 """
 
 from collections.abc import Iterator, Sequence
@@ -32,7 +36,11 @@ def _is_sensitive_call(task: Task) -> bool:
 
 
 class TaggedEntries:
-    """The entries that match a search. `before` is the entry of the last result seen, if that is unsent."""
+    """The entries that match a search. `before` is the entry of the last result seen, if that is unsent.
+
+    `search.before` is where the search continues among Orbit's tasks and the failed entries. It is the last task seen,
+    or the time of `before` if that entry has failed, or None if neither kind has been listed yet.
+    """
 
     def __init__(self, search: TagSearch, destination: str, before: OutboxEntry | None) -> None:
         self._search = search
@@ -64,7 +72,7 @@ class TaggedEntries:
         hidden_ids = [
             match.task.task_id for match in found if match.reference is None and _is_sensitive_call(match.task)
         ]
-        # If several calls joined one task, the first call counts. It comes last here.
+        # Several calls of a unique task can share one task. The oldest entry is read last, and so replaces the others.
         for entry in self._tagged.filter(task_id__in=hidden_ids).order_by("-pk"):
             by_task_id[entry.task_id] = entry
         return by_task_id
@@ -78,6 +86,7 @@ class TaggedEntries:
                 task_id_by_reference[reference] = match.task.task_id
 
         task_id_by_entry_id = {}
+        # Despite its module, `find_entries` only looks entries up by their references, in one query.
         for reference, located in cancels.find_entries(task_id_by_reference).items():
             task_id_by_entry_id[located.pk] = task_id_by_reference[reference]
 
@@ -93,7 +102,10 @@ class TaggedEntries:
         return not self._search.states or state in self._search.states
 
     def _newest_first(self, ranges: tuple[Q, ...], condition: Q, before: OutboxEntry | None) -> Iterator[OutboxEntry]:
-        """Yield the unsent entries of the wanted handlers that meet `condition`, from these ranges of the index."""
+        """Yield the unsent entries of the wanted handlers that meet `condition`, newest first.
+
+        `ranges` are the parts of an index to search. CURRENT has the unsent entries that are not superseded.
+        """
         handlers = self._search.handlers
         names_handler = Q()
         for handler in handlers:  # This only narrows the query, because a payload can contain the name too.

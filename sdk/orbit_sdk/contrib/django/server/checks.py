@@ -1,4 +1,8 @@
-"""Checks `OPTIONS["NODE"]` for `manage.py check`."""
+"""Checks `OPTIONS["NODE"]` for `manage.py check`.
+
+NODE makes a project use a production server of its own. That server is *embedded* if `manage.py orbit` runs it. It is
+installed in the project's Python environment, or in the one that `NODE["PYTHON"]` names.
+"""
 
 import sys
 from collections.abc import Iterator
@@ -36,13 +40,15 @@ def check_nodes(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
             continue
         if node is None:
             continue
+        # `node.name` is `application/namespace`. Backends that share a namespace must have the same NODE.
         first_place, first = first_by_name.setdefault(node.name, (place, node))
         if first != node:
             problem = f'NODE differs from that of {first_place}, so it needs its own NODE["NAMESPACE"]'
             yield Error(f"{place}: {problem}", id="orbit_sdk.E020")
         if node.has_weak_key and not _is_development():
             yield Warning(f"{place}: {WEAK_KEY}", id="orbit_sdk.W020")
-        if node.is_embedded and not own_url(node):  # A parent that runs the server has already checked it.
+        # `own_url` is set if this process or its parent runs the server, which has then been checked already.
+        if node.is_embedded and not own_url(node):
             yield from _check_server(place, node)
 
 
@@ -53,7 +59,7 @@ def check_server_libraries(app_configs: Any, **kwargs: Any) -> Iterator[CheckMes
     This runs only with `--deploy`, because importing the server's libraries would delay every management command.
     """
     for alias, backend in orbit_backends().items():
-        with suppress(ConfigError):  # `check_nodes` reports these, and a server of another version.
+        with suppress(ConfigError):  # `check_nodes` reports these errors, and also a server of another version.
             require_platform()
             node = node_options(backend.options)
             if node is None or not node.is_embedded or _version_of(node) != VERSION:
@@ -65,6 +71,7 @@ def check_server_libraries(app_configs: Any, **kwargs: Any) -> Iterator[CheckMes
 
 
 def _version_of(node: NodeOptions) -> str:
+    """Return the server's version. One in the project's own environment is taken to have that of the SDK."""
     return server_version(node.python) if node.python else VERSION
 
 

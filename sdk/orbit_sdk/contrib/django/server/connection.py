@@ -2,6 +2,9 @@
 
 A project runs a production server if it sets NODE (see `production`). If nothing is configured, it runs a development
 server in its folder `.orbit` (see `development`). `options` is always the OPTIONS of a backend in TASKS.
+
+In names, "node" means a server. FILE_VARIABLE, TOKEN_VARIABLE and URL_VARIABLE are the names of the environment
+variables that give a credentials file, a token and a server's URL.
 """
 
 import os
@@ -46,12 +49,16 @@ def shared_outbox_marker() -> Path:
 
 def uses_development_node(options: Mapping[str, Any]) -> bool:
     """Return whether the backend's tasks go to the development server."""
+    # With empty options, `is_configured` looks only at the environment.
     is_default = environment_names_development_node() or (settings.DEBUG and not is_configured({}))
     return is_default and not is_in_options(options)
 
 
 def has_development_entries(options: Mapping[str, Any]) -> bool:
-    """Return whether new entries are marked for the development server, because it shares the outbox (see `guards`)."""
+    """Return whether new entries are marked for the development server, instead of getting the usual destination.
+
+    That is so if another server uses the same outbox, so that neither takes the other's entries (see `guards`).
+    """
     return settings.DEBUG and uses_development_node(options) and shared_outbox_marker().exists()
 
 
@@ -77,6 +84,7 @@ def needs_development_node(options: Mapping[str, Any]) -> bool:
         return True
     if is_in_options(options) or os.environ.get(URL_VARIABLE, "").strip():
         return False
+    # The development server creates its secret key before its credentials. Without the key, the file is the user's own.
     is_users_file = development_credentials().exists() and not (development_folder() / SECRET_KEY_FILE).exists()
     return environment_names_development_node() and not is_users_file
 
@@ -99,7 +107,7 @@ def create_client(options: Mapping[str, Any]) -> OrbitClient:
     if node is None:
         return OrbitClient.from_credentials(find_credentials(options))
     client = OrbitClient.from_credentials(configured_credentials(node), transport=NodeTransport(node))
-    make_missing_queues(client)
+    make_missing_queues(client)  # From now on, the client creates a missing queue when it is first used.
     return client
 
 

@@ -3,6 +3,10 @@
 The database stores a *fingerprint* of where it has been used (see `orbit_sdk.shared.fingerprints`). A copy, such as a
 staging clone, carries the original's fingerprint, which does not match its own place. It is refused until `manage.py
 orbit_confirm_database` confirms it.
+
+A fingerprint lists the database's `places` (identifiers that its replicas share), its database `servers`, and `keys`
+(digests of the project's secret keys). `current.added_to(stored)` merges a new fingerprint into the
+stored one.
 """
 
 import hashlib
@@ -30,8 +34,8 @@ class ProjectGuard:
 
     def __init__(self, using: str | None = None) -> None:
         self._using = using or router.db_for_write(apps.get_model("orbit_outbox", "OutboxEntry"))
-        self._was_marked = False  # whether this guard has seen or written a fingerprint
-        self._passed_at = -math.inf
+        self._has_seen_fingerprint = False  # also true if this guard has written it
+        self._passed_at = -math.inf  # when the check last passed, by the monotonic clock
 
     def require_original(self) -> None:
         """Raise ConfigError for a copy, or else update the fingerprint. It checks at most once in CHECK_SECONDS."""
@@ -54,6 +58,7 @@ class ProjectGuard:
         row = self._rows().first()
         stored = current if row is None else Fingerprint.from_json(row.fingerprint)
         keys = current.keys if current.is_copy_of(stored) else current.added_to(stored).keys
+        # The database servers are left out, because a failover changes them.
         return replace(current, places=[*current.places, *self._schema_names()], servers=[], keys=keys).to_json()
 
     def objection(self) -> str:
@@ -102,7 +107,7 @@ class ProjectGuard:
         if row is None:
             self._adopt()
             return
-        self._was_marked = True
+        self._has_seen_fingerprint = True
         stored, current = Fingerprint.from_json(row.fingerprint), self._current()
         if current.is_copy_of(stored):
             raise ConfigError(self.refusal())
@@ -112,10 +117,10 @@ class ProjectGuard:
 
     def _adopt(self) -> None:
         """Store the first fingerprint. Raises ConfigError if this guard has seen one that is now gone."""
-        if self._was_marked:  # A dump may be loading, and a new row would take the place of its fingerprint.
+        if self._has_seen_fingerprint:  # A dump may be loading, and a new row would displace the dump's own.
             raise ConfigError("the project's database was emptied or is being replaced; restart this command")
         self._rows().get_or_create(pk=1, defaults={"fingerprint": self._current().to_json()})
-        self._was_marked = True
+        self._has_seen_fingerprint = True
 
     def _current(self) -> Fingerprint:
         """Take the fingerprint of the database as it is now."""

@@ -46,7 +46,7 @@ def derived_database() -> DerivedDatabase:
     given = connections[alias].settings_dict
     name = str(given["NAME"] or "")
     setting, engine = "ENGINE", given["ENGINE"]
-    if engine == "django_tenants.postgresql_backend":  # It leaves connecting to the backend that it wraps.
+    if engine == "django_tenants.postgresql_backend":  # This backend connects through another, which is checked.
         setting, engine = "ORIGINAL_BACKEND", getattr(settings, "ORIGINAL_BACKEND", "django.db.backends.postgresql")
     if engine not in _ENGINES:
         raise cannot_derive(alias, f"Orbit does not know the {setting} {engine!r}")
@@ -60,11 +60,11 @@ def derived_database() -> DerivedDatabase:
         raise DatabaseInMemory(str(cannot_derive(alias, "it is in memory")))
     if not name or name.startswith("file:"):
         raise cannot_derive(alias, "NAME must be the path of a file")
-    path = Path(name).resolve()  # A link in a release's folder leads to the folder that outlasts deploys.
+    path = Path(name).resolve()  # NAME may be a link in a release's folder. Orbit's file must outlast that folder.
     return DerivedDatabase(alias, vendor, str(path.with_stem(path.stem + SUFFIX)))
 
 
-@own_statements()
+@own_statements()  # limits the time of each query
 def create_derived_database() -> None:
     """Create a missing MariaDB or MySQL database. The server creates a schema or a file itself. Raises ConfigError."""
     database = derived_database()

@@ -1,7 +1,7 @@
 """Translates the project's entry in DATABASES into the server's ORBIT_DATABASE_URL.
 
-Options that say how to connect are kept, and those that shape the project's sessions are dropped. The server refuses
-any that it does not know, so that no security option is lost silently.
+Options that say how to connect are kept, and those that shape the project's sessions are dropped. Unknown options are
+kept too. The server then refuses them, so that no security option is lost silently.
 """
 
 import os
@@ -16,6 +16,7 @@ from orbit_sdk.contrib.django.server.derived import DerivedDatabase, cannot_deri
 from orbit_sdk.encoding.redaction import Secret
 from orbit_sdk.errors import ConfigError
 
+# The OPTIONS that are dropped, by vendor.
 _SESSION_OPTIONS = {
     "postgresql": {
         *("pool", "isolation_level", "server_side_binding", "prepare_threshold", "client_encoding"),
@@ -27,7 +28,8 @@ _SESSION_OPTIONS = {
         *("binary_prefix", "client_flag", "database", "db"),
     },
 }
-# In libpq's `options`. The rest is kept, because providers select a server with it.
+# Matches the arguments that are dropped from libpq's `options` string: the search path, transaction defaults and
+# timeouts. The rest of that string is kept, because some hosting providers select a server with it.
 _SESSION_ARGUMENT = re.compile(
     r"(?<!\S)(?:-c\s*|--)(?:search[_-]path|default[_-]transaction[\w-]+|[\w-]+timeout)=(?:\\.|\S)*", re.IGNORECASE
 )
@@ -54,6 +56,7 @@ def derived_url() -> str:
 
 
 def _postgresql_url(values: dict[str, str]) -> str:
+    """Build a URL without an address. The host and the port go into its query string, as libpq allows."""
     values["options"] = _SESSION_ARGUMENT.sub("", values.get("options", "")).strip()
     return _url("postgresql", "", values.pop("dbname", ""), values)
 
@@ -71,7 +74,7 @@ def _mysql_url(database: DerivedDatabase, given: dict[str, object]) -> str:
     if host.startswith("/"):
         values.setdefault("unix_socket", host)
         host = ""
-    if not host and "read_default_file" not in values:
+    if not host and "read_default_file" not in values:  # An option file may name the host.
         host = "localhost"
     address = f"[{host}]" if ":" in host else host
     if port:

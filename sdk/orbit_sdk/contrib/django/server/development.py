@@ -48,7 +48,7 @@ from orbit_sdk.shared.stop_signals import stop_signals
 from orbit_sdk.states import Policy
 from orbit_sdk.version import VERSION
 
-USER = "orbit"
+USER = "orbit"  # the operator's user name on the admin site
 PROGRAM = "orbit-server"
 SUPPLIED_SERVER = "server"  # a virtual environment in `.orbit` that the user creates; it is never modified
 
@@ -57,7 +57,8 @@ class DevelopmentNode:
     """A server process on a loopback port, with a namespace, a credential and an operator of its own.
 
     If another command already runs the project's server, that one is used and `is_shared` is true. `policy` applies
-    only when the namespace is created.
+    only when the namespace is created. Entering sets `url` and `is_shared`, and also the operator's `password` if this
+    object starts the server. `project` names the application and the namespace.
 
     Use it in a `with`. Raises ConfigError if there is no server to start, or it does not start.
     """
@@ -81,7 +82,7 @@ class DevelopmentNode:
             with (self.folder / "start.lock").open("w") as starting:
                 _lock(starting, wait=True)  # The next process to get the lock finds a ready server, or none.
                 run_lock = self._stack.enter_context((self.folder / "run.lock").open("w"))
-                self.is_shared = not _lock(run_lock, wait=False)  # The command that runs the server holds it.
+                self.is_shared = not _lock(run_lock, wait=False)  # A command that runs the server holds this lock.
                 if self.is_shared:
                     self.url = f"http://127.0.0.1:{_last_port()}"
                 else:
@@ -99,7 +100,7 @@ class DevelopmentNode:
         server = self._server()
         self.password = self._secret("password")
         credentials = development_credentials()
-        # The port of the last run if it is free, so that running web processes find the server again.
+        # Take the port of the last run, so that running web processes find the server again, or else any free port (0).
         listener = self._stack.enter_context(listen("127.0.0.1", [_last_port(), 0]))
         address = f"127.0.0.1:{listener.getsockname()[1]}"
         self.url = f"http://{address}"
@@ -124,11 +125,13 @@ class DevelopmentNode:
         """Return the program and the environment that run one of the server's commands on this server's database."""
         if not development_credentials().exists():
             raise ConfigError(f"there is no development server yet; {advice_to_start()} first")
+        # The stack ends an installer that `_server` has started, if this is interrupted.
         with self._stack:
             server = self._server()
             return server, self._environment(server, f"127.0.0.1:{_last_port()}")
 
     def _environment(self, server: list[str], address: str) -> dict[str, str]:
+        # A server with its own virtual environment must not inherit the project's import paths.
         has_own_packages = Path(server[0]).is_relative_to(self.folder)
         return {
             "ORBIT_DATABASE_URL": f"sqlite:///{self.folder / DATABASE_FILE}",
@@ -163,7 +166,7 @@ class DevelopmentNode:
             if python.exists():
                 return [str(python), str(source.checkout / "manage.py")]
         stamp = environment / "sdk-fingerprint"
-        fingerprint = sdk_fingerprint()
+        fingerprint = sdk_fingerprint()  # changes with each build of the SDK, even within one version
         is_up_to_date = program.exists() and stamp.exists() and stamp.read_text() == fingerprint
         if not is_up_to_date:
             self._install(source, environment)
@@ -192,8 +195,8 @@ class DevelopmentNode:
             process = subprocess.Popen(command, env=environ, stdout=log, stderr=log, start_new_session=True)  # noqa: S603
             self._stack.callback(process.wait)
             self._stack.callback(process.terminate)
-        if signals:
-            sys.exit(128 + signals[0])
+        if signals:  # the stop signals that arrived during the block
+            sys.exit(128 + signals[0])  # the usual exit status after a signal
         return process.wait() == 0
 
     def _secret(self, name: str) -> str:

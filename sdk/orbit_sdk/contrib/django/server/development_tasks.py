@@ -1,6 +1,7 @@
 """Finds the tasks that a project with NODE has left in its development server.
 
-`identity` ignores them when it checks that the production server knows what the outbox has sent.
+Before it set NODE, the project may have sent entries to the development server. `identity` checks that the production
+server knows the tasks that the outbox has sent, and must leave those tasks out of that check.
 """
 
 import logging
@@ -22,6 +23,7 @@ def left_in_development() -> set[str]:
         return set()
     read_only = {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{path.as_uri()}?mode=ro"}
     try:
+        # A separate handler opens a database that is not in the project's DATABASES.
         with closing(ConnectionHandler({"default": read_only})["default"]) as store, store.cursor() as cursor:
             cursor.execute("SELECT task_id, state FROM orbit_task")
             states: dict[str, str] = dict(cursor.fetchall())

@@ -4,6 +4,10 @@ With NODE, each `manage.py orbit` runs a server and keeps its address in the tab
 Other processes read the table with `node_urls`, and the transports here try those URLs in order.
 
 Times come from the database's clock, so the clocks of the machines need not agree.
+
+In names, "node" means a server, and `node` is the parsed NODE option. A project has one token for each of its secret
+keys. `own_statements` limits the time of each query, on connections that the worker's *guard* wraps to make them
+survive a failover. `ProjectGuard` is unrelated: it detects a copy of the project's database.
 """
 
 import asyncio
@@ -44,8 +48,8 @@ from orbit_sdk.worker.databases.guard import guard_connections, guard_new_connec
 TransportT = TypeVar("TransportT")
 _log = logging.getLogger("orbit_sdk.node")
 OWN_NODE_VARIABLE = "_ORBIT_OWN_NODE"  # tells the child processes of `manage.py orbit` which server it runs
-HEARTBEAT_SECONDS = 5.0
-EXPIRY = timedelta(seconds=30)
+HEARTBEAT_SECONDS = 5.0  # between two renewals of a server's row
+EXPIRY = timedelta(seconds=30)  # A server without a heartbeat for this long counts as stopped.
 
 
 def node_urls(node: NodeOptions) -> list[str]:
@@ -103,7 +107,7 @@ class _Routes(Generic[TransportT]):
         self._tokens = node.tokens
         self._credentials: dict[tuple[str, str], Credentials] = {}
         self.transports: dict[tuple[str, str], TransportT] = {}
-        self.last_route: Credentials | None = None
+        self.last_route: Credentials | None = None  # the latest route whose token was accepted
 
     def attempts(self, urls: list[str], request: Request) -> Generator[TransportT, Response, Response]:
         """Yield each transport through which to send the request, and receive its response.
@@ -120,7 +124,7 @@ class _Routes(Generic[TransportT]):
         return (yield from self._attempts_at(urls[-1]))
 
     def _attempts_at(self, url: str) -> Generator[TransportT, Response, Response]:
-        """Try the token of each secret key, because no server may have registered a new key yet."""
+        """Try each token until one is accepted. After a key rotation, the server may know only an older token."""
         tokens = self._tokens
         for position, token in enumerate(tokens):
             response = yield self._transport(url, token)
@@ -149,6 +153,8 @@ class NodeTransport:
 
     def send(self, request: Request, *, timeout: float) -> Response:
         attempts = self._routes.attempts(self.urls(), request)
+        # `drive` sends the request through each transport that `attempts` yields, and passes back the response or
+        # error.
         return drive(attempts, lambda transport: transport.send(request, timeout=timeout))
 
     @property
@@ -326,7 +332,7 @@ def published(node: NodeOptions, url: str, is_ready: Callable[[], bool]) -> Iter
         guard_connections()
         while True:
             is_last = stopping.is_set()
-            with job_connection.borrowed(), own_statements():
+            with job_connection.borrowed(), own_statements():  # Background jobs share this one connection.
                 _write(identity, is_listed=not is_last and is_ready())
             release_connections()
             was_written.set()
@@ -343,7 +349,7 @@ def published(node: NodeOptions, url: str, is_ready: Callable[[], bool]) -> Iter
         yield
     finally:
         stopping.set()
-        thread.join(EXPIRY.total_seconds())  # An empty pool can block for longer, and the address expires anyway.
+        thread.join(EXPIRY.total_seconds())  # An exhausted pool can block the thread. The address expires anyway.
 
 
 def _write(identity: dict[str, str], *, is_listed: bool) -> None:
@@ -359,9 +365,9 @@ def _write(identity: dict[str, str], *, is_listed: bool) -> None:
             if own_row.exists():  # On SQLite, even a DELETE of no rows takes the write lock.
                 own_row.delete()
             heartbeat_file.remove()
-        elif not heartbeat_file.touch():
+        elif not heartbeat_file.touch():  # No file can be used, so the row itself is the heartbeat.
             _store(identity, seen_at=Now())
-        elif not own_row.filter(seen_at__gt=Now() + EXPIRY).exists():
+        elif not own_row.filter(seen_at__gt=Now() + EXPIRY).exists():  # The row is missing, or its time is near.
             _store(identity, seen_at=Now() + ROW_LIFETIME)
     except DatabaseError as error:
         _log.error("the node's address cannot be written to the project's database: %s", error)
@@ -376,6 +382,7 @@ def _store(identity: dict[str, str], *, seen_at: Expression) -> None:
 
 
 def _has_stopped(row: Any) -> bool:
+    """Return whether a heartbeat file shows that the server has stopped, although its row has not expired."""
     return _heartbeat_file(row.namespace, row.machine, row.url).has_stopped(EXPIRY.total_seconds())
 
 

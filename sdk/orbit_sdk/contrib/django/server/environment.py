@@ -5,6 +5,7 @@ from pathlib import Path
 
 from orbit_sdk.encoding.redaction import Secret
 
+# With these, the server would load the project's settings, or write among the project's metrics.
 _PROJECT_VARIABLES = ("DJANGO_SETTINGS_MODULE", "PROMETHEUS_MULTIPROC_DIR")
 # Launchers such as `opentelemetry-instrument` put these on PYTHONPATH. The `sitecustomize` module in them patches
 # Django, or even configures it, before the server has named its own settings.
@@ -23,7 +24,10 @@ _PIP_VARIABLES = (
 
 
 def inherited_environment() -> dict[str, str]:
-    """Return this process's environment, without what would mix the project with the server. Values may be secret."""
+    """Return this process's environment, without what would mix the project with the server.
+
+    Each value is a `Secret`: a string whose `repr` hides it, so that error reports do not show it.
+    """
     environ: dict[str, str] = {
         name: Secret(value) for name, value in os.environ.items() if name not in _PROJECT_VARIABLES
     }

@@ -3,6 +3,11 @@
 `ProjectGuard` refuses a copy of the database (see `copies`). `DevelopmentGuard` also keeps the development server from
 taking another server's entries, as it would if a developer connected to a shared database. Every other server leaves a
 *mark* in the database: a `NodeDatabase` row or the fingerprint. An outbox with such a mark is *shared*.
+
+In a shared outbox, the development server gets a destination of its own: the alias with the suffix DEVELOPMENT. A
+*marker file* in the folder `.orbit`, not to be confused with a mark, makes `destination_of` add that suffix. An
+*objection* is a message that says why the database must not be used. `using` names a database, and `alias` a backend in
+TASKS. `own_statements` limits the time of each query.
 """
 
 import logging
@@ -57,7 +62,8 @@ def admit_worker(guard: ProjectGuard) -> None:
         if objection:
             raise ConfigError(objection)
         if ProjectDatabase.objects.using(database.alias).exists():
-            guard.require_original()  # If a server reads the outbox, no relay keeps the fingerprint up to date.
+            # This call also updates the fingerprint. A relay usually does, but none runs if a server reads the outbox.
+            guard.require_original()
     except DatabaseError as error:
         _log.warning("cannot check whether the project's database belongs to another environment: %s", error)
     finally:
@@ -83,7 +89,7 @@ class DevelopmentGuard(ProjectGuard):
         if _is_migrated(self._using) and self._is_shared() and not self.is_copy():
             shared_outbox_marker().parent.mkdir(exist_ok=True)
             shared_outbox_marker().touch()
-            self._destination = destination_of(self._alias)
+            self._destination = destination_of(self._alias)  # With the marker file, this now has the suffix.
 
     def notice(self) -> str:
         """Return what to tell the developer if the outbox is shared, or an empty string."""
@@ -92,7 +98,7 @@ class DevelopmentGuard(ProjectGuard):
         try:
             pending = OutboxEntry.objects.using(self._using).filter(state=OutboxState.PENDING)
             count = pending.filter(destination=alias_in(self._destination)).count()
-            confirmation = self._confirmation()
+            confirmation = self._confirmation()  # the command `orbit_confirm_database`, with its arguments
         except DatabaseError as error:
             return f"the project's outbox cannot be read: {error}"
         finally:
@@ -105,7 +111,7 @@ class DevelopmentGuard(ProjectGuard):
 
     def objection(self) -> str:
         """Return why the development server may not use this outbox, or an empty string."""
-        if self._destination != destination_of(self._alias):
+        if self._destination != destination_of(self._alias):  # The marker file has been created or deleted since.
             return "the development server's part of the outbox has changed; restart this command"
         has_own_destination = self._destination.endswith(DEVELOPMENT)
         if not self._is_shared() or (has_own_destination and not self.is_copy()):
@@ -148,4 +154,5 @@ class DevelopmentGuard(ProjectGuard):
         others = [backend.options for backend in orbit_backends().values() if is_in_options(backend.options)]
         namespaces = [node.name for node in map(node_options, others) if node is not None]
         nodes = NodeDatabase.objects.using(self._using).exclude(namespace__in=namespaces)
+        # `_rows()` is the fingerprint's table. A fingerprint does not say which backend's relay wrote it.
         return [nodes] if others else [nodes, self._rows()]

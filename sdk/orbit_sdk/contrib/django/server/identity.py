@@ -6,6 +6,10 @@ restored backup of either database can repeat work, so those are refused too.
 `production` asks `DatabaseGuard.admit` before each server serves. An *objection* is a reason to refuse that `manage.py
 orbit_confirm_database` overrides. An *obstacle* is a reason that the server itself reports, which no confirmation
 overrides.
+
+A *refusal* is the message that lists them. The project's `NodeDatabase` row records the database that it has *adopted*,
+and the one that was refused last. `ProjectGuard` detects a copy of the project's own database. `own_statements` limits
+the time of each query.
 """
 
 import logging
@@ -50,7 +54,7 @@ class DatabaseGuard:
         self._backend_option = "" if alias == "default" else f" --backend {alias}"
         self._namespace = namespace
         self._stop = stop
-        self._admitted_id = ""
+        self._admitted_id = ""  # the ID of the database that this command has served, or empty before its first server
         self._lock = threading.Lock()
 
     @own_statements()
@@ -107,7 +111,7 @@ class DatabaseGuard:
         if not refusal:
             self._admitted_id = database_id
             return
-        if self._admitted_id:
+        if self._admitted_id:  # The worker is running already, so raising in the server's thread would not stop it.
             self._refuse(refusal)
         raise ConfigError(refusal)
 
@@ -152,15 +156,16 @@ class DatabaseGuard:
         if confirmation_needs_row or not is_project_refused:
             _databases().get_or_create(namespace=self._namespace, defaults={"database_id": database_id})
         row = rows.first()
+        # Each objection maps to what a confirmation would allow, which completes the sentence "To …, run".
         objections = {_PROJECT_COPY: "send the copied outbox"} if is_project_copy else {}
         if row is not None:
             objections |= _objections(row, database_id, is_copy, is_restored)
         if not objections:
             if not obstacles:
-                project.require_original()
+                project.require_original()  # This passes here, and stores or updates the project's fingerprint.
             return self._listed(obstacles)
 
-        rows.update(refused_id=database_id)
+        rows.update(refused_id=database_id)  # Only this ID can now be confirmed.
         confirm = f"manage.py orbit_confirm_database{self._backend_option}"
         confirmed_id = project.copy_id() if row is None else database_id
         lines = [

@@ -1,6 +1,9 @@
 """Finds the server in the project's environment or that of `NODE["PYTHON"]`, and gives it the settings from NODE.
 
 The server is a Django project of its own, so it is never imported: it only runs in other processes.
+
+In names, "node" means a server, and `node` is the parsed NODE option. Its `python` is None if the server is in the
+project's environment.
 """
 
 import importlib.metadata
@@ -138,12 +141,14 @@ def _python(node: NodeOptions) -> str:
     """Return the Python that runs the server. Raises ServerNotInstalled if NODE["PYTHON"] cannot run it."""
     if node.python is None:
         return sys.executable
-    server_version(node.python)
-    # With the directory resolved, a running server keeps its files when `orbit_install` activates others.
+    server_version(node.python)  # called only to raise if the server is missing
+    # The directory is a link, which `orbit_install` switches to each new installation. With the link resolved,
+    # a running server keeps importing from the old one.
     return str(node.python.parent.resolve() / node.python.name)
 
 
 def _python_environment(node: NodeOptions) -> dict[str, str]:
+    """Return the variables that the server inherits. With its own Python, it gets none of the project's paths."""
     if node.python:
         return isolated_environment()
     return inherited_environment() | _import_path()

@@ -24,7 +24,7 @@ from orbit_sdk.contrib.django.server.installed import server_version
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.version import VERSION
 
-LOCK_FILE = "orbit-install.lock"  # also marks the directory as ours
+LOCK_FILE = "orbit-install.lock"  # also shows that `orbit_install` created the directory
 LINKED_NAMES = ("bin", "lib", "lib64", "pyvenv.cfg")
 
 
@@ -33,7 +33,7 @@ def install_server(python: Path, requirement: str) -> None:
     objection = objection_to_python(python)
     if objection:
         raise ConfigError(objection)
-    folder = python.parents[1].resolve()
+    folder = python.parents[1].resolve()  # `python` is FOLDER/bin/python.
     with _owning(folder):
         current, build = folder / "current", folder / f"build-{uuid.uuid4().hex[:8]}"
         previous = current.resolve()
@@ -41,7 +41,7 @@ def install_server(python: Path, requirement: str) -> None:
             _build(build, requirement)
             _activate(build, current)
         finally:
-            if current.resolve() != build:
+            if current.resolve() != build:  # The new build was not activated.
                 shutil.rmtree(build, ignore_errors=True)
         for unused in set(folder.glob("build-*")) - {build, previous}:
             shutil.rmtree(unused)
@@ -90,6 +90,7 @@ def _activate(build: Path, current: Path) -> None:
     for name in LINKED_NAMES:
         if (build / name).exists() and not current.with_name(name).is_symlink():
             current.with_name(name).symlink_to(Path(current.name, name))
+    # A link cannot be changed atomically, so a new one is created elsewhere and renamed over the old one.
     draft = build / current.name
     draft.symlink_to(build.name)
     draft.replace(current)
@@ -100,7 +101,7 @@ def _run(command: list[str], action: str) -> None:
     with subprocess.Popen(command, env=installer_environment(), start_new_session=True) as process:  # noqa: S603
         try:
             process.wait()
-        except BaseException:  # After Ctrl-C, its children would write to the build while that is being removed.
+        except BaseException:  # After Ctrl-C, the command's children would write to a build that is being removed.
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
             raise

@@ -1,6 +1,10 @@
 """Finds the address at which the project's operators open Orbit's admin site, for links in mail and logs.
 
 Call these functions in the main thread, because Django sets the script prefix only there.
+
+The site can be reached in two ways. A project can *mount* it by including Orbit's URLs in its URLconf, which needs NODE
+or LOGIN_KEY, so that its own users can log in. Or a *proxy* can serve the server itself. `node` is the parsed NODE
+option.
 """
 
 import os
@@ -19,7 +23,7 @@ from orbit_sdk.contrib.django.mounts import has_project_login, mounted_path
 from orbit_sdk.contrib.django.server.options import NodeOptions, node_options
 
 _RUNSERVER_ORIGIN = "http://127.0.0.1:8000"
-# Neither a pattern, an IP address nor the name of a container.
+# Matches a public domain name, but not a wildcard pattern, an IP address or the name of a container.
 _PUBLIC_HOST = re.compile(r"([\w-]+\.)+(?!(internal|local|localhost)$)[a-z][\w-]*", re.IGNORECASE)
 
 
@@ -35,6 +39,7 @@ def site_url(options: Mapping[str, Any], alias: str | None = None) -> str:
     proxied = _proxied_url(node) if node else ""
     path = mounted_path(alias) if node or options.get("LOGIN_KEY") else None
     origin = _project_origin()
+    # The mount is preferred, unless the project's origin is unknown and the proxy gives a complete URL.
     if path is None or (proxied and not origin):
         return proxied
     return origin + _in_served_language(path).rstrip("/")
@@ -76,7 +81,7 @@ def outbox_url(options: Mapping[str, Any], alias: str | None) -> str:
         return ""
     site = site_url(options, alias)
     mounted = _in_served_language(mounted_path(alias) or "").rstrip("/")
-    if mounted and site.endswith(mounted):
+    if mounted and site.endswith(mounted):  # What precedes the mount's path is then the project's own address.
         return site.removesuffix(mounted) + path
     return _project_origin() + path
 

@@ -1,4 +1,9 @@
-"""Finds the keys with which a project signs its users' requests to the admin site."""
+"""Finds the keys with which a project signs its users' requests to the admin site.
+
+The server knows the same keys, and so accepts the project's users without a login of its own. A key comes from the
+option LOGIN_KEY, or is derived from a secret that the project shares with a server that it runs itself: the production
+server of NODE, or the development server. `Secret` is a string whose `repr` hides its value.
+"""
 
 import hmac
 from collections.abc import Mapping
@@ -47,7 +52,7 @@ def node_keys(node: NodeOptions) -> list[str]:
 
 def development_keys() -> list[str]:
     """Derive a key from the development server's own secret, because a SECRET_KEY for development is often public."""
-    return [_derive((development_folder() / SECRET_KEY_FILE).read_bytes(), "")]
+    return [_derive((development_folder() / SECRET_KEY_FILE).read_bytes(), application="")]
 
 
 def _derive(key: bytes, application: str) -> str:

@@ -1,4 +1,8 @@
-"""Defines the tables that record which servers and databases belong to this deployment of the project."""
+"""Defines the tables that record which servers and databases belong to this deployment of the project.
+
+In names, "node" means a server that the project runs with the option NODE. `orbit_confirm_database` *confirms* a
+database that was refused as another one, a copy or a restored backup, so that the project can use it.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +12,10 @@ from django.db import models
 
 
 class NodeAddress(models.Model):
-    """A running server. Its `manage.py orbit` process refreshes the row, and deletes it when it stops."""
+    """A running server. Its `manage.py orbit` process refreshes the row, and deletes it when it stops.
+
+    If a file carries the heartbeats instead, `seen_at` is in the future, so that the row is seldom written.
+    """
 
     namespace: models.Field[str, str] = models.CharField(max_length=129, help_text="application/namespace")
     machine: models.Field[str, str] = models.CharField(max_length=255, help_text="the host name")

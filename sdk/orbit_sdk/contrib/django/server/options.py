@@ -38,7 +38,11 @@ _NAME = re.compile(r"[A-Za-z0-9._-]{1,64}")
 
 @dataclass(frozen=True)
 class NodeOptions:
-    """The values of `OPTIONS["NODE"]`. With `url` but no `database_url`, the servers run separately."""
+    """The values of `OPTIONS["NODE"]`. With `url` but no `database_url`, the servers run separately.
+
+    `database_url` and `url` are empty if they are not set. With neither, Orbit's database is *derived*: it lies beside
+    the project's own. `host` and `port` come from NODE["BIND"], and `server_settings` from NODE["SETTINGS"].
+    """
 
     database_url: str = field(repr=False)
     host: str
@@ -97,7 +101,7 @@ class NodeOptions:
 
 def node_options(options: Mapping[str, Any]) -> NodeOptions | None:
     """Read NODE from a backend's OPTIONS, or return None if it is not set. Raises ConfigError, without secrets."""
-    hide_secrets(options)
+    hide_secrets(options)  # This replaces the secrets in `options` with strings that error reports do not show.
     node = options.get("NODE")
     if node is None:
         return None
@@ -219,6 +223,7 @@ def _bind(text: str) -> tuple[str, int]:
 def _url(text: str) -> str:
     """Validate and normalize NODE["URL"], which may be empty."""
     try:
+        # `Credentials` is built only because it validates and normalizes the URL.
         return Credentials(url=text, token="unused").url if text else ""  # noqa: S106
     except ConfigError:
         rule = "must be an http or https URL, such as https://orbit.example.com"

@@ -2,6 +2,7 @@
 
 Installers record that place in `direct_url.json` (PEP 610). They record nothing for a package index. Until Orbit is
 published, a package named `orbit-server` on an index is somebody else's code, so every requirement includes a URL.
+`is_published()` says whether this release of Orbit is on an index.
 """
 
 import hashlib
@@ -30,7 +31,7 @@ class ServerSource:
     """A location that pip can install the server from. `url` has no password or token, and is empty for the index."""
 
     url: str
-    checkout: Path | None = None
+    checkout: Path | None = None  # the folder, if the source is a local checkout of Orbit
 
     def requirement(self, extra: str = "") -> str:
         return f"orbit-server{extra} @ {self.url}" if self.url else f"orbit-server{extra}=={VERSION}"
@@ -86,22 +87,22 @@ def _source_for(origin: dict[str, Any]) -> ServerSource:
     """Return the server's source, given the SDK's `direct_url.json`. Raises NoServerSource."""
     url = _without_credentials(origin["url"])
     subdirectory = origin.get("subdirectory") or ""
-    if urlsplit(origin["url"]).query:  # it may be a secret, and without it the URL may name other code
+    if urlsplit(origin["url"]).query:  # The query may be a secret, and the URL without it may name other code.
         raise NoServerSource(f"the SDK was installed from {url} with a query string, which is not reused")
     if "vcs_info" in origin:
         # Older versions of pip reject a named `git+file` requirement whose URL has no host.
         repository = url.replace("file:///", "file://localhost/", 1)
         vcs, commit = origin["vcs_info"]["vcs"], origin["vcs_info"]["commit_id"]
         return _in_same_tree(f"{vcs}+{repository}@{commit}", subdirectory)
-    if "archive_info" in origin and subdirectory:
+    if "archive_info" in origin and subdirectory:  # an archive of the whole repository
         return _in_same_tree(url, subdirectory)
     parts = urlsplit(url)
     if parts.scheme != "file":
         raise NoServerSource(f"the SDK was downloaded as a single file from {url}")
     path = Path(url2pathname(parts.path))
-    if "dir_info" in origin:
+    if "dir_info" in origin:  # a local directory, whose parent should be the checkout
         return _in_checkout((path / subdirectory).parent)
-    return _in_folder(path.parent)
+    return _in_folder(path.parent)  # a local package file, which should have the server's package beside it
 
 
 def _at_url(url: str) -> ServerSource:

@@ -1,7 +1,10 @@
 """Runs the server's `orbit_embedded` command as a child process, and restarts it if it dies or hangs.
 
-The child's standard input is a socket. It carries the setup to the child and the child's reports back; `orbit_embedded`
-describes the lines. The child stops when that socket is shut down or this process dies.
+The child's standard input is a socket, the *channel*. It carries the setup to the child, and the child's *reports*
+back, one per line. The child stops when the channel is shut down or this process dies.
+
+A starting child reports its migrations, any *obstacles* (its own reasons not to serve), and the ID of its database. It
+waits for an empty line that admits it, and then reports `ready`. The report `alive` is its heartbeat.
 
 This process owns the listening socket. The server therefore keeps its port across restarts, no other program can take
 the port meanwhile, and requests that arrive during a restart wait for the new child.
@@ -93,9 +96,9 @@ class NodeProcess:
         self._early_output: list[str] = []  # from before the first server was ready
         self._ready = threading.Event()
         self._stopping = threading.Event()
-        self._ready_channel: socket.socket | None = None
+        self._ready_channel: socket.socket | None = None  # the channel of the current child, while that is ready
         self._channel_lock = threading.Lock()
-        self._has_been_ready = False
+        self._has_been_ready = False  # whether any child has become ready; `_ready` concerns only the current one
         self._is_login_refused = False
         self._outcome = ""  # how the last child ended
         # Only this thread touches the child, so a signal in the main thread cannot leave one unaccounted for.
@@ -117,12 +120,13 @@ class NodeProcess:
         return self
 
     def __exit__(self, *error: object) -> None:
-        # Attempts that outlast the drain are reported after this program ends, so `process_exit` stops the server then.
+        # If attempts have outlasted the worker's drain, their outcomes are reported only after this program ends. The
+        # server must still run then, so stopping it is left to `process_exit`.
         if process_exit.awaits_reports and self.is_ready:
             return
         self._stopping.set()
         with self._channel_lock:
-            if self._ready_channel is not None:  # The thread may sleep until the server's next report.
+            if self._ready_channel is not None:  # The supervising thread may be blocked until the next report.
                 _ask_to_stop(self._ready_channel)
         if self._thread.is_alive():
             self._thread.join()
@@ -194,7 +198,7 @@ class NodeProcess:
                 line = raw.decode(errors="replace").rstrip()
                 if not self._has_been_ready:
                     self._early_output.append(line)
-                with errors_printed("passing on the node's output"):
+                with errors_printed("passing on the node's output"):  # A failing callback does not end the loop.
                     self._on_output(line)
 
     def _watch(self, child: subprocess.Popen[bytes], channel: socket.socket) -> None:
@@ -210,11 +214,11 @@ class NodeProcess:
                         obstacles.append(json.loads(report.removeprefix("obstacle ")))
                     case ["database" | "copy" | "restored" | "restored-copy" as kind, database_id]:
                         self._admit(database_id, "copy" in kind, "restored" in kind, obstacles)
-                        channel.sendall(b"\n")
+                        channel.sendall(b"\n")  # admits the child
                     case ["ready"]:
                         self._has_been_ready = True
                         self._ready_channel = channel
-                        process_exit.node = OwnNode(child.pid, channel)
+                        process_exit.node = OwnNode(child.pid, channel)  # so that `process_exit` can stop it
                         channel.settimeout(READY_POLL_SECONDS)
                         self._ready.set()
                     case ["login_refused", *_]:
@@ -226,7 +230,8 @@ class NodeProcess:
         channel.settimeout(POLL_SECONDS)
         unfinished = ""
         seconds_max = math.inf if predates_heartbeats() else LOAD_SECONDS_MAX
-        silent_seconds = 0.0  # Not by a clock, which would also count while the whole container was suspended.
+        # Timeouts are added up instead of reading a clock, which would also advance while the container is suspended.
+        silent_seconds = 0.0
         while not self._stopping.is_set() and child.poll() is None:
             try:
                 received = channel.recv(4096)
@@ -240,7 +245,7 @@ class NodeProcess:
                 return
             *lines, unfinished = (unfinished + received.decode()).split("\n")
             silent_seconds = 0.0
-            if "alive" in lines:
+            if "alive" in lines:  # Heartbeats have begun, so a much shorter silence now means that the child hangs.
                 seconds_max = SILENT_SECONDS_MAX
             yield from lines
 

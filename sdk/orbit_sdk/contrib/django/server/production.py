@@ -1,4 +1,8 @@
-"""Runs the production server that `OPTIONS["NODE"]` describes, while `manage.py orbit` runs."""
+"""Runs the production server that `OPTIONS["NODE"]` describes, while `manage.py orbit` runs.
+
+In names, "node" means a server, and `node` is the parsed NODE option. A NODE *has a database* unless it only gives the
+URL of servers that run separately. That database is *derived* if it lies beside the project's own.
+"""
 
 import json
 import logging
@@ -46,10 +50,11 @@ def production_node(
         return
     installed.require_platform()
     server = installed.server_command(node)
-    discovery.require_table()
+    discovery.require_table()  # the project's table of server addresses
     if node.is_derived:
         create_derived_database()
     ports = range(node.port, min(node.port + PORTS_TRIED, 65_536))
+    # The guard refuses a server whose database is a copy, a restored backup, or not the one that the project uses.
     guard = DatabaseGuard(alias, node.name, stop=request_stop)
     with _reporting_refusal(guard), _stopping_without_login(node, on_failure) as stop, ExitStack() as stack:
         stack.enter_context(exit_on_stop_signal())
@@ -63,8 +68,8 @@ def production_node(
             "login_keys": node_keys(node),
             "site_url": site,
             "old_keys": node.old_server_secret_keys,
-            "last_sent": guard.last_sent(),
-            "outbox": guard.outbox(),
+            "last_sent": guard.last_sent(),  # a task that the server must know, unless it runs on a restored backup
+            "outbox": guard.outbox(),  # lets the server refuse a namespace that belongs to another outbox
             "burst": is_burst,
         }
         process = stack.enter_context(
@@ -79,8 +84,10 @@ def production_node(
                 on_output=on_output,
             )
         )
+        # The server is ready. If an operator had confirmed a copied database, that confirmation is now used up.
         guard.end_confirmation()
         url = installed.http_url(installed.published_host(node), port)
+        # List the server for the project's other processes, for as long as it is ready and has the project's database.
         stack.enter_context(discovery.published(node, url, lambda: guard.is_current() and process.is_ready))
         stack.enter_context(_as_own_node(node, installed.local_url(node, port)))
         own_site = f"{node.url or url}/admin/ (log in with a user from `manage.py orbit_server createsuperuser`)"
@@ -138,7 +145,7 @@ def _stopping_without_login(node: NodeOptions, on_failure: Callable[[], None]) -
 def _reporting_refusal(guard: DatabaseGuard) -> Iterator[None]:
     """Raise the guard's refusal after the block, if there is one.
 
-    The guard stops the worker as a deploy does, but the command must then fail with the reason.
+    The guard stops the worker gracefully, so the block ends without an error. The command must still fail.
     """
     try:
         yield

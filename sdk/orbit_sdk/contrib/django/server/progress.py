@@ -11,8 +11,8 @@ class MigrationProgress:
 
     def __init__(self, report: Callable[[str], None]) -> None:
         self._report = report
-        self._unreported = ""
-        self._quiet_until = 0.0
+        self._unreported = ""  # the message about the current migration, until it has been reported
+        self._quiet_until = 0.0  # the earliest time for the next such message, by the monotonic clock
 
     def follow(self, line: str) -> None:
         """Take one line from the server, and report the current migration if that is due.

@@ -16,6 +16,7 @@ from orbit_sdk.credentials import Credentials
 def main_credentials() -> Credentials | None:
     """Return the credentials of the main backend, or None if only the environment can name its server."""
     backend = main_backend()
+    # With DEBUG, a backend whose OPTIONS name no server can still use the development server.
     if backend is None or not (is_in_options(backend.options) or settings.DEBUG):
         return None
     return project_credentials(backend.options)
@@ -29,4 +30,5 @@ def project_credentials(options: Mapping[str, Any]) -> Credentials:
     node = node_options(options)
     if node is None:
         return find_credentials(options)
+    # With NODE, the URL in these credentials is only a guess. A client asks `nodes` for the running servers later.
     return DiscoveredCredentials(**vars(configured_credentials(node)), nodes=ProjectNodes(node))

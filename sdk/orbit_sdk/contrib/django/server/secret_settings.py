@@ -2,6 +2,7 @@
 
 Django hides a setting by its name, and no rule of its own matches `DATABASE_URL`. The values are therefore replaced
 with equal strings that have another `repr`, which works whichever exception reporter filter a project has.
+`Secret` is the class of those strings.
 """
 
 import os
@@ -29,6 +30,7 @@ def hide_secret_settings() -> None:
     for name, value in module_settings.items():
         if name.isupper() and _contains(value, found) and getattr(settings, name, None) == value:
             setattr(settings, name, Secret(value))
+    # The names of the environment variables to hide in each request.
     variables = [
         name
         for name, value in os.environ.items()

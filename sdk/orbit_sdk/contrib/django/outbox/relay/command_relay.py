@@ -6,6 +6,10 @@ deliver one command at once.
 
 A *placeholder* is a copy of a canceled entry's task that can never start. It is submitted to take the entry's
 idempotency key, so that Orbit cannot accept the original later.
+
+The base class `RoundDelivery` provides `deliver_round`, `send`, `postpone` and `needs_upgrade`, and calls the private
+methods here. In an *outage*, this relay cannot reach Orbit. `Outage.explains` says whether an error is due to one, and
+records it if so.
 """
 
 import logging
@@ -49,6 +53,7 @@ from orbit_sdk.tasks.controls import DirectControl
 from orbit_sdk.tasks.named_schedules import ScheduleChange
 
 _log = logging.getLogger("orbit_sdk.outbox")
+# The limits of the backoff between two attempts to send a command or an entry.
 FIRST_DELAY_SECONDS = 1.0
 LONGEST_DELAY_SECONDS = 60.0
 _INVALID = (InvalidRequest, InvalidArgument, PayloadTooLarge, NotFound)
@@ -68,8 +73,10 @@ def needs_upgrade(error: OrbitError) -> bool:
 class CommandRelay(RoundDelivery[Task]):
     """Delivers the commands of one database and destination. One that fails stays stored for a later round."""
 
+    # The base class also runs in the server, which has other exception classes. These name the SDK's.
     key_conflict, permission_denied = IdempotencyConflict, PermissionDenied
-    unacceptable = (*_INVALID, Conflict)  # Orbit checks the key before any other conflict.
+    # Orbit checks the idempotency key before any other conflict, so another Conflict means that the key is free.
+    unacceptable = (*_INVALID, Conflict)
     orbit_error, permanent_errors = OrbitError, PERMANENT
 
     def __init__(self, client: OrbitClient, *, using: str, destination: str) -> None:
@@ -80,7 +87,10 @@ class CommandRelay(RoundDelivery[Task]):
 
     @without_retries()
     def deliver_due(self, outage: Outage) -> Counter[str]:
-        """Deliver a round of commands. `outage` is that of the relay's current round."""
+        """Deliver a round of commands. Count their outcomes by state.
+
+        `outage` replaces this object's own, so that an outage is shared with the rest of the relay's round.
+        """
         self._outage = outage
         return self.deliver_round()
 
@@ -88,13 +98,14 @@ class CommandRelay(RoundDelivery[Task]):
     def change_schedules(self, outage: Outage) -> Counter[str]:
         """Deliver the due changes of schedules, and count their outcomes by state."""
         outcomes: Counter[str] = Counter()
+        # Each change is claimed as the loop reaches it. One that is not recorded below stays stored for a later try.
         for change in schedules.claim_due(self._table, self._destination):
             release_pooled_connections()
             try:
                 task = None if change.request is None else decode_request(change.request)
                 ScheduleChange(change.name, change.deleted, change.times, task).send(self._client)
             except PERMANENT as error:
-                # This does not count as an outage, which would delay the relay's other work.
+                # A missing permission is not recorded as an outage here, which would delay the relay's other work.
                 if isinstance(error, PermissionDenied) or self.needs_upgrade(error):
                     _log.warning("The schedule %s waits for a permission or an upgrade: %s", change.name, error)
                     outcomes[OutboxState.PENDING] += 1
@@ -122,6 +133,7 @@ class CommandRelay(RoundDelivery[Task]):
         commands.prune_refused(self._table, self._destination, self._table.moment(before))
 
     def _is_cut_off(self) -> bool:
+        """Return whether this round has detected an outage."""
         return self._outage.is_detected
 
     def _describe(self, error: OrbitError) -> tuple[str, str]:
@@ -141,17 +153,20 @@ class CommandRelay(RoundDelivery[Task]):
         if self.needs_upgrade(error):
             code, message = too_old.CODE, too_old.explanation(_refusal_of(error)[1])
             _log.warning("The %s for the task %s is %s", command.action, command.reference, message)
-        self.postpone(command, None if self._outage.explains(error, attempts) else delay, code, message)
+        is_outage = self._outage.explains(error, attempts)
+        self.postpone(command, None if is_outage else delay, code, message)  # Without a delay, the command stays due.
 
     def _submit_placeholder(self, key: str, request: str) -> str:
         return self._client.submit_task(key, _placeholder(request)).task_id
 
     def _holder(self, key: str, request: str) -> str | None:
         """Return the ID of the task that already has the key, or None if that task is another call."""
+        # The key is taken, so submitting the original creates nothing and returns the existing task's receipt.
         original = decode_request(request)
         try:
             return self._client.submit_task(key, original).task_id
         except IdempotencyConflict:
+            # The task may still be this call in another form, such as with the options of an earlier deploy.
             same_call = find_same_call(self._client, key, original)
             return None if same_call is None else same_call.task_id
 
@@ -203,7 +218,7 @@ class _Handled:
     """Orbit's answer for one task of a request that cancels several."""
 
     task_id: str
-    refusal: str | None
+    refusal: str | None  # None if Orbit did not refuse the cancel
     pending: str | None = None
 
 

@@ -3,6 +3,10 @@
 The relay polls less often while every entry is announced. An entry is *missed* if only a poll found it, and the relay
 then keeps polling at the usual rate for DISTRUST_SECONDS. After a notification, a sender skips further ones for a short
 *silence* (see `outbox.wakeups`). A round that begins during a silence is therefore followed by another.
+
+A *wake-up* is a datagram, which the base class `WakeUps` receives on `_socket`. A *notification* is a NOTIFY. Either
+one *announces* an entry. A *round* is one pass of the relay over the outbox, and a *session* is the database driver's
+connection. Times are those of `time.monotonic()`, and minus infinity means never.
 """
 
 import logging
@@ -38,13 +42,14 @@ class Announcements(WakeUps):
         self._may_subscribe = uses_notifications(self._connection) and not is_pooled
         self._session: Any = None  # on which a subscription was last tried
         self._subscription: notifications.Subscription | None = None
-        self._stop_socket: socket.socket | None = None
+        self._stop_socket: socket.socket | None = None  # becomes readable when the relay must stop
         self._round_began_at = self._silence_ends_at = -math.inf
+        # When an entry was last missed. The time before that is kept so that `_receive` can take a miss back.
         self._missed_at = self._previously_missed_at = -math.inf
-        self._has_timed_out = False
-        self._is_follow_up = False  # whether a sender may have skipped a notification during the last wait
-        self._has_found_work = False
-        self.is_poll = False  # whether the current round follows a whole wait of a subscriber, without a wake-up
+        self._has_timed_out = False  # whether the last wait ended without an announcement
+        self._follows_silence = False  # whether a sender may have skipped a notification during the last wait
+        self._has_found_work = False  # whether a round has found new work since the subscription began
+        self.is_poll = False  # whether the relay is subscribed, and began this round only because a wait timed out
 
     def are_reliable(self) -> bool:
         """Return whether notifications arrive, and the entries that were found had been announced."""
@@ -54,7 +59,7 @@ class Announcements(WakeUps):
 
     def record_new_work(self) -> None:
         """Note that the current round has found new work. It counts as missed if nothing announced it."""
-        if self.is_poll and not self._is_follow_up:
+        if self.is_poll and not self._follows_silence:
             self._previously_missed_at, self._missed_at = self._missed_at, self._round_began_at
         self._has_found_work = True
 
@@ -70,7 +75,9 @@ class Announcements(WakeUps):
         except DatabaseError as error:
             _log.info("The outbox is only polled, because the relay cannot listen: %s", error)
         if self._subscription is not None:
-            self._silence_ends_at = time.monotonic()  # Nothing has announced the commits since the round.
+            # Commits between the round and the subscription went unheard. Treating that time as a silence makes
+            # another round follow.
+            self._silence_ends_at = time.monotonic()
 
     def unsubscribe(self) -> None:
         if self._subscription is not None:
@@ -91,17 +98,18 @@ class Announcements(WakeUps):
         """Wait up to `seconds`. Return whether a wake-up arrived, or a sender's silence calls for another round."""
         if self._stop_socket is None:
             return super().wait(seconds, stopping)
-        self.listen()
+        self.listen()  # Take the socket for wake-ups, if no other relay on this machine has it.
         self._has_timed_out = False
         ends_at = time.monotonic() + seconds
-        self._is_follow_up = self._round_began_at < self._silence_ends_at
-        if self._is_follow_up:
+        self._follows_silence = self._round_began_at < self._silence_ends_at
+        # The next round then begins when the silence ends, or after the least pause between rounds if that is sooner.
+        if self._follows_silence:
             ends_at = min(ends_at, self._silence_ends_at, self._round_began_at + GATHER_SECONDS)
         while not self._receive():
             remaining = ends_at - time.monotonic()
             if stopping.is_set() or remaining <= 0:
                 self._has_timed_out = True
-                return self._is_follow_up
+                return self._follows_silence
             with selectors.DefaultSelector() as selector:
                 for source in (self._stop_socket, self._socket, self._subscription):
                     if source is not None:
@@ -129,6 +137,7 @@ class Announcements(WakeUps):
             return True
         if payloads:
             received_at = self._subscription.received_at
+            # A sender that commits a stream of entries says so in the payload, and stays silent for longer.
             silence = notifications.STREAM_SECONDS if STREAM in payloads else notifications.LONE_SECONDS
             self._silence_ends_at = max(self._silence_ends_at, received_at + silence)
             was_overtaken_by_poll = received_at < self._missed_at + OVERTAKEN_SECONDS

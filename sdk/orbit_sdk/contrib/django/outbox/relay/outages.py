@@ -2,13 +2,16 @@
 
 All relays of a project share the outbox, so one that postpones an entry postpones it for the others too. A relay
 that cannot reach Orbit therefore leaves its entries and commands due, and pauses instead.
+
+Such a failure is an *outage*. A rejected credential counts as one, because other relays may have a valid one. A *probe*
+is a harmless read that shows whether Orbit answers at all.
 """
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.errors import BatchItemError, OrbitError, PermissionDenied, Unauthenticated
 
-ATTEMPTS_BEFORE_PROBE = 3
-_NO_TASK = "0" * 32
+ATTEMPTS_BEFORE_PROBE = 3  # Before so many failures, an unanswered request counts as an outage without a probe.
+_NO_TASK = "0" * 32  # a well-formed ID that no task has
 
 
 class Outage:
@@ -16,11 +19,11 @@ class Outage:
 
     def __init__(self, client: OrbitClient) -> None:
         self._client = client
-        self._answers: bool | None = None
+        self._probe_was_answered: bool | None = None  # None until this round has sent a probe
         self.is_detected = False
 
     def begin_round(self) -> None:
-        self._answers, self.is_detected = None, False
+        self._probe_was_answered, self.is_detected = None, False
 
     def explains(self, error: OrbitError | None, attempts: int) -> bool:
         """Return whether the error is due to an outage of this relay, and record it if so.
@@ -28,7 +31,8 @@ class Outage:
         Another relay might then have succeeded. `attempts` counts the failures of the entry or command.
         """
         if _is_unanswered(error):
-            # A request can also fail for its content, as in a proxy's filter, and must not block those behind it.
+            # A request can also go unanswered because of its content, as when a proxy filters it. Taken for an outage,
+            # it would stay due and block the entries behind it. So repeated failures are checked with a probe.
             is_outage = attempts < ATTEMPTS_BEFORE_PROBE or not self._answers_other_requests()
         else:
             is_outage = isinstance(error, Unauthenticated | PermissionDenied)
@@ -37,13 +41,13 @@ class Outage:
 
     def _answers_other_requests(self) -> bool:
         """Return whether Orbit answers a harmless read. It is asked at most once in a round."""
-        if self._answers is None:
-            self._answers = True
+        if self._probe_was_answered is None:
+            self._probe_was_answered = True
             try:
                 self._client.get_task(_NO_TASK)
-            except OrbitError as error:
-                self._answers = not error.outcome_unknown
-        return self._answers
+            except OrbitError as error:  # NotFound, the expected error, is an answer.
+                self._probe_was_answered = not error.outcome_unknown
+        return self._probe_was_answered
 
 
 def _is_unanswered(error: OrbitError | None) -> bool:

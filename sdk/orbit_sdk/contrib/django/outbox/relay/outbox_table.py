@@ -7,6 +7,10 @@ subqueries such as `(SELECT 'PENDING')`.
 
 A *backlog* is at least a full batch of due entries. On PostgreSQL, an old snapshot keeps dead rows at the start of an
 index, and a *bookmark* is the place where the live ones begin (see `orbit_sdk.shared.bookmarks`).
+
+A *superseded* entry is one that a newer call of its debounce group has replaced. Its `fairness_hash` is
+BEFORE_ALL_KEYS, which is below every real hash. An *erasure* is a row in the table of commands that reminds a relay to
+erase a sensitive entry's arguments.
 """
 
 import logging
@@ -34,15 +38,18 @@ from orbit_sdk.shared.outbox.too_old import Reopener
 
 _log = logging.getLogger("orbit_sdk.outbox")
 BOOKMARK_SECONDS = 1.0  # between two refreshes
-_USUAL_COMMIT_SECONDS = 2.0
+_USUAL_COMMIT_SECONDS = 2.0  # A bookmark stays this far behind the present, because newer entries may be uncommitted.
 
 _ENTRIES = "orbit_outbox_outboxentry"
-# Either can be the better one: most pending entries may be postponed, or belong to another destination.
+# MySQL may choose between these two indexes. Either can be the better one, because most
+# pending entries may be postponed, or belong to another destination.
 _DUE_INDEXES = "orbit_outbox_due, orbit_outbox_urgent"
 _PENDING_AND_DUE = "state = 'PENDING' AND destination = %s AND next_attempt_at <= %s"
+# For PostgreSQL. COALESCE rules out the indexes that have the destination, which leaves `orbit_outbox_due`.
 _PENDING_BY_AGE = "state = (SELECT 'PENDING') AND COALESCE(destination = %s, FALSE)"
 _COMMANDS = f"FROM orbit_outbox_outboxcommand c WHERE {_PENDING_AND_DUE}"
-# Not NOT EXISTS: MariaDB can answer that by reading all entries first.
+# True unless the entry of the command `c` is postponed, or was refused by Orbit. The test is `(SELECT …) IS NULL`,
+# because MariaDB can answer NOT EXISTS by reading all entries first.
 _ENTRY_IS_DECIDED_OR_DUE = (
     f"(SELECT 1 FROM {_ENTRIES} e WHERE e.id = c.entry_id AND CASE e.state WHEN 'PENDING' THEN e.next_attempt_at > %s"
     " WHEN 'REFUSED' THEN e.error_code NOT IN ('CANCELING', 'CANCELED', 'CANCEL_REFUSED') END) IS NULL"
@@ -92,8 +99,9 @@ class OutboxTable(Table[DueEntry]):
         self._using = using
         self._destination = destination
         self.bookmarks = Bookmarks(self.execute)
+        # Finds the rows that an older relay refused for lack of an upgrade, and makes them pending again.
         self.reopener = Reopener(lambda: connections[using], destination)
-        self._refresh_at = 0.0
+        self._refresh_at = 0.0  # when the bookmark is next refreshed, by the monotonic clock
         self._superseded = SupersededScan(self.execute, self.moment)
 
     def refresh_bookmark(self) -> None:
@@ -111,6 +119,7 @@ class OutboxTable(Table[DueEntry]):
         """Return whether anything may be due within `seconds`. PostgreSQL plans this much faster than `find_work`."""
         if self.bookmarks.has_old_snapshot:  # The query would read the dead rows, so assume that there is work.
             return True
+        # The three parts of the statement, for entries, commands and erasures, take the same parameters.
         return bool(self._rows(_ANY_DUE, [self._destination, self.timestamp(seconds=seconds)] * 3))
 
     def find_work(self, limit: int) -> Work:
@@ -130,6 +139,7 @@ class OutboxTable(Table[DueEntry]):
         elif vendor == "postgresql" and order == BY_AGE:  # The indexes with the destination have other orders.
             pending = _PENDING_BY_AGE + self._after_bookmark()
         ordering = ", ".join(f"{name[1:]} DESC" if name.startswith("-") else name for name in order)
+        # The entries differ in their queues or keys if the lowest hash is below the highest.
         keys = f"SELECT fairness_hash {self._keys_after()} ORDER BY fairness_hash"
         return self._work(
             f"{table} WHERE {pending} AND next_attempt_at <= %s ORDER BY {ordering} {self._limit_clause(limit)}",
@@ -169,7 +179,7 @@ class OutboxTable(Table[DueEntry]):
             self.reopener.reopen()
             return self._work(source, keys_differ=keys_differ, key_values=key_values)
         if seeks_old_refusals:
-            self.reopener.pause(time.monotonic() - started_at)
+            self.reopener.pause(time.monotonic() - started_at)  # Nothing was found, so schedule the next search.
         due = [DueEntry._make(row[:-4]) for row in rows if row[0] is not None]
         if connection.vendor == "mysql":  # In a union with NULL, MariaDB makes an unsigned integer a decimal.
             due = [entry._replace(attempts=int(entry.attempts)) for entry in due]
@@ -204,6 +214,7 @@ class OutboxTable(Table[DueEntry]):
         statements.update_pending(connections[self._using], changes)
 
     def update_untried(self, changes: Mapping[int, Changes]) -> None:
+        """Like `update_pending`, but only for entries that no relay has tried to send."""
         statements.update_pending(connections[self._using], changes, only_untried=True)
 
     def expired(self, before: datetime, limit: int, *, superseded: bool = False) -> list[int]:
@@ -232,7 +243,8 @@ class OutboxTable(Table[DueEntry]):
         entries = OutboxEntry.objects.using(self._using).filter(id__in=ids)
         if ids:
             statements.delete_tags_and_places(connection, ids)
-        # The project may have foreign keys to the entries, or receivers of their deletion.
+        # Only MySQL needs plain SQL, for its index hint. Even there the ORM must delete if the project has foreign keys
+        # to the entries, or receivers of their deletion.
         if not ids or connection.vendor != "mysql" or not can_delete_in_sql(entries, self._using):
             return entries.delete()[0]
         return statements.delete(connection, ids)
@@ -283,7 +295,8 @@ class OutboxTable(Table[DueEntry]):
     def _find_bookmark(self, previous: str | None) -> str:
         """Return the due time at which the pending entries begin.
 
-        It reads the whole range and ignores `previous`, because the project's transactions can take any time to commit.
+        It ignores `previous`, the last bookmark, and reads from the start of the index. The project's transactions can
+        take any time to commit, so an entry can still appear before that bookmark.
         """
         first = f"SELECT next_attempt_at FROM {_ENTRIES} WHERE {_PENDING_BY_AGE} ORDER BY next_attempt_at, id LIMIT 1"
         latest = self.timestamp(seconds=-_USUAL_COMMIT_SECONDS)

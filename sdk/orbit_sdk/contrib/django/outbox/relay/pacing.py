@@ -2,6 +2,10 @@
 
 Short pauses gather a stream of entries into batches. They count from the beginning of the previous round, so an entry
 that follows a quiet time is sent at once.
+
+A *round* is one pass of the relay over the outbox. A *wake-up* is a message that *announces* a committed entry, and a
+*poll* is a round that begins without one. Of several instances' relays, one holds a lease and polls, and the others are
+*standbys*. GATHER_SECONDS is the least time between two rounds.
 """
 
 import threading
@@ -12,7 +16,8 @@ from orbit_sdk.shared.outbox.wakeups import GATHER_SECONDS, Listener
 
 # The longest pause while the worker has no free slot. It also delays urgent tasks, and those for other workers.
 SATURATED_GATHER_SECONDS = 0.2
-# Between polls if one relay polls for several instances. It is as prompt as seven instances that each poll themselves.
+# The time between polls if one relay polls for several instances. Entries are then found about as soon as if seven
+# instances each polled at the usual interval.
 SHARED_POLL_SECONDS = 0.05
 
 
@@ -38,7 +43,7 @@ class Pacer:
         self._is_saturated = is_saturated
         self._is_shared = is_shared
         self._is_announced = is_announced
-        self._began_at = 0.0
+        self._began_at = 0.0  # when the latest round began, by the monotonic clock
         # Whether the previous round sent something. An empty round is then expected, and must not delay the next entry.
         self._follows_work = False
         self._was_woken = True  # whether a wake-up announced the current round
@@ -53,27 +58,28 @@ class Pacer:
     def wait_for_work(self, quiet_seconds: float = 0.0) -> None:
         """Pause after a round that achieved nothing, until a wake-up or the next poll.
 
-        `quiet_seconds` is the time in which no stored row becomes due. If new rows are announced, no poll is needed for
-        so long.
+        `quiet_seconds` is the time in which no stored row becomes due. If new rows are announced, no poll is needed
+        during that time.
         """
         was_woken_in_vain = self._was_woken and not self._follows_work
         self._was_idle, self._follows_work = True, False
         seconds = max(self._interval, quiet_seconds) if self._is_announced() else self._poll_seconds()
         self._was_woken = self._wake_ups.wait(seconds, self._stopping)
-        if was_woken_in_vain:
+        if was_woken_in_vain:  # Further useless wake-ups must not make the relay run rounds without a pause.
             self._stopping.wait(self._left_of(GATHER_SECONDS))
 
     def wait_after_work(self, *, may_have_more: bool) -> None:
         """Pause after a round that sent something, so that further entries are gathered into one batch.
 
-        It waits for a wake-up only if one announced that round. Otherwise none will announce what follows.
+        If a wake-up announced that round, the pause first waits for the next wake-up. If a poll found the work, its
+        writer's wake-ups do not reach this relay, so waiting for one would only delay the following entries.
         """
         self._has_unannounced_work |= self._was_idle and not self._was_woken
         self._was_idle, self._follows_work = False, True
         expects_wake_up = self._was_woken and not may_have_more
         self._was_woken = expects_wake_up and self._wake_ups.wait(self._poll_seconds(), self._stopping)
         self._stopping.wait(self._left_of(GATHER_SECONDS))
-        if self._is_shared():  # Another instance may have a free slot.
+        if self._is_shared():  # Another instance may have a free slot, so this worker's saturation is ignored.
             return
         if not may_have_more:
             self._gather_while_saturated()

@@ -11,6 +11,9 @@ Queues and fairness keys share a full batch, the newest entry of a debounce grou
 A *round* sends one batch, delivers the stored cancels and signals (see `command_relay`), and erases the arguments of
 sensitive tasks that have ended. Of several relays, the holder of a lease polls and the others stand by (see `turns`).
 `orbit_project.serving.outboxes.relay` follows the same rules inside a server (docs/internals/decisions/two-relays.md).
+
+A *backlog* is at least a full batch of due entries. In an *outage*, this relay cannot reach Orbit: `Outage.explains`
+says whether an error is due to one, and records it for the rest of the round. `Changes` are new values for a row.
 """
 
 import itertools
@@ -74,8 +77,8 @@ OUTAGE_SECONDS = 1.0  # the pause after a round in which Orbit could not be reac
 ATTEMPTS_BEFORE_WARNING = 3  # a server's restart, or a queue that is full for a moment, is not worth a warning
 WARNING_SECONDS = 60.0  # between two warnings about postponed entries
 STANDBY_CHECK_SECONDS = 10.0  # between two calls of `before_round` by a standby
-PRUNE_SECONDS = 600.0
-PRUNE_ENTRIES = 500
+PRUNE_SECONDS = 600.0  # between two searches for expired entries
+PRUNE_ENTRIES = 500  # deleted in one step
 ORDERS = (BY_PRIORITY, BY_PRIORITY, BY_PRIORITY, BY_AGE)  # of successive batches
 _ENTRY_BYTES = 512  # the overhead of one entry in a batch: its key, member names and queue id
 _SENT, _REFUSED = OutboxState.SENT.value, OutboxState.REFUSED.value
@@ -91,7 +94,7 @@ _FINAL_CODES = {
 
 @dataclass
 class RoundResult:
-    """Counts the entries and commands of one round. `later` counts those that stay pending."""
+    """Counts the entries and commands of one round. `seen` counts all, and `later` those that stay pending."""
 
     seen: int = 0
     sent: int = 0
@@ -99,7 +102,7 @@ class RoundResult:
     later: int = 0
     may_have_more: bool = field(default=False, compare=False, repr=False)  # More may have been due already.
     has_more_to_erase: bool = field(default=False, compare=False, repr=False)
-    has_open_cancels: bool = field(default=False, compare=False, repr=False)  # They advanced, and need another round.
+    has_open_cancels: bool = field(default=False, compare=False, repr=False)  # Some cancels are only partly done.
 
     def _count(self, outcomes: Counter[str]) -> None:
         self.seen += outcomes.total()
@@ -144,7 +147,7 @@ class Relay:
         self._has_backlog = False
         self._is_retrying = False  # whether every entry of the last batch had been tried before
         # When each periodic action is next due, by the monotonic clock.
-        self._look_ahead_at = 0.0
+        self._look_ahead_at = 0.0  # the query of `_is_quiet`
         self._prune_at = 0.0
         self._warn_at = 0.0
         self._standby_check_at = 0.0
@@ -168,21 +171,22 @@ class Relay:
         While `is_saturated()` says that no slot is free, a stream of entries is gathered into larger batches.
         With `_lease`, the relay takes turns with those of other instances (see `turns`).
         """
-        guard_connections()
+        guard_connections()  # Database connections now recover from a failover.
         wake_ups = Announcements(self._entries.db, self._destination)
         with ExitStack() as cleanup, closing(Turns(_lease, wake_ups)) as turns:
             cleanup.callback(wake_ups.finish)
             if _lease is not None:
-                wake_ups.watch(stopping)
+                wake_ups.watch(stopping)  # Waits now end at PostgreSQL's notifications too.
             pacer = Pacer(wake_ups, stopping, interval, is_saturated, turns.is_shared, wake_ups.are_reliable)
             while not stopping.is_set():
                 try:
-                    with own_statements():
+                    with own_statements():  # Each statement in the block has a time limit.
                         if not turns.wait_for_turn(stopping):
                             self._stand_by(report)
                             continue
                         pacer.begin_round()
                         self._table.refresh_bookmark()
+                        # `is_poll`: the relay listens for notifications, and none came during its last wait.
                         is_quiet = wake_ups.is_poll and self._is_quiet()
                         done = self._skip_round() if is_quiet else self.run_once()
                         is_unreachable = self._outage.is_detected and not done.sent
@@ -192,7 +196,7 @@ class Relay:
                         self._update_listening(wake_ups, turns, done)
                         has_more_to_prune = not turns.is_standby and self._prune_if_due(kept)
                 except (OrbitError, DatabaseError) as error:
-                    # The entries stay PENDING, and are sent once that is fixed.
+                    # The entries stay PENDING, and are sent once the cause of the error is fixed.
                     _log.error("the outbox cannot be sent: %s", error)
                     if isinstance(error, OrbitError):
                         report(error)
@@ -313,6 +317,8 @@ class Relay:
         entries = self._batch_of(work)
         self._is_retrying = bool(entries) and all(entry.attempts for entry in entries)
         done = RoundResult(seen=len(entries))
+        # Each `choose` can replace entries: with the oldest of their sequence, and with the next of their debounce
+        # group. `followers` are newer entries of those groups, which had to wait until the chosen ones were sent.
         in_sequence_order = self._sequences.choose(entries)
         choice = self._debounce_groups.choose(in_sequence_order)
         self._send(choice.entries, done)
@@ -324,7 +330,7 @@ class Relay:
             done._count(self._commands.deliver_due(self._outage))
         if work.has_erasures and not self._outage.is_detected:  # The flag also stands for changes of schedules.
             done._count(self._commands.change_schedules(self._outage))
-        if work.has_erasures and not self._outage.is_detected:
+        if work.has_erasures and not self._outage.is_detected:  # The step above may have detected an outage.
             done.has_more_to_erase = self._erase_due()
         return done
 
@@ -334,7 +340,7 @@ class Relay:
             return erase_due(self._table, self._destination, self._has_ended)
         except OrbitError as error:  # The rest stay due, because another relay may reach Orbit.
             _log.info("Sensitive arguments stay in the outbox, because their task cannot be read: %s", error)
-            self._outage.explains(error, attempts=0)
+            self._outage.explains(error, attempts=0)  # called only to record an outage
             return False
 
     def _has_ended(self, task_id: str) -> bool:
@@ -350,7 +356,7 @@ class Relay:
     def _find_work(self) -> Work:
         """Read what is due, with the entries sorted for sending.
 
-        This takes one statement, or two when a backlog begins. Until then, a batch contains everything that is due.
+        This takes one statement, or two when a backlog begins. Without a backlog, one batch has everything that is due.
         """
         order = next(self._orders)
         work = None if self._has_backlog else self._table.find_work(self._batch)
@@ -368,6 +374,7 @@ class Relay:
         if work.has_keys and len(entries) == self._batch:
             entries = self._rotation.share(entries)
         fitting = _first_that_fit(entries)
+        # The queues and keys of the entries that did not fit keep their turn for the next batch.
         self._rotation.put_back([entry.id for entry in entries[len(fitting) :]])
         return fitting
 
@@ -379,7 +386,8 @@ class Relay:
             return NewerTask.MAY_HAVE_STARTED
         except OrbitError as error:
             _log.info("The outbox entry %s waits, because a newer task cannot be read: %s", entry_id, error)
-            is_outage = self._outage.explains(error, ATTEMPTS_BEFORE_PROBE)  # These failures are not counted.
+            # No column counts these failures. This number makes `explains` test at once whether Orbit answers at all.
+            is_outage = self._outage.explains(error, attempts=ATTEMPTS_BEFORE_PROBE)
             return NewerTask.UNREACHABLE if is_outage else NewerTask.UNREADABLE
         return NewerTask.MAY_HAVE_STARTED if task.ended or task.attempts else NewerTask.NOT_STARTED
 
@@ -398,12 +406,13 @@ class Relay:
         finally:
             updated_at = self._table.timestamp()
             outcomes = {entry_id: {**new, "updated_at": updated_at} for entry_id, new in changes.items()}
+            # This updates the pending entries, and any that an older relay has meanwhile refused as too new for it.
             too_old.record_outcomes(connections[self._entries.db], outcomes)
-        self._sequences.remove_sent(changes)
+        self._sequences.remove_sent(changes)  # Sent entries give up their places in their sequences.
         states = [change.get("state") for change in changes.values()]
         done.sent += states.count(_SENT)
         done.refused += states.count(_REFUSED)
-        done.later += states.count(None)
+        done.later += states.count(None)  # The changes of a postponed entry set no state.
 
     def _submit(self, entries: Sequence[DueEntry]) -> Iterator[tuple[DueEntry, Changes]]:
         """Yield each entry with the changes that record its outcome, except those that wait in their sequences."""
@@ -424,6 +433,7 @@ class Relay:
             ]
             result = self._client.submit_tasks(items)
         except OrbitError as error:
+            # The loops below ask `must_wait` again, because postponing an entry stops the later ones of its sequence.
             if _is_caused_by_entry(error):
                 yield from self._refuse_cause(entries, error)
                 return
@@ -454,7 +464,7 @@ class Relay:
             return self._postponed(entry, None)
         if error.code == "IDEMPOTENCY_CONFLICT":
             return self._resolve_conflict(entry, error)
-        if any("deleted" in detail for detail in error.details):
+        if any("deleted" in detail for detail in error.details):  # The queue with the cached ID has been deleted.
             return self._resolve_deleted_queue(entry, error)
         if error.code in _FINAL_CODES:
             return self._refused_or_postponed(entry, error)
@@ -482,7 +492,7 @@ class Relay:
             exists = look_up_again(self._client, decode_request(entry.request).queue)
         except OrbitError as error:
             return self._postponed(entry, error)
-        if exists:
+        if exists:  # The queue exists again, so a later attempt can succeed.
             return self._postponed(entry, deleted)
         return _refused(entry, deleted.code, deleted.message)
 
@@ -516,7 +526,8 @@ class Relay:
     def _delete_expired(self, sent_ids: Sequence[int], before: datetime, limit: int) -> int:
         """Delete old refused commands, and up to `limit` superseded and sent entries. Return the entries' count."""
         self._commands.prune_refused(before)
-        # Superseded entries are deleted first, because this query runs only while there are old sent entries.
+        # `prune_sent` gets here only while old sent entries remain. Superseded entries therefore go first, or some
+        # would be left behind.
         superseded_ids = self._table.expired(before, limit, superseded=True)
         return self._table.delete([*superseded_ids, *sent_ids][:limit])
 

@@ -3,6 +3,9 @@
 Only the holder of the lease polls, and the other relays are *standbys*. A wake-up datagram reaches only its own
 machine, so a standby on another machine than the holder's sends the outbox itself after a single wake-up. If wake-ups
 come in a stream, it leaves the entries to the holder.
+
+One relay on each machine has the socket for wake-ups. `Listener.close` leaves the socket to the others, until the next
+`Listener.wait`.
 """
 
 import math
@@ -13,7 +16,7 @@ from collections import deque
 from orbit_sdk.contrib.django.leases import Lease
 from orbit_sdk.shared.outbox.wakeups import GATHER_SECONDS, Listener
 
-STREAM_WAKE_UPS = 5  # So many within STREAM_SECONDS are a stream.
+STREAM_WAKE_UPS = 5  # This many wake-ups within STREAM_SECONDS are a stream.
 STREAM_SECONDS = 1.0
 STANDBY_SECONDS = 0.5  # between two reads of the lease
 
@@ -24,6 +27,7 @@ class Turns:
     def __init__(self, lease: Lease | None, wake_ups: Listener) -> None:
         self._lease = lease
         self._wake_ups = wake_ups
+        # The times of the latest wake-ups, oldest first.
         self._woken_at = deque([-math.inf] * STREAM_WAKE_UPS, maxlen=STREAM_WAKE_UPS)
 
     @property
@@ -48,25 +52,25 @@ class Turns:
         if lease is None or not lease.is_standby:
             return True
         seconds = min(STANDBY_SECONDS, lease.seconds_until_due)
-        if lease.is_on_this_machine:
+        if lease.is_on_this_machine:  # The holder runs here too, and should receive this machine's wake-ups.
             self._wake_ups.close()
             stopping.wait(seconds)
         elif self._wait_for_lone_wake_up(seconds, stopping):
             return True
         if stopping.is_set():
             return False
-        lease.refresh(at_once=True)
+        lease.refresh(at_once=True)  # This reads the lease, and takes it if it is free or has expired.
         return not lease.is_standby
 
     def end_round(self, *, has_sent: bool) -> None:
-        """Renew the lease if that is due. This follows the round, so that a single entry does not wait for it."""
+        """Renew the lease if that is due. Renewing after the round keeps that statement from delaying an entry."""
         if self._lease is not None:
             if has_sent:
                 self._lease.record_success()
             self._lease.refresh()
 
     def record_failure(self, error: Exception | None = None) -> None:
-        """Stop receiving wake-ups, and tell the lease that the round has failed."""
+        """Stop receiving wake-ups, and let another relay take the lease, because this one's round has failed."""
         self._wake_ups.close()
         if self._lease is not None:
             self._lease.record_failure(error)

@@ -1,4 +1,8 @@
-"""Applications and namespaces: creates them, finds them by name, and changes their limits."""
+"""Applications and namespaces: creates them, finds them by name, and changes their limits.
+
+A namespace's policy is STRICT, in which a higher priority always goes first, or AGED, in which waiting tasks catch up
+with those of a higher priority. A *start budget* is the token bucket that enforces a start rate.
+"""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass
@@ -33,7 +37,7 @@ def find_namespace(application: str, namespace: str) -> Namespace:
 
 
 def queues_by_name(namespace_id: str, names: Iterable[str] | None = None) -> dict[str, str]:
-    """Name -> id of the named queues; of all of the namespace for None. Raises NotFound."""
+    """Returns the IDs of the named queues by name, or of all queues if `names` is None. Raises NotFound."""
     queues = Queue.objects.filter(namespace_id=namespace_id, deleted_at=None)
     found = dict(queues.order_by("queue_id").values_list("name", "queue_id"))
     if names is None:
@@ -49,7 +53,7 @@ class NamespaceSettings:
     environment: str
     policy: Policy = Policy.AGED
     default_priority: int = 0
-    resource_limit: int = 1
+    resource_limit: int = 1  # how many tasks may hold one resource key at a time
     weekly_limit: int | None = None
 
 
@@ -76,14 +80,14 @@ def ensure_namespace(tx: Tx, application_id: str, name: str, settings: Namespace
     Namespace.objects.create(
         namespace_id=namespace_id, application_id=application_id, name=name, created_at=created_at, **asdict(settings)
     )
-    EventHead.objects.create(namespace_id=namespace_id, position=0)
+    EventHead.objects.create(namespace_id=namespace_id, position=0)  # The namespace's event feed begins empty.
     data = {"name": name, "policy": settings.policy.value}
     audit.write(tx, actor, "namespace.create", "namespace", namespace_id, namespace_id=namespace_id, data=data)
     return namespace_id
 
 
 def require_default_priority(policy: Policy, priority: int | None) -> None:
-    """The default applies to tasks that are submitted without a priority. In an AGED namespace, it is always 0."""
+    """Raises InvalidArgument unless the policy allows this default for tasks without a priority. AGED allows only 0."""
     if policy is Policy.AGED and priority:
         raise InvalidArgument.field("default_priority", "must be 0 in an AGED namespace", minimum=0, maximum=0)
     require_range("default_priority", priority, *priority_range(policy))
@@ -103,11 +107,13 @@ def set_application_quotas(tx: Tx, application_id: str, quotas: Mapping[str, Any
         starts, per_ms = rate
         require_range("start_rate.starts", starts, 1, limits.START_RATE_STARTS_MAX)
         require_range("start_rate.per_ms", per_ms, 1, limits.START_RATE_PER_MS_MAX)
+    # A limit is checked against whole counts, so the servers' count parts must be merged and removed first.
     if any(quotas.get(name) is not None for name in count_parts.LIMITS):
         count_parts.close_application(tx, application_id)
     rows = Application.objects.filter(application_id=application_id)
     # Locked, so that no start is spent between this read and the change.
     budget = budget_of(rows.select_for_update().get()) if "start_rate" in quotas else None
+    # `columns_of` carries the remaining starts of `budget` over to a changed start rate.
     rows.update(**columns_of(quotas, budget, tx.now_us))
     audit.write(tx, actor, "application.set", "application", application_id, data=dict(quotas))
     # A raised limit may allow tasks to run, so wake the claims that found nothing.
@@ -128,7 +134,7 @@ def set_namespace_limits(namespace_id: str, changes: Mapping[str, int | None], *
     Tasks that a higher `resource_limit` admits are released before this returns. Raises NotFound, InvalidArgument.
     """
     if "resource_limit" in changes:
-        require_range("resource_limit", changes["resource_limit"] or 0, 1, limits.RESOURCE_LIMIT_MAX)
+        require_range("resource_limit", changes["resource_limit"] or 0, 1, limits.RESOURCE_LIMIT_MAX)  # refuses None
     require_range("weekly_limit", changes.get("weekly_limit"), 0, limits.QUOTA_MAX)
     require_range("max_plans", changes.get("max_plans"), 0, limits.NAMESPACE_PLANS_MAX)
     if set(changes) - set(NAMESPACE_LIMITS) or not changes:
@@ -143,7 +149,7 @@ def set_namespace_limits(namespace_id: str, changes: Mapping[str, int | None], *
         data = {"before": before, "after": dict(changes)}
         audit.write(tx, actor, "namespace.set", "namespace", namespace_id, namespace_id=namespace_id, data=data)
         if "resource_limit" in changes:
-            resource_keys.mark_waiting_keys(tx, namespace_id)
+            resource_keys.mark_waiting_keys(tx, namespace_id)  # sets `recheck_at` of the keys that tasks wait for
 
     run_transaction(change)
     if "resource_limit" in changes:

@@ -27,7 +27,8 @@ from tasks_app.states import Policy
 
 T = TypeVar("T")
 _TRIES_MAX: Final = 5
-_NAMES: Final = ("application_name_unique", "namespace_name_unique", "queue_name_unique", "username")
+# The unique constraints that a concurrent process can make a transaction violate.
+_NAME_CONSTRAINTS: Final = ("application_name_unique", "namespace_name_unique", "queue_name_unique", "username")
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +55,7 @@ class BootstrapRequest:
 
 
 def bootstrap(request: BootstrapRequest, *, actor: Actor) -> dict[str, Any]:
-    """Creates what is missing and issues one credential, in one transaction. Returns the members of its file.
+    """Creates what is missing and issues one credential, in one transaction. Returns the credentials file's data.
 
     Raises FailedPrecondition for values that differ, InvalidArgument, or NotFound for an unknown queue of the scope.
     """
@@ -64,10 +65,10 @@ def bootstrap(request: BootstrapRequest, *, actor: Actor) -> dict[str, Any]:
         if is_new:
             applications.set_application_quotas(tx, application_id, request.application_quotas, actor=actor)
         application = Application.objects.get(application_id=application_id)
-        namespace = _namespace(tx, request, application_id, actor)
+        namespace = _ensure_namespace(tx, request, application_id, actor)
         differences = _differences("application", application, request.application_quotas)
         differences += _differences("namespace", namespace, request.namespace_settings)
-        if request.superuser is not None and (difference := _superuser(tx, request.superuser, actor)):
+        if request.superuser is not None and (difference := _ensure_superuser(tx, request.superuser, actor)):
             differences.append(f"superuser {request.superuser.name} is {difference}")
         if differences:
             advice = "To change a limit or the policy, use orbit_application set, orbit_namespace set or set-policy"
@@ -90,12 +91,13 @@ def run_creating(run: Callable[[Tx], T]) -> T:
             return run_transaction(run)
         except IntegrityError as error:
             # Another process inserted the same name between our read and our insert: the next try finds its row.
-            if not violated(error, *_NAMES):
+            if not violated(error, *_NAME_CONSTRAINTS):
                 raise
-    return run_transaction(run)
+    return run_transaction(run)  # The last try raises any error.
 
 
-def _namespace(tx: Tx, request: BootstrapRequest, application_id: str, actor: Actor) -> Namespace:
+def _ensure_namespace(tx: Tx, request: BootstrapRequest, application_id: str, actor: Actor) -> Namespace:
+    """Validates the requested settings, and returns the namespace. It is created if it is missing."""
     given = request.namespace_settings
     require_range("resource_limit", given.get("resource_limit"), 1, RESOURCE_LIMIT_MAX)
     existing = Namespace.objects.filter(application_id=application_id, name=request.namespace).first()
@@ -106,7 +108,7 @@ def _namespace(tx: Tx, request: BootstrapRequest, application_id: str, actor: Ac
     return Namespace.objects.get(namespace_id=namespace_id)
 
 
-def _superuser(tx: Tx, wanted: Superuser, actor: Actor) -> str | None:
+def _ensure_superuser(tx: Tx, wanted: Superuser, actor: Actor) -> str | None:
     """Creates the user if it is missing. Returns how an existing one differs."""
     users = get_user_model()._default_manager
     user = users.filter(username=wanted.name).first()
@@ -127,6 +129,7 @@ def _superuser(tx: Tx, wanted: Superuser, actor: Actor) -> str | None:
 
 
 def _differences(kind: str, row: Application | Namespace, wanted: Mapping[str, Any]) -> list[str]:
+    """Returns a phrase for each wanted value that the row does not have."""
     return [
         f"{kind} {name} is {limit_text(getattr(row, name))}, not {limit_text(value)}"
         for name, value in wanted.items()

@@ -1,6 +1,9 @@
 """Authenticates bearer tokens and decides what they may do; issues, rotates and revokes credentials.
 
 A derived credential is one whose token a Django project computes from its secret key (`project_credentials.py`).
+
+A credential's *scope* is the queues that it may use. An *operator* principal has no credential, and may do everything
+in one namespace.
 """
 
 import hashlib
@@ -38,8 +41,8 @@ from tasks_app.states import Action, Policy
 
 TOKEN_MARK = "orbit_"  # noqa: S105 - how every token begins
 TOKEN_BYTES = 32
-TOKEN_PREFIX_LENGTH = 12
-DERIVED_NAME: Final = "manage.py orbit"
+TOKEN_PREFIX_LENGTH = 12  # this much of a token is stored in plain text
+DERIVED_NAME: Final = "manage.py orbit"  # the name of every derived credential
 _USE_RECORDED_EVERY_US = 60 * US_PER_SECOND
 
 
@@ -115,7 +118,7 @@ class _PrincipalRow(NamedTuple):
 def authenticate(token: str) -> Principal:
     """The principal of a bearer token. Raises Unauthenticated for one that is unknown, expired or revoked.
 
-    Compared through its digest: an attacker who can time the index look-up learns about digests, not about tokens.
+    The token is looked up by its digest, so an attacker who can time the look-up learns about digests, not tokens.
     """
     with reading() as tx:
         rows = tx.rows(*_token_query(tx, token))
@@ -159,7 +162,7 @@ def application_of(token: str) -> str | None:
             return None
 
 
-_record_again_at = 0.0
+_record_again_at = 0.0  # in monotonic seconds: after an error, `_record_use` does nothing until then
 
 
 def _record_use(credential_id: str, now_us: int) -> None:
@@ -168,7 +171,7 @@ def _record_use(credential_id: str, now_us: int) -> None:
     if time.monotonic() < _record_again_at:
         return
     try:
-        with transaction_deadline(time.monotonic()):
+        with transaction_deadline(time.monotonic()):  # A deadline of now leaves no time for waits or retries.
             run_transaction(
                 lambda tx: Credential.objects.filter(credential_id=credential_id).update(last_used_at=now_us)
             )
@@ -177,7 +180,8 @@ def _record_use(credential_id: str, now_us: int) -> None:
         telemetry.credential_use_not_recorded(error)
 
 
-NO_CREDENTIAL: Final = ""
+NO_CREDENTIAL: Final = ""  # the `credential_id` of an operator principal
+# Selects a made-up `_PrincipalRow` for an operator: it has all queues, and no expiry, revocation or last use.
 _OPERATOR = (
     "SELECT %s, n.namespace_id, n.application_id, n.policy, n.default_priority, %s, 1, NULL, NULL, NULL, {now}"
     " FROM orbit_namespace n WHERE n.namespace_id = %s"
@@ -197,26 +201,26 @@ def operator_of(namespace_id: str) -> Principal:
 
 
 def current_query(tx: Tx, principal: Principal) -> Query:
-    """The SELECT for the same principal as it is now, inside a transaction; see `principal_of`."""
+    """Returns the query that reads the principal again, which may be an operator. Pass its rows to `principal_of`."""
     if principal.credential_id == NO_CREDENTIAL:
         return _operator_query(tx, principal.namespace_id)
     return principal_query(tx, principal.credential_id)
 
 
 def authorize(tx: Tx, principal: Principal, action: Action) -> Principal:
-    """The same principal as it is now, inside a transaction. Raises Unauthenticated, PermissionDenied."""
+    """Reads the principal again, checks the action, and returns it. Raises Unauthenticated and PermissionDenied."""
     principal = principal_of(tx, tx.rows(*current_query(tx, principal)))
     principal.require(action)
     return principal
 
 
 def reload_principal(tx: Tx, credential_id: str) -> Principal:
-    """The same credential as it is now, inside a transaction. Raises Unauthenticated when it is no longer valid."""
+    """Reads a credential's current principal. Raises Unauthenticated if the credential is no longer valid."""
     return principal_of(tx, tx.rows(*principal_query(tx, credential_id)))
 
 
 def principal_query(tx: Tx, credential_id: str) -> Query:
-    """The SELECT behind `reload_principal`, for a caller that sends it along with others; see `principal_of`."""
+    """Returns the query of `reload_principal`, to be sent along with others. Pass its rows to `principal_of`."""
     return _PRINCIPAL.format(now=tx.now_sql, which="c.credential_id"), [credential_id]
 
 
@@ -231,7 +235,7 @@ def _operator_query(tx: Tx, namespace_id: str) -> Query:
 def principal_of(tx: Tx, rows: Sequence[tuple[Any, ...]], queue_ids: Collection[str] | None = None) -> Principal:
     """The principal that the rows of `principal_query` describe. Raises Unauthenticated.
 
-    It reads the credential's queues, unless they are given.
+    It reads the credential's queues, unless they are given. It also sets `tx.now_us` from the row, unless that is set.
     """
     if not rows:
         raise Unauthenticated()
@@ -385,6 +389,7 @@ def rotate_credential(
         actor=actor,
         name=old.name,
     )
+    # Even without an overlap, the old credential expires a microsecond from now, so never at its time of creation.
     ends_at = to_datetime(tx.now_us + max(1, overlap_seconds * US_PER_SECOND))
     rows.update(expires_at=min(ends_at, old.expires_at or ends_at), rotated_to=issued.credential_id)
     data = {"rotated_to": issued.credential_id, "overlap_seconds": overlap_seconds}

@@ -1,4 +1,7 @@
-"""Pauses and resumes a handler in all queues of its namespace. `limits/paused_handlers.py` has the effect."""
+"""Pauses and resumes a handler in all queues of its namespace.
+
+A pause is a `HandlerPause` row, which covers every version of the handler. Claims skip the handlers that have one.
+"""
 
 from django.db.models import QuerySet
 
@@ -25,11 +28,15 @@ def pause(principal: Principal, name: str, *, reason: str, actor: Actor) -> None
             )
             _audit(tx, actor, "handler.pause", handler, reason)
 
+    # `run` is repeated after a concurrent pause, or after a commit that got no reply. It then finds the existing row.
     run_insert_transaction(run, unique="handler_pause_unique", on_unknown=lambda: run_transaction(run))
 
 
 def resume(principal: Principal, name: str, *, actor: Actor) -> None:
-    """Idempotent. Other nodes find the tasks in their next scan cycle. Raises NotFound."""
+    """Lets the handler's tasks start again. Idempotent. Raises NotFound.
+
+    The hint wakes only this server's claims. Other servers find the tasks when they next scan for work.
+    """
     handler = _first_version(principal, name)
 
     def run(tx: Tx) -> None:

@@ -6,6 +6,9 @@ nodes may run this at once, and with different keys during a deploy.
 A node cannot tell whether a key that it does not list belongs to the previous deploy, to the next one, or to one that
 was rolled back. It therefore lets every such credential expire after an overlap, and each running node keeps lifting
 the expiry of its own. A key stays valid only for as long as some node lists it.
+
+A *node* is a server. The keys that it *lists* are its current secret key and the fallbacks. A credential whose token
+comes from such a key is *derived*.
 """
 
 import shlex
@@ -50,7 +53,8 @@ def set_up_project(
 ) -> None:
     """Creates what is missing. `tokens` begins with that of the current key, followed by those of the fallbacks.
 
-    Raises FailedPrecondition if the namespace has another policy or outbox, or the current credential was withdrawn.
+    Raises FailedPrecondition if the namespace has another policy or outbox, or if the current key's credential was
+    revoked or rotated.
     """
 
     def run(tx: Tx) -> None:
@@ -95,6 +99,7 @@ def renewal(tokens: Sequence[str], *, actor: Actor) -> Loop:
 
     def run(tx: Tx) -> None:
         namespace = Credential.objects.get(token_digest=token_digest(tokens[0])).namespace
+        # The row is read only for its lock, which serializes the nodes as in `set_up_project`.
         Application.objects.select_for_update().get(pk=namespace.application_id)
         _keep_only(tx, namespace.pk, tokens, actor)
 
@@ -102,7 +107,10 @@ def renewal(tokens: Sequence[str], *, actor: Actor) -> Loop:
 
 
 def is_in_use_by_project(credential: Credential) -> bool:
-    """Whether a project derives this credential from a key that it still lists. That of a removed key expires."""
+    """Whether a project derives this credential from a key that it still lists.
+
+    The credential of a key that was removed gets an expiry time, so one without it is still listed.
+    """
     return credential.expires_at is None and is_derived(credential)
 
 

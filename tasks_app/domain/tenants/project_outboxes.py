@@ -1,6 +1,9 @@
 """Ties the namespace of a Django project to one outbox.
 
 Two environments that reach the same Orbit database would otherwise run each other's tasks on their own tables.
+
+`Namespace.outbox` stores the *fingerprint* of the outbox's database, which says where that database lives. The `tokens`
+are those that the project derives from its secret keys.
 """
 
 from collections.abc import Sequence
@@ -39,11 +42,14 @@ def objection_to_outbox(application: str, namespace: str, outbox: ProjectOutbox,
 
 
 def _belongs_to_another(row: Namespace, outbox: ProjectOutbox, tokens: Sequence[str]) -> bool:
-    if row.outbox is None:  # Nodes of earlier releases record no outbox, but their credentials show who came first.
+    # Servers of earlier releases record no outbox. The namespace then belongs to another project if this one has never
+    # used it, and it has derived credentials of which none matches this project's tokens.
+    if row.outbox is None:
         known = set(derived_credentials(row.pk).values_list("token_digest", flat=True))
         return outbox.is_new and bool(known) and known.isdisjoint(map(token_digest, tokens))
     if row.outbox == RELEASED:
         return False
+    # `is_copy_of` is true if the fingerprints disagree, which means that they are of different databases.
     return Fingerprint.from_json(outbox.fingerprint).is_copy_of(Fingerprint.from_json(row.outbox))
 
 

@@ -1,4 +1,8 @@
-"""Sets the exceptions that one fairness key has to the defaults of its queue."""
+"""Sets the exceptions that one fairness key has to the defaults of its queue.
+
+An *exception* is a key's own weight, running limit, start rate or pause. It is stored in a `FairnessKey` row that never
+expires. The rows of keys without exceptions have an `expires_at`.
+"""
 
 from collections.abc import Mapping
 from typing import Any
@@ -33,16 +37,17 @@ def amend(
     Raises InvalidArgument, NotFound, PermissionDenied, and FailedPrecondition at the limit of keys with exceptions.
     """
     require_length("reason", reason, 1, limits.REASON_LENGTH_MAX)
+    # `refusal()` returns one InvalidArgument with all the faults, or None if there are none.
     if refusal := _faults_of(key, changes).refusal():
         raise refusal
 
     def run(tx: Tx) -> None:
         caller = authorize(tx, principal, Action.QUEUES_MANAGE)
-        queues.get(caller, queue_id)
+        queues.get(caller, queue_id)  # only to check that the queue exists and is in scope
         # Claims wait for the queue's lock, so count before taking it. Concurrent calls may pass the limit together.
         exceptions = FairnessKey.objects.filter(queue_id=queue_id, expires_at=None)
         count = exceptions.count()
-        queues.get(caller, queue_id, lock=True)
+        queues.get(caller, queue_id, lock=True)  # only for the lock
         row = exceptions.filter(fairness_key=key).first()
         before = KeySettings() if row is None else KeySettings(row.weight, row.max_running, row.start_rate, row.paused)
         after = before._replace(**changes)

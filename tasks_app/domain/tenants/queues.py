@@ -1,4 +1,9 @@
-"""Creates, changes, pauses, resumes and reads queues. Their counters belong to `quotas.py`."""
+"""Creates, changes, pauses, resumes and reads queues. Their counters belong to `quotas.py`.
+
+A deleted queue keeps its row, with `deleted_at` set. A *fault* is one invalid value, and `Faults.refusal()` returns a
+single error for all of them, or None. A namespace's policy is STRICT or AGED, and only STRICT allows the settings for
+weights and priorities.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -67,7 +72,8 @@ def create(principal: Principal, settings: QueueSettings, *, actor: Actor) -> Qu
         # The lock keeps concurrent calls from passing the limit together.
         namespace = Namespace.objects.select_for_update().get(namespace_id=principal.namespace_id)
         count, maximum = namespace.queues.filter(deleted_at=None).count(), limits.NAMESPACE_QUEUES_MAX
-        # A name that is taken is reported before the limit: clients find their queues that way.
+        # The queue is created before the limit is checked, so that a taken name is reported first: clients learn their
+        # queue's ID from that error. The error for the limit rolls the new queue back.
         queue = create_in(tx, principal.namespace_id, settings, actor=actor)
         if count >= maximum:
             message = f"the namespace has {count} queues and the limit is {maximum}; use an existing queue"
@@ -78,7 +84,10 @@ def create(principal: Principal, settings: QueueSettings, *, actor: Actor) -> Qu
 
 
 def create_in(tx: Tx, namespace_id: str, settings: QueueSettings, *, actor: Actor) -> Queue:
-    """The same inside a transaction, for management commands: they need no credential, and the limit does not apply."""
+    """Creates a queue in the caller's transaction, without checking a credential or the limit on queues.
+
+    Management commands call it directly.
+    """
     namespace = Namespace.objects.get(namespace_id=namespace_id)
     values = {name: getattr(settings, name) for name in QUEUE_SETTINGS}
     faults = _faults_of(values, Policy(namespace.policy))
@@ -89,6 +98,7 @@ def create_in(tx: Tx, namespace_id: str, settings: QueueSettings, *, actor: Acto
     data = {"name": settings.name, **values}
     named = Queue.objects.filter(namespace=namespace, name=settings.name)
     if taken := named.first():
+        # A deleted queue is revived. The locked read checks again that it is deleted, in case another call revived it.
         if taken.deleted_at is not None and (deleted := named.exclude(deleted_at=None).select_for_update().first()):
             changes = {**values, "paused": False, "pause_reason": None, "deleted_at": None}
             return _write(tx, deleted, changes, "queue.create", actor=actor, data=data)
@@ -121,6 +131,7 @@ def change(principal: Principal, queue_id: str, changes: Mapping[str, Any], *, r
                 "revision", "the queue has changed since the given revision", current=str(queue.revision)
             )
         different = {name: value for name, value in changes.items() if getattr(queue, name) != value}
+        # A limit is checked against whole counts, so the servers' count parts must be merged and removed first.
         if not different.keys().isdisjoint(count_parts.LIMITS):
             count_parts.close(tx, [queue_id])
         return _write(tx, queue, different, "queue.change", actor=actor)
@@ -197,6 +208,7 @@ def _write(
         data=data or {"before": before, "after": dict(changes)},
     )  # fmt: skip
     if not changes.keys().isdisjoint(KEY_LIMITS):
+        # Fairness keys that the old limits kept from starting tasks must be considered again.
         key_settings.reopen_all(tx, queue.queue_id)
     # A raised limit or a resumed queue may allow tasks to run, so wake the claims that found nothing.
     hint = Hint(HintKind.LIMITS_CHANGED, namespace_id=queue.namespace_id, queue_id=queue.queue_id)
@@ -206,6 +218,7 @@ def _write(
 
 
 def _columns(settings: Mapping[str, Any], budget: StartBudget | None, now_us: int) -> dict[str, Any]:
+    """Returns the columns for these settings. A changed start rate keeps the starts that remain in `budget`."""
     columns = columns_of(settings, budget, now_us)
     if "key_start_rate" in columns:
         starts, per_ms = columns.pop("key_start_rate") or (None, None)

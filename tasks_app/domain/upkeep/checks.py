@@ -31,7 +31,7 @@ class CounterDrift:
     """An application, queue or resource key whose counters differ from its tasks; values by column."""
 
     kind: str
-    identity: Any
+    identity: Any  # the row's primary key
     stored: dict[str, int]
     counted: dict[str, int]
 
@@ -70,6 +70,7 @@ def walk(
     """Runs a query over a table, a chunk of keys at a time, and yields its rows.
 
     The query's first two parameters must be for `key > %s` and `key <= %s`. `values` are the further ones.
+    `after` must sort before the first key, and `size` is the number of keys in a chunk.
     """
     size = size or CHUNK
     chunk = f"SELECT {key} FROM {table} WHERE {key} > %s ORDER BY {key} LIMIT {size}"
@@ -126,7 +127,9 @@ def drift_of(tx: Tx, kind: str, identity: Any) -> CounterDrift | None:
     }[kind]
     columns = {"held": HOLDS_RESOURCE_KEY} if kind == RESOURCE_KEY else {"unfinished": UNFINISHED, "running": LEASED}
     key = _PRIMARY_KEYS[kind]
+    # `count_sql` adds the servers' count parts to the column of the row `o`. A resource key has no parts.
     stored_sql = {name: name if kind == RESOURCE_KEY else count_sql(tx.connection, "o", key, name) for name in columns}
+    # The query selects two values for each counter: first the stored one, then the counted one.
     pairs = ", ".join(
         f"{stored_sql[column]}, (SELECT COUNT(*) FROM orbit_task{of_row} AND state IN {sql_list(states)})"
         for column, states in columns.items()

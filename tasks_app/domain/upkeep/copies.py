@@ -33,14 +33,15 @@ class CopyGuard:
     """Refuses this process's transactions while the database is a copy or is being recovered.
 
     `previous_keys` are secret keys that are being replaced. With `adopts`, a database that has no fingerprint gets one.
+    `DatabaseHeld` is the error that says that the database must not be used for now.
     """
 
     def __init__(self, previous_keys: Sequence[str] = (), *, adopts: bool = True) -> None:
         self._keys = [key.encode() for key in (settings.ORBIT.secret_key, *previous_keys)]
         self._adopts = adopts
-        self._was_marked = False
-        self._has_logged = False
-        self._passed_at = -math.inf
+        self._has_seen_fingerprint = False  # whether this process has seen or stored a fingerprint in the database
+        self._has_logged = False  # whether the copy was logged since the last check that passed
+        self._passed_at = -math.inf  # when a check last passed, in monotonic seconds
 
     def install(self) -> None:
         """Guards all later transactions of this process. The database need not be reachable yet."""
@@ -65,7 +66,9 @@ class CopyGuard:
             fingerprint = self._current().to_json()
 
             def run(tx: Tx) -> None:
-                if row.update(fingerprint=fingerprint):  # The recorded outboxes are those of the original.
+                if row.update(fingerprint=fingerprint):
+                    # Each namespace is tied to the outbox of one project, which belongs with the original database.
+                    # Releasing them lets the copy's projects take the namespaces.
                     Namespace.objects.exclude(outbox=None).update(outbox=RELEASED)
 
             run_idempotent_transaction(run)
@@ -85,7 +88,7 @@ class CopyGuard:
         if text is None:
             self._adopt()
             return
-        self._was_marked = True
+        self._has_seen_fingerprint = True
         stored, current = Fingerprint.from_json(text), self._current()
         if current.is_copy_of(stored):
             self._log_copy()
@@ -96,12 +99,14 @@ class CopyGuard:
 
     def _adopt(self) -> None:
         """Stores the first fingerprint, unless this process has already seen one. Raises DatabaseHeld."""
-        if self._was_marked:  # A dump may be loading, and a new row would take the place of its fingerprint.
+        # If the fingerprint has disappeared, a dump may be loading. A new row would take the place of the dump's own,
+        # and the copy would then pass for an original.
+        if self._has_seen_fingerprint:
             raise DatabaseHeld("the database is being replaced: restart the node when that is complete")
         if self._adopts:
-            create_identity()
+            create_identity()  # inserts the `DatabaseIdentity` row if it is missing
             DatabaseIdentity.objects.filter(fingerprint=None).update(fingerprint=self._current().to_json())
-            self._was_marked = True
+            self._has_seen_fingerprint = True
 
     def _current(self) -> Fingerprint:
         return take_fingerprint(connections[DATABASE], DatabaseIdentity._meta.db_table, self._keys)
@@ -122,6 +127,7 @@ def is_recovering() -> bool:
 
 
 def _stored() -> DatabaseIdentity:
+    """Returns the database's identity, or an empty, unsaved one if it has no row. Raises DatabaseHeld."""
     try:
         identity: DatabaseIdentity | None = DatabaseIdentity.objects.first()
     except ProgrammingError as error:

@@ -2,6 +2,8 @@
 
 A part is one server's own row for a queue's counts (`limits/count_parts.py`). Folding adds the parts to the queue's
 row. Closing also removes them, so that transactions write the queue's row again.
+
+`count_parts.writer` is this process's state: the parts that it has open, and the queues whose counts it has written.
 """
 
 import time
@@ -31,17 +33,19 @@ class PartUpkeep:
 
     def __init__(self, incarnation: str) -> None:
         count_parts.writer.incarnation = incarnation
+        # In monotonic seconds. Until `_busy_until`, every step looks for parts to fold, because this server has written
+        # its own recently. After that, it looks only at `_next_check_at`.
         self._busy_until = self._next_check_at = 0.0
         self._has_seen_parts = False
 
     def step(self) -> None:
         """Folds the parts that are due, and opens parts for the queues that this server wrote and that need one."""
         now = time.monotonic()
-        written = count_parts.writer.take_written()
+        written = count_parts.writer.take_written()  # the queues written since the last step
         without_part = [queue_id for queue_id in written if queue_id not in count_parts.writer.parts]
         has_written_parts = len(without_part) < len(written)
         if has_written_parts:
-            self._busy_until = now + 2 * FOLD_SECONDS
+            self._busy_until = now + 2 * FOLD_SECONDS  # long enough for this write's fold to become due
         if now < self._busy_until or now >= self._next_check_at:
             self.fold_due()
             self._next_check_at = now + IDLE_CHECK_SECONDS
@@ -70,6 +74,7 @@ class PartUpkeep:
         with reading() as tx:
             has_changes = Exists(CountPart.objects.filter(queue=OuterRef("pk")).exclude(unfinished=0, running=0))
             is_due = Q(has_changes, parts_folded_at__lte=count_parts.seconds_ago(tx, FOLD_SECONDS))
+            # `parts_folded_at` is NULL unless the queue has parts.
             queues = Queue.objects.exclude(parts_folded_at=None)
             queues = queues.annotate(needs_recount=count_parts.needs_recount(tx), is_due=is_due)
         return queues.values_list("application_id", "pk", "needs_recount", "is_due").query.sql_with_params()
@@ -77,7 +82,8 @@ class PartUpkeep:
     def close_all(self) -> None:
         """Closes the parts of all queues when this server stops.
 
-        Leaves whole counts in the rows, in case an older release starts next. Remaining nodes open new parts.
+        An older release, which ignores parts, may start next, so the queues' rows must have the whole counts. Servers
+        that keep running open new parts.
         """
         if self._has_seen_parts or count_parts.writer.parts:
             queues = Queue.objects.exclude(parts_folded_at=None)

@@ -2,6 +2,8 @@
 
 The ledger makes a task's erasure due when the task ends. Older nodes do not, so every erasure is also checked at
 growing intervals. See docs/internals/decisions/sensitive-tasks.md.
+
+An `Erasure` is the row that says when to check a sensitive task next. It is deleted once the payload is erased.
 """
 
 import json
@@ -48,13 +50,15 @@ def _check(tx: Tx, erasure: Erasure) -> None:
     if _needs_payload(tx, task):
         now = to_datetime(tx.now_us)
         pause = timedelta(seconds=seconds_to_next_check(now - task.updated_at))
-        pending.filter(due_at=erasure.due_at).update(due_at=now + pause)  # The task may have ended since it was read.
+        # If the task has ended since it was read, the ledger has changed `due_at`, and that time must be kept.
+        pending.filter(due_at=erasure.due_at).update(due_at=now + pause)
         return
-    unchanged = Task.objects.filter(pk=task.pk, revision=task.revision)  # Its replay may have been undone since.
+    # The task may need its payload again if it has changed since it was read, for example if its replay was undone.
+    unchanged = Task.objects.filter(pk=task.pk, revision=task.revision)
     if unchanged.update(payload="null", error=_code_only(task.error), erased_at=tx.now_us):
         _erase_reports(task)
         pending.delete()
-        if task.replayed_from is not None:
+        if task.replayed_from is not None:  # The original has kept its payload for as long as this replay could run.
             Erasure.objects.filter(pk=task.replayed_from).update(due_at=tx.now_us)
 
 
@@ -82,6 +86,7 @@ def _needs_payload(tx: Tx, task: Task) -> bool:
     """
     if _may_run(task) or _may_run(_find(task.parent_task_id)):
         return True
+    # A `Failure` row stands for an ending that a worker has yet to confirm, unless it is marked as CONFIRMED.
     if task.state != TaskState.SUCCEEDED and Failure.objects.filter(pk=task.pk).exclude(watch_id=CONFIRMED).exists():
         return True
     reconciled = Event.objects.filter(task_id=task.pk, type=EventType.RECONCILED, state__in=sorted(FINAL_STATES))
@@ -96,6 +101,7 @@ def _may_run(task: Task | None) -> bool:
         return False
     if task.state not in FINAL_STATES:
         return True
+    # An operator has dismissed the task, a later debounced call has replaced it, or it is a replay that was undone.
     is_given_up = task.dismissed_at or task.superseded_by or was_undone(task)
     return not is_given_up
 
@@ -116,12 +122,13 @@ def _erase_reports(task: Task) -> None:
     _erase_progress_messages(task)
     Inquiry.objects.filter(pk=task.pk).update(message=None)
     steps = list(Step.objects.filter(task_id=task.pk).order_by("number"))
-    conceal(steps)
+    conceal(steps)  # removes results and exception messages from these objects, which the loop then saves
     for step in steps:
         Step.objects.filter(pk=step.pk).update(result=step.result, size=result_bytes(step.result), reconcile_call=None)
 
 
 def _erase_progress_messages(task: Task) -> None:
+    """Removes the messages from the task's progress events. Events with the same percentage are updated together."""
     by_percent: defaultdict[int, list[str]] = defaultdict(list)
     for event in Event.objects.filter(task_id=task.pk, type=EventType.PROGRESS):
         progress = json.loads(event.data or "{}")

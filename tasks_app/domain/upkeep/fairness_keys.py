@@ -10,6 +10,9 @@ of keys with their tasks, without locks, and continues where the last ended.
 
 The rows of a queue that several nodes serve always lag a little (`fairness/deferred.py`), so nearly every comparison
 ends in a correction under the queue's lock. Such a queue is compared less often if that takes long.
+
+In this file, a fairness key is *held* while it may start nothing, for whatever reason. A task with a resource key is in
+the lane KEYED if that key has a free permit for it (a *first waiter*), and otherwise in the lane HELD.
 """
 
 import time
@@ -33,7 +36,7 @@ QUEUES_PER_STEP: Final = 10
 PAGE_ROWS: Final = 200
 HELD_KEYS_PER_STEP: Final = 20
 EXPIRED_BATCH: Final = 500
-PAUSE_RATIO: Final = 50  # of the pause after a shared queue's page to the time that the page took
+PAUSE_RATIO: Final = 50  # A queue that several nodes serve pauses for this many times as long as its page took.
 PAUSE_SECONDS_MAX: Final = 30.0
 
 _CLAIMABLE: Final = (Lane.OPEN, Lane.KEYED)
@@ -43,9 +46,9 @@ class KeyUpkeep:
     """Checks the keys of a few queues in each step, and remembers where the step ended."""
 
     def __init__(self) -> None:
-        self._last_queue = ""
+        self._last_queue = ""  # Here and below, the position "" means the beginning.
         self._last_key: dict[str, str] = {}  # by queue: the last key that was compared with its tasks
-        # By queue: the last held key whose resource keys were all rechecked, and the tasks seen of the keys after it.
+        # By queue, where `_recheck_resource_keys` continues: after which fairness key, and how many tasks to skip.
         self._held_position: dict[str, tuple[str, int]] = {}
         self._paused_until: dict[str, float] = {}  # by queue, in monotonic seconds
         self._failing_queues: FailureBackoff[str] = FailureBackoff("queue")
@@ -78,7 +81,7 @@ class KeyUpkeep:
 
     def _check_page_if_due(self, queue_id: str) -> bool:
         """Like `_check_page`, but pauses between the pages of a queue that several nodes serve."""
-        if not deferred.applies_to(queue_id):
+        if not deferred.applies_to(queue_id):  # Only this node serves the queue.
             self._paused_until.pop(queue_id, None)
             return self._check_page(queue_id)
         began = time.monotonic()
@@ -97,8 +100,8 @@ class KeyUpkeep:
             run_transaction(partial(_correct, queue_id=queue_id, changes=changes))
         if last_key is not None:
             self._last_key[queue_id] = last_key
-        elif not after and not changes and not _has_unfinished_keys(queue_id):
-            run_transaction(partial(_unmark, queue_id=queue_id))
+        elif not after and not changes and not _has_unfinished_keys(queue_id):  # The first page was empty.
+            run_transaction(partial(_clear_has_fairness_keys, queue_id=queue_id))
         return is_wrong and last_key is not None
 
     def _recheck_resource_keys(self, queue_id: str) -> None:
@@ -108,6 +111,7 @@ class KeyUpkeep:
         waiter, which would otherwise leave the resource key unused.
         """
         after, seen = self._held_position.pop(queue_id, ("", 0))
+        # `opens_at` is above `backlogs.OPEN` in the rows of a key that may start nothing now.
         held = KeyBacklog.objects.filter(queue_id=queue_id, opens_at__gt=backlogs.OPEN, lane=Lane.KEYED)
         held = held.filter(fairness_key__gt=after).order_by("fairness_key")
         keys = list(held.values_list("fairness_key", flat=True)[:HELD_KEYS_PER_STEP])
@@ -132,7 +136,7 @@ class KeyUpkeep:
 
 
 def _expired_keys() -> dict[str, list[int]]:
-    """Returns, by queue, the rows that hold no settings and whose start rate has refilled."""
+    """Returns, by queue, the IDs of the `FairnessKey` rows that have no settings and whose start rate has refilled."""
     with reading() as tx:
         if not tx.has_due("orbit_fairness_key", "expires_at"):
             return {}
@@ -180,7 +184,7 @@ def _groups_of(tx: Tx, queue_id: str, key: str) -> Iterator[Group]:
     )
     for lane in _CLAIMABLE:
         base: list[Any] = [queue_id, key, lane.value]
-        group = Group(lane.value, handler_ref=-1, tier=0)
+        group = Group(lane.value, handler_ref=-1, tier=0)  # sorts before every real group
         while True:
             next_tier, next_handler = tx.queries(
                 (sql.format("handler_ref = %s AND tier > %s"), [*base, group.handler_ref, group.tier]),
@@ -200,7 +204,7 @@ def _correct(tx: Tx, queue_id: str, changes: KeyChanges) -> None:
     tx.after_commit(lambda: publish(hint))
 
 
-def _unmark(tx: Tx, queue_id: str) -> None:
+def _clear_has_fairness_keys(tx: Tx, queue_id: str) -> None:
     """Returns a queue whose tasks with keys have all ended to the plain claim path."""
     _lock_queue(queue_id)  # A submit that has not committed yet marks the queue again when it gets this lock.
     if not _has_unfinished_keys(queue_id):
@@ -208,6 +212,7 @@ def _unmark(tx: Tx, queue_id: str) -> None:
 
 
 def _has_unfinished_keys(queue_id: str) -> bool:
+    """Whether an unfinished task of the queue has a fairness key. Every key is above "", and NULL is not."""
     return _tasks().filter(queue_id=queue_id, state__in=sorted(UNFINISHED), fairness_key__gt="").exists()
 
 

@@ -1,4 +1,8 @@
-"""Lists the handlers that have READY tasks in each queue. It reads one index entry per handler and lane."""
+"""Lists the handlers that have READY tasks in each queue. It reads one index entry per handler and lane.
+
+The claim index sorts a queue's READY tasks by lane and then by handler. A *group* is the part of the index with one
+queue, lane and handler.
+"""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -20,9 +24,10 @@ def page(principal: Principal, *, limit: int, after: str | None) -> tuple[list[Q
 
     That ID is None at the end.
     """
-    found, last = queues.page(principal, limit=limit, after=after)
+    # `queues.page` applies the credential's scope and leaves out deleted queues.
+    found, continue_after = queues.page(principal, limit=limit, after=after)
     if not found:
-        return [], last
+        return [], continue_after
     by_queue = {queue.queue_id: QueueHandlers(queue.queue_id, []) for queue in found}
     queue_ids = list(by_queue)
     with reading() as tx:
@@ -33,16 +38,20 @@ def page(principal: Principal, *, limit: int, after: str | None) -> tuple[list[Q
         )
     for queue_id, name, version in sorted(set(rows)):
         by_queue[queue_id].handlers.append((name, version))
-    return list(by_queue.values()), last
+    return list(by_queue.values()), continue_after
 
 
 def _groups_sql(tx: Tx, queue_ids: Sequence[str]) -> str:
-    """Selects `queue_id` and `handler_ref` of each group of the claim index, and perhaps rows without a handler."""
+    """Selects `queue_id` and `handler_ref` of each group of the claim index.
+
+    The recursive form also returns rows whose `handler_ref` is -1 or NULL. The caller's join drops those.
+    """
     ready = f"orbit_task t{tx.dialect.force_index('task_to_claim')} WHERE t.state = 'READY'"
     in_queues = f"queue_id IN ({placeholders(queue_ids)})"
     lanes = " UNION ALL ".join(f"SELECT {lane} AS lane" for lane in Lane.values)
     if not tx.dialect.has_correlated_ranges:
-        # This probes each handler in the lanes with work. GROUP BY would scan if the statistics are old.
+        # MySQL cannot seek to the next handler in a subquery, so this probes each of the namespace's handlers in the
+        # lanes that have tasks. GROUP BY would scan the queue if the table's statistics are old.
         in_lane = f"SELECT 1 FROM {ready} AND t.queue_id = q.queue_id AND t.lane = lanes.lane"
         join = tx.dialect.ordered_join
         return (
@@ -50,7 +59,8 @@ def _groups_sql(tx: Tx, queue_ids: Sequence[str]) -> str:
             f" {join} orbit_handler own ON own.namespace_id = q.namespace_id WHERE {in_queues}"
             f" AND ({in_lane} LIMIT 1) = 1 AND ({in_lane} AND t.handler_ref = own.handler_ref LIMIT 1) = 1"
         )
-    # This skips from each handler to the next with one index seek.
+    # The walk skips from each handler to the next with one seek. It starts at -1, which is below every reference, and
+    # ends at NULL, when no handler follows.
     following = (
         f"SELECT CAST(t.handler_ref AS bigint) FROM {ready} AND t.queue_id = w.queue_id AND t.lane = w.lane"
         " AND t.handler_ref > w.handler_ref ORDER BY t.handler_ref LIMIT 1"

@@ -32,23 +32,23 @@ _HEAD_COLUMNS: Final = ("state", "dismissed_at", "sequence_key", "sequence_conti
 class Reason(Enum):
     """The reasons for waiting, in the order in which they are checked."""
 
-    SEQUENCE = "SEQUENCE"
-    WAITS = "WAITS"
+    SEQUENCE = "SEQUENCE"  # An earlier task of its sequence comes first.
+    WAITS = "WAITS"  # It has suspended itself until a time, a signal or the end of its children.
     SNOOZED = "SNOOZED"
-    NOT_DUE = "NOT_DUE"
-    YIELD_DELAY = "YIELD_DELAY"
+    NOT_DUE = "NOT_DUE"  # It was delayed, or waits for a retry.
+    YIELD_DELAY = "YIELD_DELAY"  # It is hidden from claims for a while, for example after a yield.
     QUEUE_PAUSED = "QUEUE_PAUSED"
     HANDLER_PAUSED = "HANDLER_PAUSED"
-    KEY_PAUSED = "KEY_PAUSED"
+    KEY_PAUSED = "KEY_PAUSED"  # In every name that begins with KEY, the key is the task's fairness key.
     QUEUE_HELD = "QUEUE_HELD"
     KEY_HELD = "KEY_HELD"
     NO_COMPATIBLE_WORKER = "NO_COMPATIBLE_WORKER"
     KEY_LIMIT = "KEY_LIMIT"
     KEY_START_RATE = "KEY_START_RATE"
-    APPLICATION_LIMIT = "APPLICATION_LIMIT"
+    APPLICATION_LIMIT = "APPLICATION_LIMIT"  # Each LIMIT is one on the number of running tasks.
     QUEUE_LIMIT = "QUEUE_LIMIT"
     RESOURCE_KEY = "RESOURCE_KEY"
-    START_RATE = "START_RATE"
+    START_RATE = "START_RATE"  # of the application or the queue
     NO_FREE_WORKER = "NO_FREE_WORKER"
     BEHIND_OTHERS = "BEHIND_OTHERS"
 
@@ -68,10 +68,10 @@ class Worker:
     session_id: str
     queue_ids: frozenset[str]
     handlers: frozenset[tuple[str, str]]
-    resource_keys: bool
-    capacity: int
-    normal_reserved_slots: int = 0
-    steps: bool = False
+    resource_keys: bool  # whether it takes tasks with a resource key
+    capacity: int  # its number of slots
+    normal_reserved_slots: int = 0  # the slots that urgent tasks, those with a priority above 0, must not use
+    steps: bool = False  # whether it takes tasks with recorded steps
 
 
 # Returns the connected workers of the given namespaces; set by `workers_app`. Without it no reason mentions workers.
@@ -109,7 +109,8 @@ def explain(task_id: str) -> Waiting | None:
     if found is not None:
         return found
 
-    # The reasons of a fairness key rank in three places.
+    # The fairness key's reason is read once, but its rank depends on what it is: a pause comes before the queue's hold,
+    # a hold comes after it, and a limit or start rate comes after the lack of a compatible worker.
     by_key = _by_fairness_key(task, now_us)
     if by_key is not None and by_key.reason is Reason.KEY_PAUSED:
         return by_key
@@ -135,6 +136,8 @@ def _by_time(task: Task, now_us: int) -> Waiting | None:
     """Returns the reason of a task that is not due yet, or that a worker has yielded for a while."""
     now = to_datetime(now_us)
     if task.available_at > now:
+        # A task in BACK_OFF waits for a retry or has snoozed. A wait row outlasts its wait, so it counts only if the
+        # last attempt wrote it.
         wait = None if task.lane == Lane.BACK_OFF else getattr(task, "wait", None)
         if wait is not None and wait.attempt == task.attempts and task.state == TaskState.SCHEDULED:
             return Waiting(Reason.WAITS, _waits_for(task, wait))
@@ -201,11 +204,12 @@ def _waits_for(task: Task, wait: Wait) -> dict[str, Any]:
     """Returns what a suspended task waits for: a time, signals or children."""
     detail: dict[str, Any] = {}
     if wait.until is not None:
-        detail["until"] = format_rfc3339(max(wait.until, task.available_at))  # It may be postponed or throttled.
+        # If the task is postponed or throttled, it resumes at `available_at`, later than its own wait ends.
+        detail["until"] = format_rfc3339(max(wait.until, task.available_at))
     signals = json.loads(wait.signals)
     if signals:
         detail["signals"] = signals
-    if wait.child_id is not None:
+    if wait.child_id is not None:  # The task waits for its children.
         children = Child.objects.filter(parent_id=wait.task_id).values("child_id")
         left = Task.objects.filter(task_id__in=children, finished_at=None)
         detail["children_left"] = left.count()
@@ -232,7 +236,8 @@ def _by_fairness_key(task: Task, now_us: int) -> Waiting | None:
             detail = {"fairness_key": key, "running": gate.running, "max_running": gate.max_running}
             return Waiting(Reason.KEY_LIMIT, detail)
         case ClosedReason.START_RATE if gate.budget is not None:
-            # If reserved tasks will use the whole bucket, it begins to refill when they start: now at the earliest.
+            # The gate gives no time if reserved tasks will use all the starts that the rate allows. The allowance
+            # refills once they start, which is now at the earliest, so the estimate is one interval from now.
             next_at = gate.next_start_at(now_us) or now_us + gate.budget.per_us // gate.budget.starts
             return Waiting(Reason.KEY_START_RATE, {"fairness_key": key, "next_at": next_at})
     return None
@@ -292,9 +297,11 @@ def _ahead(tx: Tx, task: Task) -> int:
         index, same_key, keys = "task_of_fairness_key", " AND fairness_key = %s", [task.fairness_key]
     elif task.queue.has_fairness_keys:
         index, same_key = "task_of_fairness_key", " AND fairness_key IS NULL"
+    # Some engines follow this index only if ORDER BY begins with the key's column.
     key_order = tx.dialect.null_order("fairness_key") if same_key else ""
     hint = tx.dialect.force_index(index)
     in_lane = f"orbit_task{hint} WHERE queue_id = %s AND state = %s{same_key} AND lane = %s"
+    # This condition selects the tasks that precede `place` in the dispatch order.
     before = (
         "(tier < %s OR (tier = %s AND (dispatch_at < %s OR (dispatch_at = %s"
         " AND (available_at < %s OR (available_at = %s AND task_id < %s))))))"
@@ -303,8 +310,9 @@ def _ahead(tx: Tx, task: Task) -> int:
     place = [task.tier, task.tier, dispatch_at, dispatch_at, available_at, available_at, task.task_id]
     total = 0
     paused = paused_handlers.in_queue(tx, task.queue_id)
-    for lane in (Lane.OPEN, Lane.KEYED):
+    for lane in (Lane.OPEN, Lane.KEYED):  # the lanes that claims read
         prefix = [task.queue_id, TaskState.READY.value, *keys, lane.value]
+        # The loop steps from each handler with READY tasks to the next. 0 is below every reference.
         handler_ref = 0
         while total <= AHEAD_MAX:
             row = tx.row(

@@ -3,6 +3,10 @@
 An *inquiry* asks a worker what became of an UNKNOWN task. The worker calls the handler's reconcile function, or looks
 for the record that an atomic task commits with its work. `unknown/inquiries/` asks the workers and applies their
 answers.
+
+A worker *declares* for each handler whether it is atomic or has a reconcile function. An *open step* is one that must
+not run twice, and has begun without a known outcome. After a restore from a backup, the *recovery* raises the fencing
+token of each task that may have run since the backup to the current time. `may_have_run` recognizes such a token.
 """
 
 from collections.abc import Collection
@@ -29,7 +33,11 @@ def open_inquiry(
     step: str | None = None,
     ending: TaskState | None = None,
 ) -> None:
-    """Opens an inquiry that is due at once. It replaces an earlier one, but keeps the count of retries."""
+    """Opens an inquiry that is due at once. It replaces an earlier one, but keeps the count of retries.
+
+    `after_ms` is how long the attempt's calls to other systems may take to arrive. `step` names the open step to ask
+    about. `ending` is the final state that the task gets if the answer is that nothing was committed.
+    """
     columns = {
         "queue_id": row.queue_id,
         "handler_ref": row.handler_ref,
@@ -98,7 +106,8 @@ def kind_before_ending(row: TaskRow, *, is_being_lost: bool) -> InquiryKind | No
         return InquiryKind.ATOMIC
     if not may_have_run(row.fencing_token) or row.steps >= Steps.RECORDED:
         return None
-    # A restore may have erased attempts. Only a later one, or else a worker, shows whether the handler is atomic.
+    # A restore may have erased an atomic attempt that committed. The last known attempt shows whether the handler is
+    # atomic, but a "no" counts only if it ran after the restore. Otherwise RESTORED leaves the question to a worker.
     last = Attempt.objects.filter(task_id=row.task_id, number=row.attempts).first()
     if last is not None and last.is_atomic:
         return InquiryKind.ATOMIC
@@ -108,7 +117,7 @@ def kind_before_ending(row: TaskRow, *, is_being_lost: bool) -> InquiryKind | No
 
 def _may_have_committed(row: TaskRow, *, is_being_lost: bool) -> bool:
     """Whether an atomic attempt ended without a certain outcome. With `is_being_lost`, the running attempt counts."""
-    # `losses` does not tell, because a wait resets it and a worker's orderly stop does not add to it.
+    # The task's count of `losses` cannot replace this query: a wait resets it, and an orderly stop does not add to it.
     ended_attempts = row.attempts - 1 if row.state is TaskState.RUNNING else row.attempts
     if not (is_being_lost or ended_attempts):
         return False
@@ -129,6 +138,8 @@ def restart_wait(tx: Tx, row: TaskRow | None, ref: AttemptRef, *, is_running: bo
     """Restarts the wait of an UNKNOWN task's inquiry, because a message has arrived from one of its ended attempts.
 
     That attempt may have sent a request to another system just now, so it is too early to ask what happened.
+    The wait is the time after `heard_at` during which an answer of "not done" is not trusted. With `is_running`, the
+    attempt also counts as running for another lease.
     """
     if row is not None and row.state is TaskState.UNKNOWN and row.namespace_id == ref.namespace_id:
         running = {"runs_until": tx.now_us + settings.ORBIT.lease_ms * US_PER_MS} if is_running else {}

@@ -9,7 +9,7 @@ from tasks_app.databases.transactions import Tx
 from tasks_app.instants import US_PER_SECOND, to_datetime
 from tasks_app.models import Node, NodeState
 
-VERSIONS: Final = [f"1.{minor}.0" for minor in range(9)]
+VERSIONS: Final = [f"1.{minor}.0" for minor in range(9)]  # 1.0.0 to 1.8.0
 SILENCE_SECONDS: Final = 60  # for how long after its last heartbeat a server may still commit
 _NODE_ID_LENGTH_MAX: Final = 64
 
@@ -29,7 +29,8 @@ def any_active_sql(tx: Tx) -> str:
 def remember(tx: Tx, node: Node) -> None:
     """Copies the row of an older server to another name, before a new process takes its name.
 
-    Otherwise nothing would show that an older server has run, and nobody would make up for what it left out.
+    Otherwise nothing would show that an older server has run, and the periodic jobs would not look for the
+    failures that it did not record or the sequences that it did not advance.
     """
     if node.version not in VERSIONS:
         return

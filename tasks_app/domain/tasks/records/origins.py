@@ -21,13 +21,15 @@ def origin_of(task_id: str, stored: str | None) -> str:
 
 
 def new_origin(namespace_id: str, operation: str, key: str, now_us: int) -> str:
+    """Returns the origin of a task that is accepted now with this idempotency key, and inherits no origin."""
     return f"{_digest(namespace_id, operation, key)}:{now_us // US_PER_SECOND}"
 
 
 def child_origin(parent: "TaskRow", key: str, handler: str, payload: str) -> str | None:
     """Returns the origin of a child whose key contains its parent's id, which a restore can change. Otherwise None.
 
-    Such a key may only number the child, so the content counts too. The children of a replay are new work.
+    The digest leaves the parent's id out of the key, and uses the parent's origin instead. The rest of the key may be
+    only a counter, so the handler and payload are included too. The children of a replay are new work, and get None.
     """
     if parent.origin is None or parent.replayed_from is not None or parent.task_id not in key:
         return None

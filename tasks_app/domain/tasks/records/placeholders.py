@@ -1,7 +1,7 @@
 """Recognizes the task that a relay submits in place of a canceled outbox entry, to take its idempotency key.
 
-A placeholder is SCHEDULED until the relay's cancel arrives, and must never start. Only its times identify it, and they
-are the same in every release.
+A placeholder is SCHEDULED until the relay's cancel arrives, and must never start. No column marks it. It is recognized
+by its exact delay and deadline, which are the same in every release.
 """
 
 from typing import Final

@@ -1,4 +1,8 @@
-"""Locks tasks and reads their rows as plain values, for the operations that then change them through a `Ledger`."""
+"""Locks tasks and reads their rows as plain values, for the operations that then change them through a `Ledger`.
+
+A running task has three time limits. `lease_until` is when its lease expires unless the worker renews it. `stop_by` is
+when its deadline or timeout requires it to have ended. `granted_until` is how long the worker may go on.
+"""
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, fields
@@ -36,13 +40,13 @@ class TaskRow:
     tier: int
     attempts: int
     max_attempts: int
-    losses: int
+    losses: int  # how often its attempts were lost; a wait resets it
     retry_mode: str
     initial_backoff_ms: int
     max_backoff_ms: int
     multiplier: int
     available_at: int
-    visible_at: int | None
+    visible_at: int | None  # in the lane YIELDED: when claims see the task again
     deadline_at: int | None
     attempt_timeout_ms: int | None
     resource_ref: int | None
@@ -56,16 +60,16 @@ class TaskRow:
     yieldable: bool
     replayed_as: str | None
     created_at: int
-    steps: int
+    steps: int  # a value of `Steps`, which summarizes the task's steps
     parent_task_id: str | None
     fairness_key: str | None
     replayed_from: str | None
-    origin: str | None
+    origin: str | None  # identifies the task's work even if a restore gives it another id
     is_sensitive: bool | None
-    retry_on_request: bool | None
-    tags: str | None = None  # as stored; see `decode_tags`
+    retry_on_request: bool | None  # The retry mode ON_REQUEST is stored as NEVER with this flag.
+    tags: str | None = None  # all tags, encoded as one text
     sequence_key: str | None = None
-    sequence_continues: bool | None = None
+    sequence_continues: bool | None = None  # whether its sequence goes on if it fails
 
     @property
     def attempt_timeout_at(self) -> int | None:
@@ -151,7 +155,8 @@ def _lock_query(tx: Tx, task_ids: Collection[str], skip_locked: bool) -> Query:
 class LockedTasks:
     """Locks the tasks that workers' messages name. The clock is read in the same round trip, after the locks.
 
-    `with_clock` are queries to send instead of the clock's. The caller sets the clock from their rows, `also_read`.
+    A caller whose own queries read the clock passes them as `with_clock`. They replace the query for the clock, their
+    results are in `also_read`, and the caller must set the transaction's time from them.
     With `wait=False`, tasks that another transaction has locked are skipped and listed in `busy`.
     """
 
@@ -174,7 +179,7 @@ class LockedTasks:
         return row if is_running else None
 
     def refusal(self, ref: AttemptRef) -> Result:
-        """Returns the result for an attempt that does not own its task."""
+        """Returns the result for an attempt that does not own its task: LOST, or LOCKED if the task was skipped."""
         return Result(ref.attempt_id, Answer.LOCKED if ref.task_id in self.busy else Answer.LOST)
 
 
@@ -190,14 +195,15 @@ def _existing(tx: Tx, task_ids: Sequence[str]) -> set[str]:
 def held_by_session(tx: Tx, session_id: str, queue_ids: Sequence[str]) -> tuple[TaskRow, ...]:
     """Returns the session's unexpired attempts in those queues, oldest reservation first."""
     index = tx.dialect.force_index("task_to_claim")
-    in_state = (  # With `state IN`, old statistics can make MariaDB read the whole queue.
+    # Each state has its own SELECT, because with `state IN`, old statistics can make MariaDB read the whole queue.
+    in_state = (
         f"SELECT {TASK_COLUMNS} FROM orbit_task{index} WHERE queue_id IN ({dialect.placeholders(queue_ids)})"
         " AND state = %s AND session_id = %s AND lease_until > %s"
     )
     params = [value for state in ("RESERVED", "RUNNING") for value in (*queue_ids, state, session_id, tx.now_us)]
     rows = tx.rows(tx.dialect.union_all([in_state, in_state]), params)
     granted = [task for task in map(from_columns, rows) if task.granted_until > tx.now_us]
-    return tuple(sorted(granted, key=attrgetter("attempt_id")))
+    return tuple(sorted(granted, key=attrgetter("attempt_id")))  # IDs begin with their time of creation.
 
 
 def lock_own(tx: Tx, principal: Principal, task_id: str) -> TaskRow:

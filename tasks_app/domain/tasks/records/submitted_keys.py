@@ -12,7 +12,7 @@ from tasks_app.models import IdempotencyRecord, JoinedCall, Operation
 # `ids.new_id` can move one of them by up to a second when transactions overlap.
 _USUAL_GAP_MS: Final = 2
 LARGEST_GAP_MS: Final = 2_000
-_TIMESTAMP_DIGITS: Final = 12
+_TIMESTAMP_DIGITS: Final = 12  # hexadecimal
 
 
 def idempotency_keys(task_ids: Sequence[str]) -> dict[str, str]:
@@ -23,9 +23,12 @@ def idempotency_keys(task_ids: Sequence[str]) -> dict[str, str]:
         if not missing:
             break
         near = _near(missing, gap_ms)
-        joined = JoinedCall.objects.filter(near).values("pk")  # A joined call has the ID of its record.
+        # A joined call got an existing task with the same unique key, so its record names a task that it did not
+        # create. Such records are left out. They have the same ID as their `JoinedCall`.
+        joined = JoinedCall.objects.filter(near).values("pk")
         records = IdempotencyRecord.objects.filter(near, task_id__in=sorted(missing)).exclude(pk__in=joined)
         for task_id, operation, key in records.values_list("task_id", "operation", "idempotency_key"):
+            # A signal's record names the task that received it. Any other record is the one that created the task.
             if task_id is not None and operation != Operation.TASK_SIGNAL:
                 missing.discard(task_id)
                 if operation == Operation.TASK_SUBMIT:
@@ -35,7 +38,7 @@ def idempotency_keys(task_ids: Sequence[str]) -> dict[str, str]:
 
 def _near(task_ids: Iterable[str], gap_ms: int) -> Q:
     """Selects the records that were created within `gap_ms` of any of the tasks."""
-    ranges: list[list[int]] = []
+    ranges: list[list[int]] = []  # [first, last] in milliseconds; overlapping ranges are merged
     for at_ms in sorted(map(timestamp_ms, task_ids)):
         if ranges and at_ms - gap_ms <= ranges[-1][1]:
             ranges[-1][1] = at_ms + gap_ms

@@ -1,4 +1,8 @@
-"""Finds the tasks with a tag, and records their endings in its index (docs/internals/decisions/tags.md)."""
+"""Finds the tasks with a tag, and records their endings in its index (docs/internals/decisions/tags.md).
+
+The index is the table `orbit_task_tag`, with one row for each tag of a task. A row's `final_state` is `NOT_ENDED` until
+the task ends. `TagIndex`, which the SDK shares, builds the SQL that reads it.
+"""
 
 from collections.abc import Collection, Mapping, Sequence
 
@@ -21,17 +25,24 @@ def seeks(namespace_id: str, tag: str, states: Collection[str], handler_refs: Co
     If `states` or `handler_refs` is empty, it matches everything.
     """
     with reading() as tx:
+        # `Wanted` takes the namespace as an SQL expression with its parameters.
         return index_of(tx).seeks(Wanted(("%s", [namespace_id]), tag, states, handler_refs))
 
 
 def task_ids(ranges: Sequence[Query], conditions: Sequence[Query], direction: str, limit: int) -> list[str]:
-    """Returns the first task IDs in the result of `seeks` whose rows `g` meet the conditions."""
+    """Returns the first task IDs in the result of `seeks` whose rows `g` meet the conditions.
+
+    `direction` is ASC or DESC.
+    """
     with reading() as tx:
         return [task_id for (task_id,) in tx.rows(*ids_query(ranges, conditions, direction, limit))]
 
 
 def with_tag(namespace_id: str, tag: str | None, final_states: Collection[str]) -> Q:
-    """Returns the condition for a queryset of tasks that are unfinished or in these states. None matches every task."""
+    """Returns the condition for a queryset of tasks that have the tag, and are unfinished or in these states.
+
+    If `tag` is None, the condition matches every task.
+    """
     if tag is None:
         return Q()
     rows = TaskTag.objects.filter(namespace_id=namespace_id, tag=tag, final_state__in=[NOT_ENDED, *final_states])
@@ -39,7 +50,7 @@ def with_tag(namespace_id: str, tag: str | None, final_states: Collection[str]) 
 
 
 def has_tag(tag: str) -> Query:
-    """Returns the condition for a task `t` that another index has found."""
+    """Returns the SQL condition that the task `t` has the tag, for a query that finds its tasks by another index."""
     return "(SELECT 1 FROM orbit_task_tag g WHERE g.task_id = t.task_id AND g.tag = %s) = 1", [tag]
 
 

@@ -19,18 +19,21 @@ def due_by_application(tx: Tx, now_us: int) -> list[tuple[str, int]]:
 def next_due_sql(tx: Tx, within_us: int) -> str:
     """Returns a query for the first `wake_at`. It may give NULL if that is more than `within_us` away."""
     start = after_bookmark()
-    # Ended tasks leave their leases and deadlines behind, so there are dead rows in the future too.
+    # While there is a bookmark, the range needs an end too: the leases and deadlines of ended tasks have left dead rows
+    # with future times.
     until = f"(SELECT {tx.now_sql} + {within_us})" if start else str(_END_OF_TIME_US)
     return f"SELECT MIN(at) FROM ({_earliest_sql(tx, f'wake_at <= {until}{start}')}) AS earliest"
 
 
 def after_bookmark() -> str:
     """Returns a further condition that skips the dead rows of an old snapshot, if there is one."""
+    # `start_time` keeps the bookmark, and uses `_first_due` to advance it. None means that the whole index is read.
     start_us = start_time("task_to_wake", _first_due)
     return "" if start_us is None else f" AND wake_at >= {start_us}"
 
 
 def _first_due(tx: Tx, start_us: int) -> int | None:
+    """Returns the earliest `wake_at` of any application between `start_us` and now, if there is one."""
     rows = tx.rows(_earliest_sql(tx, "wake_at BETWEEN %s AND %s"), [start_us, tx.now_us])
     return min((at for _, at in rows if at is not None), default=None)
 
@@ -41,7 +44,7 @@ def _earliest_sql(tx: Tx, condition: str) -> str:
     `at` can be NULL. Filtering those rows out would make PostgreSQL run the subquery twice.
     """
     index = tx.dialect.force_index("task_to_wake")
-    if tx.dialect.has_loose_index_scan:  # a subquery for each application would read all of its tasks
+    if tx.dialect.has_loose_index_scan:  # On MySQL, a subquery for each application would read all of its tasks.
         tasks = f"orbit_task{index} WHERE {condition}"
         return f"SELECT application_id, MIN(wake_at) AS at FROM {tasks} GROUP BY application_id"
     return (

@@ -3,6 +3,9 @@
 `to_candidates` validates the requests before the transaction. `read_snapshot` reads the rows that the decision needs,
 and `admit` applies the rules to them. To add a rule, add a step to `_decide`. If the rule needs more rows, add a query
 to `read_snapshot`, so that it costs no extra round trip.
+
+Three kinds of key occur. `submission.key` is the idempotency key, and a *record* is its stored row. A *unique key*
+allows one unfinished task, which later submissions *join*: they get its receipt. A *sequence key* orders tasks.
 """
 
 from collections import Counter
@@ -86,12 +89,13 @@ class Snapshot(NamedTuple):
     debounce_groups: DebounceGroups  # locked; `admit` adds the new tasks to them
     unique_keys: UniqueKeys  # locked; `admit` adds the new tasks and the joined submissions to them
     cancels: Sequence[Order]  # the bulk cancels that may cover submissions which were waiting in an outbox
-    sequence_room: SequenceRoom
+    sequence_room: SequenceRoom  # counts the tasks that wait in a sequence for a submission's ancestors
 
 
 def to_candidates(principal: Principal, submissions: Sequence[Submission]) -> list[Candidate]:
     """Pairs each submission with its validation error, if it has one."""
     return [
+        # `held_back` is the error for an item of a batch that must not pass a refused item of its sequence.
         Candidate(submission, semantic_fault(submission.request, principal.policy) or submission.held_back)
         for submission in submissions
     ]
@@ -125,7 +129,7 @@ def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> tuple[
         elif accepted.task is not None:
             proposed = NewTask(submission, accepted.task, accepted.canceled_by)
             new = _note_new_task(tx, snapshot, proposed, accepted.receipt, added_by_queue)
-            if new is None:
+            if new is None:  # It fits only if the earlier candidates do not commit, so a later call decides.
                 break
             new_by_key[submission.key] = new
         outcomes.append(accepted)
@@ -158,6 +162,8 @@ def _note_new_task(
         added = added_by_queue[task.queue_id], added_by_queue.total()
         if _quota_error(snapshot, submission, *added) is not None:
             return None
+        # If the plain quota is full, the task fits only because waiting tasks of a sequence were left out above. The
+        # mark keeps the counter updates from refusing it.
         if snapshot.queues[task.queue_id].quota_error(*added) is not None:
             submission = replace(submission, uses_sequence_room=True)
         added_by_queue[task.queue_id] += 1
@@ -184,12 +190,14 @@ def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
     _require_queue(snapshot, request)
     _require_unused_key(snapshot, submission)
     debounce_group = snapshot.debounce_groups.open_for(request)
+    # The times of a submission from an outbox are checked as of when it was enqueued.
     _raise_if_error(time_fault(request, time_of_call(tx.now_us, submission.periods_start_at), debounce_group))
     _require_parent_in_scope(snapshot, request)
     parent = _require_running_parent(tx, snapshot, request)
     sequence_places.require_other_key_than_ancestors(request, parent)
 
     task = _build_task(tx, submission, _priority(snapshot, request, parent), parent, debounce_group)
+    # The task is canceled on arrival if its parent's whole tree was canceled, or if a standing cancel covers it.
     canceled_by = cancel_of_late_child(parent) or _covering_cancel(snapshot, submission, task)
     receipt = snapshot.unique_keys.receipt_to_join(submission, is_canceled=canceled_by is not None)
     if receipt is not None:
@@ -226,7 +234,8 @@ def _quota_error(
 def _with_inherited_token(tx: Tx, snapshot: Snapshot, submission: Submission) -> Submission:
     """Returns the submission with a raised fencing token, if the task that submits it may have run before a restore.
 
-    That task may have submitted this one then too. The token marks it (see `rules/restores.py`).
+    In the time that the restore erased, that task may have submitted this one too, so this one may also have run. A
+    *raised* token, which is the time of the recovery in microseconds, marks such tasks.
     """
     if submission.request.restore_token is not None:
         # A recovery marks only tasks whose tokens are below its own time, so a token must not be in the future.
@@ -249,6 +258,7 @@ def _covering_cancel(snapshot: Snapshot, submission: Submission, task: TaskView)
     for order in snapshot.cancels:
         if not order.covers(task, submission.enqueued_at):
             continue
+        # A task that exists only as a consequence of this cancel, such as a follow-up task, is not canceled by it.
         is_caused_by_cancel = bool(keys_caused_by_cancel(namespace_ids, order.criteria, keys))
         if not is_caused_by_cancel:
             return order
@@ -327,7 +337,7 @@ def _priority(snapshot: Snapshot, request: SubmitRequest, parent: TaskRow | None
     if parent is not None:
         return parent.priority
     if snapshot.principal.policy is Policy.AGED:
-        return 0
+        return 0  # Only the policy STRICT has configurable defaults.
     queue_default = snapshot.queues[request.queue_id].default_priority
     return snapshot.principal.default_priority if queue_default is None else queue_default
 
@@ -375,7 +385,7 @@ def _build_task(
         fairness_key=_fairness_key(request, parent),
         unique_key=request.unique_key,
         sequence_key=request.sequence_key,
-        sequence_continues=request.sequence_on_failure == CONTINUE or None,
+        sequence_continues=request.sequence_on_failure == CONTINUE or None,  # stored as NULL instead of False
         is_sensitive=request.sensitive or (parent is not None and parent.is_sensitive),
         tags=_tags(submission, parent),
     )
@@ -401,11 +411,13 @@ def read_snapshot(tx: Tx, principal: Principal, candidates: Sequence[Candidate])
     resource_keys = {request.resource_key for request in requests if request.resource_key is not None}
     if resource_keys:
         queries["resource_refs"] = _resource_refs_query(tx, namespace_id, resource_keys)
+    # These queries make the read of the records wait for uncommitted requests with the same keys. Their rows are
+    # unused.
     locks = idempotency_locks.queries(tx, namespace_id, operation, keys)
     results = tx.queries(*locks, *queries.values())
     rows = dict(zip(queries, results[len(locks) :], strict=True))
 
-    current = principal_of(tx, rows["credential"])
+    current = principal_of(tx, rows["credential"])  # This also sets `tx.now_us`.
     records = {record.key: record for record in map(duplicates.Record._make, rows["records"])}
     queues = {queue.queue_id: queue for queue in map(QueueRow._make, rows["queues"])}
     cancels: list[Order] = []

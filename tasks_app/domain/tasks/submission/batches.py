@@ -64,6 +64,8 @@ def accept_all(
     while len(results) < len(submissions):
         if any(result.ends_batch for result in results) or is_over():
             break
+        # These are the items without a result. Those behind a refused item of their sequence are marked to be refused
+        # too.
         remaining = remaining_items(submissions, [result.error for result in results])
         group = remaining[:1] if one_by_one else remaining
         try:
@@ -81,8 +83,10 @@ def accept_all(
 
 
 def _accept_group(principal: Principal, group: Sequence[Submission]) -> list[Outcome]:
+    """Runs one transaction. Returns the outcomes of the first items: at least one, but not always all."""
     if len(group) == 1:
         return accept_some(principal, group)
-    # If one item waits for a lock, half of the time remains to accept the items before it.
+    # The shared transaction gets only half of the time. If one item waits for a lock until then, the other half remains
+    # to accept the items before it one by one.
     with transaction_deadline(time.monotonic() + seconds_left() / 2):
         return accept_some(principal, group)

@@ -31,8 +31,8 @@ class GroupRow(NamedTuple):
     """A row of `orbit_burst`. The fields have the names of its columns."""
 
     burst_id: str
-    task_id: str
-    began_at: int
+    task_id: str  # the group's newest task
+    began_at: int  # when the group's first call was made
 
 
 class DebounceGroups:
@@ -42,9 +42,9 @@ class DebounceGroups:
         """`tasks` has the locked rows of the groups' newest tasks, except those that were pruned."""
         self.replaced: dict[str, NewTask] = {}  # id of a replaced task -> the task that replaces it
         self._tasks = tasks
-        self._stored: set[str] = set()
-        self._open: dict[str, OpenGroup] = {}
-        self._changed: dict[str, GroupRow] = {}
+        self._stored: set[str] = set()  # the groups that already have a row
+        self._open: dict[str, OpenGroup] = {}  # the groups whose newest task can still be replaced
+        self._changed: dict[str, GroupRow] = {}  # the rows that `store` must write
         for group_id, task_id, began_at in locked:
             self._stored.add(group_id)
             task = tasks.get(task_id)
@@ -62,7 +62,8 @@ class DebounceGroups:
         debounce = new.submission.request.debounce
         if group_id is None or debounce is None:
             return
-        began_at = new.task.available_at - debounce.wait_ms * US_PER_MS  # Its wait may have begun in an outbox.
+        # A new group begins at the time of the call. That is earlier than now if the call has waited in an outbox.
+        began_at = new.task.available_at - debounce.wait_ms * US_PER_MS
         group = self._open.get(group_id)
         if group is not None:
             self.replaced[group.task_id] = new
@@ -91,9 +92,11 @@ class DebounceGroups:
         for task_id, (submission, successor, _) in self.replaced.items():
             row = rows[task_id]
             data = {"superseded_by": successor.task_id}
+            # A worker may have reserved the task, and must drop it.
             ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "CANCELED")
             ledger.move(row, TaskState.CANCELED, event=EventType.CANCELED, data=data, changes=data)
             actor = submission.actor or credential
+            # The audit entry takes the revision before the change, and `move` has already raised it.
             ledger.write_audit(actor, "task.superseded", row, revision=row.revision - 1, data=data)
 
 
@@ -102,7 +105,7 @@ def lock_debounce_groups(tx: Tx, requests: Iterable[SubmitRequest]) -> list[Grou
     group_ids = sorted({group_id for group_id in map(_group_id, requests) if group_id is not None})
     if not group_ids:
         return []
-    # A scan of a small table would wait for unrelated groups.
+    # Without the index hint, the database may scan a small table, and would then wait for the locks of other groups.
     index = tx.dialect.force_primary_key()
     rows = tx.rows(
         f"SELECT burst_id, task_id, began_at FROM orbit_burst{index} WHERE burst_id IN"

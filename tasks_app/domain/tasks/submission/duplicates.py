@@ -1,7 +1,8 @@
 """Recognizes a repeated submission by its idempotency key.
 
 A key's record stores a *digest* of the request. The same key with the same digest is a duplicate, and with another
-digest a conflict. The *call digest* lets the error for a conflict say which options differ.
+digest a conflict. The *call digest* is a second one that keeps the call and its options apart, so that the error for a
+conflict can say which options differ.
 """
 
 from collections.abc import Sequence
@@ -58,15 +59,18 @@ def comparable_digest(tx: Tx, principal: Principal, record: Record, submission: 
     request = submission.request
     digest = submission.digest
     recorded = bytes(record.digest)
+    # A derived unique key is one that the SDK has computed from the arguments. Try the first request's key instead.
     if digest != recorded and is_derived(request.unique_key):
         (first_key,) = tx.row("SELECT unique_key FROM orbit_task WHERE task_id = %s", [record.task_id]) or (None,)
         if is_derived(first_key):
             request = replace(request, unique_key=first_key)
             digest = submission_request.digest(request, principal.policy)
+    # Try the other of the two policies.
     if digest != recorded and request.priority is None:
         other = Policy.STRICT if principal.policy is Policy.AGED else Policy.AGED
         if submission_request.digest(request, other) == recorded and _has_policy_changed(principal, record):
             return recorded
+    # Try each priority that the parent may have given this child before the policy changed.
     if digest != recorded and request.parent_task_id is not None:
         forms = (replace(request, priority=level) for level in earlier_levels(request, principal.policy))
         if any(submission_request.digest(form, principal.policy) == recorded for form in forms):
@@ -75,6 +79,7 @@ def comparable_digest(tx: Tx, principal: Principal, record: Record, submission: 
 
 
 def _has_policy_changed(principal: Principal, since: Record) -> bool:
+    """Whether the audit log shows a change of the namespace's policy since the record was written."""
     changes = AuditEntry.objects.filter(object_id=principal.namespace_id, action="namespace.set")
     return changes.filter(created_at__gte=since.created_at, data__contains='"policy"').exists()
 
@@ -83,7 +88,7 @@ def call_digest_of(submission: Submission, policy: Policy) -> str | None:
     """Returns the call digest to store with the record, or None. Only a key that the caller chose needs one."""
     if submission.operation is not Operation.TASK_SUBMIT or submission.request.parent_task_id is not None:
         return None
-    if is_outbox_key(submission.key) or is_direct_key(submission.key):
+    if is_outbox_key(submission.key) or is_direct_key(submission.key):  # The SDK has generated the key.
         return None
     return submission_request.call_digest(submission.request, policy)
 
@@ -117,7 +122,7 @@ def find_receipt(
 
 def records_query(tx: Tx, namespace_id: str, operation: Operation, keys: Sequence[str]) -> Query:
     """Selects idempotency records with a lock. After `idempotency_locks`, it misses none that is being written."""
-    # Through any other index it would wait for unrelated keys.
+    # A locking read through any other index would also wait for the locks of unrelated keys.
     index = tx.dialect.force_unique_index("idempotency_key_unique")
     return (
         "SELECT idempotency_key, digest, task_id, queue_id, created_at, call_digest"

@@ -29,9 +29,9 @@ class _Request:
     """A submit whose thread waits until it becomes the leader, or until a leader has run it."""
 
     submission: Submission
-    outcome: Outcome | None = None
-    wakeup: threading.Event = field(default_factory=threading.Event)
-    done: threading.Event = field(default_factory=threading.Event)
+    outcome: Outcome | None = None  # stays None if the shared transaction failed, or stopped before this submit
+    wakeup: threading.Event = field(default_factory=threading.Event)  # set when it may lead, or has been run
+    done: threading.Event = field(default_factory=threading.Event)  # set when its batch has ended
 
 
 @dataclass(slots=True)
@@ -42,7 +42,7 @@ class _Backlog:
     running: int = 0
 
 
-_patience = Patience()
+_patience = Patience()  # learns from recent transactions how long to wait for a running one
 _lock = threading.Lock()
 _backlogs: dict[str, _Backlog] = {}  # by credential; removed when idle
 
@@ -69,6 +69,8 @@ def _enqueue(principal: Principal, request: _Request) -> tuple[_Backlog, list[_R
         backlog.waiting.append(request)
         if not backlog.running:
             return backlog, _take_batch(backlog)
+    # A transaction is running. Wait until it ends or takes unusually long, and then lead the next one, unless another
+    # thread has taken this request into its batch.
     request.wakeup.wait(_patience.seconds)
     with _lock:
         batch = _take_batch(backlog) if request in backlog.waiting else []

@@ -47,19 +47,21 @@ class ImmediateClaim:
     def __init__(self) -> None:
         self._was_tried = False
         self._turn: GrantedClaim | None = None
-        self._unconfirmed: ClaimOutcome | None = None
+        self._unconfirmed: ClaimOutcome | None = None  # the claim's outcome, kept in case the COMMIT gets no reply
 
     def flush(self, ledger: Ledger, new_tasks: Sequence[TaskRow]) -> set[str]:
         """Flushes the ledger, with a claim if it gets a turn. Returns the claimed tasks, or raises ClaimFailed."""
-        self.close()  # An earlier try was rolled back.
+        self.close()  # If an earlier try of the transaction was rolled back, it may still have the turn.
         self._turn = None if self._was_tried else _ask_for_turn(new_tasks)
         self._was_tried = True
         if self._turn is None:
             ledger.flush()
             return set()
         try:
-            ledger.flush(is_last=False)
-            for task in new_tasks:  # Their hints follow the commit.
+            ledger.flush(is_last=False)  # This inserts the tasks, so that the claim can find them.
+            # The claim's read may start at a bookmark that is past the new tasks. Hints normally tell the bookmarks of
+            # such tasks, but they are sent only after the commit.
+            for task in new_tasks:
                 index_bookmarks.note_ready(task.queue_id, task.task_id)
             with telemetry.CLAIM_SECONDS.time():
                 outcome = _claim_and_flush(ledger, self._turn.request)
@@ -71,11 +73,14 @@ class ImmediateClaim:
         return {offer.task.task_id for offer in outcome.offers}
 
     def resolve_unknown_commit(self) -> None:
-        """Delivers the offers that the database has. Call it once the lost transaction has ended."""
+        """After a COMMIT got no reply, delivers those of the claim's offers that were in fact committed.
+
+        Call it once that transaction has ended.
+        """
         if self._turn is not None and self._unconfirmed is not None:
             try:
                 self._report(claims.confirm_offers(self._unconfirmed))
-            except UNAVAILABLE_ERRORS as error:  # Their leases will expire.
+            except UNAVAILABLE_ERRORS as error:  # If tasks were reserved, the expiry of their leases frees them.
                 telemetry.database_failed("claim with accept", error)
 
     def close(self) -> None:
@@ -85,7 +90,7 @@ class ImmediateClaim:
     def _report(self, outcome: ClaimOutcome | None) -> None:
         if self._turn is not None:
             if outcome is not None:
-                claims.committed(outcome)
+                claims.committed(outcome)  # records the claim's metrics
             self._turn.report(outcome)
             self._turn = None
 
@@ -106,9 +111,10 @@ def _ask_for_turn(tasks: Sequence[TaskRow]) -> GrantedClaim | None:
 
 def _claim_and_flush(ledger: Ledger, request: ClaimRequest) -> ClaimOutcome:
     try:
+        # An empty `Grants` says that this transaction has read no limits or credentials that the claim could reuse.
         outcome = claims.claim_alongside(ledger, request, Grants())
         ledger.flush()
-        claims.confirm(ledger.tx, outcome)
+        claims.confirm(ledger.tx, outcome)  # raises if a concurrent claim has used up a start rate
     except UNAVAILABLE_ERRORS:
         raise  # `run_transaction` decides whether to retry.
     except Exception as error:

@@ -1,4 +1,8 @@
-"""Builds and inserts the rows of the tasks that `admission.py` has admitted."""
+"""Builds and inserts the rows of the tasks that `admission.py` has admitted.
+
+The `References` are the integers that stand for handlers and resource keys in a task's row. They are unrelated to the
+column `reference`, the task's second ID.
+"""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -38,8 +42,8 @@ _TASK_COLUMNS = (*TASK_INSERT_COLUMNS, "is_sensitive", "retry_on_request", "tags
 class _Rows(NamedTuple):
     """The rows that one new task adds."""
 
-    key: str
-    record: _Row  # without its id
+    key: str  # the idempotency key
+    record: _Row  # the idempotency record, without its id
     task: Mapping[str, Any]  # by column
     event: EventRow
     audit_entry: _Row
@@ -67,7 +71,8 @@ def write_tasks(tx: Tx, snapshot: Snapshot, new_tasks: Sequence[NewTask], claim:
 
 
 def _forbids_immediate_claim(new: NewTask) -> bool:
-    # A hook may still change its task, and the limits that a submission ignores must apply to every claim.
+    # An `after_insert` hook runs after the flush, and may still change its task. A submission that ignores quotas may
+    # turn off the ledger's checks of limits, which a claim needs.
     return new.submission.after_insert is not None or new.submission.ignores_quotas
 
 
@@ -78,6 +83,8 @@ def _add_tasks(
     tx, principal = ledger.tx, snapshot.principal
     tasks = [new.task for new in new_tasks]
     snapshot.debounce_groups.store(tx)
+    # This also changes the new tasks: those that are not first in their sequence become SCHEDULED. It must therefore
+    # precede `_rows_of`.
     places = sequence_places.assign(tx, principal.namespace_id, new_tasks)
     rows = [_rows_of(tx, principal, new, references, _origin(tx, snapshot, new)) for new in new_tasks]
     inserts = tx.dialect.combine_writes([*_task_inserts(tx, rows), *_related_inserts(principal, rows, tasks), *places])
@@ -89,7 +96,7 @@ def _add_tasks(
         _move_on_arrival(ledger, snapshot, new_tasks, added)
     else:
         for statement in inserts:
-            ledger.also(*statement)
+            ledger.also(*statement)  # The flush sends it together with the ledger's own statements.
     return list(added.values())
 
 
@@ -101,6 +108,7 @@ def _as_stored(columns: Mapping[str, Any]) -> TaskRow:
 
 def _may_move_on_arrival(new: NewTask) -> bool:
     """Whether the task may change its state in the transaction that inserts it."""
+    # A new task has a fencing token above 0 only if it may have run before a restore.
     follows_restore = bool(new.submission.fencing_token or new.submission.recovered_id)
     return new.canceled_by is not None or new.has_expired or follows_restore
 
@@ -110,7 +118,7 @@ def _move_on_arrival(
 ) -> None:
     """Makes the state changes that cannot wait until after the commit.
 
-    - A debounced task that was replaced is canceled. The ledger also counts the new one, so it fits in a full queue.
+    - A debounced task that was replaced is canceled. One flush counts both tasks, so the new one fits a full queue.
     - A new task that a bulk cancel covers is canceled.
     - One that may have run before a restore, and must not run twice, becomes UNKNOWN.
     - One whose deadline passed in an outbox becomes EXPIRED.
@@ -163,6 +171,7 @@ def _related_inserts(principal: Principal, rows: Sequence[_Rows], tasks: Sequenc
     ]
     if tags:
         statements.append(insert_statement("orbit_task_tag", ("namespace_id", "tag", "task_id", "handler_ref"), tags))
+    # A periodic job erases a sensitive task's payload once nothing needs it. Its first check is due in a second.
     erasures = [(task.task_id, task.created_at + US_PER_SECOND) for task in tasks if task.is_sensitive]
     if erasures:
         statements.append(insert_statement("orbit_erasure", ("task_id", "due_at"), erasures))
@@ -187,7 +196,7 @@ def _notify(principal: Principal, new_tasks: Sequence[NewTask], references: Refe
         )
         hints.append(hint)
     publish(*hints)
-    announcer.announce(adds_work=any(hint.kind is HintKind.WORK_ADDED for hint in hints))
+    announcer.announce(adds_work=any(hint.kind is HintKind.WORK_ADDED for hint in hints))  # tells the other servers
     for _, task, _ in new_tasks:
         # Statistics use the registered handler, even if the submission overrides its reference.
         tallies.count(EventType.ACCEPTED, task.queue_id, references.handlers[task.handler, task.handler_version])
@@ -242,12 +251,14 @@ def _task_row(tx: Tx, principal: Principal, new: NewTask, references: References
         "tier": _tier(principal, task),
         "state": str(task.state),
         "revision": 1,
+        # A task with a resource key is HELD, which claims do not read, until the key has a permit for it.
         "lane": (Lane.HELD if waits_for_key else Lane.OPEN).value,
         "attempts": 0,
         "losses": 0,
         "fencing_token": submission.fencing_token,
         "yields": 0,
         "yieldable": True,
+        # ON_REQUEST is stored as NEVER with a flag, so that an older server never takes the task for safe to repeat.
         "retry_mode": RetryMode.NEVER if is_on_request else retry.mode,
         "retry_on_request": is_on_request or None,
         "max_attempts": retry.max_attempts,
@@ -276,7 +287,10 @@ def _task_row(tx: Tx, principal: Principal, new: NewTask, references: References
 
 
 def _origin(tx: Tx, snapshot: Snapshot, new: NewTask) -> str:
-    """Returns the task's origin (see `records/origins.py`). It may come from the parent or the replayed task."""
+    """Returns the task's origin, which identifies its work even if a restore gives the task another id.
+
+    It may come from the parent or the replayed task.
+    """
     submission, task, _ = new
     parent = snapshot.parents.get(task.parent_task_id or "")
     if parent is None:
@@ -289,7 +303,7 @@ def _origin(tx: Tx, snapshot: Snapshot, new: NewTask) -> str:
 
 
 def _tier(principal: Principal, task: TaskView) -> int:
-    """Returns what the claim index sorts by first, lowest first. In an AGED namespace, all tasks have one tier."""
+    """Returns what the claim index sorts by first, lowest first. Under the policy AGED, all tasks have one tier."""
     return 0 if principal.policy is Policy.AGED else -task.priority
 
 

@@ -32,15 +32,17 @@ def read_request(request: str, *, queue_id_of: Callable[[str], str]) -> SubmitRe
 def plan_task_of(principal: Principal, request: str) -> str:
     """Returns the request as the `task` of a plan's definition. Raises OrbitError."""
     members = _members(request, partial(_queue_id, principal, queues_by_name(principal.namespace_id)))
-    members.pop("restore_token", None)  # The runs of a new definition are all in the future.
-    return _as_object({"queue_id": members["queue_id"], **members})  # in the order of the SDK, so the texts are equal
+    # This token marks a task that may have run before a restore. The runs of a new definition are all in the future.
+    members.pop("restore_token", None)
+    # The SDK puts `queue_id` first. With the same order, a definition has the same text whichever way it arrives.
+    return _as_object({"queue_id": members["queue_id"], **members})
 
 
 def _members(request: str, queue_id_of: Callable[[str], str]) -> dict[str, str]:
     """Returns the raw JSON of each of the request's members, with `queue` replaced by `queue_id`."""
     document = parse_document(request)
     members = {name: node.raw for name, node in document.members().items()} if document.kind == "object" else {}
-    if ERASED in members:
+    if ERASED in members:  # The project has replaced the stored request with a marker.
         raise InvalidArgument("its task had already ended, and its sensitive arguments were erased")
     queue = json.loads(members.pop("queue", "null"))
     if not isinstance(queue, str):
@@ -60,6 +62,6 @@ def _queue_id(principal: Principal, known: dict[str, str], name: str) -> str:
     if name not in known:
         try:
             known[name] = queues.create(principal, QueueSettings(name), actor=SYSTEM).queue_id
-        except AlreadyExists:
+        except AlreadyExists:  # `known` is out of date.
             known.update(queues_by_name(principal.namespace_id))
     return known[name]

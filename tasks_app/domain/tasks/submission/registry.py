@@ -48,9 +48,9 @@ def require_references(namespace_id: str, tasks: Sequence[TaskView], resource_re
 def register(namespace_id: str, handlers: Sequence[Handler], resource_keys: Sequence[str]) -> None:
     """Creates the handlers and resource keys that do not exist yet, and caches the references of the handlers."""
     if handlers:
-        handler_refs(namespace_id, handlers)
+        handler_refs(namespace_id, handlers)  # called only to create and cache them
     if resource_keys:
-        rows = [(namespace_id, key, 0) for key in resource_keys]
+        rows = [(namespace_id, key, 0) for key in resource_keys]  # No task holds a new key.
         _insert_absent("orbit_resource_key", ("namespace_id", "resource_key", "held"), rows)
 
 
@@ -80,7 +80,7 @@ def handler_refs(namespace_id: str, handlers: Sequence[Handler], *, with_steps: 
     if missing:
         _insert_absent("orbit_handler", ("namespace_id", "handler", "handler_version", "with_steps"), missing)
         found = run_transaction(read)
-    if not with_steps:
+    if not with_steps:  # The cache serves new tasks, so it has only the rows without steps.
         if len(_cache) > _CACHE_SIZE_MAX:
             _cache.clear()
         _cache.update({(namespace_id, *handler): ref for handler, ref in found.items()})

@@ -21,6 +21,8 @@ from tasks_app.rules.submission_request import SubmitRequest
 from tasks_app.states import TaskState
 from tasks_app.wire.strict_json import child_path
 
+_NO_HEAD = ""  # the `head_id` of a sequence without tasks
+
 
 def assign(tx: Tx, namespace_id: str, new_tasks: Sequence[NewTask]) -> list[Query]:
     """Locks the tasks' sequences, and returns the writes that add them. A task that is not first becomes SCHEDULED."""
@@ -33,12 +35,14 @@ def assign(tx: Tx, namespace_id: str, new_tasks: Sequence[NewTask]) -> list[Quer
     for (submission, task, _), key in joining:
         sequence = locked[ids_by_key[key]]
         original = submission.replayed_from
+        # The place keeps the task's own start time, because `available_at` may be overwritten below.
         due_at = task.available_at if task.state is TaskState.SCHEDULED else None
+        # A replay takes over the place of its original, if that task still has one.
         took_place_of_original = original is not None and sequences.hand_over(tx, original, task.task_id, due_at)
         if not took_place_of_original:
             sequence.last_position += 1
             places.append(Place(task.task_id, sequence.sequence_id, sequence.last_position, due_at))
-        becomes_head = sequence.head_id in ("", original)
+        becomes_head = sequence.head_id in (_NO_HEAD, original)
         if becomes_head:
             sequence.head_id, sequence.halted_at = task.task_id, None
         else:
@@ -50,20 +54,26 @@ def assign(tx: Tx, namespace_id: str, new_tasks: Sequence[NewTask]) -> list[Quer
 def _may_run(new: NewTask) -> bool:
     """Whether the task needs a place. A placeholder does not, nor does a task that ends on arrival.
 
-    After a restore, though, such a task becomes UNKNOWN first, and an operator may retry it.
+    A task with a fencing token is an exception to the latter. It may have run before a restore, so it becomes UNKNOWN
+    first, and an operator may retry it.
     """
     ends_at_once = (new.canceled_by is not None or new.has_expired) and not new.submission.fencing_token
     return not ends_at_once and not is_placeholder_request(new.submission.request)
 
 
 def _lock_or_create(tx: Tx, namespace_id: str, ids_by_key: Mapping[str, str]) -> dict[str, SequenceRow]:
-    """Locks the sequences. A new one has no head yet, and its positions start above those of deleted places."""
+    """Locks the sequences. Those that do not exist are created without a head.
+
+    Their positions start at the current time, which is above the positions of any deleted sequence with the same key.
+    """
     columns = ("sequence_id", "namespace_id", "sequence_key", "head_id", "head_position", "last_position")
     rows = sorted(
-        (sequence_id, namespace_id, key, "", tx.now_us + 1, tx.now_us) for key, sequence_id in ids_by_key.items()
+        (sequence_id, namespace_id, key, _NO_HEAD, tx.now_us + 1, tx.now_us) for key, sequence_id in ids_by_key.items()
     )
     insert, params = insert_statement("orbit_sequence", columns, rows)
+    # For an existing row, the insert sets `head_id` to its stored value, which changes nothing.
     keep = tx.dialect.on_conflict("orbit_sequence", ["sequence_id"], {"head_id": "{old}"})
+    # The rows are locked and read after the statements in `after` have run.
     return sequences.lock(tx, ids_by_key.values(), after=[(f"{insert} {keep}", params)])
 
 
@@ -83,6 +93,7 @@ def require_other_key_than_ancestors(request: SubmitRequest, parent: TaskRow | N
 def follows_refusal(submission: Submission, refused: Sequence[Submission]) -> bool:
     """Whether accepting the submission could put it before a refused one that its sender will repeat."""
     key = submission.request.sequence_key
+    # A submission that is held back will be refused too, unless it is a duplicate, so it cannot pass anything.
     if key is None or submission.held_back is not None:
         return False
     return any(earlier.request.sequence_key == key for earlier in refused)
@@ -91,7 +102,8 @@ def follows_refusal(submission: Submission, refused: Sequence[Submission]) -> bo
 def remaining_items(batch: Sequence[Submission], errors: Sequence[OrbitError | None]) -> list[Submission]:
     """Returns the items of a batch that have no result yet. `errors` has an error, or None, for each of the others.
 
-    If an item was refused only for now, the later items of its sequence are marked to get the same kind of error.
+    If an item was refused only for now (`Exhausted`), its sender will repeat it. The later items of its sequence must
+    not pass it, so they get the same kind of error in `held_back`.
     """
     reason = "an earlier item of its sequence was refused"
     refusals: dict[str | None, OrbitError] = {}  # by sequence key

@@ -1,7 +1,7 @@
 """Keeps the tasks that wait in a sequence from filling the quota that the descendants of its first task need.
 
 Otherwise that task could never finish, and the queue would stay full. So `admission.py` does not count the waiting
-tasks against a submission that descends from it.
+tasks against a submission that descends from the first task. Their number is the submission's *room*.
 """
 
 from typing import NamedTuple
@@ -12,7 +12,9 @@ from tasks_app.domain.tasks.submission.values import Submission
 from tasks_app.models import Task
 from tasks_app.states import UNFINISHED, TaskState
 
-_MAY_NEED_CHILDREN = {*UNFINISHED, TaskState.FAILED}  # The replay of a failed task reads its children's replays.
+# The states of a task that may still need its children to finish. A failed task counts, because it can be replayed, and
+# its replay then reads the outcomes of its children's replays.
+_MAY_NEED_CHILDREN = {*UNFINISHED, TaskState.FAILED}
 
 
 class Room(NamedTuple):
@@ -27,7 +29,7 @@ class SequenceRoom:
 
     def __init__(self, tx: Tx) -> None:
         self._tx = tx
-        self._waiting: dict[str, list[tuple[str, int]]] = {}  # by parent: the number of tasks in each queue
+        self._waiting: dict[str, list[tuple[str, int]]] = {}  # by parent: (queue ID, number of waiting tasks)
 
     def of(self, submission: Submission) -> Room:
         """Returns the room for a submission. Runs no statement unless it is a child or the replay of one."""

@@ -43,12 +43,13 @@ def accept_some(principal: Principal, submissions: Sequence[Submission]) -> list
     single submission.
     """
     candidates = admission.to_candidates(principal, _prefix_that_fits(submissions))
+    # If a worker on this server is waiting for these tasks, the same transaction also claims for it.
     with closing(ImmediateClaim()) as claim:
         try:
             outcomes = _accept_with_retries(principal, candidates, claim)
         except CommitOutcomeUnknown:
             outcomes = _resolve_unknown_commit(principal, candidates)
-            claim.resolve_unknown_commit()
+            claim.resolve_unknown_commit()  # If the claim was committed, its worker gets the offers now.
     if _any_accepted(outcomes):
         crash_points.point("accept.committed")
     _record_metrics(outcomes)
@@ -61,12 +62,13 @@ def _accept_in(
     """The transaction: reads the idempotency keys and quotas, decides on each candidate, and inserts the new tasks."""
     snapshot = admission.read_snapshot(tx, principal, candidates)
     outcomes, new_tasks = admission.admit(tx, snapshot, candidates)
+    # This writes what `admit` has noted: the unique keys that were taken, and the records of joined submissions.
     snapshot.unique_keys.store(tx, principal.namespace_id, principal.policy)
     if new_tasks:
         inserts.write_tasks(tx, snapshot, new_tasks, claim)
         crash_points.point("accept.before_commit")
     if not _any_accepted(outcomes):
-        tx.set_rollback()  # `admit` lets a replay or plan write rows of its own, which a refusal must undo.
+        tx.set_rollback()  # The `before_insert` hook of a refused replay or plan may have written rows.
     return outcomes
 
 
@@ -79,9 +81,9 @@ def _accept_with_retries(
         try:
             # If a concurrent request commits the same key first, our insert fails. A retry then finds its row.
             return run_insert_transaction(transaction, unique="idempotency_key_unique")
-        except KeyTaken:  # Such a race was noticed before the insert.
+        except KeyTaken:  # A concurrent request has committed the same idempotency key or debounce key first.
             continue
-        except ClaimFailed:  # The next try leaves the claim out.
+        except ClaimFailed:  # The claim for a waiting worker failed. The next try accepts the tasks without it.
             continue
         except registry.Unregistered as missing:  # This is the first use of a handler or resource key.
             registry.register(principal.namespace_id, missing.handlers, missing.resource_keys)
@@ -108,7 +110,8 @@ def _resolve_unknown_commit(principal: Principal, candidates: Sequence[Candidate
 
 
 def _unresolved(candidates: Sequence[Candidate], outcomes: Sequence[Outcome]) -> list[Candidate]:
-    """Returns the candidates without an outcome, up to one at which `admit` stops because of its sequence."""
+    """Returns the candidates without an outcome, up to the first that would pass a refused one in its sequence."""
+    # A conflict does not count as a refusal here, because its idempotency key already has a task.
     refused = [
         candidate.submission
         for candidate, outcome in zip(candidates, outcomes, strict=False)

@@ -5,7 +5,11 @@ ended never becomes unfinished again. A task that is being canceled, or is only 
 no key, because a call that joined it would not run. See docs/internals/decisions/unique-keys.md.
 
 There is one exception. A replay that resumes a halted sequence may *borrow* the key of a task that waits in a sequence.
-A second row, the *loan*, then names the replay (`ordering/borrowed_keys.py`).
+A second row, the *loan*, then names the replay (`ordering/borrowed_keys.py`). Otherwise the two would block each
+other: the waiting task holds the key, and cannot run before the replay.
+
+A submission *joins* the task that holds its key: it gets that task's receipt and adds no task. A task is *stopping* if
+it was asked to cancel but still runs. It holds no key, but the next task with the key starts only after it has ended.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -30,6 +34,7 @@ from tasks_app.rules.submission_request import SubmitRequest
 from tasks_app.states import UNFINISHED, Policy
 
 MARK_DIGITS: Final = 8
+# The SQL condition that the task `t` is being canceled or has passed its deadline. The parameter is the current time.
 _IS_ENDING: Final = (
     "cancel_requested_at IS NOT NULL OR (state IN ('SCHEDULED', 'READY', 'RESERVED') AND deadline_at <= %s)"
     # The cancel of an atomic task waits until a worker has looked for its completion record.
@@ -58,8 +63,8 @@ class UniqueKeys:
         self.joined: dict[str, tuple[Submission, Receipt]] = {}  # by idempotency key
         self._newest = dict(newest)
         self._tasks = dict(tasks)
-        self._taken: set[str] = set()
-        self._lent: set[str] = set()
+        self._taken: set[str] = set()  # the ids of the keys that new tasks have taken
+        self._lent: set[str] = set()  # the ids of the loans that new tasks have got
 
     @property
     def has_locks(self) -> bool:
@@ -67,7 +72,8 @@ class UniqueKeys:
 
     def receipt_to_join(self, submission: Submission, *, is_canceled: bool) -> Receipt | None:
         """Returns the receipt of the task that the submission joins, if any. A canceled call joins no other call."""
-        # The outbox entries of all calls that shared a lost task name its id.
+        # After a restore has erased a task, the outbox resends every call that shared it, each with the task's id as
+        # `recovered_id`. The first call creates the task again, and the others join it.
         recovered = self._tasks.get(submission.recovered_id or "")
         if recovered is not None and recovered.receipt.queue_id == submission.request.queue_id:
             return recovered.receipt
@@ -154,7 +160,7 @@ def lock_unique_keys(tx: Tx, submissions: Sequence[Submission]) -> UniqueKeys:
     key_ids = sorted(key_id for key_id in wanted if key_id is not None)
     if not key_ids:
         return UniqueKeys({}, {})
-    # Unlike a locking read, this also locks the keys that have no row yet.
+    # This inserts the missing rows and leaves the others unchanged. Unlike a locking read, it also locks new keys.
     insert, params = insert_statement("orbit_unique_key", ["key_id"], [[key_id] for key_id in key_ids])
     tx.execute(f"{insert} {tx.dialect.on_conflict('orbit_unique_key', ['key_id'], {'task_id': '{old}'})}", params)
     row_ids = [*key_ids, *map(loan_id, key_ids)]
@@ -205,7 +211,8 @@ def _read_tasks(tx: Tx, task_ids: Collection[str]) -> dict[str, _Task]:
 
 
 def _key_id(request: SubmitRequest) -> str | None:
-    # The placeholder of a canceled outbox entry never runs. Its cancel must not end a task that other calls wait for.
+    """Returns the id of the row for the request's unique key, or None if the request takes no key."""
+    # A placeholder is about to be canceled. If it joined a task, that cancel would end a task that other calls need.
     if request.unique_key is None or is_placeholder_request(request):
         return None
     return borrowed_keys.key_id(request.queue_id, request.handler, request.unique_key)

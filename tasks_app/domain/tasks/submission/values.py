@@ -18,9 +18,10 @@ from tasks_app.states import Action
 class IfHeld(Enum):
     """What a submission does if an unfinished task holds its unique key."""
 
-    JOIN = auto()
+    JOIN = auto()  # It adds no task, and gets the receipt of the task that holds the key.
     REFUSE = auto()
-    TAKE_OVER = auto()  # for a task that a restore has erased: the key was free when it was first accepted
+    # It adds its task and takes the key. This is for a task that a restore has erased, whose key was free at first.
+    TAKE_OVER = auto()
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,10 +38,10 @@ class Submission:
     reason: str | None = None  # for the audit entry
     operation: Operation = Operation.TASK_SUBMIT  # Each operation has its own idempotency keys.
     action: Action = Action.TASKS_SUBMIT  # the permission that the credential needs
-    replayed_tags: tuple[str, ...] = ()  # With inherited ones, they may be more than a request can have.
-    replayed_from: str | None = None
-    replayed_parent_id: str | None = None
-    origin: str | None = None  # of the task that it replays
+    replayed_tags: tuple[str, ...] = ()  # the original's tags; with inherited ones, too many for `request`
+    replayed_from: str | None = None  # for a replay: the ID of the original task
+    replayed_parent_id: str | None = None  # for a replay: the original's parent
+    origin: str | None = None  # for a replay: the original's origin, which identifies its work apart from its ID
     plan_id: str | None = None
     traceparent: str | None = None
     enqueued_at: int | None = None  # when it was written to an outbox; its delay and deadline count from then
@@ -49,17 +50,21 @@ class Submission:
     before_insert: Callable[[Tx, TaskView], None] | None = None
     after_insert: Callable[[Tx, TaskView], None] | None = None
     handler_ref: int | None = None  # overrides the handler's reference, for a replay that inherits recorded steps
-    fencing_token: int = 0  # raised if the task may have run before a restore; see `rules/restores.py`
+    fencing_token: int = 0  # 0, or the time of a recovery, which marks that the task may have run before the restore
     recovered_id: str | None = None  # the id of a task that a restore has erased; no quota refuses such a task
     if_held: IfHeld = IfHeld.JOIN
     from_acceptance: bool = False  # Its delay and deadline count from acceptance, despite `enqueued_at`.
     resumes_sequence: bool = False  # It replays the dead letter that halts its sequence.
-    uses_sequence_room: bool = False  # It fits only without the tasks that wait for its ancestors.
-    held_back: OrbitError | None = None  # refuses it unless it is a duplicate; see `sequence_places.remaining_items`
+    uses_sequence_room: bool = False  # It fits its quota only if the tasks behind its ancestors are not counted.
+    # Set in a batch if an earlier item of its sequence was refused. Unless it is a duplicate, it gets this error.
+    held_back: OrbitError | None = None
 
     @property
     def ignores_quotas(self) -> bool:
-        """Whether it is accepted into a full queue. The tasks of a halted sequence may be what fills it."""
+        """Whether it is accepted into a full queue.
+
+        A replay that resumes a sequence must be, because the tasks that wait behind it may be what fills the queue.
+        """
         return self.recovered_id is not None or self.resumes_sequence or self.uses_sequence_room
 
     @property
@@ -81,7 +86,7 @@ class Receipt:
 
 @dataclass(frozen=True, slots=True)
 class Accepted:
-    """An accepted submission. `task` is None unless it is new, because the task may have changed since."""
+    """An accepted submission. `task` is the new task, or None if the receipt is that of an existing one."""
 
     receipt: Receipt
     task: TaskView | None
@@ -111,7 +116,10 @@ class NewTask(NamedTuple):
 
     @property
     def has_expired(self) -> bool:
-        """Whether its deadline passed in an outbox. A recovered task may have run before its deadline."""
+        """Whether its deadline passed in an outbox.
+
+        A task that a restore has erased never counts as expired, because it may have run in time.
+        """
         deadline_at = self.task.deadline_at
         return deadline_at is not None and deadline_at <= self.task.created_at and self.submission.recovered_id is None
 

@@ -18,6 +18,7 @@ Part = Sequence[DueTask]
 def run_isolating_failures(sweep: Callable[[Part], int], due: Part, selector: BatchSelector) -> int:
     """Calls `sweep` for the batch, or for its parts, and adds up the results. Raises only errors that no row caused."""
     changed = 0
+    # The first part has the tasks without earlier failures. The others follow, with one part for each application.
     parts: list[Part] = [*selector.split_off_earlier_failures(due)]
     while parts:
         part = parts.pop(0)
@@ -27,7 +28,7 @@ def run_isolating_failures(sweep: Callable[[Part], int], due: Part, selector: Ba
         except Exception as error:
             if not may_be_caused_by_a_row(error):
                 raise
-            # A single row or a locked application is logged when it is skipped.
+            # The other cases, a single row and a lock error, are logged later, when the selector is told to skip them.
             if len(part) > 1 and not is_lock_error(error):
                 log_fallback("sweep", error)
             parts = _split_or_skip(part, error, selector) + parts

@@ -1,5 +1,8 @@
 """Rechecks the resource keys for which a waiting task was skipped because it was locked.
 
+When a key has a free permit, one of its waiting tasks must be made claimable. A transaction that cannot lock that
+task does not wait for it, but sets the key's `recheck_at`.
+
 Every server does this periodically. Each key has its own transaction, and a key that fails is skipped for a while.
 """
 
@@ -21,6 +24,7 @@ def recheck_resource_keys() -> int:
     """Rechecks one batch of the keys that are due, and returns how many."""
     skipped = _failing_keys.skipped()
     with reading() as tx:
+        # This one statement both reads the clock and tells whether any `recheck_at` has passed.
         if not tx.has_due("orbit_resource_key", "recheck_at"):
             return 0
         due = ResourceKey.objects.filter(recheck_at__lte=tx.now_us).order_by("recheck_at")
@@ -40,5 +44,6 @@ def recheck_resource_keys() -> int:
 def _recheck(tx: Tx, resource_ref: int) -> None:
     """Passes a resource key's free permits to its waiting tasks, and updates the fairness keys of those tasks."""
     changes = KeyChanges()
-    changes.note_opened(resource_keys.recheck(tx, resource_ref))
-    backlogs.apply(tx, changes)
+    now_claimable = resource_keys.recheck(tx, resource_ref)
+    changes.note_opened(now_claimable)
+    backlogs.apply(tx, changes)  # updates the rows from which claims learn which fairness keys have claimable tasks

@@ -2,6 +2,9 @@
 
 An index on the generated column `wake_at` lists the due rows by application. The applications share each batch equally,
 so that no task waits behind another tenant's backlog. Rows that failed or were locked recently are skipped.
+
+`wake_at` is when a task's next change of state is due. A *busy* task is one that another transaction had locked when a
+sweep reached it. A *failing* task or application is one whose sweep raised an error.
 """
 
 import time
@@ -22,7 +25,7 @@ BATCH = 200
 OVERLOAD_SHARE_MAX = 50  # rows of one application in a batch, while the server is overloaded
 FLOODING_SHARE_MAX = 10  # rows of an application that is flooding the server
 APPLICATIONS_PER_BATCH = 50
-LOOKAHEAD_US = US_PER_SECOND  # longer than the interval between two sweeps
+LOOKAHEAD_US = US_PER_SECOND  # how far ahead `expected` looks; longer than the interval between two sweeps
 LOCKED_SECONDS = 2.0  # how long a locked row is skipped, so that the rows behind it are swept
 
 
@@ -43,7 +46,7 @@ class BatchSelector:
         self._failing_tasks: FailureBackoff[DueTask] = FailureBackoff("task")
         self._failing_applications: FailureBackoff[str] = FailureBackoff("application")
         self._locked: dict[DueTask, float] = {}  # rows that were found locked, and until when to skip them
-        self.last = ""  # the application that was served last
+        self.last = ""  # the ID of the application that was served last; at first, "" sorts before every ID
         self.expected: Sequence[tuple[str, int]] = ()  # (application, its next `wake_at`) as of the last sweep
 
     def next_batch(self, load: Load) -> Batch:
@@ -107,7 +110,8 @@ class BatchSelector:
 
     def _tasks_to_skip(self) -> set[DueTask]:
         """Returns the tasks that failed or were found locked recently."""
-        # Entries expire by time, because one tenant's backlog could keep the sweep from ever reaching its end.
+        # The sweep clears the busy tasks when nothing else is due. One tenant's backlog could put that off forever, so
+        # they also expire by time.
         self._locked = {task: until for task, until in self._locked.items() if until > time.monotonic()}
         return self._failing_tasks.skipped() | self._locked.keys()
 
@@ -132,6 +136,7 @@ class BatchSelector:
 
 def _read_due(tx: Tx, limits: Mapping[str, int]) -> list[DueTask]:
     """Reads the oldest due tasks of each application, up to its limit, in one query and without locks."""
+    # `after_bookmark` adds a lower bound on `wake_at` if there are dead rows to skip.
     select_one = (
         f"SELECT application_id, task_id FROM orbit_task{tx.dialect.force_index('task_to_wake')}"
         f" WHERE application_id = %s AND wake_at <= %s{after_bookmark()} ORDER BY wake_at LIMIT %s"

@@ -1,8 +1,8 @@
 """Advances the sequences that could not advance when their previous task ended. Every server does this periodically.
 
 The *head* is the first task of a sequence. It is still waiting if it was locked when its turn came, or if an older
-server ended the task before it. This also releases the place of an ended head once its worker no longer reports that
-its code runs.
+server ended the task before it. A head can also end while its code still runs, and then keeps the next task waiting.
+A recheck releases that head's place once its worker no longer reports that the code runs.
 """
 
 from functools import partial
@@ -15,13 +15,13 @@ from tasks_app.domain.tasks.sweeps.key_rechecks import RECHECK_BATCH
 from tasks_app.models import TaskSequence
 from tasks_app.runtime.failure_backoff import FailureBackoff, short_lock_timeout
 
-_PLACES_CHECKED = 500
+_PLACES_CHECKED = 500  # from the front of a sequence, in one recheck
 _failing: FailureBackoff[str] = FailureBackoff("sequence")
 
 
 def recheck_sequences() -> int:
     """Rechecks one batch of the sequences that are due, and returns how many. One that fails is skipped for a while."""
-    recheck_expected.clear()
+    recheck_expected.clear()  # This process sets the event whenever it leaves a sequence to a recheck.
     with reading() as tx:
         if not tx.has_due("orbit_sequence", "recheck_at"):
             return 0
@@ -40,12 +40,15 @@ def recheck_sequences() -> int:
 
 def _recheck(tx: Tx, sequence_id: str) -> None:
     """Removes the places that their tasks no longer need. The ledger's flush then wakes the sequence's head."""
+    # A task keeps its place while it is unfinished, or is a dead letter that halts the sequence.
     abandoned = tx.rows(
         "SELECT p.task_id FROM (SELECT task_id FROM orbit_sequence_place WHERE sequence_id = %s ORDER BY position"
         f" LIMIT {_PLACES_CHECKED}) p LEFT JOIN orbit_task t ON t.task_id = p.task_id WHERE NOT {KEEPS_PLACE_SQL}",
         [sequence_id],
     )
     ledger = Ledger(tx)
+    # These four lines tell the flush what to do: look for the sequence's head again, treat its `recheck_at` as served,
+    # and remove the abandoned places, whose tasks it needs locked.
     ledger.sequences.sequence_ids.add(sequence_id)
     ledger.sequences.rechecked.add(sequence_id)
     ledger.sequences.leaving.update(task_id for (task_id,) in abandoned)

@@ -49,7 +49,9 @@ def sweep_due(load: Load = UNLOADED) -> Swept:
 
 def next_sweep_sql(tx: Tx) -> str:
     """Returns a query for the time from which sweeps are needed, which is shortly before the first task is due."""
-    if _selector.expected:  # This server must wake its workers, even if another server has swept the tasks.
+    # The last sweep saw tasks that are due or nearly due. Even if another server sweeps them, this one must sweep to
+    # wake its own workers. The time 0 means at once.
+    if _selector.expected:
         return "SELECT 0"
     return f"SELECT ({wake_index.next_due_sql(tx, LOOKAHEAD_US)}) - {LOOKAHEAD_US}"
 
@@ -62,9 +64,11 @@ def _sweep_batch(due: Sequence[DueTask]) -> int:
         busy = [task for task in due if task.task_id not in rows]  # Another transaction has locked these.
 
         ledger = Ledger(tx)  # Collects the state changes, and writes them all in `flush`.
-        declarations = Declarations(tx, rows.values())
+        declarations = Declarations(tx, rows.values())  # which running attempts are atomic or can be reconciled
         first_starts = [row.task_id for row in rows.values() if row.state is TaskState.SCHEDULED and not row.attempts]
+        # These tasks must not start yet, because a canceled task with the same unique key is still running.
         waiting = stopping.with_key_of_stopping_task(tx, first_starts)
+        # By task ID: when a task that a worker has postponed, or that was throttled, first became due.
         due_since = waits.held_back_since(tx, rows.values())
         changed = 0
         for row in rows.values():
@@ -90,9 +94,11 @@ def _apply_due_transition(
     """
     now = ledger.tx.now_us
     if row.state is TaskState.SCHEDULED and row.available_at <= now and is_placeholder(row):
-        # Its cancel has not arrived. If it expired, a replay of the expired tasks would run it.
+        # A placeholder must never run, and the relay's cancel has not arrived. It is canceled instead of being left to
+        # expire, because an operator's replay of expired tasks would run it.
         ledger.move(row, TaskState.CANCELED, event=EventType.CANCELED)
     elif row.state in NOT_STARTED and row.is_past_deadline(now):
+        # `notify_holder` tells the worker that has reserved or is running the task, if there is one.
         ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "EXPIRED")
         ledger.move(row, TaskState.EXPIRED, event=EventType.EXPIRED)
     elif row.state is TaskState.SCHEDULED and row.available_at <= now:
@@ -117,6 +123,6 @@ def _wake_scheduled(ledger: Ledger, row: TaskRow, due_since: int | None, *, must
     elif must_wait:
         ledger.note(row, changes={"available_at": stopping.next_check_at(ledger.tx.now_us, row.deadline_at)})
     elif due_since is not None:
-        ledger.move(row, TaskState.READY, changes={"available_at": due_since})
+        ledger.move(row, TaskState.READY, changes={"available_at": due_since})  # Its aging counts from then.
     else:
         ledger.move(row, TaskState.READY)

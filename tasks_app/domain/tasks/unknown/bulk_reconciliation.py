@@ -1,6 +1,9 @@
 """Applies one decision to the UNKNOWN tasks of a selection, which the operator has not looked at one by one.
 
 The API and bulk operations call `resolve` for each task. It refuses a task that needs individual attention.
+
+An *open step* is a step that must not run twice, and that has begun without a known outcome. A *late report* is an
+outcome that a worker sent after its lease had expired.
 """
 
 import json
@@ -52,6 +55,7 @@ def resolve(
 
 def _require_suitable(task: Task, decision: Decision) -> None:
     """Refuses a decision that would do more to this task than to the rest of the selection."""
+    # RETRY overrides a request to cancel, but not for a task with an open step, which is then canceled instead.
     if task.steps == Steps.OPEN:
         if decision is Decision.SUCCEEDED:
             raise FailedPrecondition(HAS_OPEN_STEP)
@@ -68,6 +72,7 @@ def _has_reported_success(task: Task) -> bool:
     task's page shows, so the operator may not have seen it.
     """
     reports = Attempt.objects.filter(task_id=task.task_id, number=task.attempts).values_list("late_report", flat=True)
+    # `parse_int=str` is needed because a result may have more digits than `int` accepts.
     return any(json.loads(report, parse_int=str)["outcome"] == Report.SUCCEEDED.value for report in reports if report)
 
 

@@ -29,7 +29,7 @@ from tasks_app.rules.endings import ATTEMPT_TIMEOUT
 from tasks_app.states import AttemptState, Steps
 
 PAGE_PATH: Final = "/admin/tasks_app/task/unknown/"  # Sent alerts link to it.
-READ_TASKS: Final = 2000
+READ_TASKS: Final = 2000  # per query
 
 
 class Cause(StrEnum):
@@ -50,7 +50,7 @@ class UnknownTask:
     handler: str
     error_code: str | None
     has_open_step: bool
-    since: int
+    since: int  # when it became UNKNOWN
     cause: Cause
     session_id: str | None
     worker_name: str | None
@@ -116,14 +116,20 @@ def open_incidents(namespace_ids: Iterable[str]) -> list[Incident]:
 
 
 def unknown_tasks(namespace_id: str, *, after: str | None = "", tag: str | None = None) -> Iterator[UnknownTask]:
-    """Yields a namespace's UNKNOWN tasks whose IDs come after a given one, in the order of their IDs."""
+    """Yields a namespace's UNKNOWN tasks whose IDs come after a given one, in the order of their IDs.
+
+    The default of `after` sorts before every ID. The loop sets it to None after the last page.
+    """
+    # `attention` is a generated column that repeats this state, so that a small index can list these tasks.
     unknown = Task.objects.filter(namespace_id=namespace_id, attention="UNKNOWN").order_by("task_id")
-    unknown = unknown.filter(with_tag(namespace_id, tag, ()))
+    unknown = unknown.filter(with_tag(namespace_id, tag, final_states=()))
+    # `starts` is the relation from a task to its attempts.
     last_attempt = FilteredRelation("starts", condition=Q(starts__number=F("attempts")))
     columns = ["task_id", "revision", "queue_id", "handler__handler", "error_code", "steps", "updated_at"]
     columns += ["last__state", "last__session_id", "last__worker_name", "last__finished_at"]
     columns += ["needs_person", "inquiry__due_at", "inquiry__asked_at", "loss", "is_sensitive"]
     annotated = unknown.annotate(last=last_attempt, needs_person=needs_person(database_now_us()))
+    # `loss` is the error of the last attempt, and is read only if that attempt was lost.
     annotated = annotated.annotate(loss=Case(When(last__state=AttemptState.LOST, then=F("last__error"))))
     rows = using_index(annotated, "task_needing_attention").values(*columns)
     while after is not None:
@@ -135,7 +141,7 @@ def unknown_tasks(namespace_id: str, *, after: str | None = "", tag: str | None 
 
 def _unknown_task(namespace_id: str, row: Mapping[str, Any]) -> UnknownTask:
     cause = _cause(row["error_code"], row["last__state"])
-    has_attempt = cause is not Cause.RESTORED  # The attempts since the backup are not recorded.
+    has_attempt = cause is not Cause.RESTORED  # A restore has erased the attempts after the backup.
     attempt_ended_at = row["last__finished_at"] if has_attempt else None
     since = from_datetime(attempt_ended_at or row["updated_at"])
     left_at = _left_to_person_at(row["inquiry__due_at"], row["inquiry__asked_at"])
@@ -168,10 +174,12 @@ def _left_to_person_at(due_at: datetime | None, asked_at: datetime | None) -> in
     """Returns when a task's inquiry became overdue or was given up, or 0 if the task needed a person from the start."""
     if due_at is not None:
         return from_datetime(due_at) + INQUIRY_OVERDUE_SECONDS * US_PER_SECOND
+    # An inquiry that is no longer due was given up when it was last asked.
     return 0 if asked_at is None else from_datetime(asked_at)
 
 
 def _cause(error_code: str | None, attempt_state: str | None) -> Cause:
+    # Only a restore can make a task UNKNOWN that has no attempt.
     if attempt_state is None or error_code == Cause.RESTORED:
         return Cause.RESTORED
     if error_code == ATTEMPT_TIMEOUT:

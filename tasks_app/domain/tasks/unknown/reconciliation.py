@@ -38,8 +38,8 @@ class Decision(Enum):
 class Source(Enum):
     """How a decision was made without an operator."""
 
-    INQUIRY = "INQUIRY"
-    LATE_RESULT = "LATE_RESULT"
+    INQUIRY = "INQUIRY"  # A worker has checked the outcome.
+    LATE_RESULT = "LATE_RESULT"  # The attempt has reported a success after its lease expired.
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +54,7 @@ class Verdict:
     result: str | None = None
     error: tuple[str, str, str | None] | None = None
     step: str | None = None
-    source: Source | None = None
+    source: Source | None = None  # None: an operator has decided
     ending: TaskState | None = None  # the final state that was deferred until an inquiry found no commit
 
 
@@ -152,13 +152,14 @@ def _outcome(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor) -> tu
         return TaskState.CANCELED, changes  # the cancellation was deferred while the outcome was unknown
     if is_automatic and row.is_past_deadline(ledger.tx.now_us):
         return TaskState.EXPIRED, changes
-    # A task that still waits in its sequence can be UNKNOWN if it was canceled or has expired after a restore.
+    # After a restore, a task can become UNKNOWN before its turn in a sequence, if it is canceled or expires. It must
+    # not run ahead of the earlier tasks.
     if is_behind(row):
         raise wrong_state(row, "cannot be retried yet", BEHIND_MESSAGE)
     changes |= {"available_at": ledger.tx.now_us, "cancel_requested_at": None}
     if had_open_step:  # The interrupted attempt does not count against the retry policy.
         changes["max_attempts"] = row.max_attempts + 1
-    else:
+    else:  # The task gets at least one more attempt.
         changes["max_attempts"] = max(row.max_attempts, row.attempts + 1)
     if row.is_past_deadline(ledger.tx.now_us):
         changes["deadline_at"] = None  # the decision overrides a deadline that passed while the outcome was unknown
@@ -177,6 +178,7 @@ def _resolve_open_step(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Ac
     else:
         undone = task_steps.put(step.name, StepState.UNDONE, None)
         undone.decided_by = None
+    # `write` adds the step to the ledger, and returns the changed columns by task ID.
     return steps.write(ledger, [task_steps])[row.task_id]
 
 
@@ -223,7 +225,7 @@ def correct_step(
         if step is None or step.state != StepState.DONE or step.decided_by is None:
             raise FailedPrecondition("only a step result that an operator entered can be corrected")
         if (step.result, step.decided_by) == (result, actor.name):
-            return row
+            return row  # This correction has been made already.
         if count_corrections(task_id) != corrections:
             raise RevisionConflict("another operator has corrected a step of the task")
         _set_result(task_steps, name, result, actor.name)

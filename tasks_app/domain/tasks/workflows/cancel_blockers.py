@@ -15,7 +15,7 @@ from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import Child
 from tasks_app.states import LEASED, TaskState
 
-ABANDONED_AFTER_US: Final = 3600 * US_PER_SECOND
+ABANDONED_AFTER_US: Final = 3600 * US_PER_SECOND  # after this time, a cancel's second pass is no longer expected
 
 
 def defer_blockers(
@@ -30,16 +30,19 @@ def defer_blockers(
     blockers if they have children, so that they end after their descendants.
     """
     parents = _parents_among([row for row in rows if row.task_id in with_descendants])
+    # A task has followers if a later task has joined its sequence.
     blocker_ids = sequences.with_followers(ledger.tx, rows) | parents.intersection(parents_last)
     for row in rows:
         has_resource_permit = row.state in LEASED and row.resource_ref is not None
-        # A running parent is stopped at once, or it would go on submitting children.
+        # The end of a running task frees a slot, which makes it a blocker. A running parent is an exception: it must be
+        # stopped in the first pass, or it would go on submitting children.
         occupies_slot = row.state is TaskState.RUNNING and row.task_id not in parents
         if has_resource_permit or occupies_slot:
             blocker_ids.add(row.task_id)
 
     blockers = [row for row in rows if row.task_id in blocker_ids]
     abandoned_at = ledger.tx.now_us + ABANDONED_AFTER_US
+    # Until `abandoned_at`, neither its turn in a sequence nor the end of its children wakes a blocker.
     sequences.delay_turns(blockers, abandoned_at)
     for row in blockers:
         waits.ignore_children(ledger, row, abandoned_at)
@@ -50,4 +53,5 @@ def _parents_among(rows: Sequence[TaskRow]) -> set[str]:
     """Returns the IDs of the tasks that have children of their own, or may have inherited some."""
     started = [row.task_id for row in rows if row.attempts]
     parents = set(Child.objects.filter(parent_id__in=started).values_list("parent_id", flat=True).distinct())
+    # A replay that has inherited steps may also have inherited the children that those steps record.
     return parents | {row.task_id for row in rows if row.replayed_from and row.steps}

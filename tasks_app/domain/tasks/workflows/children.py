@@ -36,7 +36,7 @@ class ParentWaker:
         self.wakeup = threading.Event()
         self._hinted: deque[str] = deque(maxlen=_HINTS_MAX)
         self._is_listening = False
-        self._after = ""  # the child after which the sweep continues
+        self._after = ""  # the ID of the child after which the sweep continues; "" starts from the beginning
 
     def step(self) -> None:
         """Checks the parents that hints have named, and the sweep's next batch, each in a transaction of its own."""
@@ -55,7 +55,7 @@ class ParentWaker:
 
     def _on_hint(self, hint: Hint) -> None:
         if hint.kind is HintKind.CHILD_ENDED:
-            self._hinted.append(hint.task_id)
+            self._hinted.append(hint.task_id)  # In this kind of hint, `task_id` is the parent.
             self.wakeup.set()
 
     def _from_hints(self) -> list[str]:
@@ -64,11 +64,12 @@ class ParentWaker:
             return []
         time.sleep(HINT_BATCH_SECONDS)
         hinted = sorted({self._hinted.popleft() for _ in range(len(self._hinted))})
+        # A wait without a `child_id` is not a wait for children, or is over.
         rows = _watched(f"child_id IS NOT NULL AND task_id IN ({dialect.placeholders(hinted)})", hinted)
         return [parent_id for parent_id, _, has_ended in rows if has_ended]
 
     def _overdue(self) -> list[str]:
-        """Returns the next batch of parents whose watched child has ended."""
+        """Reads the sweep's next batch of waiting parents, and returns those whose watched child has ended."""
         rows = _watched(f"child_id > %s ORDER BY child_id LIMIT {SWEEP_ROWS}", [self._after])
         self._after = max(child_id for _, child_id, _ in rows) if len(rows) == SWEEP_ROWS else ""
         return [parent_id for parent_id, _, has_ended in rows if has_ended]
@@ -94,10 +95,10 @@ def _wake(tx: Tx, *, parent_id: str) -> None:
     if row is None:
         return
     ledger = Ledger(tx)
-    wait = waits.current(row)
+    wait = waits.current(row)  # None if the parent is no longer suspended
     next_child_id = None
     if wait is not None and wait.child_id is not None:
-        next_child_id = waits.last_unfinished_child(tx, parent_id, wait.child_id)
+        next_child_id = waits.last_unfinished_child(tx, parent_id, up_to=wait.child_id)
         if next_child_id is None:
             waits.wake(ledger, row)
     ledger.also("UPDATE orbit_wait SET child_id = %s WHERE task_id = %s", [next_child_id, parent_id])

@@ -29,20 +29,25 @@ class Unfinished(NamedTuple):
 
 def child_counts(principal: Principal, task_id: str) -> dict[str, int]:
     """Counts the direct children by outcome. Raises NotFound and PermissionDenied."""
-    reads.get(principal, task_id)
+    reads.get(principal, task_id)  # only to check that the principal may see the task
     with reading() as tx:
         return count_children(tx.rows, task_id)
 
 
 def count_unfinished(task_id: str) -> Unfinished:
-    """Counts children, their children and so on, including those below a finished task. Newer ones come first."""
+    """Counts children, their children and so on, including those below a finished task.
+
+    If the limit cuts a query short, it has counted the newer tasks.
+    """
     states: Counter[str] = Counter()
     parents, queries = [task_id], 0
     with reading() as tx:
         while parents and queries < QUERIES_MAX and states.total() <= EXAMINED_MAX:
             batch, parents = parents[:_PARENTS_PER_QUERY], parents[_PARENTS_PER_QUERY:]
-            # The left join counts links to pruned tasks too, so that the limit is noticed.
-            # The rows are counts by state, except that each child with children of its own has a separate row.
+            # Each row is (state, child, count). `child` is the ID of a child that has children of its own, and is NULL
+            # for all others, which are therefore counted together by state.
+            # The left join also counts links to pruned tasks. They use up the LIMIT, so without them the total would
+            # not show that the query was cut short.
             rows = tx.rows(
                 "SELECT t.state, (SELECT g.parent_id FROM orbit_child g WHERE g.parent_id = c.child_id LIMIT 1),"
                 f" COUNT(*) FROM (SELECT child_id FROM orbit_child WHERE parent_id IN ({dialect.placeholders(batch)})"

@@ -65,7 +65,9 @@ NO_EDITS: Final = Edits()
 class Records:
     """The completed steps and the signals of a task, in the order in which they were first recorded.
 
-    They end with unsaved records of the children that an interrupted gather has submitted.
+    `all` has these records. It ends with those in `unsaved`, which list the children that an interrupted gather has
+    submitted. An entry's `first` record began it, and its `last` ended it. For a signal wait, the first is its
+    deadline, and the last is the signal or the timeout.
     """
 
     def __init__(self, task_id: str) -> None:
@@ -85,7 +87,7 @@ class Records:
         signal = None if edits.signal is None else edits.signal.name
         discarded = self.repeatable(after_signal=signal) if edits.rerun_repeatable else []
         if signal is not None:
-            # A replay that kept the deadline or the timeout of the wait would not wait.
+            # Both records of the wait are discarded. With its old deadline or outcome, the replay would not wait again.
             for wait in self._ended_waits(signal):
                 discarded.append(wait.first)
                 if wait.last is not None:
@@ -109,11 +111,12 @@ class Records:
 
     def repeatable(self, *, after_signal: str | None = None) -> list[Step]:
         """Returns the steps that the handler allows to run twice. Waits and gathers are not among them."""
-        first = 0 if after_signal is None else self.number_of_signal(after_signal)
+        after_number = 0 if after_signal is None else self.number_of_signal(after_signal)  # Numbers begin at 1.
         own = [entry.first for entry in self._entries if entry.kind is Kind.STEP]
-        return [step for step in own if step.begun_at is None and step.number > first]
+        return [step for step in own if step.begun_at is None and step.number > after_number]
 
     def has_children(self) -> bool:
+        """Whether a gather has recorded children: all of them, or only a part before it was interrupted."""
         has_parts = any(step_records.is_gather_part(step.name) for step in self.all)
         return has_parts or any(entry.kind is Kind.GATHER for entry in self._entries)
 
@@ -148,11 +151,12 @@ def _interrupted_gathers(task_id: str, recorded: Sequence[Step]) -> list[Step]:
     receipts = IdempotencyRecord.objects.filter(
         namespace_id=Subquery(Task.objects.filter(pk=task_id).values("namespace_id")[:1]),
         operation=Operation.TASK_SUBMIT,
-        idempotency_key__range=(prefix, f"{prefix}~"),
+        idempotency_key__range=(prefix, f"{prefix}~"),  # the keys with this prefix; "~" sorts after their characters
     )
     children = {key: str(child_id) for key, child_id in receipts.values_list("idempotency_key", "task_id")}
     results = {step.name: step.result or "null" for step in recorded}
-    # `int` refuses very long numbers.
+    # A part is the result of a record that lists some of a gather's children. They are returned by the record's name.
+    # The results are parsed with `parse_int=float`, because `int` refuses very long numbers.
     parts = gathers.unrecorded_parts(
         task_id, children, results, lambda name: json.loads(results[name], parse_int=float)
     )
@@ -165,7 +169,7 @@ def _interrupted_gathers(task_id: str, recorded: Sequence[Step]) -> list[Step]:
 
 
 def replay_steps_status(source_id: str, edits: Edits) -> Steps:
-    """Returns the `steps` column of the replay."""
+    """Returns the replay's `steps` column, which says whether it has recorded steps, only signals, or neither."""
     states = {step.state for step in Records(source_id).inherited(edits)}
     if edits.signal is not None and edits.signal.payload is not None:
         states.add(StepState.SIGNAL)
@@ -189,7 +193,7 @@ def copy_to_replay(tx: Tx, source_id: str, task_id: str, status: Steps, edits: E
     for step in copies:
         step.step_id = ids.new_id(tx.now_us)
         step.task_id = task_id
-        step.attempt = 0
+        step.attempt = 0  # No attempt of the replay has recorded it.
         step.done_at = step.done_at or to_datetime(tx.now_us)
     Step.objects.bulk_create(copies)
     Task.objects.filter(task_id=task_id).update(steps=status)

@@ -32,11 +32,13 @@ def signal(
     digest = hashlib.sha256(json.dumps([task_id, name, content]).encode()).digest()
     identity = {"namespace_id": principal.namespace_id, "operation": Operation.TASK_SIGNAL, "idempotency_key": key}
     records = IdempotencyRecord.objects.filter(**identity)
-    has_recorded = False  # `after_commit` would miss a commit that got no reply
+    # `run` sets this flag for the metric below. A callback in `after_commit` would miss a commit that got no reply.
+    has_recorded = False
 
     def run(tx: Tx) -> None:
         nonlocal has_recorded
         caller = authorize(tx, principal, Action.TASKS_SIGNAL)
+        # This waits for an uncommitted request with the same key, on the engines whose locking read would not.
         idempotency_locks.acquire(tx, caller.namespace_id, Operation.TASK_SIGNAL, key)
         if _is_repeat(caller, records.select_for_update().first(), digest):
             return
@@ -74,6 +76,8 @@ def _deliver(ledger: Ledger, row: TaskRow, name: str, payload: str) -> None:
     if row.state in FINAL_STATES:
         raise wrong_state(row, "must be unfinished", f"the task has ended: it is {row.state.value}")
     step = SIGNAL_PREFIX + name
+    # `task_steps` has the totals of all the task's steps, but its `steps` has only the row with this name, if it
+    # exists.
     task_steps = steps.load(ledger.tx, [row], [step])[row.task_id]
     if step in task_steps.steps:
         raise AlreadyExists.about("name", "was already sent", "the task has already received this signal")
@@ -85,7 +89,7 @@ def _deliver(ledger: Ledger, row: TaskRow, name: str, payload: str) -> None:
         task_steps.put(step, StepState.SIGNAL, payload)
     except steps.StepRefused as refused:
         raise FailedPrecondition.about("name", refused.message, refused.message) from None
-    changes = steps.write(ledger, [task_steps])[row.task_id]
+    changes = steps.write(ledger, [task_steps])[row.task_id]  # the task's columns that change with the new row
     ledger.note(row, event=EventType.SIGNALED, data={"signal": name}, changes=changes)
     if is_awaited:
         waits.wake(ledger, row)

@@ -18,6 +18,8 @@ The SDK uses these names and results (see `orbit_sdk/worker/workflows/step_codec
     try N of step DIGEST                  a step with its own retries failed; the attempt has the error
     wait N for signals DIGEST             {"signals": ..., "until": ...}, a repeated wait, or one for several signals
 
+DIGEST is a hash of a name. A record named "result of step" marks the step that it names as an ordinary one.
+
 Anything else, such as the records of another SDK, is an ordinary step.
 """
 
@@ -36,6 +38,7 @@ from tasks_app.limits import SIGNAL_PREFIX
 from tasks_app.models import Step, Task
 from tasks_app.states import StepState
 
+# The offset is a marker: -00:01 for a signal wait, -00:00 for a sleep, and Z for either if an older worker wrote it.
 _DEADLINE: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(?P<offset>Z|-00:0[01])")
 _PARENT: Final = re.compile(r"(?P<task_id>[0-9a-f]{32})(?: \w+){0,4}")
 _GENERATED_NAME: Final = re.compile(r"gather \d+(?: in step [0-9a-f]+)?")
@@ -45,7 +48,7 @@ _LOOSE_MATCH: Final = re.compile(r"loose match of gather [0-9a-f]{16}")
 _EXCEPTION: Final = re.compile(r"exception \d+ of step [0-9a-f]{16}")
 _FAILED_TRY: Final = re.compile(r"try \d+ of step [0-9a-f]{16}")
 _SIGNAL_WAIT: Final = re.compile(r"wait \d+ for signals [0-9a-f]{16}")
-_ID_DIGITS: Final = 32
+_ID_DIGITS: Final = 32  # the length of a task ID in hexadecimal
 _SIGNAL_WAIT_OFFSET: Final = "-00:01"
 
 
@@ -68,13 +71,16 @@ class Entry:
     until: datetime | None = None
     parent_id: str | None = None  # of a gather's children; for a replay, this is the original task
     child_ids: tuple[str, ...] = ()
-    matched_loosely: bool = False
+    matched_loosely: bool = False  # a later attempt passed other UUIDs or timestamps to this gather
     error: str = ""  # the class and message of an exception
     signals: tuple[str, ...] = ()  # the one that was received, or else all that the wait is for
 
 
 def entries(task: Task, awaited_signals: list[str]) -> list[Entry]:
-    """Return all steps, waits and signals of a task in the order of their records. Orbit's step limits bound them."""
+    """Return all steps, waits and signals of a task in the order of their records.
+
+    The limits on steps keep the list short. `awaited_signals` names the signals that the task is waiting for now.
+    """
     if not task.steps:
         return []
     steps = Step.objects.filter(task_id=task.task_id).exclude(state=StepState.UNDONE).order_by("number")
@@ -186,6 +192,7 @@ def _gather(step: Step, members: Mapping[str, str], records: Mapping[str, Step])
     parent = _PARENT.fullmatch(members["parent"])
     if parent is None:
         return None
+    # `children` is the base64 of the children's IDs, joined as bytes.
     digits = b64decode(members["children"], validate=True).hex()
     return Entry(
         Kind.GATHER,
@@ -218,13 +225,13 @@ def _numbered_wait(step: Step, records: Mapping[str, Step]) -> Entry | None:
 
 
 def _wait_members(step: Step, records: Mapping[str, Step]) -> dict[str, str]:
-    """Return the members of a result that may be the record of a wait, or nothing."""
-    if step.begun_at is not None:  # Only a once-only step has `begun_at`.
+    """Return the result as a dict of strings if it may be that of a sleep, signal wait or gather, or else {}."""
+    if step.begun_at is not None:  # Only a handler's own step that must not run twice has `begun_at`.
         return {}
     text = step.result or ""
     if not text.startswith("{") or not ('"until"' in text or '"children"' in text):
         return {}
-    if f"result of step {_digest(step.name)}" in records:
+    if f"result of step {_digest(step.name)}" in records:  # The SDK has marked it as a step's own result.
         return {}
     members = json.loads(text, parse_int=float)  # `int` refuses very long numbers.
     return members if all(isinstance(value, str) for value in members.values()) else {}

@@ -8,6 +8,10 @@ Workers report these events:
 
 `rules/endings.py` decides the state of a task whose attempt ends with an open step. Signals are stored as steps too. A
 starting attempt receives all steps of its task in one WebSocket frame, which limits their total size.
+
+A step that must not run twice is also called *once-only*. A *gather* submits children and waits for them. `StepState`
+is the state of one step, and `Steps` is the summary of all of them in the task's row. `may_have_run` says that the task
+may have had attempts which a restore from a backup has erased.
 """
 
 import json
@@ -77,6 +81,8 @@ def _record_in(tx: Tx, items: Sequence[StepItem], *, wait: bool) -> list[Result]
     for item in items:
         row = tasks.running(item.ref)
         if row is None or row.task_id in in_doubt:
+            # If the task is UNKNOWN, this message shows that its attempt is still active, so its inquiry must wait
+            # longer.
             inquiry_rows.restart_wait(tx, tasks.rows.get(item.ref.task_id), item.ref)
             results.append(tasks.refusal(item.ref))
             continue
@@ -96,7 +102,7 @@ def _record_in(tx: Tx, items: Sequence[StepItem], *, wait: bool) -> list[Result]
     for task_id, changes in write(ledger, by_task.values()).items():
         ledger.note(tasks.rows[task_id], changes=changes)
     if in_doubt:
-        ledger.flush(is_last=False)  # The open steps are read back.
+        ledger.flush(is_last=False)  # `open_step_as_details` below reads the open steps from the database.
     for task_id in sorted(in_doubt):
         restored.make_unknown(ledger, tasks.rows[task_id], step_details=open_step_as_details(task_id))
     ledger.flush()
@@ -111,14 +117,15 @@ class _Step:
     task_id: str
     name: str
     step_id: str
-    number: int
+    number: int  # its position among the task's steps, from 1
     state: str
-    size: int = 0
+    size: int = 0  # of the result, in bytes
     result: str | None = None
     attempt: int = 0
-    begun_at: int | None = None
+    begun_at: int | None = None  # only for a once-only step
     done_at: int | None = None
-    decided_by: str | None = None
+    decided_by: str | None = None  # the operator who entered the result
+    # For a step with a reconcile function: how long its effects may take to arrive, and what to ask the worker.
     reconcile_after_ms: int | None = None
     reconcile_call: str | None = None
 
@@ -170,7 +177,7 @@ class TaskSteps:
         is_new = step is None or step.state == StepState.UNDONE
         added_bytes = size if step is None else max(0, size - step.size)  # A correction replaces the old result.
         if state in (StepState.OPEN, StepState.DONE):
-            if not name.endswith(_OUTCOMES_SUFFIX):
+            if not name.endswith(_OUTCOMES_SUFFIX):  # One copy of outcomes does not displace another.
                 self._make_room(added_bytes, is_new=is_new)
             self._require_budget(added_bytes, is_new=is_new)
         if state is not StepState.UNDONE:
@@ -220,6 +227,7 @@ class TaskSteps:
             entries = decode(Step.objects.filter(task_id=self.row.task_id, state=StepState.DONE))
             names = [entry.last.name for entry in entries if entry.kind is Kind.GATHER and entry.last is not None]
             if names:
+                # The steps that are already loaded take precedence, because this transaction may have changed them.
                 self.steps = load(self.tx, [self.row], names)[self.row.task_id].steps | self.steps
             copies = [self.steps[name] for name in names]
             self.copies = sorted(copies, key=lambda copy: (_has_failure(copy), -copy.size))
@@ -262,6 +270,7 @@ def result_bytes(result: str | None) -> int:
 
 def _entry_bytes_sql(tx: Tx) -> str:
     """Returns an expression for the size of a step in a message."""
+    # JSON escapes each quote and backslash in the name, which adds a byte.
     quote, backslash = tx.dialect.character(34), tx.dialect.character(92)
     escapes = f"LENGTH(name) - LENGTH(REPLACE(REPLACE(name, {quote}, ''), {backslash}, ''))"
     return f"size + {tx.dialect.byte_length('name')} + {escapes} + {_ENTRY_BYTES}"
@@ -379,6 +388,7 @@ def exceeding_frame_limit(tx: Tx, sessions: Mapping[str, str]) -> set[str]:
     exceeding = set()
     for task_id, size in sorted(sizes):
         session_id = sessions[task_id]
+        # The first task of a session always fits.
         if taken[session_id] and taken[session_id] + size > STEPS_BYTES_MAX:
             exceeding.add(task_id)
         else:

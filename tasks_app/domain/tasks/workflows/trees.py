@@ -4,6 +4,9 @@ A large cancel takes many transactions, and must not start a task that it has ye
 passes. The first leaves out the *blockers*: the tasks whose end would let another task start. The second cancels them.
 Each pass reads a generation of descendants after it has handled their parents, so it misses no child. A task that the
 caller names is a *root*.
+
+A *flow* is the task that runs a chain, a group or a chord, whose parts are its children. The *tree mark* is a flag in a
+running task's cancel request, which cancels the children that the task submits afterwards.
 """
 
 import json
@@ -63,10 +66,10 @@ class Cancel:
     actor: Actor
     reason: str | None = None
     scope: Scope = Scope.TASK
-    revision: int | None = None  # that the task must have
+    revision: int | None = None  # the revision that the task must have; None accepts any
     is_final: bool = True  # False makes only the first pass, because the caller has further tasks to cancel.
     stops_running: bool = True  # False skips the task if it has started in the meantime.
-    is_resumable: bool = False  # The task outlasts its descendants, so that a filter finds it again after a crash.
+    is_resumable: bool = False  # Cancel the task after its descendants, so that a filter still finds it after a crash.
     skips_unknown: bool = False  # An UNKNOWN task is no error, and its descendants are canceled.
     spares_root: bool = False  # Only the descendants are canceled, whatever the task's state.
 
@@ -81,7 +84,7 @@ class Cancellations:
 
     outcomes: dict[str, Outcome] = field(default_factory=dict)  # by task ID, in the order of the request
     errors: dict[str, OrbitError] = field(default_factory=dict)  # why a task was skipped or refused
-    descendants: int = 0  # that were canceled or asked to stop
+    descendants: int = 0  # the number of descendants that were canceled or asked to stop
 
     def task_ids(self, outcome: Outcome) -> list[str]:
         return [task_id for task_id, found in self.outcomes.items() if found is outcome]
@@ -133,6 +136,7 @@ def cancel_of_late_child(parent: TaskRow | None) -> Order | None:
     request = _latest_request(parent)
     if _TREE_MARK not in request:
         return None
+    # The cancel takes the form of a standing cancel, so that admission treats both alike. It needs no criteria.
     return Order(parent.cancel_requested_at, Criteria(), SYSTEM, request.get("reason"))
 
 
@@ -154,7 +158,7 @@ class _Pass:
         self._is_first = is_first
 
     def run(self, is_over: Callable[[], bool]) -> Cancellations:
-        # A root stays REFUSED only if `_cancel_roots` never gets it.
+        # Every root begins as REFUSED. `_cancel_roots` overwrites that unless it has a descendant out of scope.
         done = Cancellations(outcomes=dict.fromkeys(self._cancels, Outcome.REFUSED), errors=self._out_of_scope())
         allowed = [task_id for task_id in self._cancels if task_id not in done.errors]
         for batch in in_batches(allowed, BATCH_TASKS_MAX):
@@ -163,6 +167,7 @@ class _Pass:
         for generation in self._generations(accepted):
             cancelable = sorted(member for member in generation if member.state in CANCELABLE)
             for members in in_batches(cancelable, BATCH_TASKS_MAX):
+                # A call stops only after it has canceled a descendant, so that each repeat makes progress.
                 if done.descendants and is_over():
                     done.outcomes |= {member.root_id: Outcome.UNFINISHED for member in generation}
                     return done
@@ -225,6 +230,7 @@ class _Pass:
             with_descendants = {row.task_id for row in rows if cancels[row.task_id].scope is not Scope.TASK}
             parents_last = {task_id for task_id, cancel in self._cancels.items() if cancel.is_resumable}
             cancelable = [row for row in rows if row.state in CANCELABLE]
+            # This also keeps the blockers from being woken before the second pass.
             blockers = defer_blockers(ledger, cancelable, with_descendants=with_descendants, parents_last=parents_last)
         outcomes = dict.fromkeys(blockers, Outcome.DEFERRED)
         for row in rows:
@@ -243,6 +249,8 @@ class _Pass:
         """Yields the descendants, level by level. A replay is one level below its original."""
         # `parents` and `replays` map task IDs to their roots.
         parents = {task_id: task_id for task_id in root_ids if self._cancels[task_id].scope is not Scope.TASK}
+        # The children that a replay has inherited are still linked to its original, so that task counts as a parent
+        # too.
         parents |= self._continued_originals([task_id for task_id in parents if self._cancels[task_id].covers_tree])
         replays: dict[str, str] = {}
         while parents:
@@ -300,6 +308,7 @@ def _cancel(ledger: Ledger, row: TaskRow, cancel: Cancel) -> Outcome:
     elif row.state in CANCELABLE:
         request_data = {_TREE_MARK: True} if cancel.covers_tree else None
         add_cancel(ledger, row, reason=cancel.reason, actor=cancel.actor, request_data=request_data)
+    # `is_being_canceled` means that the task is UNKNOWN only until a worker confirms an earlier cancel.
     elif row.state is not TaskState.CANCELED and not is_being_canceled(row):
         return Outcome.SKIPPED
     return Outcome.CANCELED if row.state is TaskState.CANCELED else Outcome.REQUESTED

@@ -4,7 +4,10 @@ Such a task is SCHEDULED like any other that is not due: `available_at` is when 
 wakes it. What may end the wait earlier is stored in `orbit_wait`.
 
 A task can also be SCHEDULED although it has nothing to wait for: a worker has *postponed* it, or it is *throttled*
-because it keeps restarting without progress. Then `orbit_wait.until` says when it was due, before its `available_at`.
+because it keeps restarting without progress. Then `orbit_wait.until` is when it was due, and `available_at` is later.
+
+`Wait` is what a worker reports that its task waits for, and `models.Wait` is the row in `orbit_wait`. The row outlasts
+the wait, so it counts only while its `attempt` is the task's last one.
 """
 
 import json
@@ -59,7 +62,7 @@ def suspend(
         # The last child may end while this commits, so the parent is checked again after the commit.
         ledger.hint(Hint(HintKind.CHILD_ENDED, namespace_id=row.namespace_id, task_id=row.task_id))
     signals = json.dumps(wait.signals, ensure_ascii=False)
-    # Between the end of its own wait and `available_at`, a task is due but postponed or throttled.
+    # The row stores when the task itself would be due. A postponed task asked for no wait, so it keeps its old time.
     own_wait_end = row.available_at if is_postponed else until
     values = (row.task_id, row.attempts, own_wait_end, signals, child_id)
     ledger.also(*tx.dialect.insert_or_replace("orbit_wait", "task_id", _COLUMNS, [values]))
@@ -74,8 +77,8 @@ def suspend(
         data["error_code"] = error.code
         ledger.move(row, state, event=EventType.RETRY_SCHEDULED, data=data, changes=changes)
         return
-    # A snoozed task gets the default lane, that of retries, in which an operator may run it early. A task in any other
-    # wait would only wait again.
+    # Unless a lane is given, the ledger puts the task in BACK_OFF, where an operator may run it early. That suits a
+    # snoozed task. A task in any other wait would only wait again if it ran early, so it gets the lane OPEN.
     if is_snoozed:
         data["snoozed"] = True
     elif state is TaskState.SCHEDULED:
@@ -114,7 +117,8 @@ def held_back_since(tx: Tx, rows: Iterable[TaskRow]) -> dict[str, int]:
 
 def count(tx: Tx, task_id: str) -> int:
     """Returns how often the task was suspended. Each time added one to its `attempts` and `max_attempts`."""
-    # An attempt can also report a wait after a cancellation or the deadline. That one is not suspended.
+    # An attempt that reports a wait after a cancel or the deadline is WAITING too, but its task is not suspended. It
+    # writes no row in `orbit_wait`, so the condition on `number` leaves it out.
     index = tx.dialect.force_unique_index("attempt_number_unique")
     ((waits,),) = tx.rows(
         f"SELECT COUNT(*) FROM orbit_attempt{index} WHERE task_id = %s AND state = %s"
@@ -139,7 +143,7 @@ def restart_interval_us(idle_restarts: int) -> int:
     excess = idle_restarts - IDLE_RESTARTS_FREE
     if excess <= 0:
         return 0
-    doublings = min(excess - 1, 10)
+    doublings = min(excess - 1, 10)  # Ten doublings are already past the longest interval.
     return min(_FIRST_INTERVAL_US << doublings, _LONGEST_INTERVAL_US)
 
 
@@ -175,7 +179,7 @@ def last_unfinished_child(tx: Tx, parent_id: str, up_to: str = "~") -> str | Non
     """Returns the newest unfinished child whose ID is at most `up_to`. The default sorts after every ID.
 
     Children usually end in submission order, so the parent watches only this one. An ended child stays ended, so the
-    next search can start here. A replay is newer, and becomes the watched child.
+    next search can start here. The replay of a child has a newer ID, and becomes the watched child.
     """
     join = tx.dialect.ordered_join  # one lookup per child
     found = tx.row(

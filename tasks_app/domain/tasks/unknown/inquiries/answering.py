@@ -3,6 +3,10 @@
 An *inquiry* asks workers whether the work of an UNKNOWN task, or of its open step, was done. A worker answers from the
 task's `reconcile` function, or from the completion record of an atomic task. An inquiry can be asked several times, and
 a `Call` identifies each time (`asking.py`).
+
+A reply has a *finding*: DONE, NOT_DONE, FAILED or UNDECIDED. Its `error` is the one that the worker reports, and its
+`fault` says why Orbit cannot accept the reply. An inquiry's `ending` is the final state that the task was about to get,
+which was deferred until a worker has checked that its work was not committed.
 """
 
 import json
@@ -39,6 +43,8 @@ def answer(respondent: Respondent, reply: Reply) -> Answered:
     def run(tx: Tx) -> Answered:
         reload_principal(tx, respondent.credential_id).require(Action.WORKERS_CONSUME)
         own = Inquiry.objects.filter(pk=reply.task_id, queue_id__in=respondent.queue_ids)
+        # The first read keeps a worker from locking a task outside its queues. The inquiry is read again under the
+        # lock.
         row = lock(tx, [reply.task_id]).get(reply.task_id) if own.exists() else None
         inquiry = own.first()
         if row is None or inquiry is None or not _was_asked(inquiry, row, respondent, reply.call):
@@ -52,7 +58,7 @@ def _was_asked(inquiry: Inquiry, row: TaskRow, respondent: Respondent, call: Cal
     """Whether the call belongs to this inquiry and this revision of the task, and the worker may answer it."""
     return (
         inquiry.asked_at is not None
-        and inquiry.kind != InquiryKind.RESTORED  # Asking would have replaced this kind with the handler's.
+        and inquiry.kind != InquiryKind.RESTORED  # Asking replaces RESTORED, so no worker was asked yet.
         and call.revision == row.revision
         and from_datetime(inquiry.opened_at) <= call.began_at <= from_datetime(inquiry.asked_at)
         and respondent.can_answer(Subject(inquiry.queue_id, inquiry.handler_ref, inquiry.kind))
@@ -67,14 +73,15 @@ def _apply(tx: Tx, inquiry: Inquiry, row: TaskRow, respondent: Respondent, reply
         began_at = to_datetime(reply.call.began_at)
         if began_at < inquiry.conclusive_at:  # The lost attempt could still do the work after this check.
             return _record(tx, inquiry, reply)
+        # NOT_DONE makes the task run again, unless it has a deferred ending, was canceled or has expired.
         restarts = inquiry.ending is None and row.cancel_requested_at is None and not row.is_past_deadline(tx.now_us)
         if restarts and (_has_canceled_ancestor(row) or not _use_retry(inquiry)):
             inquiry.due_at = None  # Stop asking, and leave the task to an operator.
             return _record(tx, inquiry, reply)
     actor = Actor(ActorKind.CREDENTIAL, respondent.credential_id)
     try:
-        decide(tx, row, _verdict(inquiry, reply, respondent.worker_name), actor)
-    except FailedPrecondition as step_limit:
+        decide(tx, row, _verdict(inquiry, reply, respondent.worker_name), actor)  # moves the task out of UNKNOWN
+    except FailedPrecondition as step_limit:  # For example, the result exceeds the limits on steps.
         return _record(tx, inquiry, replace(reply, fault=step_limit))
     return Answered(Answer.COMMITTED, row)
 
@@ -92,6 +99,7 @@ def _verdict(inquiry: Inquiry, reply: Reply, worker_name: str) -> Verdict:
         error = None if reply.error is None else astuple(reply.error)
         return Verdict(Decision.FAILED, reason, error=error, source=Source.INQUIRY)
     ending = None if inquiry.ending is None else TaskState(inquiry.ending)
+    # If there is an `ending`, it sets the task's state, and the decision only appears in the event and the audit log.
     decision = Decision.FAILED if ending is TaskState.FAILED else Decision.RETRY
     return Verdict(decision, reason, source=Source.INQUIRY, ending=ending)
 
@@ -116,7 +124,7 @@ def _has_canceled_ancestor(row: TaskRow) -> bool:
 def _use_retry(inquiry: Inquiry) -> bool:
     """Counts a restart of the task or step. Returns False if none is left."""
     retries: dict[str, int] = json.loads(inquiry.retries)
-    name = inquiry.step or ""
+    name = inquiry.step or ""  # The empty name stands for the task itself.
     used = retries.get(name, 0)
     if used >= INQUIRY_RETRIES_MAX:
         return False

@@ -21,19 +21,20 @@ from tasks_app.models import Attempt, Inquiry, Step, Task
 from tasks_app.rules.inquiries import Call, Respondent, Subject, backoff
 from tasks_app.states import Action, InquiryKind, TaskState
 
-_CANDIDATES = 16  # Workers that ask at the same moment lock the first ones.
+# How many due inquiries `take` tries. One is not enough, because concurrent calls may have locked the first ones.
+_CANDIDATES = 16
 
 
 @dataclass(frozen=True, slots=True)
 class Question:
-    """A leased inquiry, with what a worker needs to answer it. `step_call` is JSON text."""
+    """A leased inquiry, with what a worker needs to answer it."""
 
-    call: Call
+    call: Call  # identifies this time of asking; the worker's answer repeats it
     kind: InquiryKind
-    about: Offer
-    attempt_id: str | None
-    step: str | None
-    step_call: str | None
+    about: Offer  # the task
+    attempt_id: str | None  # of the task's last attempt, if one is recorded
+    step: str | None  # the name of the open step, if the question is about one
+    step_call: str | None  # JSON text that the worker stored when that step began, for its reconcile function
 
 
 def take(respondent: Respondent) -> Question | None:
@@ -49,7 +50,7 @@ def take(respondent: Respondent) -> Question | None:
         for task_id in due.order_by("due_at").values_list("pk", flat=True)[:_CANDIDATES]:
             row = lock(tx, [task_id], skip_locked=True).get(task_id)
             still_due = Inquiry.objects.filter(answerable, pk=task_id, due_at__lte=tx.now_us)
-            if row is None:
+            if row is None:  # Another transaction has locked the task, or it no longer exists.
                 if not Task.objects.filter(pk=task_id).exists():
                     still_due.delete()  # A server of a release without inquiries has pruned the task.
                 continue

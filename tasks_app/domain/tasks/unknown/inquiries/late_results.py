@@ -2,6 +2,9 @@
 
 This runs after the report was answered LOST, in transactions of its own, so timely reports do not pay for it. The
 worker gets its reply only afterwards, and sends the report again if the server fails in between.
+
+An answer of LOST tells a worker that its attempt no longer owns the task. An *open step* is a step that must not run
+twice, and that has begun without a known outcome.
 """
 
 from collections.abc import Sequence
@@ -19,7 +22,8 @@ from tasks_app.models import ActorKind, Attempt
 from tasks_app.rules.attempt_items import Answer, AttemptRef, FinishItem, Result, Starter, StepItem
 from tasks_app.states import Steps, TaskState
 
-_DECIDABLE = (TaskState.UNKNOWN, TaskState.SUCCEEDED)  # A copy of the report may just have decided its task.
+# SUCCEEDED is included because the worker may have sent the report twice, and the second must be answered ALREADY.
+_DECIDABLE = (TaskState.UNKNOWN, TaskState.SUCCEEDED)
 
 
 def expire_leases(attempts: Sequence[AttemptRef]) -> set[str]:
@@ -31,12 +35,13 @@ def expire_leases(attempts: Sequence[AttemptRef]) -> set[str]:
     def run(tx: Tx) -> set[str]:
         rows = lock(tx, {ref.task_id for ref in attempts})
         ledger = Ledger(tx)
-        declarations = Declarations(tx, rows.values())
+        declarations = Declarations(tx, rows.values())  # which attempts are atomic or can be reconciled
         for ref in attempts:
             row = rows.get(ref.task_id)
             if row is not None and row.is_held_by(ref, TaskState.RUNNING) and not row.has_lease(tx.now_us):
-                expire_lease(ledger, row, declarations)
+                expire_lease(ledger, row, declarations)  # The task is retried, fails or becomes UNKNOWN.
         ledger.flush()
+        # A report counts only if its fencing token is still the task's, so that no later claim has taken place.
         newest = {(row.task_id, row.fencing_token) for row in rows.values() if row.state in _DECIDABLE}
         return {ref.task_id for ref in attempts if (ref.task_id, ref.fencing_token) in newest}
 
@@ -93,6 +98,7 @@ def _lock_if_newest(tx: Tx, ref: AttemptRef) -> TaskRow | None:
 
 
 def _decide(tx: Tx, row: TaskRow, worker: Starter, result: str | None, *, step: str | None = None) -> None:
+    """Records the success of the task, or with `step` that of its open step, after which the task continues."""
     decision = Decision.SUCCEEDED if step is None else Decision.CONTINUE
     reason = f"Worker {worker.worker_name} reported success after attempt {row.attempts} had ended."
     verdict = Verdict(decision, reason, result=result, step=step, source=Source.LATE_RESULT)

@@ -14,6 +14,7 @@ from tasks_app.states import InquiryKind
 
 def needs_person(now_us: int) -> Q:
     """Returns a filter for the UNKNOWN tasks that have no inquiry, or one that Orbit gave up or no worker takes."""
+    # An inquiry that was given up has no `due_at`. One that no worker takes has a `due_at` that is long past.
     active = Inquiry.objects.filter(pk=OuterRef("pk"), due_at__gt=now_us - INQUIRY_OVERDUE_SECONDS * US_PER_SECOND)
     return Q(~Exists(active))
 
@@ -28,5 +29,6 @@ def start_waiting_for_workers(tx: Tx) -> None:
 
     A server calls this when it starts. Between a recovery and the first start, no worker could take them.
     """
+    # Asking a worker moves `due_at`, so an inquiry is untouched while that still equals `opened_at`.
     waiting = Inquiry.objects.filter(kind=InquiryKind.RESTORED, due_at__lte=tx.now_us, due_at=F("opened_at"))
     waiting.update(due_at=tx.now_us)

@@ -37,6 +37,7 @@ def close_some(subjects: Iterable[Subject]) -> None:
 
 
 def _open_inquiries() -> QuerySet[Inquiry]:
+    """Returns the inquiries about restored tasks that are still to be asked. A closed one has no `due_at`."""
     return Inquiry.objects.filter(kind=InquiryKind.RESTORED, due_at__isnull=False)
 
 
@@ -50,11 +51,14 @@ def _task_ids(subject: Subject) -> list[str]:
 def _close(tx: Tx, *, task_id: str) -> None:
     row = lock(tx, [task_id], skip_locked=True).get(task_id)
     inquiry = _open_inquiries().filter(pk=task_id).first()
+    # `close_if_decided` closes the inquiry, and returns True, if the task was resolved in another way.
     if row is None or inquiry is None or close_if_decided(tx, inquiry):
         return
     if inquiry.ending is None:
+        # With `asked_at` but no `due_at`, the inquiry counts as given up at this time.
         Inquiry.objects.filter(pk=task_id).update(due_at=None, asked_at=tx.now_us)
     else:
         ending = TaskState(inquiry.ending)
+        # `ending` sets the task's state. The decision only appears in the event and the audit log.
         decision = Decision.FAILED if ending is TaskState.FAILED else Decision.RETRY
         decide(tx, row, Verdict(decision, _REASON, source=Source.INQUIRY, ending=ending), SYSTEM)

@@ -63,7 +63,7 @@ class QueueNames(dict[str, str]):
     def __missing__(self, name: str) -> str:
         if not is_id(name):
             self.update(self.lookup(name))
-        return dict(self)[name]
+        return dict(self)[name]  # The plain copy raises KeyError, where `self` would call this method again.
 
     def __reduce__(self) -> Any:
         """Pickled for a handler's process as a plain dict, without `lookup`."""
@@ -145,13 +145,16 @@ class Credentials:
     def __post_init__(self) -> None:
         object.__setattr__(self, "url", _checked_url(self.url))
         object.__setattr__(self, "token", Secret(_trimmed(self.token)))
-        if self.token.startswith(("'", '"')):  # `docker run --env-file` keeps them
+        if self.token.startswith(("'", '"')):  # `docker run --env-file` keeps the quotation marks around a value.
             raise ConfigError("the token must not be in quotation marks")
         if _TOKEN.fullmatch(self.token) is None:
             raise ConfigError("the token must be printable ASCII without spaces (it is not shown here)")
 
     def queue_id(self, queue: str, *, place: str = "queue") -> str:
-        """The id of a queue given by name or id. Raises InvalidRequest for an unknown name."""
+        """The id of a queue given by name or id. Raises InvalidRequest for an unknown name.
+
+        `place` is the field that the error names.
+        """
         try:
             return self.queues[queue]
         except LookupDenied as denied:
@@ -160,6 +163,7 @@ class Credentials:
             if is_id(queue):
                 return queue
         reason = f"{queue!r} is not a queue id or a known queue name; known names: {self._known_names}"
+        # UnknownQueue makes a client look the name up. That is pointless if `QueueNames` has just done so.
         was_looked_up = isinstance(self.queues, QueueNames)
         if was_looked_up or not isinstance(queue, str):
             raise InvalidRequest(place, reason)
@@ -196,7 +200,7 @@ class Credentials:
         """
         place = Path(os.path.expanduser(path))  # no shell expands the ~ in a settings or `.env` file
         try:
-            with HiddenFrames():
+            with HiddenFrames():  # An error report must not show the parser's variables, which have the token.
                 file: _File = read(_File, parse_document(decode_file(place.read_bytes())), "")
         except OSError as error:
             raise ConfigError(f"the credentials file {place} cannot be read: {error.strerror}") from None
@@ -220,7 +224,8 @@ class Credentials:
             return cls.from_file(path, url=url)
         if not token:
             own = _find_in_project() if _find_in_project and environ is None else None
-            # A program whose URL names another server has lost its credential, and must not use the project's.
+            # If ORBIT_URL names another server, the credential for that server is missing. The project's own credential
+            # is no substitute.
             if own is not None and (not url or _checked_url(url) == own.url):
                 return cast(Self, own)
             raise ConfigError(f"set {FILE_VARIABLE} (or {TOKEN_VARIABLE})")

@@ -84,7 +84,10 @@ class WaitTimeout(OrbitError, TimeoutError):
 
 
 def whole_wait_timeout(last: WaitTimeout, seconds: float) -> WaitTimeout:
-    """The error for a wait of `seconds` whose last part raised `last`. Internal to the SDK."""
+    """Return the error for a wait of `seconds` in all. Internal to the SDK.
+
+    A long wait consists of several shorter ones. `last` is the error of the final one, and has only its duration.
+    """
     return WaitTimeout(last.task_id, last.state, seconds, held_back_by=last.held_back_by, waits_for=last.waits_for)
 
 
@@ -109,7 +112,7 @@ class UnverifiableResponse(OutcomeUnknown):
         super().__init__(f"the response cannot be verified{place}: {reason}")
 
 
-ERROR_CLASSES: dict[str, type[ApiError]] = {}  # by code
+ERROR_CLASSES: dict[str, type[ApiError]] = {}  # by code; `ApiError.__init_subclass__` fills it
 
 
 class _Refusal(OrbitError):

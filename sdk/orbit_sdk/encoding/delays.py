@@ -11,7 +11,10 @@ from orbit_sdk.limits import HORIZON_MS_MAX
 
 
 def delay_ms(delay: object, name: str) -> int:
-    """Return the milliseconds from now, or 0 for a time in the past. Raises ConfigError, which names `name`."""
+    """Return the milliseconds from now, or 0 for a time in the past. Raises ConfigError, which names `name`.
+
+    `delay` is a number of seconds, a timedelta, an aware datetime, or the text of a Retry-After header.
+    """
     if isinstance(delay, str):
         delay = _read_retry_after(delay.strip(), name)
     if isinstance(delay, datetime):

@@ -84,6 +84,7 @@ def decode(data: bytes | str, *, numbers: Numbers = Numbers.EXACT) -> Any:
     if text.startswith("\ufeff"):
         raise InvalidJson("begins with a byte order mark")
     value = _decode(text, numbers, int)
+    # Valid UTF-8 can express a lone surrogate only by an escape such as \ud800, so most documents skip this check.
     if _SURROGATE_ESCAPE.search(text) is not None:
         _refuse_lone_surrogates(value)
     return value
@@ -115,9 +116,9 @@ def _long_integer(text: str) -> int:
         return -_long_integer(text[1:])
     if len(text) <= _DIGITS_MAX:
         return int(text)
-    low = len(text) // 2
-    power: int = 10**low
-    return _long_integer(text[:-low]) * power + _long_integer(text[-low:])
+    low_digits = len(text) // 2
+    power: int = 10**low_digits
+    return _long_integer(text[:-low_digits]) * power + _long_integer(text[-low_digits:])
 
 
 def _decimal_number(text: str) -> Decimal | Literal:
@@ -189,7 +190,7 @@ def encode(value: Any, *, envelope_levels: int = 0) -> bytes:
 
 
 def encode_text(value: Any, *, level: int = 1) -> str:
-    """Like `encode`, as a string that is sure to be valid UTF-8. `level` is that of the value in its document."""
+    """Like `encode`, as a string that is sure to be valid UTF-8. `level` is the value's depth; 1 is the root."""
     text = _ENCODER.encode(value) if _is_plain(value, level) else _write(value, level)
     if not text.isascii():
         _check_utf8(text)
@@ -268,6 +269,7 @@ def invalid_value_path(value: Any) -> str:
             members = [(f"[{index}]", item) for index, item in enumerate(value)]
         else:
             return place
+        # Descend into the first member that cannot be encoded. If all can, the fault is in the container itself.
         for name, item in members:
             try:
                 encode_text(item)

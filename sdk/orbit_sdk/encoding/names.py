@@ -28,6 +28,7 @@ def _matching(pattern: re.Pattern[str], description: str, value: object) -> str:
     return value
 
 
+# Types for the fields of models. `typed_json` validates such a field by calling the function in `ReadBy`.
 Id = Annotated[str, ReadBy(partial(_matching, _ID, "32 lower-case hex digits"))]
 Revision = Annotated[str, ReadBy(partial(_matching, _REVISION, "a decimal string"))]
 
@@ -35,7 +36,7 @@ Revision = Annotated[str, ReadBy(partial(_matching, _REVISION, "a decimal string
 def checked_name(text: object, what: str, *, length_max: int = NAME_LENGTH_MAX) -> str:
     """Return `text` if it is a valid name: printable, with no whitespace except inner spaces (U+0020).
 
-    Raises ConfigError, which says `what` is wrong.
+    Raises ConfigError, whose message begins with `what`, the name of the setting or argument.
     """
     if isinstance(text, str) and 1 <= len(text) <= length_max and text.isprintable() and text == text.strip(" "):
         return text

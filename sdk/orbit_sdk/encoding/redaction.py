@@ -20,12 +20,13 @@ class HiddenFrames:
     """
 
     def __enter__(self) -> None:
+        # An exception that the caller is already handling did not come from the block, so it keeps its traceback.
         self._callers_error = sys.exception()
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: TracebackType | None) -> None:
         if error is None or traceback is None:
             return
-        traceback.tb_next = None
+        traceback.tb_next = None  # Only the frame with the `with` statement remains.
         seen = {id(error), id(self._callers_error)}
         pending = _causes(error)
         while pending:

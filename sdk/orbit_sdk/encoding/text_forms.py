@@ -24,7 +24,8 @@ def printed_forms(text: str) -> Iterator[str]:
     The worker masks these too when it hides a sensitive argument.
     """
     for parse in PARSERS.values():
-        with suppress(ValueError, ArithmeticError):  # It stands for no value of this type.
+        # The parser raises if the text is no value of its type.
+        with suppress(ValueError, ArithmeticError):
             value = parse(text)
             if text_form(value) == text and not isinstance(value, Decimal):
                 forms = [value.hex] if isinstance(value, UUID) else [str(value), repr(value)]
@@ -58,7 +59,7 @@ def _parse_datetime(text: str) -> datetime:
     return datetime.fromisoformat(text)
 
 
-# A datetime is also a date, so it comes first.
+# Callers take the first entry that a class is a subclass of. datetime is a subclass of date, so it precedes date.
 PARSERS: Mapping[type, Callable[[str], Any]] = {
     UUID: UUID,
     datetime: _parse_datetime,

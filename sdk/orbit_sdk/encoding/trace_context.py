@@ -22,7 +22,10 @@ def current_traceparent() -> str | None:
 
 
 def trace_headers(of_items: Sequence[str | None]) -> dict[str, str]:
-    """The headers for the current span and for a batch's items. As the standard asks, invalid contexts are ignored."""
+    """The headers for the current span and for a batch's items. As the standard asks, invalid contexts are ignored.
+
+    `of_items` has the traceparent of each item. An item without a valid one keeps its position, as an empty string.
+    """
     headers = {}
     if current := current_traceparent():
         headers["traceparent"] = current

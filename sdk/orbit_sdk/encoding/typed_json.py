@@ -85,7 +85,7 @@ def reader_of(annotation: Any) -> Reader:
             return partial(_pydantic, annotation)
         if dataclasses.is_dataclass(annotation) or typing.is_typeddict(annotation):
             with _BUILDING:
-                return _OBJECTS.get(annotation) or _object(annotation)
+                return _OBJECTS.get(annotation) or _build_object_reader(annotation)
     if origin is Annotated:
         custom_reader = next((extra.reader for extra in arguments[1:] if isinstance(extra, ReadBy)), None)
         return custom_reader or reader_of(arguments[0])
@@ -128,6 +128,7 @@ def _instance(kind: Any, description: str, value: Any) -> Any:
     return value
 
 
+# These three check a value's JSON type and return it unchanged. `_number` first takes the description for the error.
 _array = partial(_instance, list, "an array")
 _members = partial(_instance, dict, "an object")
 _number = partial(_instance, int | float | Decimal)
@@ -242,8 +243,9 @@ if hasattr(os, "register_at_fork"):  # a child could never acquire a lock that a
     os.register_at_fork(before=_BUILDING.acquire, after_in_parent=_BUILDING.release, after_in_child=_BUILDING.release)
 
 
-def _object(annotation: Any) -> Reader:
+def _build_object_reader(annotation: Any) -> Reader:
     """Build and register the reader of a dataclass or a TypedDict, which may contain itself."""
+    # `read` uses these two through its closure. They are filled only at the end, after `read` has been registered.
     readers: dict[str, Reader] = {}
     required: set[str] = set()
     make = dict if typing.is_typeddict(annotation) else annotation
@@ -271,7 +273,7 @@ def _object(annotation: Any) -> Reader:
 
     _OBJECTS[annotation] = read  # Register it first, so that a member of the same type finds it.
     try:
-        hints, needed = _members_of(annotation)
+        hints, needed = _field_types(annotation)
         required |= needed
         readers.update((name, reader_of(hint)) for name, hint in hints.items())
     except ConfigError:
@@ -280,7 +282,7 @@ def _object(annotation: Any) -> Reader:
     return read
 
 
-def _members_of(annotation: Any) -> tuple[dict[str, Any], set[str]]:
+def _field_types(annotation: Any) -> tuple[dict[str, Any], set[str]]:
     """Return the types of a class's members, and the names of those that are required."""
     try:
         hints = typing.get_type_hints(annotation, include_extras=True)
@@ -292,6 +294,7 @@ def _members_of(annotation: Any) -> tuple[dict[str, Any], set[str]]:
         needed = {name for name in annotation.__required_keys__ if origins[name] is not typing.NotRequired}
         return hints, needed | {name for name in hints if origins[name] is typing.Required}
     fields = [field for field in dataclasses.fields(annotation) if field.init]
+    # A field is required if it has neither a default nor a default factory.
     needed = {field.name for field in fields if field.default is field.default_factory is dataclasses.MISSING}
     return {field.name: hints[field.name] for field in fields}, needed
 

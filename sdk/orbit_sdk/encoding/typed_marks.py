@@ -34,7 +34,8 @@ def unwrapped(value: Any) -> Any:
 def payload_of(args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
     """Build the payload of a call. Wrapped arguments are unwrapped and listed in `typed`, which is otherwise absent."""
     payload: dict[str, Any] = {"args": list(args), "kwargs": dict(kwargs)}
-    # The names are sorted, because their order must not make a repeated call differ.
+    # A place is a position in `args` or a name in `kwargs`. The names are sorted, so that a call that is repeated with
+    # its keywords in another order has the same `typed`.
     for member, places in (("args", range(len(args))), ("kwargs", sorted(kwargs, key=str))):
         for place in places:
             value = payload[member][place]

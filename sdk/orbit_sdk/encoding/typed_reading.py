@@ -1,7 +1,9 @@
 """Builds a task's argument or result from its JSON form and its annotation. This is the reverse of `typed_writing`.
 
-Plain JSON types are checked by `typed_json`. All others are handled here, because that module follows the rules of
-Orbit's API, which has only times in UTC. `place` is always the value's path, for error messages.
+Plain JSON types are checked by `typed_json.read`, which returns the value or raises TypeMismatch. All others are
+handled here, because `read` follows the rules of Orbit's API: it would convert every time to UTC, for example.
+`place` is always the value's path, for error messages. `TEXT_TYPES` are the types that are sent as text: UUIDs, dates,
+times, durations and Decimals.
 """
 
 import dataclasses
@@ -39,11 +41,13 @@ def from_json(value: Any, annotation: Any, place: str) -> Any:
     annotation = _without_aliases(annotation)
     kind: Any = typing.get_origin(annotation) or annotation
     arguments = typing.get_args(annotation)
+    # None is accepted under any annotation. Only an enum reads it, because a member can have the value None.
     if value is None and not (isinstance(kind, type) and issubclass(kind, Enum)):
         return None
     if kind in (typing.Union, UnionType):
         return _union(value, arguments, place)
     if kind is typing.Literal:
+        # A Literal can list enum members, which arrive as their values.
         members = (choice for choice in arguments if isinstance(choice, Enum) and choice.value == value)
         return read(annotation, next(members, value), place)
     if kind in _JSON_TYPES:
@@ -54,6 +58,7 @@ def from_json(value: Any, annotation: Any, place: str) -> Any:
 def _without_aliases(annotation: Any) -> Any:
     """Return the type behind `type` aliases, NewType, Annotated and Final."""
     try:
+        # A `type` alias has its target in `__value__`, and a NewType in `__supertype__`.
         meant = getattr(annotation, "__value__", getattr(annotation, "__supertype__", annotation))
     except NameError:  # The alias names what is imported for type checkers only.
         return Any

@@ -2,6 +2,8 @@
 
 It is used for the arguments and results of tasks and steps. A converted value is *wrapped* in a mark (`typed_marks`),
 so that the receiver knows to convert it back (`typed_reading`). `place` is always the value's path, for error messages.
+
+`TEXT_TYPES` are the types that are sent as text: UUIDs, dates, times, durations and Decimals.
 """
 
 import dataclasses
@@ -20,7 +22,8 @@ from orbit_sdk.encoding.typed_reading import from_json
 from orbit_sdk.errors import InvalidRequest
 
 _SCALARS = frozenset({str, int, float, bool, NoneType})
-_Declared = tuple[str, Any]  # how a parameter or field is declared, such as `name:` or `->`, and its value
+# A parameter, field or return value, as the text before its annotation (such as `name:` or `->`) and its value.
+_Declared = tuple[str, Any]
 
 
 def stored(value: Any, place: str, *, decimals_are_json: bool = True) -> Any:
@@ -34,10 +37,12 @@ def stored(value: Any, place: str, *, decimals_are_json: bool = True) -> Any:
     others = list(_other_than_json(value))
     if any(_needs_mark(part, decimals_are_json) for part in others):
         try:
+            # Encoding and decoding refuses what is still not JSON, and leaves only plain JSON types.
             return wrapped(decode(encode_text(_converted(value, place, is_typed=True))))
         except InvalidJson as error:
             raise InvalidRequest(place, str(error)) from None
-    if any(_is_lazy(part) or _is_model(part) for part in others):  # The conversion refuses a model, with advice.
+    # For a model instance, `_converted` raises an error that advises passing the primary key.
+    if any(_is_lazy(part) or _is_model(part) for part in others):
         return _converted(value, place, is_typed=False)
     return value
 
@@ -66,7 +71,8 @@ def require_round_trip(value: Any, form: Any, annotation: Any, place: str, decla
 def _other_than_json(value: object) -> Iterator[object]:
     """Yield the objects within `value` that are not strings, bytes, numbers, None, lists, tuples or mappings."""
     stack = [value]
-    seen: dict[int, object] = {}  # It keeps the objects alive, so that no other one gets the same ID.
+    # The visited objects by `id()`. Keeping them alive prevents a later object from getting the same ID.
+    seen: dict[int, object] = {}
     while stack:
         item = stack.pop()
         if type(item) in _SCALARS or isinstance(item, str | bytes | int | float) or id(item) in seen:

@@ -22,7 +22,10 @@ def marked(value: Any) -> Any:
 
 
 def unmarked(value: Any) -> Any:
-    """The reverse of `marked`: the form in which earlier releases sent `value` under an idempotency key."""
+    """The reverse of `marked`: a copy of `value` with plain Decimals.
+
+    Earlier releases sent values in this form, so repeating one of their calls under its idempotency key needs it.
+    """
     return _with_decimals(value, Decimal, DEPTH_MAX)
 
 
@@ -30,7 +33,7 @@ def _with_decimals(value: Any, kind: type[Decimal], levels_left: int, parents: t
     """Return a copy of `value` in which each Decimal is a `kind`. `parents` has the IDs of the enclosing containers."""
     if isinstance(value, Decimal):
         return kind(value)
-    # The encoder refuses values that are circular or too deep.
+    # A value that is circular or too deep is left as it is, for the encoder to refuse.
     if not isinstance(value, dict | list | tuple) or not levels_left or id(value) in parents:
         return value
     parents = (*parents, id(value))
@@ -51,10 +54,12 @@ def annotations_of(function: Callable[..., Any], fallback_names: Mapping[str, ob
 
 def resolved(annotation: Any, namespace: dict[str, Any]) -> Any:
     """Evaluate the strings in an annotation, with the names in `namespace`. Return `Any` on failure."""
+    # `get_type_hints` needs an object that has annotations, so a temporary class carries this one.
     holder = type("Holder", (), {"__annotations__": {"value": annotation}})
     try:
         return typing.get_type_hints(holder, globalns=namespace)["value"]
-    except Exception:  # It is imported for type checkers only, or is free text, which can raise anything.
+    # The annotation names what only type checkers import, or is free text, whose evaluation can raise anything.
+    except Exception:
         return Any
 
 

@@ -108,6 +108,8 @@ def _parse_envelope(response: Response, numbers: Numbers) -> Answer:
     status = response.status
     content_type = response.headers.get("content-type", "")
     is_json = content_type.partition(";")[0].strip().lower() == "application/json"
+    # Orbit's API sends only JSON and never redirects, so anything else suggests a wrong URL. `explain_response` returns
+    # the likely mistake in it, or None.
     is_foreign = not is_json or 300 <= status < 400
     if is_foreign and (mistake := explain_response(response.server_url, status, response.headers)):
         raise UnverifiableResponse(mistake, status=status)
@@ -197,7 +199,11 @@ def post(
     envelope_levels: int = 0,
     item_traceparents: Sequence[str | None] = (),
 ) -> Call[T]:
-    """A request with a JSON body. Raises InvalidRequest if the body is not valid JSON or is too large."""
+    """A request with a JSON body. Raises InvalidRequest if the body is not valid JSON or is too large.
+
+    `key` is the idempotency key. The outermost `envelope_levels` of `document`, such as those of a batch, do not count
+    toward the limit on nesting. `item_traceparents` has the trace context of each item of a batch.
+    """
     try:
         body = encode(document, envelope_levels=envelope_levels)
     except InvalidJson as error:

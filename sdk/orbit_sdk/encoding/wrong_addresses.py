@@ -23,7 +23,10 @@ def explain_response(url: str, status: int, headers: Mapping[str, str]) -> str |
 
 
 def explain_path(url: str) -> str | None:
-    """Name what is too much in a base URL that has failed. Any path can be valid as a proxy's prefix."""
+    """Name the part of a base URL's path that probably does not belong there, or return None.
+
+    Call it only after a request has failed, because any path can be valid as a proxy's prefix.
+    """
     segments = urlsplit(url).path.rstrip("/").split("/")
     if "admin" in segments:
         return f"the URL is that of the admin site; {_ADVICE}, without /admin"

@@ -10,6 +10,7 @@ from typing import Any
 
 from orbit_sdk.internals.checking import Names
 
+# The private names that this module uses. The SDK checks at startup that asgiref still has them.
 NAMES = (
     Names("asgiref.sync", ("ThreadSensitiveContext",)),
     Names("asgiref.sync:SyncToAsync", ("context_to_thread_executor", "thread_sensitive_context", "threadlocal")),
@@ -45,5 +46,6 @@ def using_loop(loop: AbstractEventLoop | None) -> Iterator[None]:
 
 
 def _thread_state() -> dict[str, Any]:
+    """Return asgiref's variables for this thread. Changes to the dictionary change them."""
     state: dict[str, Any] = vars(import_module("asgiref.sync").SyncToAsync.threadlocal)
     return state

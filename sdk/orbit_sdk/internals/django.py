@@ -18,9 +18,12 @@ _BACKEND_INTERFACE = (
     *("is_usable", "needs_rollback", "queries_log", "settings_dict", "validate_no_broken_transaction"),
     "wrap_database_errors",
 )
+# The attributes in which a connection tracks its transactions and wrappers. The functions below access them.
 _BOOKKEEPING = ("atomic_blocks", "commit_on_exit", "execute_wrappers", "run_on_commit", "savepoint_ids")
+# Each row has a module or class, the attributes that the SDK needs of it, and a function that builds an instance if
+# only instances have them.
 NAMES = (
-    # Unlike the project's backend, this one imports no driver.
+    # The dummy backend stands in for the project's, because it imports no driver.
     Names("django.db.backends.dummy.base:DatabaseWrapper", _BACKEND_INTERFACE + _BOOKKEEPING, lambda kind: kind({})),
     Names("django.db.transaction:Atomic", ("_from_testcase", "durable"), lambda kind: kind(None, True, False)),
     Names("django.db.utils:ConnectionHandler", ("create_connection", "settings")),
@@ -54,6 +57,7 @@ def open_blocks(connection: Any) -> list[Any]:
 
 
 def has_test_case_block(blocks: Iterable[object]) -> bool:
+    """Return whether one of the atomic blocks is the one in which Django's `TestCase` wraps a test."""
     return any(getattr(block, "_from_testcase", False) for block in blocks)
 
 
@@ -85,6 +89,7 @@ def take_commit_hooks(connection: Any, start: int) -> list[Callable[[], object]]
 
 
 def savepoints_of(connection: Any) -> list[str | None]:
+    """Return the connection's own list of savepoints. None stands for an inner block without one."""
     names: list[str | None] = connection.savepoint_ids
     return names
 

@@ -16,7 +16,8 @@ def names_in_use() -> Iterator[Names]:
         return
     if sys.modules.get("pymysql"):
         yield from pymysql.NAMES
-    # Django imports the pool only for its first connection. Other backends have an option of the same name.
+    # Django imports psycopg_pool only for its first connection, so the settings must show whether it is used. Other
+    # backends also have an option `pool`, which is why psycopg must be loaded too.
     has_pool = any((database.get("OPTIONS") or {}).get("pool") for database in settings.DATABASES.values())
     if has_pool and sys.modules.get("psycopg"):
         yield from psycopg_pool.NAMES

@@ -1,4 +1,7 @@
-"""The private name of psycopg's pool. Without it, the pool's own health check has no time limit."""
+"""Reads and replaces the health check of psycopg's connection pool, which is in the private attribute `_check`.
+
+The SDK replaces the check to give it a time limit. `NAMES` lets it verify at startup that the attribute still exists.
+"""
 
 from collections.abc import Callable
 from typing import Any

@@ -13,7 +13,8 @@ from orbit_sdk.internals.checking import Names
 
 T = TypeVar("T")
 
-NEWEST_TESTED = (3, 15)
+NEWEST_TESTED = (3, 15)  # the version of CPython
+# The private names that forking children from a template needs. Without them, the template refuses to start.
 FORK_NAMES = (
     Names("logging", ("_handlerList",)),
     Names("logging:FileHandler", ("_open",)),
@@ -21,6 +22,7 @@ FORK_NAMES = (
     Names("multiprocessing.util", ("_finalizer_registry", "_run_after_forkers", "Finalize")),
     Names("weakref:finalize", ("_registry", "_registered_with_atexit")),
 )
+# The private names that any worker may use. A missing one only causes a warning.
 WORKER_NAMES = (
     Names("atexit", ("_clear", "_run_exitfuncs")),
     Names("logging:root.manager", ("loggerDict",)),
@@ -52,7 +54,8 @@ def forget_children_and_finalizers() -> None:
     util._finalizer_registry.clear()  # type: ignore[attr-defined]
     for finalizer in list(weakref.finalize._registry):  # type: ignore[attr-defined]
         finalizer.atexit = False
-    # The next finalizer, such as that of a temporary folder, must register the handler that runs it again.
+    # weakref registers its `atexit` handler only once, and the child may drop that handler. Resetting the flag makes
+    # the next finalizer, such as that of a temporary folder, register it again.
     weakref.finalize._registered_with_atexit = False  # type: ignore[attr-defined]
 
 
@@ -105,6 +108,7 @@ def before_joining_threads(function: Callable[[], object]) -> None:
 
 
 def join_threads() -> None:
+    """Do what the interpreter does first at exit: run threading's exit handlers, and wait for non-daemon threads."""
     threading._shutdown()  # type: ignore[attr-defined]
 
 

@@ -1,4 +1,8 @@
-"""What Orbit needs of Sentry's SDK. Without it, the arguments of sensitive tasks reach Sentry unmasked."""
+"""Lists the undocumented names of Sentry's SDK that Orbit needs, so that they can be checked at startup.
+
+Orbit masks the arguments of sensitive tasks in Sentry's *hooks*, the options such as `before_send` that filter what is
+sent. If one of these names is missing, those arguments reach Sentry unmasked.
+"""
 
 from collections.abc import Mapping
 from types import SimpleNamespace
@@ -6,7 +10,8 @@ from typing import Any
 
 from orbit_sdk.internals.checking import Names
 
-# Every supported version has these options. It has the other hooks only if it sends their kinds of data.
+# Only these two hooks are checked, because every supported version has them. A version that lacks another hook does not
+# send that kind of data either.
 _HOOKS = ("before_breadcrumb", "before_send")
 NAMES = (
     Names("sentry_sdk:get_client", ("is_active", "options"), lambda get_client: get_client()),

@@ -16,7 +16,9 @@ from typing import Any, NamedTuple
 # Tasks that are accepted later than this after a recovery get no restore token. Without a limit, a task that always
 # enqueues its own successor would pass the token on for ever.
 RESTORE_DOUBT_SECONDS = 7 * 86_400
-_RAISED_TOKEN_DIGITS = 16  # `orbit_recover` raises fencing tokens to its own time, in microseconds.
+# Fencing tokens are normally small counters. After a restore, `orbit_recover` raises them to the time of the recovery
+# in microseconds, which has this many digits. Such a token therefore shows that there was a recovery, and when.
+_RAISED_TOKEN_DIGITS = 16
 
 
 class Scope(NamedTuple):
@@ -38,8 +40,9 @@ def current() -> Scope:
 def begin(fencing_token: str, origin: str | None) -> None:
     """Reset the scope for a new attempt, and set its restore token if the task may have run before a restore.
 
-    Call this in the attempt's own context. That may be a copy of the context of another attempt, which woke the worker,
-    and must not keep its values. `origin` identifies the task's work as `<digest>:<time of acceptance in seconds>`.
+    Call this in the attempt's own `contextvars` context. If another attempt woke the worker, that context may be a copy
+    of the other attempt's, whose values must not be kept.
+    `origin` identifies the task's work as `<digest>:<time of acceptance in seconds>`.
     """
     _scope.set(_EMPTY)
     if len(fencing_token) != _RAISED_TOKEN_DIGITS or origin is None:
@@ -69,13 +72,14 @@ def _follow_into_thread_pools() -> None:
     Unlike asyncio and asgiref, a ThreadPoolExecutor does not pass context variables on, and it has no hook.
     """
     original: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
-    pickling_pool = getattr(concurrent.futures, "InterpreterPoolExecutor", ())  # a subclass since Python 3.14
+    # This subclass, new in Python 3.14, pickles its functions, so they cannot be wrapped. `()` matches no pool.
+    pickling_pool = getattr(concurrent.futures, "InterpreterPoolExecutor", ())
 
     @wraps(original)
     def submit(pool: ThreadPoolExecutor, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         scope = current()
         if scope is not _EMPTY and not isinstance(pool, pickling_pool):
-            function = entered(scope)(function)
+            function = entered(scope)(function)  # A context manager from `contextmanager` is also a decorator.
         return original(pool, function, *args, **kwargs)
 
     ThreadPoolExecutor.submit = submit  # type: ignore[method-assign,assignment]

@@ -14,8 +14,8 @@ from orbit_sdk.limits import BATCH_ITEMS_MAX, BATCH_ITEMS_MIN
 from orbit_sdk.models.tasks import Receipt, SubmitTask
 from orbit_sdk.states import BatchStatus
 
-ENQUEUED_HEADER = "Orbit-Enqueued"
-FROM_ACCEPTANCE_HEADER = "Orbit-From-Acceptance"
+ENQUEUED_HEADER = "Orbit-Enqueued"  # the current time, then each item's `enqueued_at`, in microseconds since the epoch
+FROM_ACCEPTANCE_HEADER = "Orbit-From-Acceptance"  # the indexes of the items that have `from_acceptance`
 
 
 @dataclass(frozen=True)
@@ -98,6 +98,7 @@ def batch_headers(items: Sequence[BatchItem]) -> dict[str, str]:
     return headers
 
 
+# The error code that an item with this status must have. With any other status, every code is valid.
 _CODE_OF_STATUS = {BatchStatus.UNKNOWN: "UNAVAILABLE", BatchStatus.NOT_ATTEMPTED: "BATCH_STOPPED"}
 
 
@@ -145,6 +146,7 @@ def read_batch(
 def _result(item: _Item, *, replay: bool) -> BatchItemResult:
     """Verify that the item has the receipt or the error that its status requires, and convert it."""
     has_receipt, has_error = item.receipt is not None, item.error is not None
+    # An item has exactly one of the two, and that is the receipt if and only if the item was accepted.
     if has_receipt == has_error or has_receipt != (item.status is BatchStatus.ACCEPTED):
         raise UnverifiableResponse(f"the fields of item {item.index} do not match the status {item.status}")
     if item.error is not None and item.error.code != _CODE_OF_STATUS.get(item.status, item.error.code):

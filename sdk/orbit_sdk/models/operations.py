@@ -1,4 +1,9 @@
-"""Operation intents of the lifecycle app."""
+"""Operation intents of the lifecycle app.
+
+The lifecycle app manages downloads that an external service, the *upstream*, prepares. An *operation* is the request
+for one item, which must not be repeated, and its *intent* is the record that Orbit stores before making it. `gid` is
+the item's number in the upstream.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field

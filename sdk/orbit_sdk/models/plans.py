@@ -1,4 +1,7 @@
-"""Plans: schedules that submit tasks automatically, like Celery beat entries."""
+"""Plans: schedules that submit tasks automatically, like Celery beat entries.
+
+A *firing* is one time at which a plan was due. Each change of a plan's definition creates a *version*.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -20,7 +20,7 @@ def checked_tags(value: object, name: str = "tags") -> tuple[str, ...]:
     tags = tuple(dict.fromkeys(checked_name(tag, f"{name}[{index}]") for index, tag in enumerate(value)))
     if len(tags) > TAGS_MAX:
         raise ConfigError(f"{name} must have at most {TAGS_MAX} different tags, not {len(tags)}")
-    # The order of a set differs between processes, which would declare different schedules.
+    # The order of a set differs between processes. Unsorted, the same code would declare a different schedule in each.
     return tuple(sorted(tags)) if isinstance(value, set | frozenset) else tags
 
 
@@ -29,6 +29,7 @@ def tags_json(value: object, *, place: str) -> list[str] | None:
     try:
         return list(checked_tags(value)) or None
     except ConfigError as error:
+        # The message begins with the field, such as `tags[2]`.
         field, _, reason = str(error).partition(" ")
         raise InvalidRequest(f"{place}.{field}", reason) from None
 

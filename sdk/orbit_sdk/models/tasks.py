@@ -85,7 +85,8 @@ class SubmitTask:
     counted from the call, even through an outbox. `attempt_timeout_ms` limits each attempt.
 
     `fairness_key` names the customer or other group for which the task runs; the keys of a queue share its slots. With
-    `debounce`, only the last task of a burst runs. It is not allowed in a plan, or with `available_at` or `delay_ms`.
+    `debounce`, only the last of several tasks with one debounce key runs. It is not allowed in a plan, or with
+    `available_at` or `delay_ms`.
 
     While a task with the same queue, handler and `unique_key` is unfinished, Orbit returns that task and creates none.
     `unique_key` is not allowed with `debounce` or a parent.

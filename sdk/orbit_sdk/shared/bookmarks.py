@@ -2,6 +2,8 @@
 
 A bookmark is the place in an index range where its live rows began when they were last looked for. There are bookmarks
 only on PostgreSQL, and only while a snapshot is old.
+
+A *place* is a position in the index, in whatever form the caller's `find` returns it.
 """
 
 import time
@@ -14,11 +16,12 @@ Place = TypeVar("Place")
 
 CHECK_SECONDS: Final = 10.0  # between two searches for an old snapshot
 UNUSED_SECONDS: Final = 60.0  # after which a bookmark is dropped
-_CHECKS_UNTIL_OLD: Final = 2
-_TRANSACTIONS_MIN: Final = 100  # Fewer leave too few dead rows to matter.
+_CHECKS_UNTIL_OLD: Final = 2  # A snapshot can be old if it already existed this many checks ago.
+_TRANSACTIONS_MIN: Final = 100  # If fewer have begun since a snapshot, it keeps too few dead rows to matter.
 
-# The next transaction ID, and the age of the oldest one that anything in this database needs. This statement's own
-# snapshot covers the writers in all databases. A standby's session has no database.
+# Returns the next transaction ID, and the age (in transactions) of the oldest ID that a session or a replication slot
+# still needs. Writers in other databases count too, but need no clause: they hold back this statement's own snapshot.
+# `datname IS NULL` includes the sessions of PostgreSQL's standby servers, which have no database.
 _HORIZON: Final = """
     SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint, GREATEST(
         (SELECT MAX(age(backend_xmin)) FROM pg_stat_activity WHERE (datname IS NULL OR datname = current_database())
@@ -41,13 +44,14 @@ class Bookmarks:
         self.has_old_snapshot = False
         self._query = query
         self._bookmarks: dict[Hashable, _Bookmark[Any]] = {}
-        self._next_ids: deque[int] = deque(maxlen=_CHECKS_UNTIL_OLD + 1)  # as of the last checks
+        self._next_ids: deque[int] = deque(maxlen=_CHECKS_UNTIL_OLD + 1)  # the next transaction ID at each recent check
         self._check_at = 0.0
 
     def place(self, name: Hashable, find: Callable[[Place | None], Place]) -> Place | None:
         """Return where a read of the range `name` may start, or None for the beginning. Sends no statement.
 
-        Each `refresh` calls `find` with the previous place, which also reveals the rows that were committed below it.
+        Each `refresh` calls `find` with the previous place, and stores the place that it returns. A row that is
+        committed below a bookmark stays hidden until then.
         """
         if not self.has_old_snapshot:
             return None
@@ -56,7 +60,7 @@ class Bookmarks:
         return bookmark.place
 
     def refresh(self) -> None:
-        """Find every place again. After an error there is none, because an outdated one could hide rows."""
+        """Find every place again. An error drops all bookmarks, because an outdated one could hide rows."""
         try:
             if time.monotonic() >= self._check_at:
                 self.check_snapshots()

@@ -30,11 +30,15 @@ def call_digest(submission: Mapping[str, object], payload: Mapping[str, str]) ->
     """
     call = [submission.get(name) for name in _CALL] + [payload.get(name) for name in ("args", "kwargs", "typed")]
     options = {name: submission.get(name) for name in OPTIONS}
-    options["priority"] = payload.get("priority", options["priority"])  # One Django priority can have several levels.
-    if is_derived(options["unique_key"]):  # Releases can derive different keys from the same arguments.
+    # A Django task's payload has its priority as the project wrote it. That one is compared, because the same Django
+    # priority can be converted to different priorities of Orbit.
+    options["priority"] = payload.get("priority", options["priority"])
+    # `unique=True` derives the key from the arguments, and releases can differ in how. So only the fact that it is
+    # derived counts.
+    if is_derived(options["unique_key"]):
         options["unique_key"] = True
-    # Only a task in a sequence has the last hash. With it, the digest fills its column of 128 characters, so the two
-    # options of a sequence must share it.
+    # The hash for `sequence_key` comes last, and only a task in a sequence has it. It brings the digest to the 128
+    # characters of its column, so `sequence_on_failure` has no room for a hash of its own, and is included in this one.
     sequence_key = options.pop("sequence_key")
     if sequence_key is not None:
         options["sequence_key"] = [sequence_key, submission.get("sequence_on_failure") == "continue"]

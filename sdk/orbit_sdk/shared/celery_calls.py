@@ -3,6 +3,8 @@
 A Celery caller hides arguments by giving its own descriptions of them, `argsrepr` and `kwargsrepr`. Orbit then shows
 only those. `contrib/celery/messages.py` has the payload's shapes. An encoded body is never decoded, because it may be a
 pickle.
+
+A *signature* is Celery's serialized call of a task, which can be an argument of another call.
 """
 
 import json
@@ -32,12 +34,15 @@ def celery_call(payload: str) -> CeleryCall | None:
     if '"celery"' not in payload:
         return None
     try:
+        # Numbers stay text, so that they keep their digits for the comparison in `_may_hide`.
         document = json.loads(payload, parse_int=str, parse_float=str)
     except ValueError:
         return None
     match document:
+        # The usual shape: the payload contains the message, with its headers.
         case {"celery": {"reference": str(), "headers": dict(headers)} as envelope}:
             is_hidden = envelope["hidden"] if "hidden" in envelope else _may_hide(document, headers)
+        # The message was too large for Orbit or not valid there. The payload has only its ID and descriptions.
         case {"celery": {"reference": str(), "id": _} as headers}:
             is_hidden = False
         case _:
@@ -64,7 +69,7 @@ def shown_payload(payload: str) -> str:
 def _may_hide(document: dict[str, Any], headers: dict[str, Any]) -> bool:
     """Guess whether a payload of release 1.6.0, which has no `hidden` flag, has hidden arguments.
 
-    It counts as open only if its descriptions contain every key and value of the arguments.
+    It counts as hiding nothing only if its descriptions contain every key and value of the arguments.
     """
     if "args" not in document or has_hiding_signature(document):
         return True

@@ -1,11 +1,15 @@
-"""Counts a task's children by outcome, for the server and for a project that reads Orbit's tables."""
+"""Counts a task's children by outcome, for the server and for a project that reads Orbit's tables.
+
+A *replay* is a new task that repeats an ended one, its *original*. The columns `replayed_from` and `replayed_as` link
+the two.
+"""
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 _IDS_PER_QUERY = 500
-Select = Callable[[str, Sequence[str]], Iterable[Iterable[Any]]]
+Select = Callable[[str, Sequence[str]], Iterable[Iterable[Any]]]  # runs SQL with parameters, and returns the rows
 
 
 def with_continued_originals(select: Select, task_id: str, *, table_prefix: str = "") -> list[str]:
@@ -25,7 +29,8 @@ def with_continued_originals(select: Select, task_id: str, *, table_prefix: str 
 def count_children(select: Select, task_id: str, *, table_prefix: str = "") -> dict[str, int]:
     """Count the direct children, each in the state of its latest replay. `select` runs a query with its parameters.
 
-    A replay is linked to the parent only if that was unfinished, so replays are found through their originals.
+    A child's replay is linked to the parent only if the parent was still unfinished. The links to replays are therefore
+    skipped, and every replay is found through its original.
     """
     columns = "t.state, t.replayed_as, COUNT(*)"
     tasks = f"{table_prefix}orbit_task t"

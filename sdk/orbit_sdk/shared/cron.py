@@ -46,6 +46,7 @@ def times_after(expression: str, moment: datetime) -> Iterator[datetime]:
         return iter(CronSim(fields, moment))
     except CronSimError:
         minute, hour, day, month, weekday = fields.split()
+        # If a weekday is given too, cron matches either the day or the weekday. Otherwise the error stands.
         if weekday.startswith("*"):
             raise
         # cronsim before 2.8 refuses a day that the month lacks, although the weekday alone is enough for a match.
@@ -115,6 +116,7 @@ def _unwrapped(term: str, names: Sequence[str], lowest: int) -> str:
         return term
     numbers = {name[:3]: number for number, name in enumerate(names, lowest)}
     first, last = (int(end) if end.isdecimal() else numbers.get(end) for end in (match["first"], match["last"]))
+    # Only a valid range whose end is below its start wraps. The upper bound also admits 7 as a weekday, for Sunday.
     if first is None or last is None or not lowest <= last < first <= len(names):
         return term
     values = range(first, last + len(names) + 1, int(match["step"] or 1))

@@ -1,9 +1,11 @@
 """Reads the errors of database drivers, and the errors of Django that wrap them, without importing either."""
 
-# libpq gives no SQLSTATE for a failure to connect.
+# PostgreSQL's refusals are recognized by their text, because libpq gives no SQLSTATE for a failure to connect.
 _LOGIN_REFUSED_TEXTS = ("authentication failed", "is not permitted to log in")
+# The error numbers of MariaDB and MySQL for denied access (the first three), an expired password and a locked account.
 _LOGIN_REFUSED_CODES = (1044, 1045, 1698, 1862, 3118, 4151)
-REFUSED_LOGIN_SECONDS_MAX = 10.0  # A service then exits, so that it is restarted with fresh settings.
+# When its logins have been refused for this long, a service exits, so that it is restarted with fresh settings.
+REFUSED_LOGIN_SECONDS_MAX = 10.0
 
 
 def code_of(error: BaseException) -> int | str | None:

@@ -20,9 +20,10 @@ class ExitTimer:
         threading.Thread(target=self._run, name="orbit-exit", daemon=True).start()
 
     def start(self, seconds: float) -> None:
+        """Begin the countdown. Only the first call has an effect."""
         self._seconds.put(seconds)
 
     def _run(self) -> None:
-        time.sleep(self._seconds.get())
+        time.sleep(self._seconds.get())  # `get` blocks until `start` is called.
         self._before_exit()
         os._exit(self._status)

@@ -5,6 +5,9 @@ digests of the secret *keys* of the program that uses it. A failover changes the
 key. Only both at once, or another place or PostgreSQL cluster, mean a copy.
 
 The SDK applies this to the project's database and the server to Orbit's, so it needs nothing but a Django connection.
+
+In this module, "server" always means the database server. A *cluster* is one PostgreSQL installation with its standbys,
+which share a system identifier.
 """
 
 import hmac
@@ -38,10 +41,10 @@ class Connection(Protocol):
 class Fingerprint:
     """What identifies a database. Each list has alternatives: two lists match if they have one member in common."""
 
-    places: list[str]  # what every replica has in common
-    servers: list[str]
+    places: list[str]  # such as the database's name or a table's object ID, which every replica has too
+    servers: list[str]  # descriptions of the running database server, which a failover changes
     keys: list[str] = field(default_factory=list)  # digests
-    clusters: dict[str, str] = field(default_factory=dict)  # by major version, because pg_upgrade starts a new one
+    clusters: dict[str, str] = field(default_factory=dict)  # IDs by major version, because pg_upgrade changes the ID
 
     @classmethod
     def from_json(cls, text: str) -> Self:
@@ -78,7 +81,8 @@ class Fingerprint:
         """
         servers, keys = _appended(stored.servers, self.servers), _appended(stored.keys, self.keys)
         known = replace(stored, servers=servers, keys=keys, clusters=stored.clusters | self.clusters)
-        # Containers can mount one file at different paths, and must not keep overwriting each other's places.
+        # The places are replaced only if something else has changed. Containers can mount one SQLite file at different
+        # paths, and would otherwise keep overwriting each other's places.
         return stored if known == stored else replace(known, places=self.places)
 
 
@@ -103,11 +107,15 @@ def _postgresql(connection: Connection, table: str) -> Fingerprint:
         " FROM pg_database WHERE datname = current_database()",
         table,
     )
-    clusters = {"neon": str(branch)} if branch else {}  # Neon's branches share a system identifier.
+    # The hosted service Neon can copy a database as a "branch". Branches share a system identifier, so the branch's own
+    # ID counts as a cluster too.
+    clusters = {"neon": str(branch)} if branch else {}
     if may_read_cluster:
         clusters[str(version)] = str(_row(connection, "SELECT system_identifier FROM pg_control_system()")[0])
-    # A server has no name of its own. An address alone proves nothing: `localhost` or `db` exists everywhere.
-    # Its statistics survive a clean restart, but are reset when a base backup or a snapshot starts.
+    # A PostgreSQL server has no name, so it is described in two ways, of which one must match. The first is its start
+    # time. The second survives a clean restart: its address, with the time at which its statistics were last reset.
+    # An address alone proves nothing, because `localhost` or `db` exists everywhere. But a server that starts from a
+    # base backup or a snapshot resets its statistics.
     servers = [f"started {started_at}", f"{_address(connection)} reaches {instance}"]
     return Fingerprint([f"{table_id} in {database_id}", f"{table_id} in {name}"], servers, clusters=clusters)
 

@@ -27,6 +27,7 @@ def has_receivers(name: str) -> bool:
 
 def _signals(name: str) -> Iterator[Signal]:
     """Yield the signal with this name, and the backport's too if the project has imported both libraries."""
+    # `compat` has the signals of the package in use, `compat.package`: `django.tasks` or its backport.
     yield getattr(compat, name)
     backport_signals = sys.modules.get(f"{compat.BACKPORT}.signals")
     if compat.package != compat.BACKPORT and backport_signals is not None:
@@ -46,6 +47,8 @@ def _send_robust(signal: Signal, sender: type, task_result: compat.TaskResult) -
         for alias in aliases:
             savepoints.enter_context(transaction.atomic(using=alias))
         responses = signal.send_robust(sender, task_result=task_result)
+        # `send_robust` returns a receiver's exception instead of raising it, so the savepoints need an explicit
+        # rollback.
         if any(isinstance(response, DatabaseError) for _, response in responses):
             for alias in aliases:
                 transaction.set_rollback(True, using=alias)

@@ -19,10 +19,10 @@ from orbit_sdk.contrib.django.results.result import OrbitTaskResult
 from orbit_sdk.tasks.batches import Calls
 from orbit_sdk.worker.handling.context import Context
 
-P = ParamSpec("P")
-R = TypeVar("R")
+P = ParamSpec("P")  # the parameters of a task's function, without the context
+R = TypeVar("R")  # its return value
 R_co = TypeVar("R_co", covariant=True)
-C = TypeVar("C")
+C = TypeVar("C")  # its context parameter
 
 
 class TaskError(Protocol):
@@ -98,6 +98,8 @@ class TaskContext(Context, OrbitTaskContext):
 
 
 class Decorator(Protocol):
+    """What `@task(...)` returns. For an async function, the task's result is the awaited value."""
+
     @overload
     def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> Task[P, R]: ...
     @overload
@@ -105,6 +107,8 @@ class Decorator(Protocol):
 
 
 class ContextDecorator(Protocol):
+    """What `@task(takes_context=True)` returns. The function's first parameter is not passed to `enqueue`."""
+
     @overload
     def __call__(self, function: Callable[Concatenate[C, P], Coroutine[Any, Any, R]], /) -> ContextTask[C, P, R]: ...
     @overload

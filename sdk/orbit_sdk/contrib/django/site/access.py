@@ -9,6 +9,7 @@ from django.urls import NoReverseMatch, get_script_prefix, is_valid_path, revers
 
 from orbit_sdk.shared.logins import Role
 
+# From the lowest role to the highest.
 PERMISSIONS = {
     Role.VIEWER: "orbit_outbox.view_orbit",
     Role.OPERATOR: "orbit_outbox.operate_orbit",
@@ -32,7 +33,7 @@ def login_url() -> str | None:
     if settings.LOGIN_URL != global_settings.LOGIN_URL:
         return resolve_url(settings.LOGIN_URL)
     match = is_valid_path(str(global_settings.LOGIN_URL))
-    # A match that captures something is the catch-all pattern of a CMS.
+    # A pattern that captures part of this path is no login page, but a catch-all such as that of a CMS.
     if match and not match.args and not match.captured_kwargs:  # type: ignore[attr-defined]  # missing in the stubs
         return get_script_prefix() + global_settings.LOGIN_URL.lstrip("/")
     for name in ("login", "account_login", "admin:login"):

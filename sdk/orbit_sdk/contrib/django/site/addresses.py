@@ -42,6 +42,7 @@ def _is_trusted_origin(origin: SplitResult) -> bool:
 
 
 def _is_trusted_referer(referer: SplitResult, request: HttpRequest) -> bool:
+    """Return whether an HTTPS referer is on a trusted origin's host, or within the domain of the CSRF cookie."""
     hosts = [urlsplit(trusted).netloc.lstrip("*") for trusted in settings.CSRF_TRUSTED_ORIGINS]
     domain = settings.SESSION_COOKIE_DOMAIN if settings.CSRF_USE_SESSIONS else settings.CSRF_COOKIE_DOMAIN
     if domain:

@@ -17,9 +17,10 @@ def check_links(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
         return
     for alias, backend in orbit_backends().items():
         try:
+            # The advice names the settings that the links still need. It is empty if they need none.
             advice = advice_for_links(backend.options, alias)
         except ConfigError:
-            continue  # E020 reports it.
+            continue  # The options are invalid, which the system check E020 reports.
         if advice:
             problem = "the mail to ADMINS cannot link to Orbit's admin site in this project."
             yield Warning(f"TASKS[{alias!r}]: {problem}", hint=advice, id="orbit_sdk.W032")

@@ -1,6 +1,8 @@
 """Converts the browser's request for Orbit's server, and the server's reply for the browser, for `views.py`.
 
 Only the headers and cookies that are listed here pass between the two.
+
+A *node* is one of Orbit's servers, and "the site" is the admin site that it serves.
 """
 
 from collections.abc import AsyncIterator, Iterator
@@ -44,7 +46,8 @@ def node_request(request: HttpRequest, path: str) -> tuple[Request, dict[str, st
     if request.method != "POST":
         body = b""
     elif request.content_type == "multipart/form-data":
-        # Such a body is gone once a middleware has read `request.POST`. The site has no file uploads.
+        # A multipart body cannot be read again once a middleware has read `request.POST`, so the fields are encoded
+        # anew. That loses nothing, because the site has no file uploads.
         body, headers["Content-Type"] = request.POST.urlencode().encode(), "application/x-www-form-urlencoded"
     else:
         body = request.body
@@ -64,10 +67,12 @@ def browser_response(request: HttpRequest, reply: Reply, prefix: str) -> HttpRes
     headers = {name: source.headers[name] for name in RESPONSE_HEADERS if name in source.headers}
     response: HttpResponseBase
     if reply.body is None:
-        # Django reads the whole of an iterator of the wrong kind into memory.
+        # A reply without a body is a download, which is streamed. That takes an async iterator under ASGI and a sync
+        # one under WSGI: given the other kind, Django reads all of it into memory.
         download = _AsyncDownload(source) if isinstance(request, ASGIRequest) else _SyncDownload(source)
         if isinstance(download, _AsyncDownload):
-            # Django 5.2's GZipMiddleware would compress each chunk separately, and browsers keep only the first.
+            # This header turns GZipMiddleware off. In Django 5.2, it would compress each chunk of an async stream
+            # separately, and browsers keep only the first.
             headers["Content-Encoding"] = "identity"
         response = StreamingHttpResponse(download, status=source.status_code, headers=headers)
     else:

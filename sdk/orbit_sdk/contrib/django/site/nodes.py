@@ -1,6 +1,7 @@
 """Sends a request for the admin site to the first server that accepts it, or explains why none does.
 
 `views.py` calls `send`. A header, signed with the project's login key, tells the server who the user is.
+A *node* is one server. It is represented by `Credentials`, of which only the URL and the proxy setting are used.
 """
 
 import ssl
@@ -82,6 +83,7 @@ def _nodes_and_keys(alias: str | None) -> tuple[list[Credentials], list[str]]:
         if backends:
             main_alias = next(iter(backends))
             options = backends[alias or main_alias].options
+        # With the option NODE, the project can have several servers. Without it, the credentials name a single URL.
         node = node_options(options)
         nodes = [find_credentials(options)] if node is None else [node.credentials(url) for url in node_urls(node)]
         return nodes, login_keys(options)
@@ -92,6 +94,7 @@ def _nodes_and_keys(alias: str | None) -> tuple[list[Credentials], list[str]]:
 
 
 def _send_to(node: Credentials, request: Request, headers: dict[str, str], deadline: float) -> Reply:
+    """Send the request to one server. `deadline` is a monotonic time. Raises Unavailable or BadRequest."""
     try:
         url = httpx2.URL(node.url + quote(request.path) + (f"?{request.query}" if request.query else ""))
     except httpx2.InvalidURL as error:
@@ -104,7 +107,8 @@ def _send_to(node: Credentials, request: Request, headers: dict[str, str], deadl
     outgoing = httpx2.Request(
         request.method, url, headers=headers, content=request.body, extensions={"timeout": timeout.as_dict()}
     )
-    # The connection closes with its response. A kept one could be shared with a fork, or be closed during a POST.
+    # No connection is kept alive. A forked process could inherit an idle one, and the server could close it just as a
+    # POST is sent, whose outcome would then be unknown.
     transport = httpx2.HTTPTransport(
         proxy=proxy,
         verify=_tls_context(url.scheme),
@@ -116,7 +120,7 @@ def _send_to(node: Credentials, request: Request, headers: dict[str, str], deadl
         reason = _("No node can be reached. Start your worker or the server, and check NODE or URL in TASKS.")
         raise Unavailable(reason, f"{address}: {error}") from error
     except httpx2.RequestError as error:
-        raise Unavailable(_failure(), f"{address}: {error}", may_have_run=True) from error
+        raise Unavailable(_general_advice(), f"{address}: {error}", may_have_run=True) from error
 
 
 @cache
@@ -127,6 +131,7 @@ def _tls_context(scheme: str) -> ssl.SSLContext:
 
 def _receive(response: httpx2.Response, request: Request, address: str, deadline: float) -> Reply:
     """Read the response, unless it is a download. Raises Unavailable if the server did not accept the login."""
+    # The header RESULT_HEADER has the server's verdict on the signed login: ACCEPTED, or a `Refusal`.
     status, result = response.status_code, response.headers.get(RESULT_HEADER, "")
     is_static = request.path.startswith("/static/")
     is_served_file = is_static and status in (200, 304)  # Static files need no login.
@@ -170,8 +175,8 @@ def _explain(status: int, result: str) -> str:
         return _("The node does not serve this page. Check that it has the “admin” role.")
     if status in (413, 414, 431):
         return _("The request is too large for the node.")
-    return _failure()
+    return _general_advice()
 
 
-def _failure() -> str:
+def _general_advice() -> str:
     return _("The node could not answer. Try again, and check its log if the problem continues.")

@@ -28,7 +28,7 @@ PART_SIZE = 5_000
 STATE = "state__exact"
 BEFORE = "_before"  # The part ends before this ID.
 EVERYTHING = "_everything"  # The user has asked for the whole outbox, however long that takes.
-INSIDE_KEYS = "_inside"  # This search term also matches parts of keys. A new term does not inherit that.
+INSIDE_KEYS = "_inside"  # The term to look for inside keys too. It has no effect once the search term differs.
 SHOWN_FROM = "_shown_from"  # The first ID of the part that was shown, so that new entries do not shift an action.
 
 
@@ -45,7 +45,7 @@ class Scope:
 
     kind: Kind
     condition: Q
-    first_id: int | None = None  # of a part, if there are older entries
+    first_id: int | None = None  # the lowest ID of a part; None for other scopes, or if no entry is older
 
 
 class OutboxChangeList(ChangeList):
@@ -57,6 +57,7 @@ class OutboxChangeList(ChangeList):
         super().__init__(request, *args, **kwargs)
 
     def get_filters_params(self, params: Any = None) -> Any:
+        """Return the parameters that are filters. Django would mistake this module's own for field lookups."""
         lookups = super().get_filters_params(params)
         return {name: value for name, value in lookups.items() if name not in (BEFORE, EVERYTHING, INSIDE_KEYS)}
 
@@ -66,8 +67,8 @@ class OutboxChangeList(ChangeList):
         if selected:
             return entries.filter(pk__in=selected)
         if self.scope.kind is Kind.STATE:
-            # To avoid a sort, the database might read the whole table in the order of its primary key. It cannot do
-            # that for an expression.
+            # To avoid a sort, the database might read the whole table in the order of its primary key, and not use the
+            # index of states. Ordering by `pk + 0` gives the same order, and rules that plan out.
             unindexed = {"-id": (F("pk") + 0).desc(), "-pk": (F("pk") + 0).desc()}
             entries = entries.order_by(*(unindexed.get(str(column), column) for column in entries.query.order_by))
         return entries.filter(self.scope.condition)
@@ -122,6 +123,7 @@ class OutboxChangeList(ChangeList):
 
     @cached_property
     def _matches_in_any_state(self) -> QuerySet[OutboxEntry]:
+        # The second argument lists the filter parameters that Django leaves out.
         entries: QuerySet[OutboxEntry] = super().get_queryset(self._request, [STATE, "state__isnull"])
         return entries
 
@@ -131,6 +133,7 @@ class OutboxChangeList(ChangeList):
             return Scope(Kind.WHOLE, Q())
         if self._exact_matches:
             matches = Q(pk__in=[entry.pk for entry in self._exact_matches])
+            # Other calls that share a matched task cannot be found by index, so the neighboring entries are included.
             return Scope(Kind.EXACT, matches | _near(self._shared_matches))
         if len(states) == 1 and self._size_of(states[0]) <= PART_SIZE:
             return Scope(Kind.STATE, Q(state=states[0]))
@@ -165,6 +168,7 @@ class OutboxChangeList(ChangeList):
         if has_older_entries:
             first_id = last_and_next[0]
             return Scope(Kind.PART, end & Q(pk__gte=first_id), first_id)
+        # No entry is older than this part. If it has no upper end either, it is the whole outbox.
         return Scope(Kind.PART if end else Kind.WHOLE, end)
 
     def _size_of(self, state: str) -> int:
@@ -179,6 +183,7 @@ class StateFilter(ChoicesFieldListFilter):
 
     def get_facet_queryset(self, changelist: Any) -> dict[str, Any]:
         states = [state for state, _label in self.field.flatchoices]
+        # Django looks up the count of each choice under the key "<its position>__c".
         return {f"{number}__c": changelist.count_of(state) for number, state in enumerate(states)}
 
 
@@ -197,6 +202,7 @@ def range_for_shared_calls(entries: Sequence[OutboxEntry], scope: Scope | None) 
 def _near(entries: Iterable[OutboxEntry]) -> Q:
     """Return the condition for the entries that were written shortly before or after these."""
     ranges = [Q(pk__range=(entry.pk - PART_SIZE // 2, entry.pk + PART_SIZE // 2)) for entry in entries]
+    # The first condition matches nothing. Without it, no entries would give an empty Q, which matches everything.
     return Q(Q(pk__in=[]), *ranges, _connector=Q.OR)
 
 
@@ -207,6 +213,7 @@ def _is_small_outbox() -> bool:
 
 def _selected_ids(request: HttpRequest) -> list[int]:
     """Return the entries that the user has ticked for an action. They may have left the scope since."""
+    # Django sets `select_across` if the action is for all matches, and not only for the ticked ones.
     if request.POST.get("select_across", "0") != "0":
         return []
     return [_entry_id(text) for text in request.POST.getlist(ACTION_CHECKBOX_NAME)]

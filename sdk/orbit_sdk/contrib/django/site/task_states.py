@@ -38,16 +38,18 @@ class TaskStatus:
     state: TaskState | None = None  # None if Orbit does not have the task, usually because it was pruned
     attempts: int | None = None
     replayed_as: str | None = None
-    created_by_orbit: bool = False  # It is a replay or a scheduled run, so a call can only have joined it.
+    created_by_orbit: bool = False  # It is a replay or a scheduled run, which the entry's call did not create.
 
 
 def task_statuses(destination: str, entries: Sequence[OutboxEntry]) -> Iterator[TaskStatus]:
     """Yield the status of each task of these sent entries. Raises OrbitError, possibly after some of them."""
     backends = orbit_backends()
-    destination = alias_in(destination)
-    backend = backends.get(destination) if destination else next(iter(backends.values()), None)
-    if destination and backend is None:
-        raise ConfigError(f"{destination!r} is not an OrbitBackend in TASKS")
+    alias = alias_in(destination)  # It is empty for the main backend, which is the first.
+    backend = backends.get(alias) if alias else next(iter(backends.values()), None)
+    if alias and backend is None:
+        raise ConfigError(f"{alias!r} is not an OrbitBackend in TASKS")
+    # `in_memory.orbit` is set while a test uses the in-memory Orbit, which has no tables. `is_derived` means that the
+    # option NODE derives Orbit's database from the project's.
     node = None if backend is None or in_memory.orbit else node_options(backend.options)
     if node is not None and node.is_derived:
         try:
@@ -82,6 +84,7 @@ def _from_api(client: OrbitClient, entries: Sequence[OutboxEntry]) -> Iterator[T
             created_from=min(entry.created_at for entry in entries).astimezone(UTC) - CLOCK_SKEW,
             created_to=max(entry.updated_at for entry in entries).astimezone(UTC) + CLOCK_SKEW,
         )
+        # `page` here and `get` below only describe a request. `client.call` sends it.
         listing = page("/v1/tasks", TaskSummary, PAGE_LIMIT_MAX, query=period)
         for task in client.call(replace(listing, seconds_max=READ_SECONDS)).items:
             if task.task_id in missing:

@@ -31,12 +31,16 @@ _TEMPLATES = Engine(dirs=[str(Path(__file__).parents[1] / "templates")], librari
 
 
 @csrf_exempt  # The server checks its own token, and compares the request's origin with the signed one.
-@login_not_required  # The view redirects, also if LOGIN_URL leads nowhere.
+@login_not_required  # The view handles anonymous users itself, even if LOGIN_URL leads nowhere.
 @sensitive_variables()
 @sensitive_post_parameters()
 @require_http_methods(["GET", "HEAD", "POST"])
 def serve(request: HttpRequest, path: str = "", backend: str | None = None, **captured: object) -> HttpResponseBase:
-    """Answer with the server's `/path`. `backend` is an alias in TASKS, by default the main one."""
+    """Answer with the server's `/path`. `backend` is an alias in TASKS, by default the main one.
+
+    `captured` takes any values that the project's own URL pattern captures. They are ignored.
+    """
+    # Without `django.contrib.auth` and its middleware, the project has no user to vouch for.
     if not has_project_login() or not hasattr(request, "user"):
         return _point_to_server(request)
     if not request.user.is_authenticated:
@@ -45,13 +49,14 @@ def serve(request: HttpRequest, path: str = "", backend: str | None = None, **ca
     if role is None:
         reason = _("You are logged in as %(user)s. Orbit requires an active account with one of these permissions:")
         return _notice(request, 403, _("Access to Orbit denied"), reason % {"user": name}, PERMISSIONS.values())
+    # `address` is the path that the browser asked for. Under ASGI, `request.path` can lack the script prefix.
     address = stripped_prefix(request) + request.path
     if not path:
         return HttpResponseRedirect(quote(address) + "admin/")
     has_dot_segment = not {".", ".."}.isdisjoint(path.split("/"))
     if not path.isprintable() or "\\" in path or has_dot_segment:
         raise Http404
-    prefix = address.removesuffix(path).rstrip("/")
+    prefix = address.removesuffix(path).rstrip("/")  # where the project has mounted the site, such as /orbit
     time_zone = get_current_timezone_name() if settings.TIME_ZONE else "UTC"
     login = Login(str(request.user.pk), name, role, prefix, browser_origin(request), time_zone)
     try:
@@ -62,7 +67,8 @@ def serve(request: HttpRequest, path: str = "", backend: str | None = None, **ca
         return _notice(request, error.status, _("Orbit is unavailable"), error.reason, [error.detail])
 
 
-# A transaction would stay open while the server works, and on SQLite it could block the project's other writers.
+# Exempt `serve` from ATOMIC_REQUESTS in every database. A transaction would stay open while the server works, and on
+# SQLite it could block the project's other writers.
 for _alias in settings.DATABASES:
     transaction.non_atomic_requests(using=_alias)(serve)
 

@@ -1,6 +1,9 @@
 """Mails the project's ADMINS about unknown outcomes, dead letters and refusals.
 
 The server decides when an alert is due and gives it to one worker. It offers the alert again unless it is confirmed.
+
+A *refusal* is an outbox entry or command that Orbit has refused. The server keeps no list of those, so the worker finds
+them in the project's database and supplies the text of that alert.
 """
 
 import logging
@@ -30,7 +33,7 @@ CHECK_SECONDS = 60.0
 # canceled or debounced entries.
 PAUSE_RATIO = 100
 PAUSE_SECONDS_MAX = 600.0
-WAIT_SECONDS = 10.0
+WAIT_SECONDS = 10.0  # for one mail to be sent, before the check goes on without it
 SENDERS_MAX = 10  # While so many mails are still being sent, no further alert is claimed.
 
 
@@ -49,20 +52,23 @@ class AdminMail:
     """
 
     def __init__(self, client: OrbitClient, options: Mapping[str, object], alias: str | None = None) -> None:
+        # `site_url` is what precedes `/admin/` in links. It is only a path if the project's host is not known.
         self.site_url = links.site_url(options, alias) or client.credentials.url
         self._client = client
-        self._has_given_url = bool(links.given_site_url(options))
+        self._has_given_url = bool(links.given_site_url(options))  # whether the project sets ORBIT_SITE_URL
         self._outbox_url = links.outbox_url(options, alias)
-        self._link_advice = links.advice_for_links(options, alias)
+        self._link_advice = links.advice_for_links(options, alias)  # the settings that links still need, if any
         self._destination = destination_of(alias)
         self._senders: list[_Sender] = []
         self._has_warned = False
 
     def run(self, stopping: threading.Event) -> None:
+        """Mail dead letters and refusals until `stopping` is set. Other jobs call `send_next` for unknown outcomes."""
         poll(stopping, self.send_failures, "mail ADMINS about failed tasks")
 
     def send_next(self) -> None:
         """Send one alert about unknown outcomes, if one is due. Raises OrbitError."""
+        # A request without `kind` asks for unknown outcomes.
         for alert in self._claim({}, "unknown outcomes"):
             self._send(alert, "Check whether the work took effect, then record your decision:", self._link_of(alert))
 
@@ -114,6 +120,7 @@ class AdminMail:
 
     def _send(self, alert: _Alert, advice: str, link: str) -> None:
         """Start to mail an alert, and wait up to WAIT_SECONDS. A slower mail is confirmed at a later check."""
+        # The advice applies only to a link into the site, and not to a command or to a URL that the server supplied.
         link_advice = self._link_advice if link.startswith(("/", self.site_url)) else ""
         paragraphs = (f"{alert.subject}.", alert.text, link_advice, f"{advice}\n{link}\n")
         sender = _Sender(alert, "\n\n".join(filter(None, paragraphs)))

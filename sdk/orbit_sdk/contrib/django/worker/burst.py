@@ -21,8 +21,9 @@ from orbit_sdk.shared.outbox import erasures, schedules
 from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 
 T = TypeVar("T")
-TURN_SECONDS = 2.0  # After so long, a call of `send` begins no further round.
-# `send` waits for the entries that become due within this time, and gives up so long after the last one was due.
+SEND_SECONDS = 2.0  # After so long, a call of `send` begins no further round.
+# A relay postpones an entry that it cannot send yet. `send` waits for the entries that become due within this time. If
+# some are still unsent this long after the last one was due, it gives up.
 POSTPONED_MAX = timedelta(seconds=2 * LONGEST_DELAY_SECONDS)
 
 
@@ -37,8 +38,10 @@ class BurstOutbox:
         self._relay = relay
         entries = OutboxEntry.objects.using(database())
         self._pending = entries.filter(destination=destination_of(alias), state=OutboxState.PENDING)
+        # A command waits until its entry is sent, unless the entry was canceled, which these three error codes mean.
         unsent = entries.exclude(state=OutboxState.SENT).exclude(error_code__in=(CANCELING, CANCELED, CANCEL_REFUSED))
         is_deliverable = Q(~Exists(unsent.filter(pk=OuterRef("entry_id"))), state=OutboxState.PENDING)
+        # A change of a schedule is stored with the state of erasures (DEFERRED), which older relays ignore.
         is_schedule_change = Q(state=erasures.STATE, action=schedules.ACTION)
         self._commands = OutboxCommand.objects.using(database()).filter(
             is_deliverable | is_schedule_change, destination=destination_of(alias)
@@ -51,7 +54,8 @@ class BurstOutbox:
         `has_tasks` says that tasks remain to be run. Raises OrbitError if something stays unsent for too long.
         """
         made_progress = False
-        ends_at = time.monotonic() + TURN_SECONDS
+        ends_at = time.monotonic() + SEND_SECONDS
+        # `catch_up` does one round of the relay, and returns whether that sent or pruned anything.
         while time.monotonic() < ends_at and self._relay.catch_up():
             made_progress = True
         if made_progress or has_tasks:
@@ -70,7 +74,7 @@ class BurstOutbox:
 
 def with_database(function: Callable[..., T], *args: object) -> T:
     """Call a function that uses the project's database. Raises OrbitError if that database fails."""
-    guard_connections()
+    guard_connections()  # This lets `own_statements` limit the time of each statement in its block.
     try:
         with own_statements():
             return function(*args)

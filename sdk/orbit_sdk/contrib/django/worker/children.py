@@ -22,13 +22,16 @@ def _submission(
     task: DjangoTask, args: Sequence[Any], kwargs: Mapping[str, Any], publisher: ChildPublisher
 ) -> SubmitTask:
     """Build the submission of a child. A task with the default priority inherits its parent's."""
+    # The result is built only because that converts the arguments as `enqueue()` does. It therefore needs no ID.
     converted = building.new_result(task, "", args=args, kwargs=kwargs, alias=task.backend)
     submissions.check_arguments(task, task.get_backend(), converted.args, converted.kwargs)
     call = Call(converted.args, converted.kwargs, task.priority)
     submission = submissions.submission_of(task, call, publisher.policy)
-    publisher.create_missing_queues()
+    publisher.create_missing_queues()  # From now on, the publisher creates a child's queue if that does not exist.
     return submission if task.priority else replace(submission, priority=None)
 
 
+# The worker calls these two generic functions to submit a child and to convert its stored result. Importing this module
+# adds their implementations for Django tasks.
 submission_of_child.register(compat.Task, _submission)
 result_of_child.register(compat.Task, lambda task, result: types_of(task).result(result))

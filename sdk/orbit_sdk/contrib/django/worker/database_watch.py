@@ -1,4 +1,7 @@
-"""Ends a service whose settings no longer lead to a usable database, so that it is restarted with fresh ones."""
+"""Ends a service whose settings no longer lead to a usable database, so that it is restarted with fresh ones.
+
+The *service* is the command `manage.py orbit` or `manage.py orbit_outbox_relay`. It ends when a job raises JobFailed.
+"""
 
 import threading
 import time
@@ -14,8 +17,8 @@ from orbit_sdk.worker.databases import drivers
 from orbit_sdk.worker.databases.guard import guard_of, last_failure, own_statements
 from orbit_sdk.worker.running.background import JobFailed
 
-PAUSE_SECONDS = 2.0
-ROUTINE_SECONDS = 60.0
+PAUSE_SECONDS = 2.0  # between two looks for trouble, and between two tries to connect
+ROUTINE_SECONDS = 60.0  # between two tries without any sign of trouble, under `is_routine`
 OUTAGE_SECONDS_MAX = 300.0  # longer than a failover, which a restart would not shorten
 
 
@@ -41,13 +44,16 @@ class DatabaseWatch:
         """Watch the database until `stopping` is set. Raises JobFailed if it stays unusable."""
         while not stopping.wait(PAUSE_SECONDS):
             is_due = self._is_routine and time.monotonic() - self._worked_at >= ROUTINE_SECONDS
+            # `last_failure` is the monotonic time at which any thread last failed to connect, or found its connection
+            # useless.
             if is_due or last_failure(self._alias) >= self._worked_at:
                 self._await_recovery(stopping)
                 self._worked_at = time.monotonic()
 
     def _await_recovery(self, stopping: threading.Event) -> None:
         """Return when the database is usable. Raises JobFailed once a problem has lasted for its limit."""
-        # Each limit has its own start. Otherwise one refused login late in an outage would exceed its shorter limit.
+        # When a problem was first seen, by its `seconds_max`. With a single start time, one refused login late in an
+        # outage would at once exceed the shorter limit for logins.
         first_seen: dict[float, float] = {}
         while True:
             problem = self._find_problem()
@@ -62,18 +68,20 @@ class DatabaseWatch:
     def _find_problem(self) -> _Problem | None:
         """Try a new connection. Return None if it works, or if a restart would not help."""
         connection = connections[self._alias]  # Only this thread uses the object.
+        # A guard enforces time limits on a connection. Backends that need none, such as SQLite, are not watched.
         if guard_of(connection) is None:
             return None
-        # A pool hides the reason of a failure, and may just be exhausted.
+        # Connect without the pool, which hides the reason of a failure, and may just be exhausted.
         options = {name: value for name, value in connection.settings_dict["OPTIONS"].items() if name != "pool"}
         connection.settings_dict = {**connection.settings_dict, "OPTIONS": options}
         try:
-            with own_statements(), closing(connection):
+            with own_statements(), closing(connection):  # `own_statements` limits the time of each statement.
                 connection.ensure_connection()
                 with connection.wrap_database_errors:
                     is_read_only = drivers.is_read_only(connection.connection, connection.vendor)
         except DatabaseError as error:
-            if drivers.has_no_free_connection(error):  # A restart would only give up those that the service has.
+            # The database is at its limit of connections. A restart would only give up those that the service has.
+            if drivers.has_no_free_connection(error):
                 return None
             seconds_max = REFUSED_LOGIN_SECONDS_MAX if refuses_login(error) else OUTAGE_SECONDS_MAX
             return _Problem(str(error).strip(), seconds_max)

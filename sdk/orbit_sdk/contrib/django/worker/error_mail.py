@@ -30,6 +30,7 @@ def without_error_mail(backend: DjangoBackend, result: OrbitTaskResult) -> Abstr
     """Return the context in which to send a signal about `result`. It mutes the mail for a failed attempt."""
     if result.status != TaskResultStatus.FAILED or not isinstance(backend, SendsToOrbit):
         return nullcontext()
+    # Django's status is FAILED after any failed attempt. Orbit's state is FAILED only if no retry follows.
     return _muted(is_final=result.metadata.get("orbit_state") == TaskState.FAILED)
 
 
@@ -39,7 +40,9 @@ def _muted(*, is_final: bool) -> Iterator[None]:
     candidates = _default_handlers() if is_final else _inherited_handlers()
     handlers = tuple(handler for handler in candidates if isinstance(handler, AdminEmailHandler))
     for handler in handlers:
-        handler.addFilter(_MayMail(handler))  # A handler keeps equal filters only once.
+        # The filter stays for good, and acts only while `_muted_handlers` has its handler. Filters for one handler are
+        # equal, so `addFilter` adds only the first.
+        handler.addFilter(_MayMail(handler))
     token = _muted_handlers.set(handlers)
     try:
         yield

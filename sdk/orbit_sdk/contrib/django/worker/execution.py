@@ -6,6 +6,9 @@
 `task_finished` is sent once for each attempt. Its result is SUCCESSFUL or FAILED, or still RUNNING if the attempt does
 not decide the task: it raised `Unknown`, or the worker lost its lease. `metadata["will_retry"]` says whether another
 attempt follows a failed one. It is not sent for an attempt that ends because the task waits.
+
+`ctx` is always the worker's context of the attempt, and `context` the one that a Django task receives.
+`AttemptState(ctx)` gives access to the parts of `ctx` that are not public.
 """
 
 import asyncio
@@ -63,10 +66,11 @@ from orbit_sdk.worker.running.execution import will_raise, will_return
 from orbit_sdk.worker.running.lasting_loop import lasting_loop
 
 _log = logging.getLogger("orbit_sdk.tasks")
+# Two values of `ctx.cancel_reason`, which says why the attempt was asked to stop, and is None otherwise.
 _LEASE_LOST = "LEASE_LOST"
 _TIMED_OUT = "ATTEMPT_TIMEOUT"
 _TIMEOUT_POLL_SECONDS = 0.1
-# What a task becomes when it stops for one of these reasons. It is not retried.
+# The task's state and error class, if it stops for one of these values of `ctx.cancel_reason`. It is not retried.
 _STOPPED = {"REQUESTED": (TaskState.CANCELED, OrbitTaskCanceled), "DEADLINE": (TaskState.EXPIRED, OrbitTaskExpired)}
 
 
@@ -89,6 +93,7 @@ def _reconciler_for(task: DjangoTask, options: TaskOptions, alias: str) -> Handl
     def enter_attempt(ctx: Context, payload: Any) -> AbstractContextManager[None]:
         result = _result_of_attempt(task, alias, ctx, payload)
         context = OrbitTaskContext(task_result=result, _context=ctx)
+        # `attempt` returns the context manager that applies the middleware, here around the reconcile function.
         return attempt(ctx, *_copied_arguments(result), options=options, middleware=middleware, task_context=context)
 
     return reconciler(reconcile, enter_attempt, partial(storable, types_of(task)))
@@ -100,6 +105,7 @@ def configuration_errors(backend: DjangoBackend, tasks: Mapping[str, DjangoTask]
         _middleware_of(backend)
     except ConfigError as error:
         yield str(error)
+    # The module path of the task that each name, whether a path or an alias, belongs to.
     owners = {path: path for path in tasks}
     for path, task in tasks.items():
         try:
@@ -127,7 +133,8 @@ def _load_handler(path: str, alias: str) -> Callable[[Context, Any], Any]:
 
 def handler_for(task: DjangoTask, alias: str) -> Callable[[Context, Any], Any]:
     """Return a worker handler that runs `task` for the backend `alias`. Raises ConfigError."""
-    backend = task_backends[alias]  # Django would create another one in the context of each attempt.
+    # Look the backend up once. In the context of each attempt, Django would create a new instance.
+    backend = task_backends[alias]
     options, middleware = options_of(task, backend), _middleware_of(backend)
 
     def run(ctx: Context, payload: Any) -> Any:
@@ -176,11 +183,12 @@ def run_attempt(
         else:
             value = call()
     except BaseException as error:
+        # The task only waits, or a test has made the worker die. Neither is an outcome, so no signal is sent.
         if is_suspension(error) or is_simulated_crash(error):
             raise
         if options.retry_on and not retry_on_applies_on_request(task, backend):
             # The call may have set `RetryPolicy.on_request()` with `using()`, which `options` does not show. Under that
-            # policy, a `retry_on` from DEFAULTS must not cause a retry.
+            # policy, a `retry_on` from DEFAULTS must not cause a retry, so only the exception `Retry` may request one.
             require_explicit_retry(ctx, error)
         reported = _exception_to_report(error, ctx)
         # Tell the worker the outcome before the signal's receivers run. `will_return` does the same below.
@@ -201,6 +209,7 @@ def run_attempt(
 def _copied_arguments(result: OrbitTaskResult) -> Arguments:
     """Return copies of the result's arguments, as the task's function takes them."""
     types = types_of(result.task)
+    # `each` converts every argument. `with_choices` restores enum members that were sent as strings or integers.
     return types.each(lambda value, name, _: types.with_choices(_copy(value), name), result.args, result.kwargs)
 
 
@@ -219,6 +228,7 @@ def _call_task(
     task: DjangoTask, options: TaskOptions, middleware: list[Middleware], result: OrbitTaskResult, ctx: Context
 ) -> Any:
     """Call the task's function inside its middleware, and return the value in the form in which it is stored."""
+    # The context warns about steps inside a transaction. Blocks that are already open, such as a test's, do not count.
     outer_blocks = open_atomic_blocks() if options.steps else 0
     context = OrbitTaskContext(task_result=result, _context=ctx, _outer_blocks=outer_blocks)
     if options.steps:
@@ -232,7 +242,7 @@ def _call_task(
             value = _call_async(partial(task.func, *args, **ctx.kwargs), ctx)
         else:
             value = task.call(*args, **ctx.kwargs)
-            ctx.require_no_wait()
+            ctx.require_no_wait()  # Raises Fail if the task caught the exception that suspends it, and returned.
         return storable(types_of(task), value)
 
 
@@ -246,20 +256,20 @@ def _call_async(function: Callable[[], Awaitable[object]], ctx: Context) -> obje
     async def call() -> object:
         may_time_out = has_timeout or state.has_steps
         running = _until_timeout(function(), ctx) if may_time_out else function()
-        return await state.await_handler(running)
+        return await state.await_handler(running)  # This also awaits the steps that the task has started.
 
     return lasting_loop.run_with_django(call, ctx.task)
 
 
 async def _until_timeout(call: Awaitable[Any], ctx: Context) -> Any:
     """Await an async task, and cancel it if its attempt times out. No other request to stop interrupts it."""
-    follow_coroutine(ctx)
+    follow_coroutine(ctx)  # If the task hangs, the report shows the stack of this coroutine.
     scope = asyncio.timeout(None)
 
     async def watch() -> None:
         while ctx.cancel_reason != _TIMED_OUT:  # noqa: ASYNC110 (another thread sets it)
             await asyncio.sleep(_TIMEOUT_POLL_SECONDS)
-        scope.reschedule(0)
+        scope.reschedule(0)  # A deadline in the past cancels the task at once.
 
     try:
         async with scope:
@@ -287,12 +297,13 @@ def _exception_to_report(error: BaseException, ctx: Context) -> BaseException:
     """Return the exception that the worker reports. A project's own becomes a Fail that names its class."""
     state = AttemptState(ctx)
     error = state.failure_of(error)
+    # The SDK's own exceptions, such as Fail, Retry and Unknown, already say what to report.
     if isinstance(error, HandlerExit) or is_unknown(error):
         return error
     report = report_of_exception(error, asked_to_stop=False, with_traceback=False)
     details = {"exception_class": class_path(type(error)), "traceback": truncated_traceback(error)}
-    # The report is not retryable for errors such as a failed child or a timed-out wait. That counts only with steps,
-    # which record such an outcome, so that a retry would fail in the same way.
+    # `report.retryable` is false for errors such as a failed child or a timed-out wait. A task with steps has recorded
+    # that outcome, so a retry would fail in the same way. A task without steps starts afresh, and may be retried.
     retryable = state.may_retry and (report.retryable or not state.has_steps)
     return Fail(report.code or "ERROR", report.message, details=details, retryable=retryable)
 
@@ -302,7 +313,7 @@ def _record_success(result: OrbitTaskResult, ctx: Context, value: Any) -> None:
     if ctx.cancel_reason == _LEASE_LOST:
         return  # Orbit decides whether a late result counts.
     result.metadata.update(orbit_state=str(TaskState.SUCCEEDED))
-    set_return_value(result, unmarked(value))
+    set_return_value(result, unmarked(value))  # Decimals that were marked for the encoder become plain ones.
     update_result(result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now())
 
 
@@ -318,6 +329,7 @@ def _record_exception(
     report = report_of_exception(reported, asked_to_stop=ctx.cancelled, with_traceback=False)
     will_retry = _will_retry(result, ctx, options, report)
     state = TaskState.SCHEDULED if will_retry else TaskState.FAILED
+    # `reported is error` if the task raised one of the SDK's own exceptions. A project's exception keeps its class.
     error_class: type[BaseException] = OrbitTaskFailed if reported is error else type(error)
     if report.outcome == "CANCELED" and ctx.cancel_reason in _STOPPED:
         state, error_class = _STOPPED[ctx.cancel_reason]
@@ -336,5 +348,6 @@ def _will_retry(result: OrbitTaskResult, ctx: Context, options: TaskOptions, rep
         return will_be_retried(ctx, report, has_reconcile=options.reconcile is not None)
     except OrbitError as error:
         _log.warning("will_retry of task %s may be wrong, because reading the task failed: %s", result.id, error)
+        # Guess from the task's option, if that is a plain number of attempts.
         retry = getattr(result.task, "retry", None)
         return isinstance(retry, int) and ctx.attempt < retry

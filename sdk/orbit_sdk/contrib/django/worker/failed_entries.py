@@ -19,10 +19,13 @@ from orbit_sdk.contrib.django.results.building import project_time
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.shared.failures import WATCH_PERIOD
 
-OVERLAP = timedelta(hours=2)  # Without USE_TZ, the end of daylight saving time repeats an hour.
+# How far a position stays behind the present. It exceeds an hour, because without USE_TZ the end of daylight saving
+# time repeats one.
+OVERLAP = timedelta(hours=2)
 PAUSE_RATIO = 100  # The pause after a search is so many times its duration, because it may read all canceled entries.
 PAUSE_SECONDS_MAX = 60.0
-_POSITION_IDS_FROM = 2**34  # above those of `on_settled` and Celery
+# `on_settled` and the Celery integration also keep rows in `FeedPosition`. Their primary keys are below this one.
+_POSITION_IDS_FROM = 2**34
 
 
 class FailedEntries:
@@ -30,7 +33,7 @@ class FailedEntries:
 
     def __init__(self, destination: str) -> None:
         self._destination = destination
-        self._since: dict[str, datetime] = {}  # by handler
+        self._since: dict[str, datetime] = {}  # the position of each watched handler, which is a task's name
         self._seen: set[tuple[int, datetime]] = set()  # the ID and `updated_at` of each handled entry
         self._searched_at = datetime.now(UTC)
         self._due_at = 0.0
@@ -44,6 +47,7 @@ class FailedEntries:
         positions, now = FeedPosition.objects.using(router.db_for_write(FeedPosition)), datetime.now(UTC)
         for handler in sorted(set(handlers) - self._since.keys()):
             position, _ = positions.get_or_create(pk=self._position_id(handler), defaults={"cursor": now.isoformat()})
+            # Like Orbit's own record of failures, the search goes back at most WATCH_PERIOD.
             self._since[handler] = max(datetime.fromisoformat(position.cursor), now - WATCH_PERIOD)
 
     def new(self) -> Iterator[OutboxEntry]:
@@ -52,8 +56,11 @@ class FailedEntries:
         An entry counts as handled when the caller asks for the next one, so it is yielded again after an error.
         """
         self._searched_at, started_at = datetime.now(UTC), time.monotonic()
+        # `project_time` makes the time naive if the project lacks USE_TZ, as the entries' times then are.
         since = project_time(min(self._since.values()))
         failed = refused_entries(database(), self._destination).filter(updated_at__gte=since)
+        # A CANCELING entry has not failed yet: a relay may have sent it, which its cancel command has still to find
+        # out.
         current = set(failed.exclude(error_code=CANCELING).values_list("pk", "updated_at"))
         search_seconds = time.monotonic() - started_at
         self._due_at = started_at + min(search_seconds * PAUSE_RATIO, PAUSE_SECONDS_MAX)

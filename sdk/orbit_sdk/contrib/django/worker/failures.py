@@ -42,13 +42,14 @@ from orbit_sdk.tasks.tags import inherited
 from orbit_sdk.worker.reporting.masking.scopes import masking
 
 _log = logging.getLogger("orbit_sdk.settled")
-CHECK_SECONDS = 3.0  # less than the term of the job's lease
+# Only the process that holds the job's lease checks. This interval is shorter than the term of that lease.
+CHECK_SECONDS = 3.0
 
 
 class _Failure(NamedTuple):
     """What an `on_failure` task is built from, whether a task in Orbit or an outbox entry has failed."""
 
-    key: str  # of its `on_failure` task
+    key: str  # the idempotency key of its `on_failure` task
     id: str  # of the task in Orbit, or the reference of the outbox entry
     handler: str
     payload: Any
@@ -56,7 +57,7 @@ class _Failure(NamedTuple):
     tags: Collection[str]
     state: str
     error: dict[str, str] | None
-    restore_token: str | None
+    restore_token: str | None  # set if the follower may already have run before a restore from a backup
 
 
 class FailedTasks:
@@ -67,13 +68,15 @@ class FailedTasks:
         self._client = client
         self._backend = orbit_backend(alias)
         self._entries = FailedEntries(destination_of(alias))
+        # `Postponed.attempt` enqueues a follower and returns whether that worked. If not, it keeps the follower in
+        # memory for `retry_due`. An outage of the outbox's database is raised instead.
         self._postponed = Postponed(check_outbox_database)
         self._due_at = 0.0
 
     def watch(self) -> None:
         """Have failures recorded from now on. Raises ConfigError if Orbit cannot do that for this worker."""
         try:
-            self._unconfirmed()
+            self._unconfirmed()  # Asking for the failures starts the watches.
         except NotFound:
             raise ConfigError("on_failure needs Orbit 1.9.0 or later on every server") from None
         except PermissionDenied as error:
@@ -105,6 +108,7 @@ class FailedTasks:
                 name = _follower_name(entries.reference_of(entry.key))
                 self._postponed.attempt(name, partial(self._follow_entry, entry, restored))
                 count += 1
+            # Postponed followers are lost in a crash. Their entries must then be found again, so the positions stay.
             if not self._postponed:
                 self._entries.advance()
         return count
@@ -151,6 +155,7 @@ class FailedTasks:
         """Enqueue the failure's follower, unless the outbox has it. Raise an error only if a retry may fix it."""
         if entries.find(entries.reference_of(failure.key)) is not None:
             return
+        # `masking` hides the arguments of a sensitive task in logs and error reports.
         with masking(failure.payload, when=failure.sensitive):
             try:
                 self._enqueue(failure)
@@ -175,9 +180,12 @@ class FailedTasks:
             _log.error("The on_failure task of task %s is skipped: its arguments are erased or invalid.", failure.id)
             return
         details = {"state": failure.state, "error": failure.error, "result_id": call.reference or failure.id}
+        # Convert the stored arguments to the types in the follower's annotations. One that does not fit stays JSON.
         args, kwargs = types_of(follower).readable_arguments(*wrapped_arguments(call.args, call.kwargs, call.typed))
         kwargs = {name: details[name] for name in details_for(task, follower)} | kwargs
         follower = follower.using(key=failure.key, sensitive=failure.sensitive or None, tags=inherited(failure.tags))
+        # The arguments are not checked against the signature: nobody would see that TypeError, whereas a follower that
+        # fails can be replayed. `inheriting` puts the restore token on the submission.
         with unchecked_arguments(), inheriting(failure.restore_token):
             follower.enqueue(*args, **kwargs)
 
@@ -189,6 +197,7 @@ def _follower_name(failure_id: str) -> str:
 
 def check_outbox_database() -> None:
     """Raise DatabaseError if no follow-up task can be written at present."""
+    # Any cheap query will do. Its result does not matter.
     OutboxEntry.objects.using(entries.database()).filter(pk=0).exists()
 
 
@@ -214,7 +223,8 @@ def _failure_of_task(task: Task, restored: RestoredEntries) -> _Failure:
 def _token_of_canceled_call(task: Task, restored: RestoredEntries) -> str | None:
     """Return the restore token for a canceled task's follower, judging by the task's outbox entry.
 
-    Orbit does not know the age of a delayed call that was still in the outbox at the recovery (see `restored_entries`).
+    A delayed call may still have been in the outbox when Orbit was recovered from a backup. Orbit then takes it for a
+    new task and gives it no token. Only the entry shows that the call is older than the recovery.
     """
     if task.state is not TaskState.CANCELED:
         return None
@@ -231,7 +241,8 @@ def _failure_of_entry(entry: OutboxEntry, restored: RestoredEntries) -> _Failure
     request, reference = decode(entry.request), entries.reference_of(entry.key)
     is_canceled = entry.error_code == CANCELED
     return _Failure(
-        key=f"failed:{reference}:{entry.updated_at.astimezone(UTC):%Y%m%d%H%M%S%f}",  # It can be refused again.
+        # An entry can be resent and refused again. The time in the key gives each refusal a follower of its own.
+        key=f"failed:{reference}:{entry.updated_at.astimezone(UTC):%Y%m%d%H%M%S%f}",
         id=reference,
         handler=request["handler"],
         payload=request["payload"],

@@ -67,6 +67,7 @@ class ImmediateResult(OrbitTaskResult):  # type: ignore[misc]  # The stubs omit 
         object.__setattr__(self, "_orbit", orbit)
 
     def _control(self) -> Control:
+        """Return the object to which the base class passes `cancel()` and `signal()`."""
         if self._orbit is None:
             return _FinishedControl()
         return _ResumingControl(self._orbit, self.metadata["task_id"])
@@ -167,15 +168,21 @@ def _now() -> datetime:
 
 
 class _ImmediateOrbit(SimulatedOrbit):
-    """An in-memory Orbit for one enqueued task, the *root*, and its descendants."""
+    """An in-memory Orbit for one enqueued task, the *root*, and its descendants.
+
+    `_new_publisher`, `_run` and `_finish` override hooks that the base class calls from `run_pending`.
+    """
 
     def __init__(self, backend: "ImmediateBackend", root: ImmediateResult) -> None:
         super().__init__()
-        make_missing_queues(self)
+        make_missing_queues(self)  # From now on, a queue is created when it is first named.
         self._backend = backend
+        # The result of each task, so that a child keeps its result from one attempt to the next.
         self._results = {root.id: root}
         self._root = root
         self._handlers = Handlers()
+        # `_run_django_task` stores a KeyboardInterrupt here, because the worker's code turns it into a failed attempt.
+        # `_run` then raises it again.
         self._interrupt: KeyboardInterrupt | None = None
         self.add(root.task)
 
@@ -196,7 +203,7 @@ class _ImmediateOrbit(SimulatedOrbit):
         if result.is_finished:
             return
         if row.state in ENDS:
-            building.read_state(result, row)
+            building.read_state(result, row)  # copies the state, and the return value or the error, into `result`
         else:
             result.metadata.update(orbit_state=str(row.state))
             update_result(result, status=building.STATUS[row.state])
@@ -236,6 +243,7 @@ class _ImmediateOrbit(SimulatedOrbit):
         if task_id == self._root.metadata["task_id"]:
             result = self._root
         else:
+            # A child's arguments are in its payload. Those that `typed` lists are converted back from JSON.
             stored = wrapped_arguments(payload["args"], payload["kwargs"], payload.get("typed", ()))
             child = _new_result(self._backend, task, task_id, *types_of(task).arguments(*stored))
             result = self._results.setdefault(task_id, child)
@@ -267,6 +275,7 @@ class _Publisher(ChildPublisher):
 
 def _waits_only_for_time(row: TaskRow) -> bool:
     """Return whether moving the clock forward would wake the task. A wait for a signal is never skipped."""
+    # `wait` has the keys "signals", "children" and "until" (a time), according to what the task waits for.
     wait = row.wait or {}
     if row.state is not TaskState.SCHEDULED or "signals" in wait:
         return False

@@ -15,17 +15,22 @@ from orbit_sdk.worker.worker import ExtensibleWorker
 class TaskLibrary(Protocol):
     """The tasks of another library. An app provides them through `orbit_library(alias)` on its AppConfig."""
 
-    version: str  # of all its handlers
+    version: str  # the handler version that all its tasks have, by which a worker recognizes them
     advice: str  # for the log, if one of its tasks has no handler
 
     @property
-    def queues(self) -> set[str]: ...
+    def queues(self) -> set[str]:
+        """The names of the queues that the library's tasks use."""
 
     @property
-    def options(self) -> list[TaskOptions]: ...
+    def options(self) -> list[TaskOptions]:
+        """The options of the library's tasks."""
 
     def running(self, concurrency: int) -> AbstractContextManager[None]:
-        """Return a context for the life of a process with a worker. It may fork, because Orbit has no thread yet."""
+        """Return a context for the life of a process with a worker.
+
+        It is entered before Orbit starts any thread, so the library may fork there.
+        """
 
     def set_up_supervisor(self) -> None:
         """Prepare a process that only supervises workers."""
@@ -45,7 +50,7 @@ class TaskLibrary(Protocol):
         """Do what `follow` would have done. `--burst` calls this instead."""
 
     def wait_for_polls(self, client: OrbitClient) -> None:
-        """Let the library's own polling tasks see what has ended, before `--burst` exits."""
+        """Wait for tasks that poll for the end of others, such as those of Celery's chords, before `--burst` exits."""
 
 
 def libraries_of(alias: str) -> list[TaskLibrary]:

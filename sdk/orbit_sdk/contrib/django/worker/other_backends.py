@@ -27,10 +27,10 @@ def patch_test_backends() -> None:
         getattr(import_module(f"{package}.backends.{module}"), name).task_class = OrbitTask
     immediate: Any = import_module(f"{package}.backends.immediate")
     if immediate.ImmediateBackend.enqueue is _enqueue_immediately:
-        return
-    expect(task_names(package))
+        return  # An earlier call has patched the backends.
+    expect(task_names(package))  # logs a warning if Django lacks the private names that the patches use
     immediate.ImmediateBackend.enqueue = _enqueue_immediately
-    convert_return_values(immediate, _converted)
+    convert_return_values(immediate, _converted)  # Django now calls `_converted` in place of its `normalize_json`.
     dummy = import_module(f"{package}.backends.dummy").DummyBackend
     dummy.enqueue = partialmethod(_enqueue_in_dummy, dummy.enqueue)
 
@@ -73,7 +73,9 @@ def _enqueue_in_dummy(
     """Wrap `DummyBackend.enqueue`, so that it takes typed arguments and its results show them."""
     call = encoded(task, Call(list(args), dict(kwargs), task.priority))
     result = enqueue(self, task, call.args, call.kwargs)
-    if call.typed:  # The backend returns a copy of the result that it keeps.
+    # `typed` lists the arguments that `encoded` has converted to JSON. The backend keeps one result and returns a copy,
+    # so they are converted back in both.
+    if call.typed:
         restore_arguments(result, call)
         restore_arguments(self.get_result(result.id), call)
     return result

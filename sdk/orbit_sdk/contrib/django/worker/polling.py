@@ -14,9 +14,10 @@ from orbit_sdk.errors import OrbitError, PermissionDenied
 from orbit_sdk.worker.databases.guard import guard_connections, own_statements
 
 _log = logging.getLogger("orbit_sdk.tasks")
-FAILURE_SECONDS = 5.0
-STANDBY_SECONDS = 1.0
-DENIED_SECONDS = 300.0
+# The pauses before the next check.
+FAILURE_SECONDS = 5.0  # after an error
+STANDBY_SECONDS = 1.0  # while another process holds the job's lease
+DENIED_SECONDS = 300.0  # after Orbit has denied permission
 
 
 def poll(
@@ -30,13 +31,14 @@ def poll(
     """Call `check` until `stopping` is set. It returns the seconds to wait before the next call.
 
     `purpose` completes the log message "This worker cannot …". `release` frees connections after each check.
-    `shares_connection` runs the checks on `job_connection`.
+    `shares_connection` runs the checks on `job_connection`, a database connection that background jobs take turns with.
     """
-    guard_connections()
+    guard_connections()  # This lets `own_statements` limit the time of each SQL statement in a check.
     pause = 0.0
     last_failure: type[Exception] | None = None
     while not stopping.wait(pause):
-        # A retry may need a longer time limit, which the other jobs would reset on their connection.
+        # After a failure, the check uses a connection of its own. It may need a longer time limit for its statements,
+        # which the other jobs would reset on the shared connection.
         borrows_connection = shares_connection and last_failure is None
         try:
             with job_connection.borrowed() if borrows_connection else nullcontext(), own_statements():
@@ -61,13 +63,14 @@ def poll(
 
 def in_turn(lease: Lease, check: Callable[[], float], *, standby_seconds: float = STANDBY_SECONDS) -> float:
     """Call `check` unless another process holds `lease`. Return the seconds to wait, as a check for `poll` does."""
+    # This takes or renews the lease if that is due. A standby reads the lease every time, to see whether it is free.
     lease.refresh(at_once=lease.is_standby)
     if lease.is_standby:
         return min(standby_seconds, lease.seconds_until_due)
     try:
         pause = check()
     except Exception as error:
-        lease.record_failure(error)
+        lease.record_failure(error)  # This lets another process take the job over.
         raise
     lease.record_success()
     return pause

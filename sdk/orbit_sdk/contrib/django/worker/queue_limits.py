@@ -22,7 +22,8 @@ def apply_limits(client: OrbitClient, declared: Mapping[str, Limits], report: Ca
                 existing = {queue.name: queue for queue in client.list_queues(page_size=PAGE_LIMIT_MAX)}
             queue = existing.get(name) or _create(client, name, limits)
             changes = _update(client, queue, limits)
-        except PermissionDenied:  # A worker with a restricted credential can share its settings with other workers.
+        # This is no error: a worker with a restricted credential may use the same settings as others, which apply them.
+        except PermissionDenied:
             needed = "queues:read, queues:manage and access to that queue"
             report(f"this worker cannot apply QUEUE_LIMITS[{name!r}], because its credential needs {needed}")
             continue
@@ -34,7 +35,8 @@ def report_unlisted_limits(client: OrbitClient, declared: Mapping[str, Limits], 
     """Report the limits of queues that the project does not declare. They stay: an operator may have set them."""
     try:
         unlisted = [queue for queue in client.list_queues(page_size=PAGE_LIMIT_MAX) if queue.name not in declared]
-    except OrbitError as error:  # A worker can start without queues:read, and it reports an unreachable server itself.
+    # This must not stop the start. A worker needs no queues:read, and reports an unreachable server elsewhere.
+    except OrbitError as error:
         _log.info("The limits of queues that are not in QUEUE_LIMITS cannot be read: %s", error)
         return
     for queue in unlisted:
@@ -65,6 +67,7 @@ def _update(client: OrbitClient, queue: Queue, limits: Limits) -> list[str]:
             break
         except RevisionConflict:  # Another instance or an operator has just changed it.
             queue = client.get_queue(queue.queue_id)
+    # `queue` still has the values from before the update.
     return [f"{name} from {_text(getattr(queue, name))} to {_text(limit)}" for name, limit in changes.items()]
 
 

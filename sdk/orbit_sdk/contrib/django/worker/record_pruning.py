@@ -2,9 +2,10 @@
 
 An atomic task or step commits such a record with its writes, so that another attempt does not repeat them.
 
-A record does not name its task. But it is younger than that task, and Orbit keeps a task as long as any of its replays.
-So a record is obsolete once Orbit has no older task of its queue and handler. Restoring a backup from within the
-retention period cannot make the task run again either, because every such backup shows it as ended.
+A record has its task's queue and handler, but not its ID. Two facts make up for that: the task was created before the
+record, and Orbit keeps a task as long as any of its replays. So once Orbit has no task of that queue and handler that
+is older than the record, neither the task nor a replay can run. Restoring a backup from within the retention period
+cannot make the task run again either, because every such backup shows it as ended.
 """
 
 import threading
@@ -32,8 +33,10 @@ CHECK_SECONDS = 600.0
 LEASE_SECONDS = 1.5 * CHECK_SECONDS
 REVISIT_SECONDS = 12 * 3600  # between two checks while old records must stay, because each check reads them all
 BATCH_SIZE = 500
-AGE_MIN = timedelta(days=90)  # After a restore, Orbit lacks the latest tasks until they are submitted again.
-CLOCK_MARGIN = timedelta(days=1)
+# Younger records always stay. After a restore, Orbit lacks the latest tasks until they are submitted again, so their
+# records would look obsolete.
+AGE_MIN = timedelta(days=90)
+CLOCK_MARGIN = timedelta(days=1)  # for a difference between the project's clock and Orbit's
 
 
 class RecordPruner:
@@ -47,6 +50,7 @@ class RecordPruner:
         if stopping.wait(CHECK_SECONDS):
             return
         with closing(Lease(self._lease_name, term_seconds=LEASE_SECONDS)) as lease:
+            # Of the processes that run this job, `in_turn` lets only the holder of the lease check.
             check_in_turn = partial(in_turn, lease, partial(self.check, stopping), standby_seconds=CHECK_SECONDS)
             poll(stopping, check_in_turn, "delete old completion records")
 
@@ -91,9 +95,11 @@ class RecordPruner:
 def _written_databases() -> list[str]:
     """Return the aliases that atomic work is known to use. Others may be replicas, or unreachable for a worker."""
     aliases: set[object] = {router.db_for_write(OutboxEntry)}
-    if router.allow_migrate_model(DEFAULT_DB_ALIAS, CompletionRecord):  # It is no replica, so a step may name it.
+    # If the table is migrated in the default database, that is no replica, and an atomic step may write to it.
+    if router.allow_migrate_model(DEFAULT_DB_ALIAS, CompletionRecord):
         aliases.add(DEFAULT_DB_ALIAS)
     for project in map(ProjectTasks, orbit_backends()):
+        # The option `atomic` can be the alias of a database. Its other values (True, False, None) drop out below.
         aliases.update(options_of(task, project.backend).atomic for task in project.tasks.values())
         aliases.update(task.options.atomic for app in project.apps for task in app.tasks.values())
         aliases.update(options.atomic for library in project.libraries for options in library.options)

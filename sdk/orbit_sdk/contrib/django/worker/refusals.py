@@ -24,24 +24,27 @@ class Refusals(NamedTuple):
 def find_refusals(destination: str) -> Refusals | None:
     """Summarize a destination's refused entries and commands for `admin_mail`. Return None if there are none."""
     refused = {"state": OutboxState.REFUSED, "destination": destination}
+    # A command that only an outdated server has refused waits for its upgrade, and is not reported.
     commands = OutboxCommand.objects.using(database()).filter(**refused).exclude(COMMAND_AWAITS_UPGRADE)
     changes = commands.filter(action=schedules.ACTION)
     commands = commands.exclude(action=schedules.ACTION)
     entries = refused_entries(database(), destination)
+    # An entry that was canceled before it was sent also has the state REFUSED, with one of these codes.
     entries = entries.exclude(error_code__in=(CANCELING, CANCELED, CANCEL_REFUSED))
     paragraphs, times = [], []
     entry = entries.order_by("updated_at").last()
     if entry is not None:
         paragraphs.append(f"Tasks: {entries.count()}\nLatest: {_handler_of(entry)} ({entry.error_code})")
         times.append(entry.updated_at)
-    command = commands.order_by("next_attempt_at").last()  # A relay sets it to the time of the refusal.
+    command = commands.order_by("next_attempt_at").last()  # For a refused command, this is the time of the refusal.
     if command is not None:
         latest = f"a {command.action.lower()} for the task {command.reference} ({command.error_code})"
         paragraphs.append(f"Cancels and signals: {commands.count()}\nLatest: {latest}")
         times.append(command.next_attempt_at)
     change = changes.order_by("next_attempt_at").last()
     if change is not None:
-        task_name = change.name.partition(":")[0]  # The rest often identifies a customer.
+        # The schedule's name begins with that of its task. The part after the colon often identifies a customer.
+        task_name = change.name.partition(":")[0]
         paragraphs.append(f"Changes of schedules: {changes.count()}\nLatest: {task_name} ({change.error_code})")
         times.append(change.next_attempt_at)
     if not times:

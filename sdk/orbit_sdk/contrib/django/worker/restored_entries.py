@@ -1,4 +1,6 @@
-"""Finds the outbox entries that may have been refused or canceled in the time that a restore has erased.
+"""Finds the outbox entries whose refusal or cancel may have been handled before a restore from a backup.
+
+A restore loses what happened after the backup was taken. The *recovery* is the run of `orbit_recover` that follows it.
 
 The `on_failure` task of such an entry may have run before the restore. `failures` therefore gives it a *restore token*,
 which passes that doubt on to Orbit (see `orbit_sdk.tasks.restore_tokens`). The token is the time of Orbit's last
@@ -32,6 +34,7 @@ class RestoredEntries:
         recovered_at = datetime.fromtimestamp(int(token) / 1_000_000, UTC)
         if created_at < project_time(recovered_at):
             return token
+        # The entry is newer than the recovery. It has a token only if the task that enqueued it had one.
         inherited: str | None = decode(request).get("restore_token")
         return inherited
 

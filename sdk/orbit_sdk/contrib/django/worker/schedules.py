@@ -1,4 +1,9 @@
-"""Collects the schedules of a Django project's tasks."""
+"""Collects the schedules of a Django project's tasks.
+
+A task's option `schedule` is either one cron expression or interval, or a tuple of named `Schedule` objects. Each
+becomes a `TaskPlan`: *plan* is the server's word for a schedule. `policy` is the namespace's way of ordering
+priorities, AGED or STRICT.
+"""
 
 from dataclasses import replace
 from datetime import timedelta
@@ -33,10 +38,10 @@ def find_schedules(project: ProjectTasks, policy: Policy | None) -> list[TaskPla
         with task_name_in_errors(path):
             schedules += [project.backend.plan_of(task, named, policy) for named in options.named_schedules]
         if isinstance(options.schedule, str | timedelta):
-            # A payload without an id gives each firing the id of its Orbit task as its result id.
+            # Unlike an enqueued call, this one has no result ID. Each run then uses the ID of its task in Orbit.
             with task_name_in_errors(path):
                 submission = submission_of(task, Call([], {}, task.priority), policy, options)
-            submission = replace(submission, available_at=None)
+            submission = replace(submission, available_at=None)  # The schedule decides when the task runs.
             aliases = options.aliases or ()
             schedules.append(TaskPlan(path, options.schedule, options.timezone or timezone, submission, aliases))
     if project.backend.alias == next(iter(orbit_backends())):

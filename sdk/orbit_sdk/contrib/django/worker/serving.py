@@ -38,7 +38,7 @@ from orbit_sdk.worker.supervision.burst import Burst
 from orbit_sdk.worker.supervision.health import Health
 from orbit_sdk.worker.worker import ExtensibleWorker
 
-CONNECT_SECONDS = 2.0
+CONNECT_SECONDS = 2.0  # between two tries to reach Orbit at the start
 T = TypeVar("T")
 
 
@@ -57,7 +57,7 @@ class ProjectService:
         self.client = OrbitClient.from_credentials(
             credentials, transport=following_transport(self._tasks.backend.options)
         )
-        make_missing_queues(self.client)
+        make_missing_queues(self.client)  # From now on, the client creates a queue that does not exist, if it may.
 
     def warn_if_policy_differs(self) -> None:
         """Warn if the backend's POLICY option is not the namespace's policy.
@@ -86,7 +86,9 @@ class ProjectService:
     ) -> list[Job]:
         """Return the jobs that need no worker.
 
-        A supervisor runs them, so that they continue while a worker process is replaced.
+        A supervisor runs them, so that they continue while a worker process is replaced. `has_relay` says that this
+        command sends the outbox. The relay asks `is_saturated` whether no slot is free, and its lease asks
+        `is_draining` whether the command is stopping.
         """
         settled = SettledTasks(self.client, backend=self._alias, has_relay=has_relay)
         jobs: list[Job] = [
@@ -97,6 +99,7 @@ class ProjectService:
             RecordPruner(self.client).run,
             project_schedules(self._tasks, self.client).run,
         ]
+        # With `--burst`, the object that `burst` returns sends the outbox instead.
         if has_relay and not is_burst:
             relay = self._relay()
             job = f"relay:{destination_of(self._alias)}"
@@ -111,6 +114,7 @@ class ProjectService:
         """
         mail = AdminMail(self.client, self._tasks.backend.options, self._alias)
         updates = [partial(library.catch_up, self.client) for library in self._tasks.libraries]
+        # `Burst` runs the chores when no task is left. The updates are those chores that it also runs between tasks.
         chores: list[Callable[[], object]] = [
             UnservedTasks(self.client, worker, self._alias).check_all,
             mail.send_next,
@@ -124,18 +128,21 @@ class ProjectService:
             chores.append(partial(read_to_end, settled.run_once))
         if self._tasks.names_with_on_failure():
             chores.append(self._failures().catch_up)
+        # `with_database` limits the time of SQL statements, and turns a database error into the OrbitError that `Burst`
+        # expects.
         burst = Burst(self.client, worker, health, chores=[partial(with_database, chore) for chore in chores])
         burst.updates = [partial(with_database, update) for update in updates]
         if has_relay:
             relay = self._relay()
             burst.send = partial(with_database, BurstOutbox(relay, self._alias).send)
-            burst.finish = partial(with_database, relay.erase_ended)
+            burst.finish = partial(with_database, relay.erase_ended)  # erases the arguments of ended sensitive tasks
         return burst
 
     def _failures(self) -> FailedTasks:
         return FailedTasks(self.client, self._alias, self._tasks.names_with_on_failure)
 
     def _relay(self) -> Relay:
+        # Before each round, the guard raises ConfigError if the project's database is a copy of the original one.
         guard = guard_for(self.client.credentials, self._alias)
         return Relay(self.client, backend=self._alias, before_round=guard.require_original)
 
@@ -161,7 +168,7 @@ class ProjectService:
             return ExtensibleWorker.from_credentials(self.client.credentials, queues=queues, **options)
 
         worker = self._once_reachable(create, wait_seconds)
-        worker.adopts_queues = not only_queues
+        worker.adopts_queues = not only_queues  # whether it may add the queues of tasks that it discovers later
         worker.find_nodes = node_finder(self._tasks.backend.options)
         self._tasks.register(worker.handlers)
         if not len(worker.handlers):
@@ -189,6 +196,7 @@ class ProjectService:
             try:
                 return call()
             except OrbitError as error:
+                # `outcome_unknown` is true if Orbit gave no usable answer. Any other error would only be repeated.
                 if not error.outcome_unknown or time.monotonic() >= gives_up_at:
                     raise
                 if not has_warned:
@@ -206,7 +214,7 @@ class ProjectService:
         for name in queues:
             if name in declared:
                 continue
-            # Unlike the client, this creates no queue.
+            # Look the name up with separate credentials, because a lookup through `self.client` would create the queue.
             existing = with_queue_lookup(connection.find_credentials(self._tasks.backend.options))
             try:
                 existing.queue_id(name)

@@ -7,6 +7,8 @@ several processes read the feed.
 
 To *follow* an event is to enqueue that task, the *follower*. The tasks of the project's Apps are followed in the same
 pass, and the same background job also handles `on_failure` (see `failures`).
+
+A *settled* task is one that has been reconciled, and the *position* is the database row that stores the cursor.
 """
 
 import logging
@@ -51,9 +53,9 @@ from orbit_sdk.tasks.tags import inherited
 from orbit_sdk.worker.reporting.masking.scopes import masking
 
 _log = logging.getLogger("orbit_sdk.settled")
-WAIT_MS = 1000
+WAIT_MS = 1000  # for how long a read of the feed waits for an event
 IDLE_SECONDS = 1.0
-_OTHER_POSITION_IDS_FROM = 2**32
+_OTHER_POSITION_IDS_FROM = 2**32  # the lowest ID of a FeedPosition of any destination but the main one
 
 
 class SettledTasks:
@@ -68,6 +70,8 @@ class SettledTasks:
         self._has_relay = has_relay
         self._alias = backend
         self._destination = destination_of(backend)
+        # `Postponed.attempt` enqueues a follower. If that fails, it keeps the follower in memory for `retry_due`. The
+        # object is true while it keeps any.
         self._postponed = Postponed(check_outbox_database)
         self._unsaved_cursor: str | None = None
 
@@ -106,6 +110,7 @@ class SettledTasks:
         purpose = "enqueue on_settled tasks"
         if failures and failures.watched():
             purpose += " or on_failure tasks"
+        # Of the processes with the same abilities, `in_turn` lets only the holder of the lease read.
         with closing(Lease(lambda: job_name(kind, self._client.credentials, abilities()))) as lease:
             poll(
                 stopping,
@@ -121,6 +126,8 @@ class SettledTasks:
         cursor = self._unsaved_cursor or position.cursor or None
         self._postponed.retry_due()
         release_pooled_connections()
+        # The read may wait for events. Meanwhile, other jobs can use the database connection that they share with this
+        # one.
         with job_connection.returned():
             page, _ = read_feed(self._client, cursor, wait_ms=wait_ms)
         for event in page.items:
@@ -136,6 +143,7 @@ class SettledTasks:
         return len(page.items)
 
     def _follow(self, event: Event) -> None:
+        # The event does not say which kind of task it is about. Each of these ignores the other kind.
         self._follow_django_task(event)
         self._follow_app_task(event)
 
@@ -148,7 +156,9 @@ class SettledTasks:
 
     def _submit_or_store(self, key: str, request: SubmitTask) -> None:
         """Submit an App's follower. If Orbit has no room, store it in the outbox, so that it delays no later event."""
-        if request.debounce is not None:  # The call that arrives last wins, so none may overtake one in the outbox.
+        # Of debounced calls, the one that arrives last runs. A direct submission could overtake an earlier call in the
+        # outbox, so all go through the outbox.
+        if request.debounce is not None:
             self._store(key, request)
             return
         try:
@@ -166,10 +176,12 @@ class SettledTasks:
         settled = settled_task(self._client, event)
         if settled is None:
             return
+        # `masking` hides the arguments of a sensitive task in logs and error reports.
         with masking(settled.payload, when=settled.sensitive):
             follower = self._follower(event, settled)
         if follower is not None:
             task, args, kwargs, payload = follower
+            # `inheriting` tells Orbit if the follower may already have run before a restore from a backup.
             with masking(payload, when=bool(task.sensitive)), inheriting(restore_token_of(settled)):
                 _enqueue(task, args, kwargs)
 
@@ -178,6 +190,8 @@ class SettledTasks:
         call = read_payload(settled.payload)
         task = project_task(settled)
         on_settled = None if task is None else options_of(task).on_settled
+        # It is too late if the task's sensitive arguments have been erased. `is_too_late` logs a follower that is lost
+        # so.
         if on_settled is None or is_too_late(self._client, event, settled) or call is None:
             return None
         follower = known_task(on_settled) if isinstance(on_settled, str) else on_settled
@@ -185,8 +199,11 @@ class SettledTasks:
             _log.error("%s.on_settled: there is no Django task %s", settled.handler, on_settled)
             return None
         follower = cast(OrbitTask, follower)
+        # Build the follower's arguments in their stored form, in which values that JSON lacks, such as UUIDs, are
+        # marked. `readable_arguments` then converts those to the types in the follower's annotations.
         args, kwargs = wrapped_arguments(call.args, call.kwargs, call.typed)
         result = settled.result
+        # The result keeps its Decimals only if the follower's parameter `result` is annotated with them.
         if not types_of(follower).declares_decimals_of(result, "result"):
             result = decode(encode_text(result))  # Its Decimals become plain numbers.
         settled = replace(settled, result=stored(result, "result", decimals_are_json=False))
@@ -213,6 +230,8 @@ def _position_of(destination: str) -> FeedPosition:
 def _enqueue(follower: OrbitTask, args: list[Any], kwargs: dict[str, Any]) -> None:
     """Enqueue a follower. Raise an error only if a retry may fix it, and log the others."""
     try:
+        # The arguments are not checked against the signature: nobody would see that TypeError, whereas a follower that
+        # fails can be replayed.
         with unchecked_arguments():
             follower.enqueue(*args, **kwargs)
     except (OutboxConflict, IdempotencyConflict):

@@ -1,6 +1,7 @@
 """Lets a step of a Django task return what the task itself can return, and the results of `enqueue()`.
 
-Only a reference to such a result is recorded. Its arguments may be sensitive, and its state changes between attempts.
+Such a `TaskResult` is not recorded whole, because its arguments may be sensitive, and its state changes between
+attempts. It is replaced by a *reference*, which here means `{_MARK: {"id": …, "task": …, "backend": …}}`.
 """
 
 from collections.abc import Mapping
@@ -17,13 +18,15 @@ from orbit_sdk.worker.workflows.journal import STEP_CHANGED
 from orbit_sdk.worker.workflows.step_values import StepValues, invalid_result
 
 _MARK = "$orbit.result"
-_unreadable: dict[str, compat.TaskResult] = {}  # by id, from backends that keep no results, such as ImmediateBackend
+# The results of backends that cannot fetch one again, such as ImmediateBackend, by ID. They are kept in this process.
+_unreadable: dict[str, compat.TaskResult] = {}
 
 
 class DjangoStepValues(StepValues):
     """Converts a step's return value to the form in which it is recorded, and back."""
 
     def store(self, value: object) -> object:
+        # `normalized` applies Django's own conversions, such as that of any sequence to a list.
         return normalized(super().store(self._with_references(value, depth=1)))
 
     def restore(self, recorded: Any) -> object:
@@ -56,6 +59,7 @@ class DjangoStepValues(StepValues):
     def _result(self, reference: Mapping[str, str]) -> compat.TaskResult:
         """Build the result without reading its task, which may have been pruned."""
         path, alias = reference["task"], reference["backend"]
+        # The first looks among the imported tasks. The second imports the task's module if necessary.
         declared = declared_task(path) or known_task(path)
         if declared is None:
             problem = f"step {self.step!r} returned a result of the task {path}, which no longer exists"

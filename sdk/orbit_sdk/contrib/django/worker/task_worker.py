@@ -1,4 +1,8 @@
-"""Turns the tasks of a Django project into handlers of a worker: those of `TASKS`, and those of an `App`."""
+"""Turns the tasks of a Django project into handlers of a worker: those of `TASKS`, and those of an `App`.
+
+An `App` is the SDK's own registry of tasks, and not a Django app. A *library* is another source of tasks, such as
+Celery. A `row` is a task as Orbit's API returns it.
+"""
 
 import logging
 import sys
@@ -29,7 +33,7 @@ if TYPE_CHECKING:
     from orbit_sdk.contrib.django.models import OutboxEntry
 
 _log = logging.getLogger("orbit_sdk.tasks")
-_failed_imports: set[str] = set()
+_failed_imports: set[str] = set()  # the handlers whose failed import has been logged
 
 
 class ProjectTasks:
@@ -102,7 +106,8 @@ class ProjectTasks:
         register(handlers, self.backend.alias)
         for app in self._apps.values():
             app.register(handlers)
-            SettledAppTasks(app)  # refuses an `on_settled` that names no task
+            # The object is not needed. Its constructor raises ConfigError for an `on_settled` that names no task.
+            SettledAppTasks(app)
         for library in self.libraries:
             library.register(handlers)
 
@@ -112,7 +117,7 @@ def discover(alias: str) -> dict[str, DjangoTask]:
 
     Raises ConfigError if the backend is not an OrbitBackend.
     """
-    orbit_backend(alias)
+    orbit_backend(alias)  # only checks the alias
     autodiscover_modules("tasks")
     return {path: task for (task_alias, path), task in OrbitBackend.known_tasks.copy().items() if task_alias == alias}
 
@@ -122,6 +127,7 @@ def register(handlers: Handlers, alias: str, *, in_worker: bool = False) -> None
 
     `in_worker` has no effect: a worker refreshes the database connections around every handler.
     """
+    # The result is not needed. Loading the middleware here reports an invalid setting together with its alias.
     load_middleware(orbit_backend(alias).options.get("MIDDLEWARE", ()), f"TASKS[{alias!r}]: MIDDLEWARE")
     for task in discover(alias).values():
         register_task(handlers, task, alias)
@@ -136,6 +142,7 @@ def task_worker(alias: str = "default", **options: Any) -> Worker:
     queues = backend.queues or {task.queue_name for task in discover(alias).values()}
     options.setdefault("late_results", backend.options.get("LATE_RESULTS", True))
     worker = Worker.from_credentials(backend.client.credentials, queues=sorted(queues), **options)
+    # With the option NODE, this lets the worker find the current addresses of the project's servers.
     worker.find_nodes = node_finder(backend.options)
     register(worker.handlers, alias)
     return worker
@@ -169,7 +176,8 @@ def outbox_entry(row: rows.Task) -> "OutboxEntry | None":
     call = read_payload(row.payload)
     if call is None or call.reference is None or not is_id(call.reference) or row.handler_version != VERSION:
         return None
-    from orbit_sdk.contrib.django.outbox import entries  # Its models need the app, which `task_worker()` does not.
+    # This import needs Orbit's app in INSTALLED_APPS, and `task_worker()` must work without it.
+    from orbit_sdk.contrib.django.outbox import entries
 
     entry = entries.find(call.reference)
     if entry is None or decode(entry.request)["handler"] != row.handler:

@@ -23,8 +23,8 @@ class UnknownTasks:
         self._client = client
         self._mail = mail
         # Both contain pairs of a task id and its number of attempts.
-        self._seen: set[tuple[str, int]] = set()
-        self._logged: set[tuple[str, int]] = set()
+        self._seen: set[tuple[str, int]] = set()  # all that were UNKNOWN at the last check
+        self._logged: set[tuple[str, int]] = set()  # those that the operator has been told about
 
     def run(self, stopping: threading.Event) -> None:
         poll(stopping, self.check, "report UNKNOWN tasks")
@@ -42,10 +42,12 @@ class UnknownTasks:
                 message = "orbit: %s is UNKNOWN: check whether it took effect, then reconcile it %s"
                 _log.warning(message, task.handler, self._where_to_reconcile(task.task_id))
             if attempt not in self._seen and loaded_task(task.handler) is None:
-                project_task(task_with_payload(self._client, task.task_id))  # Load it: it may have `on_settled`.
+                # This imports the task's module, so that the job for `on_settled` learns whether the task has that
+                # option.
+                project_task(task_with_payload(self._client, task.task_id))
         self._seen = set(current)
         if current and self._mail is not None:
-            self._mail.send_next()
+            self._mail.send_next()  # It sends a mail only if the server says that an alert is due.
         return CHECK_SECONDS
 
     def _resolving(self) -> set[str]:

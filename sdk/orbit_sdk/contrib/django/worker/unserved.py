@@ -39,10 +39,11 @@ from orbit_sdk.worker.worker import ExtensibleWorker
 
 _log = logging.getLogger("orbit_sdk.tasks")
 CHECK_SECONDS = 10.0
-CONNECT_SECONDS = 0.2
+CONNECT_SECONDS = 0.2  # between two checks while the worker is not connected
 PAGE_SIZE = 200
 TASKS_PER_CHECK = 1000  # A longer backlog is read over several checks.
-SAMPLES_PER_KIND = 3  # A task of another client must not hide one of the project with the same handler and queue.
+# More than one is examined, because the first may be another client's, and the next one the project's own.
+SAMPLES_PER_KIND = 3
 _ADVICE = (
     "If it is a task of this project, import its module in the `tasks` module of an installed app, list its queue in "
     "QUEUES of TASKS (for an App, in Config.queues), and restart the worker. If it was renamed, add its old name to "
@@ -83,7 +84,9 @@ class UnservedTasks:
         self._samples: dict[_Kind, list[str]] = {}  # the ids that were examined in this pass over the backlog
         self._reported: set[str] = set()  # ids that need no further examination
         self._reported_kinds: set[_Kind] = set()
-        self._watched: set[str] = set()  # the adopted tasks with `on_failure`, which a supervisor does not know
+        # The names of adopted tasks that have `on_failure`. The usual job for that option may run in a supervisor,
+        # which does not know them, so this object enqueues their `on_failure` tasks itself.
+        self._watched: set[str] = set()
         self._failures = FailedTasks(client, alias, lambda: self._watched)
 
     def run(self, stopping: threading.Event) -> None:
@@ -100,13 +103,15 @@ class UnservedTasks:
     def check_all(self) -> None:
         """Examine the whole backlog, for `--burst`.
 
-        Unlike `check`, it does not need the worker to be connected, which that of a supervisor never is.
+        Unlike `check`, it does not wait for the worker to connect, because a supervisor's worker object never does.
         """
         self._check_next()
         while self._backlog is not None:
             self._check_next()
         self._failures.catch_up()
-        for library in self._libraries.values():  # Another process may have found these queues first.
+        # Another process may have adopted a library's queue first. Its tasks are then running or postponed, and missing
+        # from the READY ones. `announce` makes the worker reconnect and serve that queue too.
+        for library in self._libraries.values():
             for queue_id in library.active_queue_ids(self._client):
                 if queue_id not in self._worker.queue_ids and self._worker.may_serve(queue_id):
                     self._worker.announce(queue_id)
@@ -164,16 +169,19 @@ class UnservedTasks:
         """Adopt an unserved task if it is the project's own. Otherwise, warn if no worker can run it."""
         library = self._libraries.get(row.handler_version)
         advice = _ADVICE if library is None else library.advice
+        # Only for the payload of a Django task does `outbox_entry` query the project's database.
         if is_payload(row.payload):
             close_old_connections()  # This thread may not have used its connection for days.
         entry = outbox_entry(row)
         if entry is not None and not entry.task_id:
             return  # The relay has not stored the receipt yet.
+        # The entry must be that of this very task, unless the task is a replay, which has its original's payload.
         is_enqueued = entry is not None and (entry.task_id == row.task_id or row.replayed_from is not None)
         try:
             if is_enqueued or self._is_own_child(row):
                 self._adopt(row)
                 return
+            # The worker has this library task's handler, so only the queue is missing.
             if library is not None and self._worker.handlers.get(row.handler, row.handler_version) is not None:
                 self._worker.announce(row.queue_id)
                 _log.warning("This worker is reconnecting to serve the undeclared queue %s.", self._queue_name(row))

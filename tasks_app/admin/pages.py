@@ -1,4 +1,9 @@
-"""The read-only admin pages of the smaller tables."""
+"""The read-only admin pages of the smaller tables.
+
+Beyond Django's options, these classes use some of `OrbitModelAdmin`. `tenant_path` is the lookup for a row's namespace
+or application, by which a user's rows are chosen. `payload_fields` need the permission to read payloads. `panel`
+returns the context of `panel_template`, the summary at the top of an object's page.
+"""
 
 from typing import Any
 
@@ -34,7 +39,7 @@ class CredentialQueueAdmin(OrbitModelAdmin):
 class HeldFilter(filters.OnlyFilter):
     title = _("in use")
     parameter_name = "is_held"
-    condition = Q(held__gt=0)
+    condition = Q(held__gt=0)  # `held` is the number of the key's permits that tasks have.
 
 
 @admin.register(models.ResourceKey)
@@ -89,6 +94,7 @@ class NodeAdmin(OrbitModelAdmin):
     started = columns.time_column("started_at", _("started at"))
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[models.Node]:
+        # This gives each row `now_us`, the database's time, which `status` and `last_sign` use.
         return filters.annotate_now(super().get_queryset(request))
 
     def get_fields(self, request: HttpRequest, obj: Any = None) -> list[str]:

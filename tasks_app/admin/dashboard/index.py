@@ -1,4 +1,8 @@
-"""The dashboard. Its "Needs attention" list consists of tiles, and other apps can add their own."""
+"""The dashboard. Its "Needs attention" list consists of tiles, and other apps can add their own.
+
+A *tile* is one check, such as "Dead letters". Its result is an `AttentionSummary`, which the templates call a *need*.
+`Tenants` are the IDs of the applications that a user may see, or None for all.
+"""
 
 import time
 from collections.abc import Callable
@@ -50,7 +54,7 @@ def add_tile(
     title: StrOrPromise,
     find: Callable[[Tenants], AttentionSummary],
     model: str,
-    query: str = "",
+    query: str = "",  # appended to the link: a query string or a fragment
     url: str = "",
     *,
     explanation: StrOrPromise = "",
@@ -115,6 +119,7 @@ def dashboard(request: HttpRequest, context: dict[str, Any]) -> dict[str, Any]:
     context["passed"] = [need for need in needs if need["is_clear"] and need["name"] not in _NEVER_PASSED]
     if request.user.has_perm("tasks_app.view_task"):
         context["overview"] = overview(request)
+        # `latest` has the times at which the most recent unknown outcomes arose.
         context["trend"] = current_trend(application_ids(request), tile_result("unknown", request).latest, now_us)
     if request.user.has_perm(_tiles["cleanup"].right):
         context["space"] = space.report(application_ids(request))
@@ -133,7 +138,8 @@ def _shown(tile: Tile, need: AttentionSummary, now_us: int) -> dict[str, Any]:
         "explanation": tile.explanation or _EXPLANATIONS.get(tile.name, ""),
         "tone": "danger" if tile.name in _TASK_ERRORS else "warning",
         "count": need.count_text,
-        "waiting": "" if need.waiting is None else AttentionSummary(need.waiting, None).count_text,
+        # how many tasks the problem keeps from starting
+        "waiting": "" if need.waiting is None else AttentionSummary(need.waiting, oldest_at=None).count_text,
         "is_clear": need.count == 0,
         "oldest": age(need.oldest_at),
         "newest": age(need.latest[-1] if need.latest and need.count > 1 else None),
@@ -176,6 +182,8 @@ def cached_for_tenants(name: str, find: Callable[[Tenants], T], request: HttpReq
     All results share one cache entry, so that `clear_attention_cache` can remove them together.
     """
     tenants = application_ids(request)
+    # (name, tenants) -> (when the result was found, the result). Each write renews the whole cache entry, so every
+    # result has its own time.
     cached: dict[tuple[str, Tenants], tuple[float, T | None]] = cache.get(_CACHE_KEY) or {}
     found_at, need = cached.get((name, tenants), (0.0, None))
     if need is None or time.monotonic() - found_at > CACHE_SECONDS:

@@ -1,4 +1,9 @@
-"""The dashboard's figures: totals, charts, and a breakdown by application, queue or handler."""
+"""The dashboard's figures: totals, charts, and a breakdown by application, queue or handler.
+
+`Figures` are the event counts and queue waits of one period. A `ReportLine` belongs to one application, queue or
+handler, whose ID or name is its `identity`. It has the figures of the selected period (`now`) and of the same period a
+week earlier (`before`).
+"""
 
 from dataclasses import dataclass, replace
 from typing import Any, Final
@@ -29,7 +34,7 @@ class Selection:
     """What the query string selects. `scope` is one of the user's applications or queues; None means all."""
 
     period: throughput.Period
-    by: str
+    by: str  # what the breakdown groups by: a key of GROUPS
     scope: Application | Queue | None
 
     @property
@@ -48,6 +53,8 @@ class Selection:
 
 @dataclass(frozen=True)
 class Stat:
+    """One of the large numbers above the charts. `address` is its link, if it has one."""
+
     label: StrOrPromise
     value: str
     note: StrOrPromise
@@ -79,6 +86,7 @@ def overview(request: HttpRequest) -> dict[str, Any]:
 
 
 def _selection(request: HttpRequest) -> Selection:
+    """Reads the query string. A missing or invalid value means the last hour, by application, without a scope."""
     query = request.GET
     period = next((known for known in throughput.PERIODS if known.name == query.get("period")), throughput.PERIODS[0])
     by = query["by"] if query.get("by") in GROUPS else "application"
@@ -90,7 +98,11 @@ def _selection(request: HttpRequest) -> Selection:
 
 
 def _current_stats(request: HttpRequest, selection: Selection) -> list[Stat]:
-    """Sums the queues' counters. Only the retrying tasks have none, and are counted in an index."""
+    """Returns the numbers of running, retrying and unfinished tasks.
+
+    Each queue's row has counters of its running and unfinished tasks. No counter exists for retrying tasks, so those
+    are counted in an index.
+    """
     queues = filter_by_tenant(request, Queue.objects.all(), "application_id")
     if selection.application_id:
         queues = queues.filter(application_id=selection.application_id)
@@ -104,6 +116,7 @@ def _current_stats(request: HttpRequest, selection: Selection) -> list[Stat]:
 
         The task list has no application filter, and would show more tasks than the figure counts.
         """
+        # `question` is the task list's "Condition" filter. Its value "held" means running or reserved.
         return "" if selection.application_id else _tasks_address(selection, question=question)
 
     return [
@@ -114,6 +127,8 @@ def _current_stats(request: HttpRequest, selection: Selection) -> list[Stat]:
 
 
 def _period_stats(selection: Selection, total: ReportLine) -> list[Stat]:
+    """Returns the numbers of submitted, succeeded and failed tasks, and the queue wait, in the selected period."""
+
     def count(event: EventType, note: StrOrPromise) -> Stat:
         return Stat(COUNTS[event], f"{total.now.count_of(event):,}", note)
 
@@ -123,6 +138,7 @@ def _period_stats(selection: Selection, total: ReportLine) -> list[Stat]:
 
     period = PERIODS[selection.period.name]
     rate = failure_rate(total.now)
+    # `waited_ms(n)` is the nth percentile of the time that tasks waited in their queue.
     median = _("Median: %(wait)s") % {"wait": wait_text(total.now.waited_ms(50))}
     return [
         compared(EventType.ACCEPTED),
@@ -149,16 +165,18 @@ def _change(line: ReportLine, event: EventType) -> str:
     if line.before is None or not line.before.count_of(event):
         return ""
     ratio = line.now.per_minute[event.lower()] / line.before.per_minute[event.lower()]
-    if ratio >= 10:
+    if ratio >= 10:  # "12×" is easier to read than "+1100%".
         return f"{ratio:,.0f}×"
     percent = round(100 * (ratio - 1))
     return f"{percent:+}%" if percent else "±0%"
 
 
 def _breakdown(selection: Selection, lines: list[ReportLine], page_number: str | None) -> dict[str, Any]:
+    """Returns the context of one page of the table that has a row for each application, queue or handler."""
     page = Paginator(lines, ROWS_PER_PAGE).get_page(page_number)
     full_names = {}
     if selection.by == "queue":  # queues of different namespaces often have the same name
+        # `loads_of` is used only for its names, which include the application and the namespace.
         queues = attention.loads_of(Queue.objects.filter(pk__in=[line.identity for line in page]))
         full_names = {queue.queue_id: queue.name for queue in queues}
     columns = (*COLUMNS, _("Failure rate"), _("Submitted vs. last week"))

@@ -1,6 +1,9 @@
 """The dashboard's report on the size of the database, and on whether retention keeps up.
 
 Both are measured when the page is viewed (docs/internals/decisions/retention.md).
+
+`Tenants` are the IDs of the applications that a user may see, or None for all. An *observation* is the set of
+measurements that a server's maintenance stores periodically, so a recent one shows that maintenance runs.
 """
 
 import logging
@@ -17,7 +20,7 @@ from tasks_app.domain.upkeep import observation, retention
 from tasks_app.models import Application
 
 CACHE_SECONDS: Final = 60
-UNMAINTAINED_SECONDS: Final = 600  # without a new observation
+UNMAINTAINED_SECONDS: Final = 600  # if the latest observation is older, no server is running maintenance
 _CACHE_KEY: Final = "orbit.space"
 
 _log = logging.getLogger("orbit.admin")
@@ -46,8 +49,9 @@ def report(tenants: Tenants) -> Report | None:
 
 
 def overdue_cleanup(tenants: Tenants) -> AttentionSummary:
+    """Counts the kinds of data with rows that should have been deleted a day ago, for the "Overdue cleanup" tile."""
     found = report(tenants)
-    return AttentionSummary(found.kinds_behind if found else 0, None)
+    return AttentionSummary(found.kinds_behind if found else 0, oldest_at=None)
 
 
 def covers_every_tenant(tenants: Tenants) -> bool:

@@ -1,4 +1,8 @@
-"""Decides whether failures and queue waits are getting better or worse, for the dashboard."""
+"""Decides whether failures and queue waits are getting better or worse, for the dashboard.
+
+`Figures` are the event counts and queue waits of one window of time. `waited_ms(95)` is the 95th percentile of the
+waits, or None if no task started.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -19,6 +23,8 @@ _LABELS: Final = {"worse": _("Getting worse"), "better": _("Improving"), "stable
 
 @dataclass(frozen=True)
 class Count:
+    """A count, which is shown with a plus sign if the real number may be higher."""
+
     value: int = 0
     is_minimum: bool = False
 
@@ -27,7 +33,11 @@ class Count:
 
 
 def current_trend(tenants: Tenants, unknown_times: Sequence[int], now_us: int) -> dict[str, Any]:
-    """Compares the last 30 minutes with the 30 before, whichever period the charts show."""
+    """Compares the last 30 minutes with the 30 before, whichever period the charts show.
+
+    `unknown_times` are the times, in microseconds, at which the most recent unknown outcomes arose.
+    """
+    # The first period is the last hour, and `latest` returns its two halves.
     now, before = throughput.overview(throughput.PERIODS[0], by="application", tenants=tenants).latest
     return trend(now, before, _recent_counts(unknown_times, now_us=now_us, minutes=now.minutes))
 
@@ -49,6 +59,8 @@ def _recent_counts(times: Sequence[int], *, now_us: int, minutes: float) -> tupl
     ages = [max(0, now_us - at) / MINUTE_US for at in times]
 
     def between(start: float, end: float) -> Count:
+        # The list may have been cut off. If even its oldest time is newer than the window's far end, some of the
+        # missing times may belong to this window.
         may_have_more = len(ages) >= AGED_MAX and max(ages) < end
         return Count(sum(start <= age < end for age in ages), may_have_more)
 
@@ -60,7 +72,8 @@ def _direction(now: Figures, before: Figures, unknown: tuple[Count, Count]) -> t
     unknown_now, unknown_before = unknown
     errors = now.count_of(EventType.FAILED) + unknown_now.value
     errors_before = before.count_of(EventType.FAILED) + unknown_before.value
-    # A change of less than one standard deviation is noise: 1 after 0 counts, but 13 after 10 does not.
+    # The difference of two random counts has a variance of about their sum. A change of less than one standard
+    # deviation is noise: 1 after 0 counts, but 13 after 10 does not.
     errors_changed = errors != errors_before and (errors - errors_before) ** 2 >= errors + errors_before
     waited, waited_before = now.waited_ms(95), before.waited_ms(95) or 0
     is_stalled = now.count_of(EventType.ACCEPTED) > 0 and now.count_of(EventType.STARTED) == 0

@@ -21,13 +21,14 @@ _TYPES: Final[dict[str, tuple[str, str | Coalesce]]] = {
     "credential": ("tasks_app.Credential", "name"),
     "handler": ("tasks_app.Handler", "handler"),
     "namespace": ("tasks_app.Namespace", "name"),
+    # Deleting a plan frees its name, which is then kept in `deleted_name`.
     "plan": ("tasks_app.Plan", Coalesce("deleted_name", "name")),
     "queue": ("tasks_app.Queue", "name"),
     "task": ("tasks_app.Task", "handler__handler"),
     "webhook": ("tasks_app.Webhook", "name"),
     "worker_session": ("workers_app.WorkerSession", "worker_name"),
 }
-_OTHER_TYPES: Final = {"database": _("Database"), "operator": _("Operator")}
+_OTHER_TYPES: Final = {"database": _("Database"), "operator": _("Operator")}  # the labels of types without a page
 
 Reference = tuple[str, str]  # object type, ID
 
@@ -43,6 +44,7 @@ def links(request: HttpRequest, references: Iterable[Reference]) -> dict[Referen
         page: Any = admin.site.get_model_admin(apps.get_model(model_name))
         if not page.has_view_permission(request):
             continue
+        # The model admin's queryset has only the rows of the user's tenants.
         rows = page.get_queryset(request).filter(pk__in=ids_by_type[object_type]).order_by()
         for pk, name in rows.values_list("pk", name_lookup):
             address = page.address("change", pk)

@@ -4,6 +4,9 @@ Lists read only the start of each payload. That need not be valid JSON, so it is
 Celery message is read whole if its call must come from its headers.
 
 A parameter named `start` is that part of a payload, as `payload_start` selects it.
+
+A Celery caller can hide a task's arguments by describing them in the message's headers `argsrepr` and `kwargsrepr`.
+Those descriptions are shown in that case, and also if the arguments are not JSON.
 """
 
 import json
@@ -26,10 +29,11 @@ from tasks_app.shared.generated_keys import is_direct_key, is_outbox_key, label_
 READ_CHARACTERS_MAX: Final = 2000
 VALUE_CHARACTERS_MAX: Final = 40  # A UUID fits.
 SHOWN_CHARACTERS_MAX: Final = 160
-_ESCAPES: Final = re.compile(r"(?:\\u[0-9a-fA-F]{4})+|\\.")
-_REPR_TOKEN: Final = re.compile(r"'(?:[^'\\]|\\.)*'|.", re.DOTALL)
-_REPR_MEMBER: Final = re.compile(r"'(\w+)': (.*)", re.DOTALL)
-# The keys of children, of the calls of `on_settled` and `on_failure`, and of sensitive tasks.
+_ESCAPES: Final = re.compile(r"(?:\\u[0-9a-fA-F]{4})+|\\.")  # in a JSON string
+_REPR_TOKEN: Final = re.compile(r"'(?:[^'\\]|\\.)*'|.", re.DOTALL)  # a Python string, or any one character
+_REPR_MEMBER: Final = re.compile(r"'(\w+)': (.*)", re.DOTALL)  # 'name': value
+# Matches the idempotency keys that Orbit derives for children, for the calls of `on_settled` and `on_failure`, and for
+# sensitive tasks. The group `chosen` is the part that the caller wrote, if the key has one.
 _DERIVED_KEY: Final = re.compile(r"(?:child|settled|failed|key):[0-9a-f]{32}(?::=(?P<chosen>.+)|:.+)?")
 _SPACED: Final = {",": ", ", ":": ": "}
 _CALL_BRACKETS: Final = {"args": "[", "kwargs": "{"}
@@ -39,11 +43,14 @@ def payload_start(*, may_read: bool, among: Sequence[str] | None = None) -> Expr
     """Selects the start of a payload. It is empty if it must stay hidden, or if the task's ID is not `among` these."""
     if not may_read:
         return Value("")
+    # `is_sensitive` is true or NULL.
     is_shown = Q(is_sensitive=None) if among is None else Q(is_sensitive=None, pk__in=among)
-    # With LEFT, PostgreSQL would fetch the whole value.
+    # This uses SUBSTR, because with LEFT, PostgreSQL would fetch the whole value. The extra character reveals whether
+    # the payload goes on.
     start = Substr("payload", 1, READ_CHARACTERS_MAX + 1)
-    is_celery = Q(handler__in=Handler.objects.filter(handler_version=VERSION))
+    is_celery = Q(handler__in=Handler.objects.filter(handler_version=VERSION))  # Every Celery handler has this version.
     # A Celery message with hidden or encoded arguments is read whole, because its call comes from its headers.
+    # SHOWN_MARK is a text that the sender puts into the message if nothing is hidden.
     is_plain = Q(payload__startswith='{"args":', payload__contains=SHOWN_MARK)
     of_celery = Case(When(is_plain, then=start), default="payload", output_field=TextField())
     return Case(
@@ -55,6 +62,7 @@ def payload_start(*, may_read: bool, among: Sequence[str] | None = None) -> Expr
 
 
 def with_payload_start(tasks: QuerySet[Task], *, may_read: bool) -> QuerySet[Any]:
+    """Gives each task the attribute `payload_start`, and leaves its whole payload and result unread."""
     return tasks.defer("payload", "result").annotate(payload_start=payload_start(may_read=may_read))
 
 
@@ -75,12 +83,13 @@ def call(handler: str, start: str) -> SafeString:
 
 def arguments_text(start: str) -> str:
     """Returns the arguments of a call as plain text, with an ellipsis wherever something is left out."""
-    celery = celery_call(start)
+    celery = celery_call(start)  # None unless this is a whole Celery message
     if celery is not None and (celery.is_hidden or not celery.has_json):
         described = [*_described(celery.argsrepr, ("()", "[]")), *_described(celery.kwargsrepr, ("{}",))]
         return shortened(", ".join(described), SHOWN_CHARACTERS_MAX)
     start = start[: READ_CHARACTERS_MAX + 1]
     is_cut = len(start) > READ_CHARACTERS_MAX
+    # `unmarked` replaces the wrappers around values that JSON lacks, such as UUIDs, with the values.
     tokens = unmarked(TOKEN.findall(start))
     if tokens[:1] == ["{"]:
         arguments, is_cut = _arguments(_members(tokens), is_cut=is_cut)
@@ -92,6 +101,7 @@ def arguments_text(start: str) -> str:
 
 def chosen_key(key: str | None) -> str | None:
     """Returns the idempotency key as its caller wrote it, or None if Orbit generated it."""
+    # These two kinds of key are the random ones that the SDK generates, without and with an outbox.
     if not key or is_direct_key(key) or is_outbox_key(key):
         return None
     derived = _DERIVED_KEY.fullmatch(key)
@@ -106,11 +116,15 @@ def celery_id(handler: Handler, key: str | None, payload: str) -> str | None:
     if handler.handler_version != VERSION:
         return None
     celery = celery_call(payload)
+    # The generated key of a Celery task begins with a label, which is its Celery ID.
     return celery.id if celery else label_of(key or "")
 
 
 def _described(text: str, brackets: tuple[str, ...]) -> Iterator[str]:
-    """Splits Celery's `argsrepr` or `kwargsrepr` into arguments. A caller can set them to any text."""
+    """Splits Celery's `argsrepr` or `kwargsrepr` into arguments. A caller can set them to any text.
+
+    The text is split only if its first and last character are one of the pairs in `brackets`.
+    """
     is_split = text[:1] + text[-1:] in brackets
     items = _items(_REPR_TOKEN.findall(text[:READ_CHARACTERS_MAX])) if is_split else [[text]]
     characters_max = VALUE_CHARACTERS_MAX if is_split else SHOWN_CHARACTERS_MAX
@@ -140,6 +154,7 @@ def _arguments(members: dict[str, list[str]], *, is_cut: bool) -> tuple[list[str
 
 def _members(tokens: list[str]) -> dict[str, list[str]]:
     """Maps the name of each member of an object to the tokens of its value."""
+    # The tokens of an item are the quoted name, a colon and the value. A cut can leave an item without a value.
     return {_readable(item[0][1:-1]): item[2:] for item in _items(tokens) if item[2:]}
 
 
@@ -170,6 +185,7 @@ def _readable(text: str) -> str:
 
 
 def _visible(text: str) -> str:
+    """Replaces each character that is not printable with its Python escape."""
     if text.isprintable():
         return text
     return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)

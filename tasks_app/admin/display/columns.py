@@ -15,7 +15,9 @@ from django.utils.translation import gettext
 from tasks_app.instants import US_PER_SECOND, format_rfc3339, from_datetime, process_now_us
 
 EMPTY = "–"
-_LAST_DAY = datetime(9999, 12, 31, tzinfo=UTC)  # East of UTC, it ends in a year that Python cannot represent.
+# Orbit stores "never" as a time on this day. Converting that to a time zone east of UTC could give the year 10000,
+# which Python cannot represent, so such times stay in UTC.
+_LAST_DAY = datetime(9999, 12, 31, tzinfo=UTC)
 
 
 def time_column(field: str, label: Any) -> Callable[..., str]:
@@ -23,6 +25,7 @@ def time_column(field: str, label: Any) -> Callable[..., str]:
 
     @admin.display(description=label)
     def column(model_admin: Any, row: Any) -> str:
+        # The change list sets `listed_at_us` on each row to the database's current time.
         return relative_time(getattr(row, field), getattr(row, "listed_at_us", None))
 
     return column
@@ -53,6 +56,8 @@ def exact_time(at: datetime) -> str:
 
 
 class _UtcTime(datetime):
+    """A time that Django's templates do not convert to the current time zone."""
+
     convert_to_local_time = False
 
 

@@ -82,6 +82,7 @@ MESSAGES: Final = (
     gettext_noop("is not valid JSON (line %(line)s, column %(column)s): %(fault)s"),
     gettext_noop("must be a single JSON value with nothing after it"),
 )
+# A regular expression for each message, in which each `%(name)s` has become a group with that name.
 _PATTERNS: Final = {
     sentence: re.compile(re.sub(r"%\\\((\w+)\\\)s", r"(?P<\1>.+?)", re.escape(sentence))) for sentence in MESSAGES
 }
@@ -91,6 +92,7 @@ def explain(error: OrbitError) -> str:
     """Returns the message to show to an operator whose action was rejected."""
     sentence = translate(error.message)
     summary = gettext(error.default_message)
+    # Either the message itself has a translation, or not even the summary has one, as on an English page.
     if sentence != error.message or summary == error.default_message:
         return sentence
     return f"{summary} ({error.message})"

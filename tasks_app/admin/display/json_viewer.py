@@ -14,7 +14,8 @@ from django.utils.safestring import SafeString, mark_safe
 
 SHOWN_CHARACTERS_MAX: Final = 20_000
 HIDDEN: Final = "***"
-# The last string of a shortened document has no closing quote.
+# Matches one JSON token: a string, a punctuation mark, or a number or keyword. A string may also end where the text
+# ends, because the last string of a shortened document has no closing quote.
 TOKEN: Final = re.compile(r'"(?:[^"\\]|\\.)*(?:"|\\?\Z)|[{}\[\],:]|[^\s{}\[\],:"]+')
 _INDENT: Final = "  "
 
@@ -70,7 +71,7 @@ def _colored(match: re.Match[str]) -> str:
     piece = match.group()
     if piece in "{}[],:":
         return piece
-    if match.string.startswith(": ", match.end()):
+    if match.string.startswith(": ", match.end()):  # `pretty_print` has put ": " after each key.
         kind = "key"
     elif piece.startswith('"'):
         kind = "string"

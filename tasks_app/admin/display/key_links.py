@@ -29,6 +29,7 @@ def parse_object_id(text: str) -> tuple[str, str] | None:
 
 
 def is_valid(key: str) -> bool:
+    """Returns whether the key is printable, and neither empty nor too long."""
     return printable_fault(key, length_max=NAME_LENGTH_MAX) is None
 
 
@@ -38,15 +39,17 @@ def invalid_key_message() -> str:
 
 
 def page(queue_id: str, key: str) -> str:
+    """Returns the URL of the key's own page."""
     return reverse("admin:tasks_app_fairnesskey_change", args=[object_id(queue_id, key)])
 
 
 def tasks(queue_id: str, key: str) -> str:
+    """Returns the URL of the list of the key's tasks."""
     return reverse("admin:tasks_app_task_changelist") + _task_filters(queue_id, key)
 
 
 def cancellation(queue_id: str, key: str) -> str:
-    """The page that confirms the cancellation of the key's tasks."""
+    """Returns the URL of the page that confirms the cancellation of the key's tasks."""
     return reverse("admin:tasks_app_bulk", args=["cancel"]) + _task_filters(queue_id, key)
 
 

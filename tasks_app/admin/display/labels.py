@@ -1,6 +1,8 @@
 """The names that the admin site shows for models, fields and choices.
 
 They are set here and not on the models, where each change of wording would need a migration.
+
+`OrbitModelAdmin` calls `apply_labels` for its model when it is registered. That changes the model's `_meta` in place.
 """
 
 import re
@@ -99,7 +101,7 @@ FIELDS: Final = {
     "yieldable": gettext_noop("can yield"),
     "yields": gettext_noop("times yielded"),
 }
-# By model name and field name, then by value.
+# By model name and field name, then by stored value. The numbers are those of `Lane` and `Steps` in `states.py`.
 CHOICES: Final[dict[tuple[str | None, str], dict[Any, str]]] = {
     ("auditentry", "actor_kind"): {
         "USER": gettext_noop("User"),
@@ -161,7 +163,7 @@ def _object_name(row: models.Model) -> str:
 
 def _label(declared: object, replacement: str | None) -> Any:
     """Returns a lazily translated `replacement`, or else the declared name with "id" in capitals."""
-    if isinstance(declared, Promise) and replacement is None:
+    if isinstance(declared, Promise) and replacement is None:  # The model's own name is already translatable.
         return declared
     return _translate_lazy(declared, replacement or re.sub(r"\bid(s?)$", r"ID\1", str(declared)))
 

@@ -10,9 +10,11 @@ import re
 from typing import Final
 from uuid import UUID
 
+# The SDK marks a decimal with an exponent that no float has: `19.99E-0` for 19.99, and `1E+0003` for 1E+3. Joining the
+# groups gives the number without the mark.
 _MARKED_DECIMAL: Final = re.compile(r"(-?[\d.]+)(?:E-0|(E[+-])000(\d+))")
 _UUID_DIGITS: Final = re.compile(r'"[0-9a-f]{32}"')
-_TEXT_TYPES: Final = frozenset({"uuid", "datetime", "date", "time", "decimal"})
+_TEXT_TYPES: Final = frozenset({"uuid", "datetime", "date", "time", "decimal"})  # shown as the bare value
 
 
 def unmarked(tokens: list[str]) -> list[str]:
@@ -59,6 +61,7 @@ def _celery_value(kind: str, value: list[str]) -> list[str]:
 
 
 def _is_one_value(tokens: list[str]) -> bool:
+    """Returns whether the tokens have no comma outside brackets, which would begin another member of the object."""
     depth = 0
     for piece in tokens:
         depth += (piece in ("[", "{")) - (piece in ("]", "}"))

@@ -29,7 +29,10 @@ FormData = dict[str, Any]
 
 
 def operator_of_request(request: HttpRequest) -> Operator:
-    """Returns the user of a request, with their current permissions."""
+    """Returns the user of a request, with their current permissions.
+
+    A `ProjectUser` has signed in through a Django project's own admin site, and brings its permissions with it.
+    """
     request_id = structlog.contextvars.get_contextvars().get("request_id")
     user: Any = request.user
     if isinstance(user, ProjectUser):
@@ -39,7 +42,10 @@ def operator_of_request(request: HttpRequest) -> Operator:
 
 
 class ActionForm(forms.Form):
-    """The base class of an action's form. `target` is the object to act on, or None if the action creates one."""
+    """The base class of an action's form. `target` is the object to act on, or None if the action creates one.
+
+    If `prepare` sets `self.caution`, the page shows that text as a warning.
+    """
 
     prefilled: ClassVar[tuple[str, ...]] = ()  # fields whose initial value is the target's
     domain_fields: ClassVar[Mapping[str, str]] = {}  # field of a domain error -> form field, where the names differ
@@ -49,7 +55,8 @@ class ActionForm(forms.Form):
     submit_label: ClassVar[StrOrPromise | None] = None  # the text of the button; by default, the action's title
 
     seen = forms.CharField(widget=forms.HiddenInput, required=False)
-    shown = forms.CharField(widget=forms.HiddenInput, required=False)  # see `stale_forms.py`
+    # Digests of the values that the form was rendered with. They tell the operator's edits from concurrent changes.
+    shown = forms.CharField(widget=forms.HiddenInput, required=False)
     key = forms.RegexField(r"\A[!-~]+\Z", widget=forms.HiddenInput, max_length=64)  # stored in ASCII columns
 
     def __init__(self, *args: Any, target: Any, **kwargs: Any) -> None:
@@ -72,6 +79,7 @@ class ActionForm(forms.Form):
         return any(name in self.errors for name in self.advanced)
 
     def _in_rows(self, shown: list[forms.BoundField]) -> list[list[forms.BoundField]]:
+        """Puts the fields of each `side_by_side` group into one row, and every other field into its own."""
         row_of = {name: group[0] for group in self.side_by_side for name in group}
         rows: dict[str, list[forms.BoundField]] = {}
         for bound in shown:
@@ -80,6 +88,7 @@ class ActionForm(forms.Form):
 
     def add_domain_error(self, error: OrbitError) -> None:
         """Shows the error at the visible field that it names, or above the form."""
+        # An error about several fields has one part for each. A part's first detail names its field.
         for part in error.parts or [error]:
             named = str(part.details[0].get("field", "")) if part.details else ""
             name = self.domain_fields.get(named, named)
@@ -120,7 +129,7 @@ class AdminAction:
     name: str
     title: StrOrPromise
     effect: StrOrPromise
-    right: Enum  # one of `Right`, or of the same enum of another app
+    right: Enum  # the permission: a member of `Right`, or of another app's enum of permissions
     run: Run
     form: type[ActionForm] = ReasonForm
     applies_to: Callable[[Any], bool] = field(default=lambda target: True)

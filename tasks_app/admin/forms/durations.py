@@ -11,6 +11,7 @@ from django.utils.translation import gettext_lazy as _
 from tasks_app.admin.forms import fields
 
 _UNIT_MS: Final = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1_000, "ms": 1}
+# The accepted names of each unit, in English and Chinese, by its length in milliseconds.
 _UNIT_NAMES: Final = {
     7 * _UNIT_MS["d"]: "w week weeks 周",
     _UNIT_MS["d"]: "d day days 天",
@@ -20,8 +21,9 @@ _UNIT_NAMES: Final = {
     _UNIT_MS["ms"]: "ms millisecond milliseconds 毫秒",
 }
 _MS_BY_NAME: Final = {name: ms for ms, names in _UNIT_NAMES.items() for name in names.split()}
-# At most two decimals, because many people write a thousand as 1.000.
+# A number and its unit. The number has at most two decimals, because many people write a thousand as 1.000.
 _PART: Final = r"([0-9]{1,15}(?:\.[0-9]{1,2})?)\s*([^\W\d]+)"
+# A plan's interval is displayed as "every 5 minutes".
 _DURATION: Final = re.compile(rf"(?:every|每)?\s*(?:{_PART}[,\s]*)+")
 
 
@@ -42,6 +44,7 @@ def short_duration(ms: int) -> str:
 
 
 def in_largest_unit(ms: int) -> tuple[int, str]:
+    """Returns the count and the name of the largest unit that divides the duration. Zero is in seconds."""
     unit = next(unit for unit, size in _UNIT_MS.items() if ms % size == 0) if ms else "s"
     return ms // _UNIT_MS[unit], unit
 
@@ -74,6 +77,6 @@ class Seconds(fields.Integer):
 
     def to_python(self, value: Any) -> int | None:
         ms = parse_ms(str(value))
-        if ms is None or ms % _UNIT_MS["s"]:
+        if ms is None or ms % _UNIT_MS["s"]:  # The text has no unit, or is not a whole number of seconds.
             return super().to_python(value)
         return ms // _UNIT_MS["s"]

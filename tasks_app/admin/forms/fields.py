@@ -20,7 +20,7 @@ from tasks_app.limits import NAME_LENGTH_MAX, REASON_LENGTH_MAX
 from tasks_app.models import Application, Namespace, Queue
 from tasks_app.wire.strict_json import parse_document
 
-_WHOLE_NUMBER: Final = re.compile(r"[+-]?(\d+|[1-9]\d{0,2}(,\d{3})+)")
+_WHOLE_NUMBER: Final = re.compile(r"[+-]?(\d+|[1-9]\d{0,2}(,\d{3})+)")  # 10000 or 10,000
 
 
 class Text(forms.CharField):
@@ -98,7 +98,7 @@ class Json(forms.CharField):
         try:
             return parse_document(text).raw if text else None
         except OrbitError as error:
-            if text[0] in '{["':
+            if text[0] in '{["':  # The operator meant to write JSON, so the parser's message helps.
                 raise forms.ValidationError(error_messages.explain(error)) from error
             hint = _("In JSON, a string needs double quotes: %(text)s")
             raise forms.ValidationError(hint % {"text": json.dumps(text, ensure_ascii=False)}) from error
@@ -122,7 +122,7 @@ def reason(*, rows: int) -> forms.CharField:
 def queues_of(namespace_id: str, *, selected: Collection[str] = ()) -> Checkboxes:
     """Returns checkboxes for the queues of a namespace.
 
-    A deleted queue is offered only if it is `selected`. Dropping it could leave none, which means all queues.
+    A deleted queue is offered only if it is `selected`. Omitting it could empty the selection, which means all queues.
     """
     offered = Queue.objects.filter(Q(deleted_at=None) | Q(pk__in=selected), namespace_id=namespace_id)
     queues = offered.order_by("name").values_list("queue_id", "name")
@@ -150,6 +150,8 @@ def queue(request: HttpRequest) -> "RowChoice":
 
 
 class RowChoice(forms.ModelChoiceField):
+    """A choice among rows, which rejects a malformed ID without a query."""
+
     widget = widgets.UnfoldAdminSelectWidget
 
     def to_python(self, value: Any) -> Any:

@@ -28,6 +28,7 @@ def edits_in(stale: ActionForm) -> FormData:
 
     Merging a start rate or a schedule field by field could produce a value that neither operator entered.
     """
+    # This compares the values that were submitted with those that the same form was rendered with.
     edited = _differing_from_shown(stale, stale)
     for group in (*stale.side_by_side, *stale.edited_together):
         if edited.intersection(group):
@@ -65,9 +66,11 @@ def _texts(field: forms.BoundField) -> list[str]:
     """
     value: Any = field.value()
     values = value if isinstance(value, list | tuple) else [value]
+    # None and False are left out, because a browser submits nothing for an unchecked box.
     return sorted(str(item).replace("\r\n", "\n") for item in values if item is not None and item is not False)
 
 
 def _value_text(field: forms.BoundField) -> str:
+    """Returns a field's value for display, with the labels of choices instead of their stored values."""
     labels = {str(value): str(label) for value, label in getattr(field.field, "choices", ())}
     return ", ".join(labels.get(text, text) for text in _texts(field))

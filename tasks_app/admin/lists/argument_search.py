@@ -17,15 +17,15 @@ from tasks_app.fields import LongTextField
 # The engines limit the size of a pattern, and MySQL the work of one match.
 TERM_CHARACTERS_MAX: Final = 128
 PAYLOAD_CHARACTERS_MAX: Final = 10_000
-_DEPTH_MAX: Final = 8
+_DEPTH_MAX: Final = 8  # how deeply the arguments before the match may be nested; the pattern cannot recurse
 
-_NAMED: Final = re.compile(r"([^\W\d][\w-]*)\s*=\s*([^=].*)")
+_NAMED: Final = re.compile(r"([^\W\d][\w-]*)\s*=\s*([^=].*)")  # name=value
 _NUMBER: Final = re.compile(r"-?[0-9]+(\.[0-9]+)?")
 _QUOTED: Final = re.compile(r"""(["'])(.*)\1""")
 _UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _CONSTANTS: Final = {"true": "true", "false": "false", "null": "null", "none": "null"}
-_STRING: Final = r'"[^"\\]*(?:\\.[^"\\]*)*"'
-_PLAIN: Final = r'[^"\[\]\{\}]*'
+_STRING: Final = r'"[^"\\]*(?:\\.[^"\\]*)*"'  # a JSON string
+_PLAIN: Final = r'[^"\[\]\{\}]*'  # text without strings and brackets
 # The start of the object in which Orbit or Celery wraps a value that JSON lacks, such as a UUID.
 _TYPE_MARK: Final = r'\{\s*(?:"\$orbit\.typed"|"__type__"\s*:\s*"[^"]*"\s*,\s*"__value__")\s*:\s*'
 
@@ -37,17 +37,20 @@ def has_argument(term: str) -> Q:
     value = _value_pattern(literals)
     others = _balanced(_DEPTH_MAX)  # skips the arguments before the one that matches
     name = _any_of(_strings(named[1])) if named else _STRING
+    # An object, from its opening brace to the end of the member that matches.
     member = rf"\{{{others}{name}\s*:\s*{value}[,\}}]"
     # A call is a payload with `args` and `kwargs`. Any other payload has a pattern of its own.
     in_call = rf'"kwargs"\s*:\s*{member}'
     in_other = member
     if not named:
+        # A term without a name also matches an item of `args`, or a payload that is only this value.
         in_call += rf'|"args"\s*:\s*\[(?:{others},)?\s*{value}[,\]\}}]'
         in_other += rf"|{value}$"
     is_call = Q(payload__contains='"args"') & Q(payload__contains='"kwargs"')
     # This cheaper condition spares most payloads the patterns.
     has_text = Q(*(("payload__contains", literal) for literal in literals), _connector=Q.OR)
     matches = _starts_with(rf"\{{{_balanced(_DEPTH_MAX + 1)}(?:{in_call})") | (~is_call & _starts_with(in_other))
+    # HAS_SHOWN_PAYLOAD excludes sensitive and hidden payloads, which a search would reveal piece by piece.
     return has_text & HAS_SHOWN_PAYLOAD & matches
 
 
@@ -76,7 +79,10 @@ def _literals(typed: str) -> list[str]:
 
 
 def _value_pattern(literals: list[str]) -> str:
-    """Returns a pattern for a literal, also after the start of a mark that `display/typed_values.py` removes."""
+    """Returns a pattern for any of the literals, with or without the marks of a value that JSON lacks.
+
+    Those are `_TYPE_MARK` before the value, Celery's object `{"hex": …}` around a UUID, and `E-0` after a decimal.
+    """
     return rf'(?:{_TYPE_MARK}(?:\{{\s*"hex"\s*:\s*)?)?{_any_of(literals)}(?:E-0)?\s*'
 
 
@@ -87,6 +93,7 @@ def _balanced(depth: int) -> str:
 
 
 def _strings(text: str) -> list[str]:
+    """Returns the JSON strings that mean `text`, one for each way in which a sender may have escaped it."""
     return [f'"{spelling}"' for spelling in spellings_of(text)]
 
 
@@ -95,5 +102,6 @@ def _any_of(texts: list[str]) -> str:
 
 
 def _starts_with(pattern: str) -> Q:
+    """Matches the tasks whose payload begins with `pattern`, within its first `PAYLOAD_CHARACTERS_MAX` characters."""
     start = Substr("payload", 1, PAYLOAD_CHARACTERS_MAX, output_field=LongTextField())
     return Q(Regex(start, rf"^\s*(?:{pattern})"))

@@ -14,10 +14,11 @@ from tasks_app.admin.display.control_characters import escape_controls
 
 CONTENT_TYPES: Final = {"csv": "text/csv; charset=utf-8", "jsonl": "application/x-ndjson"}
 # Spreadsheets in East Asian locales also accept the full-width signs.
+# A cell that begins with one of these is run as a formula.
 _FORMULA_SIGNS: Final = tuple("=+-@\uff1d\uff0b\uff0d\uff20")
 # A spreadsheet that expects semicolons or tabs ignores the quotes around a cell, and starts a new cell at these.
 _SEPARATOR: Final = re.compile(r"([;\t\r\n])")
-_PADDING: Final = re.compile(r'^[\s"]+')
+_PADDING: Final = re.compile(r'^[\s"]+')  # what a spreadsheet may skip before a formula
 _BYTE_ORDER_MARK: Final = "\ufeff"  # Without it, Excel does not read the file as UTF-8.
 
 Row = Mapping[str, Any]
@@ -51,6 +52,7 @@ def _cell(value: Any) -> Any:
     if isinstance(value, RawJson) and any(map(_is_formula, _SEPARATOR.split(value)[1:])):
         # An apostrophe would change the document, but JSON can say the same without separators.
         value = _SEPARATOR.sub(" ", value.replace(";", r"\u003b"))
+    # Each part after a separator may become a cell of its own, so it is guarded like the start of the text.
     first, *others = _SEPARATOR.split(value)
     text = first + "".join(f"'{part}" if _is_formula(part) else part for part in others)
     return f"'{text}" if text.startswith(("\t", "\r")) or text.lstrip().startswith(_FORMULA_SIGNS) else text
@@ -62,6 +64,7 @@ def _is_formula(text: str) -> bool:
 
 def _json_line(row: Row, columns: Sequence[str]) -> str:
     members = ", ".join(f'"{name}": {_json_value(row[name])}' for name in columns)
+    # Invisible characters become JSON escapes, so that they cannot disguise the text when it is displayed.
     return escape_controls(f"{{{members}}}") + "\n"
 
 

@@ -3,6 +3,8 @@
 Every filter is a URL parameter, so a filtered list can be shared.
 
 A filter can also tell the list how to find its rows, through the request's `Scan` (see `paging.py`).
+
+Without such hints, a page reads a limited number of rows in the order of their primary keys, and filters those.
 """
 
 from abc import abstractmethod
@@ -48,7 +50,7 @@ def reject(request: HttpRequest, message: str) -> Q:
     """Shows an error and matches nothing. Ignoring an invalid filter would widen a bulk action or an export."""
     scan = scan_of(request)
     scan.errors.append(message)
-    scan.is_indexed = True
+    scan.is_indexed = True  # Nothing can match, so the list has nothing to scan.
     return Q(pk__in=[])
 
 
@@ -75,6 +77,8 @@ class ConditionFilter(PlainLabel, DropdownFilter):
             return queryset.filter(reject(request, message % {"filter": capfirst(self.title)}))
         if len(values) > 1:
             # The scan hints that one value's condition sets, such as its key range, do not apply to the others.
+            # So the conditions get a copy of the request without its `Scan`, and their hints are discarded with that
+            # copy.
             request = copy(request)
             vars(request).pop("orbit_scan", None)
         options = [self.options[value] for value in sorted(values)]
@@ -106,6 +110,7 @@ CREATED_WITHIN_SECONDS = {"15m": 900, "1h": 3600, "1d": 86_400, "7d": 604_800}
 
 
 def _created_within(period: str) -> Callable[[HttpRequest], Q]:
+    """Returns a function that builds the period's condition. `id_floor` is the lowest ID that is possible at a time."""
     return lambda request: within_keys(request, Q(pk__gte=id_floor(seconds_ago(CREATED_WITHIN_SECONDS[period]))))
 
 
@@ -184,7 +189,10 @@ class DeletedFilter(admin.SimpleListFilter):
 
 
 class UnresponsiveFilter(OnlyFilter):
-    """Finds nodes or workers whose heartbeat is overdue. `condition` selects the rows that should send one."""
+    """Finds nodes or workers whose heartbeat is overdue. `condition` selects the rows that should send one.
+
+    Both kinds count as unresponsive after `SILENT_NODE_SECONDS`.
+    """
 
     title = _("Unresponsive")
     parameter_name = "silent"
@@ -200,7 +208,10 @@ def annotate_now(rows: QuerySet[Any]) -> QuerySet[Any]:
 
 
 def heartbeat_age(at: datetime, now_us: int, *, is_expected: bool) -> str:
-    """Describes the age of a heartbeat, and says so if the next one is overdue."""
+    """Describes the age of a heartbeat, and says so if the next one is overdue.
+
+    `is_expected` is False for a process that has stopped, and so sends no more heartbeats.
+    """
     at_us = min(from_datetime(at), now_us)
     age = relative_text(at_us, now_us)
     is_overdue = is_expected and now_us - at_us > SILENT_NODE_SECONDS * US_PER_SECOND

@@ -1,4 +1,8 @@
-"""Finds text in stored JSON, which has the escapes and the whitespace that its sender chose."""
+"""Finds text in stored JSON, which has the escapes and the whitespace that its sender chose.
+
+A Celery caller can hide a task's arguments. The payload of every Celery task contains the text MESSAGE_MARK, and it
+also contains SHOWN_MARK if nothing is hidden. `is_sensitive` is true or NULL.
+"""
 
 import json
 import re
@@ -23,6 +27,7 @@ class _CeleryHeaders(Transform):
     lookup_name = "celery_headers"
 
     def as_sql(self, compiler: Any, connection: Any, *args: Any, **kwargs: Any) -> Any:
+        # The part begins at MESSAGE_MARK, and ends where the member `properties` follows the headers.
         rest = Substr(self.lhs, StrIndex(self.lhs, Value(MESSAGE_MARK)))
         headers = Substr(rest, 1, StrIndex(rest, Value('},"properties":{')))
         return compiler.compile(headers.resolve_expression(compiler.query))
@@ -42,13 +47,14 @@ LongTextField.register_lookup(_Unspaced)
 
 def json_contains(field: str, text: str, lookup: str = "contains") -> Q:
     """Matches JSON that contains `text`, with any whitespace around JSON's punctuation."""
+    # `pieces` are the texts between punctuation marks, and `phrases` are those pieces that have several words.
     pieces = _PUNCTUATION.split(text)
     phrases = sorted({piece.strip() for piece in pieces if _WHITESPACE.search(piece.strip())})
     as_typed = _in_any_spelling(f"{field}__{lookup}", text)
     if len(pieces) == 1 or len(phrases) > _PHRASES_MAX:
         return as_typed
     unspaced = _in_any_spelling(f"{field}__unspaced__{lookup}", _WHITESPACE.sub("", text))
-    # Spaces between words still count.
+    # Ignoring all whitespace would let "a b" match "ab", so each phrase must also occur with its own spaces.
     return as_typed | Q(unspaced, *(_in_any_spelling(f"{field}__{lookup}", phrase) for phrase in phrases))
 
 
@@ -68,7 +74,8 @@ def json_contains_in_any_case(field: str, text: str) -> Q:
 
     `icontains` alone is case-sensitive on MariaDB and MySQL, because Orbit's columns have a binary collation.
     """
-    # Lowering a column leaves its escapes unchanged, and on SQLite all letters outside ASCII.
+    # LOWER() does not change the letter that an escape stands for, and on SQLite it changes only ASCII. So text with
+    # other letters is also searched as it was typed.
     spellings = {text.lower()} if text.isascii() else {text, text.lower()}
     return Q(
         *(json_contains(f"{field}__lower", spelling, "icontains") for spelling in sorted(spellings)), _connector=Q.OR
@@ -85,6 +92,7 @@ def spellings_of(text: str) -> list[str]:
     for plain in (text, json.dumps(text, ensure_ascii=False)[1:-1]):
         escaped = re.sub(r"[^\x00-\x7e]+", lambda letters: json.dumps(letters[0])[1:-1], plain)
         upper_case_hex = re.sub(r"(?<=\\u)[0-9a-f]{4}", lambda digits: digits[0].upper(), escaped)
+        # Encoders differ in whether they escape letters outside ASCII, in which case, and whether they escape slashes.
         spellings |= {plain, escaped, upper_case_hex, escaped.replace("/", "\\/")}
     # JSON never contains a raw NUL, and SQLite would cut the pattern there.
     return [spelling for spelling in sorted(spellings) if "\0" not in spelling]

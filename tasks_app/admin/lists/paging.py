@@ -60,7 +60,7 @@ class Candidates(Protocol):
         """Returns the next keys in that order. Without a cursor, it returns the first ones."""
 
     def in_states(self, states: Collection[Any]) -> Q:
-        """Returns a condition that narrows a query for the list's rows in these states."""
+        """Returns a condition that speeds up a query for all matches in these task states, as a bulk action makes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,13 +76,17 @@ class Scanned:
 
 @dataclass(slots=True)
 class Scan:
-    """Hints on how to query the list, set by the filters and the search of one request."""
+    """Hints on how to query the list, set by the filters and the search of one request.
+
+    `Scan` is what the request has learned, and `Scanned` describes one set of rows to read. `_window` applies the
+    hints.
+    """
 
     is_indexed: bool = False  # an index finds the rows, so only a `narrowed` or `search_in_range` scan has a limit
     narrowed: Scanned | None = None  # the part of an index that has every match; other filters are applied to it
     key_range: Q = field(default_factory=Q)  # no row outside this range of primary keys matches
     candidates: Candidates | None = None  # replaces the scan
-    search_mode: str | None = None
+    search_mode: str | None = None  # the name of the way in which the search term was interpreted
     search_modes: dict[str, Any] = field(default_factory=dict)  # name -> label
     unsearched: QuerySet[Any] | None = None  # the filtered rows before the search is applied
     search_in_range: RangeCondition | None = None  # a cheaper form of the search, for one window of `unsearched`
@@ -117,15 +121,17 @@ class KeysetChangeList(ChangeList):
     previous_address: str | None = None
     continue_address: str | None = None
     scanned_rows: int | None = None
-    empty_search_notes: Sequence[str] = ()
+    empty_search_notes: Sequence[str] = ()  # set by the task list: what a search without results has covered
 
     def get_filters_params(self, params: Any = None) -> Any:
+        """Returns the query parameters that are filters, which those of paging and the search mode are not."""
         found = super().get_filters_params(params)
         for name in (AFTER, BEFORE, OLDEST, SEARCH_MODE):
             found.pop(name, None)
         return found
 
     def get_filters(self, request: HttpRequest) -> Any:
+        """Builds the filters as Django does, but refuses field lookups that could cause a database error."""
         filters = super().get_filters(request)
         _specs, _has_filters, field_lookups, *_rest = filters
         for lookup, values in field_lookups.items():
@@ -138,6 +144,7 @@ class KeysetChangeList(ChangeList):
         for name in (AFTER, BEFORE):
             self.params.pop(name, None)
             self.filter_params.pop(name, None)
+        # The filters and the search fill in this new `Scan` while Django builds the queryset.
         self.scan = vars(request)["orbit_scan"] = Scan()
         rows = super().get_queryset(request, exclude_parameters)
         # Django reports a search with NUL and then ignores it, so a bulk action would select every row.
@@ -196,26 +203,30 @@ class KeysetChangeList(ChangeList):
         return [key if self.is_oldest_first else f"-{key}"]
 
     def get_ordering_field_columns(self) -> dict[int, str]:
-        return {}
+        return {}  # No column is marked as sorted, because lists are sorted only by key.
 
     def get_results(self, request: HttpRequest) -> None:
         """Loads the rows of the requested page, and sets the attributes that Django's and Orbit's templates read."""
+        # `keyset` names the unique, time-ordered field that the list is paged by. It is usually "pk".
         size, key = self.list_per_page, self.model_admin.keyset
         before, after = self._cursor(request, BEFORE), self._cursor(request, AFTER)
         self.had_invalid_filter = ERROR_FLAG in request.GET  # Django has redirected to the unfiltered list.
         _remove_parameters(request, AFTER, BEFORE, ERROR_FLAG)
         backwards = before is not None
         cursor = before if backwards else after
-        ascending = self.is_oldest_first != backwards
+        ascending = self.is_oldest_first != backwards  # A previous page is read in reverse, starting at its cursor.
         # Usually all candidates match, so the first try takes only one more than a page.
+        # A list without candidates needs one try, and `_window` ignores its count of 0.
         candidate_counts = (size + 1, CANDIDATES_MAX) if self.scan.candidates else (0,)
         for candidates in candidate_counts:
             found, boundary = self._window(request, cursor, candidates, ascending=ascending)
+            # `page_rows` chooses the columns to load. The extra row reveals whether another page follows.
             rows = list(self.model_admin.page_rows(request, found)[: size + 1])
             has_more_rows = len(rows) > size
             if boundary is None or has_more_rows:
                 break
         is_incomplete = boundary is not None and not has_more_rows
+        # where reading continues in the same direction
         resume_at = getattr(rows[size - 1], key) if has_more_rows else boundary
         rows = rows[:size]
 
@@ -236,13 +247,14 @@ class KeysetChangeList(ChangeList):
         now_us = database_now_us()
         self.searched_until = _creation_time(boundary, now_us) if is_incomplete else None
         for row in rows:
-            keep_last_day_in_utc(row)
+            keep_last_day_in_utc(row)  # Converting a time in the year 9999 to local time could overflow.
             row.shows_namespace = not has_one_namespace(request)
             row.listed_at_us = now_us  # Relative times use the database's clock (see `display/columns.py`).
-        self.model_admin.complete(rows)
+        self.model_admin.complete(rows)  # adds data from other tables to the rows
         self.result_list = rows
         self.result_count = self.full_result_count = len(rows)  # If they differ, the theme offers to show all rows.
         self.show_full_result_count = self.show_admin_actions = self.can_show_all = False
+        # Django's templates expect numbered pages. They get a single one, and the paginator's template has the links.
         self.multi_page = True
         self.page_num = 1
         self.paginator = self.model_admin.get_paginator(request, rows, size)
@@ -257,6 +269,7 @@ class KeysetChangeList(ChangeList):
             found = found.filter(where or Q()).prefetch_related(None).values(*dict.fromkeys((key, *columns)))
             rest = found
             while rows := list(rest[:size]):
+                # The next key is read before the rows are yielded, because the caller may change them.
                 rest = found.filter(**{f"{key}__gt": rows[-1][key]})
                 is_last = len(rows) < size
                 yield rows
@@ -282,6 +295,8 @@ class KeysetChangeList(ChangeList):
         beyond, within = (f"{key}__gt", f"{key}__lte") if ascending else (f"{key}__lt", f"{key}__gte")
         window = Q() if cursor is None else Q((beyond, cursor))
         boundary, index, scope = None, None, Q()
+        # The window ends at a boundary in two cases: the list scans what the model admin names, or it scans the part of
+        # an index that a filter has named. Otherwise an index finds all matches, and the window has no end.
         if not scan.is_indexed or scan.search_in_range:
             scanned = self.model_admin.scanned(request, self.root_queryset)
             boundary = _scan_boundary(scanned, window & scan.key_range, key, ascending=ascending)
@@ -334,12 +349,14 @@ def _scan_boundary(scanned: Scanned, key_range: Q, key: str, *, ascending: bool)
     boundary: Any = keys[last].first()
     if scanned.has_other_tenants and is_id(boundary):
         # The boundary appears in links, so it must not be another tenant's ID.
+        # It keeps its time, and its random part becomes the last value in the direction of the scan.
         return boundary[:_ID_TIME_DIGITS].ljust(len(boundary), "f" if ascending else "0")
     return boundary
 
 
 def _creation_time(key: Any, now_us: int) -> str | None:
     """Describes when a row was created, if its key contains the time."""
+    # In a UUIDv7, the first 12 hex digits are the time in milliseconds, and the next one is the version.
     is_uuid7 = is_id(key) and key[12] == "7"
     return relative_text(int(key[:12], 16) * US_PER_MS, now_us) if is_uuid7 else None
 

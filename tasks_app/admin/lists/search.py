@@ -18,7 +18,7 @@ from tasks_app.admin.lists.paging import SEARCH_MODE, Candidates, RangeCondition
 from tasks_app.fields import AsciiField, as_ascii
 
 INLINE_MAX: Final = 5_000
-SPAN_ROWS_MAX: Final = 50_000
+SPAN_ROWS_MAX: Final = 50_000  # the most rows that `span_of` reads
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,10 +26,10 @@ class Match:
     """The rows that a search finds. `in_range` is a cheaper form of `condition` for one range of primary keys."""
 
     condition: Q
-    is_indexed: bool = False
+    is_indexed: bool = False  # an index finds all matches, so the list need not scan
     in_range: RangeCondition | None = None
     key_range: Q = field(default_factory=Q)  # no match is outside this range of primary keys
-    candidates: Candidates | None = None
+    candidates: Candidates | None = None  # supplies the keys of possible matches, page by page
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +56,11 @@ class SearchMixin:
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[Any], search_term: str
     ) -> tuple[QuerySet[Any], bool]:
+        """Filters by the first mode that returns a `Match`, or by the mode that the URL names.
+
+        It also records in the request's `Scan` how the list finds those rows. The second result is Django's "may have
+        duplicates".
+        """
         term = search_term.strip()
         if not term:
             return queryset, False
@@ -66,12 +71,13 @@ class SearchMixin:
             scan.search_mode = mode.name
             if match := mode.find(request, queryset, term):
                 if match.is_indexed:
+                    # The match lists its rows, which makes the hints of the filters unnecessary.
                     scan.is_indexed, scan.narrowed, scan.candidates = True, None, None
                 scan.candidates = scan.candidates or match.candidates
                 scan.key_range &= match.key_range
                 scan.unsearched, scan.search_in_range = queryset.filter(match.key_range), match.in_range
                 return queryset.filter(match.condition, match.key_range), False
-        scan.is_indexed = True
+        scan.is_indexed = True  # No mode found anything, so the list has nothing to scan.
         return queryset.none(), False
 
     def search_modes(self, request: HttpRequest) -> Sequence[SearchMode]:
@@ -100,6 +106,7 @@ class SearchMixin:
         return " / ".join(str(capfirst(column.verbose_name)) for column in fields)
 
     def _conditions(self, search_fields: Sequence[str], term: str) -> list[Q]:
+        """Returns a condition for each search field that can hold the term. Field names begin with "=" or "^"."""
         conditions = []
         for search_field in search_fields:
             kind, path = search_field[0], search_field[1:]
@@ -129,7 +136,9 @@ def match_any(visible: QuerySet[Any], conditions: Sequence[Q]) -> Match | None:
             broad.append(condition)
         else:
             keys += found
-    if keys and visible.query.where:  # Otherwise the search mode on the page would reveal another tenant's match.
+    # The lookups covered every tenant. If `visible` is filtered, the keys outside it are dropped, because otherwise the
+    # search mode that the page names would reveal that another tenant has a match.
+    if keys and visible.query.where:
         keys = list(visible.filter(pk__in=keys).order_by().values_list("pk", flat=True))
     if not keys and not broad:
         return None

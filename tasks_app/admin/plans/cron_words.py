@@ -21,6 +21,7 @@ _MONTH_NAMES: Final = ("JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "
 
 def in_words(expression: str) -> str:
     """Describes a valid expression, such as "at 03:00, every day"."""
+    # `standard_form` turns shortcuts such as @daily into five fields.
     minute, hour, day, month, weekday = standard_form(expression).split()
     minute, hour = _uneven_step_as_list(minute, 60), _uneven_step_as_list(hour, 24)
     hour = _expand_hours(hour) if minute.isdecimal() else hour
@@ -82,6 +83,7 @@ def _expand_hours(hour: str) -> str:
     for piece in hour.split(","):
         ends, _slash, step = piece.partition("/")
         first, dash, last = ends.partition("-")
+        # A single hour counts as a range of one. `9/4` has no end, and is left as it is.
         is_range = last.isdecimal() if dash else not step
         if not (is_range and first.isdecimal() and (step or "1").isdecimal()):
             return hour
@@ -95,7 +97,11 @@ def _are_times(minute: str, hour: str) -> bool:
 
 
 def _named(field: str, codes: Sequence[str], names: Sequence[object], *, first: int = 0) -> str:
-    """Replaces numbers and codes in lists and ranges with names. Any other syntax is returned unchanged."""
+    """Replaces numbers and codes in lists and ranges with names. Any other syntax is returned unchanged.
+
+    `codes` are cron's abbreviations, and `names` the translated names in the same order. `first` is the number that
+    cron gives the first of them.
+    """
 
     def name(code: str) -> str | None:
         if code in codes:

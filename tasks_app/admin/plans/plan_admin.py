@@ -1,4 +1,11 @@
-"""Admin pages of plans: add, edit, pause, resume, trigger and delete them, and see their next and past runs."""
+"""Admin pages of plans: add, edit, pause, resume, trigger and delete them, and see their next and past runs.
+
+A *plan* submits a task on a schedule. Each edit stores a new *version* of its definition, and one version is active.
+Its *revision* is the counter by which concurrent changes are detected. A *firing* is what the pages call a run.
+
+In the actions, `allowed` checks the operator's permission and tenant, and returns the principal as which the domain is
+called. `seen` returns the state that must not change while a form is open.
+"""
 
 import json
 from typing import Any, Final
@@ -72,6 +79,7 @@ def _add(operator: Operator, target: None, data: FormData) -> Outcome:
     _("Your changes apply to future runs. Tasks that were already submitted do not change."),
     right=Right.EDIT_PLAN,
     form=plan_forms.EditPlanForm,
+    # `source` is set if code declares the plan.
     applies_to=lambda plan: plan.source is None and plan.deleted_at is None,
     seen=_revision,
     template="plan_form.html",
@@ -83,6 +91,7 @@ def _edit(operator: Operator, plan: Plan, data: FormData) -> Outcome:
     edited = editing.edit(principal, plan.plan_id, definition, revision=plan.revision, actor=operator.actor)
     if edited.revision == plan.revision:
         return Outcome(_("The plan was not changed."))
+    # `definition_of` drops the unique key if the payload was changed, because the key may be derived from it.
     if data["unique_key"] != definition.task.unique_key:
         warning = sentences(warning, UniqueKey.removal_notice)
     saved = _("The plan was saved. Version %(version)s is active.") % {"version": edited.active_version}
@@ -172,6 +181,7 @@ class PlanAdmin(CreatingAdmin):
         return TemplateResponse(request, "orbit/plan_times.html", {"preview": preview(request.GET, plan)})
 
     def complete(self, rows: list[Any]) -> None:
+        """Sets `active_schedule` on each plan of a list's page. It is None if the schedule cannot be read."""
         active = PlanVersion.objects.filter(plan__in=rows, version=F("plan__active_version"))
         texts = dict(active.values_list("plan_id", "definition"))
         for plan in rows:
@@ -186,7 +196,7 @@ class PlanAdmin(CreatingAdmin):
         tone, label = ("warning", _("Paused")) if plan.paused else ("success", _("Active"))
         if plan.deleted_at is not None:
             tone, label = "neutral", _("Deleted")
-        elif plan.removed:
+        elif plan.removed:  # The code that declared the plan no longer does.
             tone, label = "neutral", _("Removed")
         return format_html('<span class="orbit-badge orbit-badge-{}">{}</span>', tone, label)
 
@@ -207,6 +217,8 @@ class PlanAdmin(CreatingAdmin):
         return int(plan.missed)
 
     def panel(self, target: Plan, operator: Operator) -> dict[str, Any]:
+        """Returns the context of the summary at the top of a plan's page."""
+        # `operator_of` returns a principal with every right in the namespace. The page has checked the user's own.
         view = plans.get(operator_of(target.namespace_id), target.plan_id)
         definition = None if view.definition is None else plans.read_stored(view.definition)
         schedule = _schedule_of(definition)
@@ -220,7 +232,7 @@ class PlanAdmin(CreatingAdmin):
             "definition": definition,
             "is_schedule_valid": schedule is not None,
             "preview": {"upcoming": upcoming},
-            "blocked": view.blocked,
+            "blocked": view.blocked,  # why the plan fires nothing although it is not paused, or None
             "runs": _runs(firings[:FIRINGS_SHOWN_MAX]),
             "has_older_runs": len(firings) > FIRINGS_SHOWN_MAX,
             **({} if definition is None else _settings(definition, operator)),
@@ -260,7 +272,7 @@ def _runs(firings: list[PlanFiring]) -> list[tuple[PlanFiring, str | None, str |
     task_ids = [firing.task_id for firing in firings if firing.task_id]
     shown = ("state", "attempts", "replayed_as", "dismissed_at", "sequence_key", "available_at")
     tasks = list(Task.objects.filter(pk__in=task_ids).only(*shown))
-    suspended = suspended_ids(tasks)
+    suspended = suspended_ids(tasks)  # the tasks that wait for a signal, child tasks or the end of a sleep
     states = {task.pk: state_badge(task, is_suspended=task.pk in suspended) for task in tasks}
     return [(firing, states.get(firing.task_id or ""), _refusal(firing)) for firing in firings]
 

@@ -1,4 +1,8 @@
-"""The forms that add and edit a plan, and the conversion between their values and a plan's definition."""
+"""The forms that add and edit a plan, and the conversion between their values and a plan's definition.
+
+A *plan* submits a task on a schedule. Its *rules* say what happens if an earlier run is unfinished (`overlap`), and if
+runs were missed (`misfire`).
+"""
 
 import json
 from collections.abc import Mapping
@@ -49,17 +53,23 @@ _PAYLOAD_FIELDS: Final = ("queue", "handler", "handler_version", "payload", "pay
 
 
 class PlanForm(ScheduleForm, ActionForm):
-    """The fields that adding and editing a plan share: its schedule, its task and its rules."""
+    """The fields that adding and editing a plan share: its schedule, its task and its rules.
+
+    It inherits `kind`, `cron`, `timezone` and `interval_ms` from `ScheduleForm`. `ActionForm` sets `target`, which is
+    the plan or None for a new one, and then calls `prepare`.
+    """
 
     request: HttpRequest
+    # If two operators edit at once, each of these groups is merged as a whole.
     edited_together = (tuple(ScheduleForm.base_fields), ("misfire", "catch_up_limit"))
+    # Maps the field that a domain error names to the form field that shows the error.
     domain_fields: ClassVar[Mapping[str, str]] = {
         **{f"task.{name}": name for name in (*_TASK_MEMBERS, "payload")},
         "task.queue_id": "queue",
         "task.retry.max_attempts": "max_attempts",
     }
 
-    queue: forms.Field = fields.Select()
+    queue: forms.Field = fields.Select()  # `prepare` replaces it with a choice among the operator's queues.
     handler = fields.Name(label=_("Handler"), help_text=_("The name under which a worker registers the function."))
     handler_version = fields.Name(
         label=_("Handler version"), required=False, help_text=_("Needed only if the handler has several versions.")
@@ -67,7 +77,7 @@ class PlanForm(ScheduleForm, ActionForm):
     payload = BoundedJson(
         label=_("Payload"),
         bytes_max=limits.PAYLOAD_BYTES_MAX,
-        level=3,  # definition.task.payload
+        level=3,  # The API nests it this deep, at definition.task.payload, which counts toward the depth limit.
         initial='{"args": [], "kwargs": {}}',
         help_text=_('JSON. A task function needs its arguments as {"args": [], "kwargs": {}}.'),
     )
@@ -140,6 +150,7 @@ class PlanForm(ScheduleForm, ActionForm):
             if "handler" in data and data.get("handler_version") == "":
                 self._infer_handler_version(queue)
             self._check_celery_message()
+            # raises ValidationError if it is outside the namespace's range
             check_priority(data.get("priority"), queue.namespace)
 
     def _check_celery_message(self) -> None:
@@ -153,6 +164,7 @@ class PlanForm(ScheduleForm, ActionForm):
             self.add_error("handler", _("This is a Celery task. Schedule it with celery beat."))
 
     def _infer_handler_version(self, queue: Queue) -> None:
+        """Fills in the handler's version if it has only one, and otherwise asks for it."""
         versions = handler_versions(queue, self.cleaned_data["handler"]) or [DEFAULT_VERSION]
         if len(versions) == 1:
             self.cleaned_data["handler_version"] = versions[0]
@@ -207,7 +219,7 @@ class EditPlanForm(PlanForm):
         queue_field: Any = self.fields["queue"]
         queue_field.queryset = queue_field.queryset.filter(namespace_id=self.target.namespace_id)
         definition = plans.active_definition(self.target)
-        if definition is None:
+        if definition is None:  # The stored definition is unreadable, so the form starts empty.
             return
         current = values_of(definition)
         if definition.task.retry.mode == RetryMode.ON_REQUEST:
@@ -244,11 +256,13 @@ def definition_of(data: FormData, current: PlanDefinition | None = None) -> Plan
         if data == before:
             return current
         if data["unique_key"] == before["unique_key"]:
+            # A unique key may be derived from the payload, so an unchanged key is dropped if the payload has changed.
             data = {**data, "unique_key": unique_key_after_edit(data["unique_key"], before["payload"], data["payload"])}
     task = _task_of(data, current)
     schedule = {name: data[name] for name in ("cron", "timezone", "interval_ms") if data[name] is not None}
     rules = {name: data[name] for name in ("misfire", "catch_up_limit", "overlap")}
     text = _json_object({"schedule": schedule, **rules}, task=_json_object(task, payload=data["payload"]))
+    # The definition goes through the API's parser, so that the same rules validate it.
     return read_definition(parse_document(text))
 
 
@@ -269,6 +283,7 @@ def _task_of(data: FormData, current: PlanDefinition | None) -> dict[str, Any]:
 
 
 def _backoff_of(definition: PlanDefinition) -> dict[str, int]:
+    """Returns the backoff settings that the definition states explicitly (`written`), without the defaults."""
     retry = definition.task.retry
     return {name: getattr(retry, name) for name in sorted(retry.written - {"mode", "max_attempts"})}
 

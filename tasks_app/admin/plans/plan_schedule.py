@@ -39,8 +39,8 @@ class Upcoming:
     """A schedule in words and its next times, in the site's time zone and, if it differs, in the schedule's."""
 
     description: str
-    timezone: str | None
-    times: Sequence[tuple[datetime, str | None]]
+    timezone: str | None  # the schedule's time zone, or None if the page need not show a second one
+    times: Sequence[tuple[datetime, str | None]]  # each time, and its text in `timezone`
 
     @classmethod
     def of(cls, schedule: Schedule, times: Iterable[int]) -> "Upcoming":
@@ -109,6 +109,8 @@ class ScheduleForm(forms.Form):
         for name in needed:
             if name not in self.errors and not self.cleaned_data[name]:
                 self.add_error(name, self.fields[name].error_messages["required"])
+        # `Cron` raises BadSchedule for a bad expression or a bad time zone. Each is tried with a valid value for the
+        # other, so that the error appears at the right field.
         if expression := self.cleaned_data.get("cron"):
             try:
                 Cron(expression, "UTC")
@@ -125,11 +127,12 @@ def preview(typed: Any, plan: Plan | None = None) -> dict[str, Any]:
     """The context of `plan_times.html` for the schedule in a form's values. `plan` is the plan that is being edited."""
     form = ScheduleForm(typed)
     if not form.is_valid():
+        # The preview is shown while the operator types, so a field that is still empty is no error yet.
         filled_in = [name for name in form.errors if typed.get(name)]
         return {"schedule_errors": [message for name in filled_in for message in form.errors[name]]}
     data = form.cleaned_data
     schedule: Schedule = Cron(data["cron"], data["timezone"]) if data["kind"] == CRON else Interval(data["interval_ms"])
-    now_us = anchor = database_now_us()
+    now_us = anchor = database_now_us()  # An interval's times are counted from `anchor`.
     if plan is not None and _interval_of(plan) == data["interval_ms"]:
         anchor = from_datetime(plan.activated_at)  # An unchanged interval keeps its times.
     times = next_fire_times(schedule, after=now_us, anchor=anchor, count=limits.NEXT_FIRE_TIMES_SHOWN)

@@ -2,6 +2,9 @@
 
 `bulk_selection.py` and `resolve_selection.py` store operations, and the servers run them. A large operation is stored
 in several rows, its *parts* (see `domain/operators/bulk.py`). The first part stands for it on these pages.
+
+In a `Progress`, each of the `selected` tasks is `done`, `refused` (which the pages call "skipped") or `remaining`.
+`left_out` counts the matches that were not selected, because there were too many. A *step* is one batch of tasks.
 """
 
 from typing import Any, Final
@@ -97,11 +100,14 @@ class BulkOperationAdmin(OrbitModelAdmin):
     def get_queryset(self, request: HttpRequest) -> QuerySet[BulkOperation]:
         """Lists each operation once. A restricted operator sees their own, and those of their projects' users."""
         rows: QuerySet[BulkOperation] = super().get_queryset(request)
+        # `form_key` identifies the form that stored the operation. If there are several parts, it ends in the part's
+        # number.
         is_first_part = ~Q(form_key__contains=bulk.PART_SEPARATOR) | Q(form_key__endswith=bulk.FIRST_PART_SUFFIX)
         rows = rows.filter(is_first_part).defer("selection", "results")
-        own = application_ids(request)
+        own = application_ids(request)  # None if the operator is not restricted
         if own is None:
             return rows
+        # `run_application_id` is the application of the project user on whose behalf the operation runs.
         return rows.filter(Q(actor=operator_of_request(request).name) | Q(run_application_id__in=sorted(own)))
 
     def panel(self, target: BulkOperation, operator: Operator) -> dict[str, Any]:
@@ -145,6 +151,7 @@ def _summary(progress: bulk.Progress) -> dict[str, Any]:
         "is_unattended": _is_unattended(progress),
         "decision": DECISION_LABELS.get(progress.operation.decision or ""),
         "tried": progress.selected - progress.remaining,
+        # A running task that was only asked to stop counts as done, but it has not been canceled yet.
         "completed": progress.done - progress.cancel_requested,
     }
 
@@ -177,6 +184,7 @@ def _results_page(request: HttpRequest, progress: bulk.Progress) -> dict[str, An
     offset = page.start_index() - 1
     results = bulk.results_of(progress, only_refused=only_refused, offset=offset, limit=RESULTS_PER_PAGE)
     start = calls.payload_start(may_read=operator_of_request(request).may(Right.READ_PAYLOAD))
+    # `results` maps task IDs to results. Tasks that retention has deleted are missing from `tasks`.
     tasks = bulk.columns_of(list(results), "task_id", "handler__handler", start)
     shown = {task_id: calls.call(handler, payload) for task_id, handler, payload in tasks}
     rows = [(task_id, shown.get(task_id), _translated(result)) for task_id, result in results.items()]
@@ -187,4 +195,4 @@ def _translated(result: bulk.Result | None) -> bulk.Result | None:
     """Translates the reason why a task was skipped, which is stored in English."""
     if result is None or result.is_done:
         return result
-    return bulk.Result(False, error_messages.translate(result.text))
+    return bulk.Result(is_done=False, text=error_messages.translate(result.text))

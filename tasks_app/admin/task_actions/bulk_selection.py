@@ -2,6 +2,10 @@
 
 Its form carries the selection, signed. A small selection is the list of task IDs. A large one is the filter and the
 time at which the page was rendered. The POST stores a bulk operation, which the servers then run.
+
+An *action* is the name in the page's URL, and a *verb* is what the operation does. Two actions share the verb RUN_NOW:
+one includes *delayed* tasks, which are scheduled for later and have never started, and the other leaves them out. A
+task's *revision* lets the operation notice that the task has changed since it was selected.
 """
 
 import uuid
@@ -155,6 +159,7 @@ class BulkSelectionPages(OrbitModelAdmin):
             raise Http404
         verb, operator = _VERBS[action.lower()], operator_of_request(request)
         self.authorize(request, bulk.RIGHTS[verb])
+        # the task list with this request's filters and search, without a page of rows
         listing = self.change_list(request)
         if request.method != "POST":
             return self._select(request, listing, verb)
@@ -205,9 +210,11 @@ class BulkSelectionPages(OrbitModelAdmin):
     def _eligible(self, request: HttpRequest, listing: KeysetChangeList, verb: BulkVerb) -> QuerySet[Task]:
         """Returns the listed tasks that the action applies to. Each branch names the first columns of an index."""
         states = {BulkVerb.CANCEL: CANCELABLE, BulkVerb.RUN_NOW: [TaskState.SCHEDULED]}.get(verb, REPLAYABLE)
+        # A list of a large tag has `candidates`, which can narrow the query to the IDs of that tag's tasks.
         narrowed = listing.scan.candidates.in_states(states) if listing.scan.candidates else Q()
         listed = listing.queryset.filter(narrowed).order_by()
         if verb is BulkVerb.DISMISS or (verb is BulkVerb.REPLAY and request.GET.get("attention")):
+            # "DEAD" marks the dead letters: failed tasks that were neither replayed nor dismissed.
             return listed.filter(namespace_id__in=namespace_ids(request), attention="DEAD")
         if verb is BulkVerb.RUN_NOW:
             scheduled = _scheduled(request, listing).filter(narrowed)
@@ -245,6 +252,7 @@ class BulkSelectionPages(OrbitModelAdmin):
             if len(revisions) == bulk.SELECTED_MAX:
                 last_id, _revision = revisions[-1]
                 left_out = tasks.filter(task_id__gt=last_id).count()
+        # `covers_outboxes` says whether every filter can also be checked on a task that arrives later.
         is_whole_list = request.GET.urlencode() in (selection.query, selection.listed_by)
         if form.verb is BulkVerb.CANCEL and is_whole_list and covers_outboxes(request):
             return _store_cancel_by_filter(request, selection, form, dict(revisions), left_out)
@@ -316,6 +324,7 @@ def _store_cancel_by_filter(
     repeating a cancel does not stop them. If that leaves no task, it stores only the standing cancel and returns None.
     """
     actor, reason = operator_of_request(request).actor, form.cleaned_data["reason"]
+    # `order` is the standing cancel, and `namespaces` are those in which it applies.
     namespaces, order = arrival_order(request, before=selection.rendered_at_us, actor=actor, reason=reason)
     spared = caused_by_cancel(namespaces, order.criteria, list(revisions))
     remaining = {task_id: revision for task_id, revision in revisions.items() if task_id not in spared}
@@ -379,8 +388,9 @@ def _without_risks(counts: Counter[tuple[Any, ...]]) -> tuple[Counter[tuple[Any,
     interrupted = unsafe = 0
     for (*group, steps, retry_mode, attempts), tasks in counts.items():
         groups[tuple(group)] += tasks
-        if steps == Steps.OPEN:
+        if steps == Steps.OPEN:  # A step has begun and not ended.
             interrupted += tasks
+        # Values below RECORDED mean that the task has no completed steps, so a replay repeats all of its work.
         elif attempts and retry_mode != RetryMode.SAFE and steps < Steps.RECORDED:
             unsafe += tasks
     return groups, interrupted, unsafe
@@ -405,7 +415,10 @@ def _named(groups: list[tuple[tuple[Any, ...], int]]) -> list[dict[str, Any]]:
 
 
 def _count_other_children(task_ids: list[str]) -> int:
-    """Counts the unfinished children of these tasks that are not among them. A flow's parts are always canceled."""
+    """Counts the unfinished children of these tasks that are not among them. A flow's parts are always canceled.
+
+    A *flow* is the task that stands for a chain, a group or a chord.
+    """
     flows = Task.objects.filter(pk=OuterRef("parent_id"), handler__handler=FLOW_HANDLER)
     is_unfinished = Exists(Task.objects.filter(pk=OuterRef("child_id"), state__in=sorted(CANCELABLE)))
     children = Child.objects.filter(is_unfinished, ~Exists(flows), parent_id__in=task_ids)
@@ -415,7 +428,7 @@ def _count_other_children(task_ids: list[str]) -> int:
 def to_confirmation(request: HttpRequest, action: str, chosen: QuerySet[Task]) -> HttpResponse:
     """Redirects from the task list's menu to the confirmation page, for the checked rows or for all that match."""
     address = reverse("admin:tasks_app_bulk", args=[action])
-    if request.POST.get("select_across") == "1":
+    if request.POST.get("select_across") == "1":  # Django's "Select all" link was used.
         return redirect(f"{address}?{request.GET.urlencode()}")
     task_ids = chosen.order_by("task_id").values_list("task_id", flat=True)
     return redirect(f"{address}?task_id__in={','.join(task_ids)}")

@@ -1,4 +1,9 @@
-"""Actions that cancel a task, its unfinished descendants, or both."""
+"""Actions that cancel a task, its unfinished descendants, or both.
+
+`count_unfinished` counts a task's descendants at any depth. Its result has those that are `cancelable`, those that are
+`unknown` and so cannot be canceled, and `is_complete`, which is False if there were too many to count. A *flow* is the
+task that stands for a chain, a group or a chord, and its *parts* are its children.
+"""
 
 from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
@@ -65,7 +70,10 @@ def _children_canceled(count: int) -> str:
 
 
 class CancelForm(ReasonForm):
-    """Asks whether to cancel the children too, if the task may have any. A flow's parts are always canceled."""
+    """Asks whether to cancel the children too, if the task may have any. A flow's parts are always canceled.
+
+    The page shows `caution` as a warning above the form.
+    """
 
     field_order = ("children", "reason")
 
@@ -96,6 +104,8 @@ def _cancel(operator: Operator, task: Task, data: FormData) -> Outcome:
     """Cancels the task, and warns about the descendants that stay unfinished."""
     principal = allowed(operator, Right.CANCEL, task)
     scope = Scope.TREE if data.get("children") == CANCEL_CHILDREN else Scope.TASK
+    # `count` is the number of descendants that were canceled too. `guarded` adds the actor, and the revision that the
+    # form showed, so that the cancel is refused if the task has changed.
     count = cancel_task(principal, task.pk, Cancel(reason=data["reason"], scope=scope, **guarded(operator, data)))
     found = count_unfinished(task.pk)
     keeps_children = scope is Scope.TASK and not children.is_flow(principal.namespace_id, task.pk)
@@ -110,6 +120,7 @@ def _cancel(operator: Operator, task: Task, data: FormData) -> Outcome:
 
 
 def _can_cancel_only_children(task: Task) -> bool:
+    """Returns whether the task itself can no longer be canceled, but may have descendants that can."""
     if not task.attempts or _is_cancelable(task):
         return False
     found = count_unfinished(task.pk)
@@ -131,6 +142,7 @@ class CancelChildrenForm(ReasonForm):
 )
 def _cancel_children(operator: Operator, task: Task, data: FormData) -> Outcome:
     principal = allowed(operator, Right.CANCEL, task)
+    # `spares_root` leaves the task itself alone. `count` is the number of descendants that were canceled.
     count = cancel_task(principal, task.pk, Cancel(operator.actor, data["reason"], Scope.TREE, spares_root=True))
     left = _unknown_note(count_unfinished(task.pk))
     return Outcome(sentences(_children_canceled(count), left), is_warning=left is not None)

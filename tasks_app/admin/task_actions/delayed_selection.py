@@ -14,9 +14,10 @@ from django.urls import reverse
 from tasks_app.admin.display.columns import relative_time
 from tasks_app.models import Task
 
+# The last part of each of the two URLs.
 WITHOUT_DELAYED: Final = "run-now"
 WITH_DELAYED: Final = "run-now-with-delayed"
-IS_DELAYED: Final = Q(attempts=0)  # among scheduled tasks
+IS_DELAYED: Final = Q(attempts=0)  # valid only in a query that is already limited to SCHEDULED tasks
 
 
 def includes_delayed(request: HttpRequest) -> bool:

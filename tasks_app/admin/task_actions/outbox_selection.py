@@ -15,7 +15,7 @@ from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks.cancels.standing_cancels import Criteria, Order
 from tasks_app.instants import US_PER_SECOND
 
-_NOT_FILTERS: Final = set(IGNORED_PARAMS) - {SEARCH_VAR}
+_NOT_FILTERS: Final = set(IGNORED_PARAMS) - {SEARCH_VAR}  # Django's own parameters, except the search
 # The URL parameters of the filters that can be checked when a task arrives.
 _ARRIVAL_FILTERS: Final = {
     "namespace__namespace_id__exact",
@@ -40,12 +40,16 @@ def arrival_order(request: HttpRequest, *, before: int, actor: Actor, reason: st
     """Returns the namespaces and the standing cancel for the task list's filters. Check `covers_outboxes` first.
 
     The cancel covers the tasks that were enqueued before the time `before`.
+
+    `Order` is the domain's name for a standing cancel, and has nothing to do with sorting.
     """
     given = _filters(request)
     chosen_namespaces = given.pop("namespace__namespace_id__exact", None)
     queue_ids = given.pop("queue__queue_id__exact", None)
     states, priorities, periods = (given.pop(name, None) for name in ("state__exact", "urgency", "made"))
+    # The filters above can have several values. Each of the remaining ones is a text field with one value.
     filters = {name: request.GET.get(name, "").strip() or None for name in given}
+    # None if not given
     start, end = (parse_time(filters.pop(name, None) or "") for name in ("created_from", "created_before"))
     if periods is not None:
         longest_seconds = max(CREATED_WITHIN_SECONDS[period] for period in periods)
@@ -66,6 +70,7 @@ def arrival_order(request: HttpRequest, *, before: int, actor: Actor, reason: st
 
 
 def _filters(request: HttpRequest) -> dict[str, list[str]]:
+    """Returns the values of each filter in the query string, without empty ones."""
     return {
         name: list(filter(None, values))
         for name, values in request.GET.lists()

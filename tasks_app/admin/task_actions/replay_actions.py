@@ -1,4 +1,9 @@
-"""Actions for a task that ended without success: run it again as a new task, or dismiss it."""
+"""Actions for a task that ended without success: run it again as a new task, or dismiss it.
+
+In the actions, `allowed` checks the operator's permission and tenant, and returns the principal as which the domain is
+called. `data["key"]` is generated for each form, so that sending a form twice creates one task. `seen` returns the
+state that must not change while a form is open.
+"""
 
 from dataclasses import dataclass
 from typing import Final
@@ -34,6 +39,10 @@ class EditingReplay(AdminAction):
 
 
 def _is_replayable(task: Task) -> bool:
+    """Returns whether the task ended without success, has not been replayed, and still has its payload.
+
+    A replay that Undo has canceled is excluded, because replaying both it and its original would do the work twice.
+    """
     return not (task.replayed_as or task.erased_at) and task.state in REPLAYABLE and not replays.was_undone(task)
 
 
@@ -66,7 +75,7 @@ def _can_be_undone(task: Task) -> bool:
     right=Right.REPLAY,
     form=ActionForm,
     applies_to=_can_be_undone,
-    seen=lambda task: "",
+    seen=lambda task: "",  # The form records no state of this task, so it is never refused as stale.
     is_at_once=True,
 )
 def _undo_retry(operator: Operator, task: Task, data: FormData) -> Outcome:
@@ -89,7 +98,8 @@ def _replay_unchanged(operator: Operator, task: Task, data: FormData) -> Outcome
 def _replay(
     operator: Operator, task: Task, data: FormData, payload: str | None = None, signal: SignalCorrection | None = None
 ) -> Outcome:
-    steps = data.get("steps")
+    """Creates the new task for all three replay forms. `payload` or `signal` replaces the original's, if given."""
+    steps = data.get("steps")  # None if the form did not ask, and then the steps are kept
     receipt = replays.replay(
         allowed(operator, Right.REPLAY, task),
         task.pk,
@@ -115,6 +125,7 @@ def _correct_signal(operator: Operator, task: Task, data: FormData) -> Outcome:
     return _replay(operator, task, data, signal=SignalCorrection(data["signal"], data["payload"]))
 
 
+# These two are not added with the decorator, because they are of a subclass of `AdminAction`.
 ACTIONS += [
     EditingReplay(
         "edit-and-replay",
@@ -154,5 +165,6 @@ ACTIONS += [
     is_dangerous=True,
 )
 def _dismiss(operator: Operator, task: Task, data: FormData) -> Outcome:
+    # `guarded` adds the actor, and the revision that the form showed, which must still be the task's.
     replays.dismiss(allowed(operator, Right.DISMISS, task), task.pk, reason=data["reason"], **guarded(operator, data))
     return Outcome(_("The task was removed from the dead letters."))

@@ -1,4 +1,9 @@
-"""Forms of the replay actions. Each one says which recorded steps the new task skips and which it runs again."""
+"""Forms of the replay actions. Each one says which recorded steps the new task skips and which it runs again.
+
+`Records` are a task's completed steps and received signals. A *once-only* step must not run twice, and a *repeatable*
+one may. The base class `ReasonForm` has the field `reason`, sets `target` to the task and calls `prepare`. The page
+shows `caution` as a warning above the form.
+"""
 
 from collections.abc import Sequence
 from enum import StrEnum
@@ -27,12 +32,16 @@ from tasks_app.wire.strict_json import parse_document
 
 
 class StepChoice(StrEnum):
+    """What the new task does with the recorded steps: skip all, skip only the once-only ones, or skip none."""
+
     KEEP = "keep"
     RERUN_REPEATABLE = "repeatable"
     START_OVER = "none"
 
 
 class Correction(StrEnum):
+    """Whether the new task gets another payload for a signal, or waits until the signal is sent again."""
+
     REPLACE = "replace"
     WAIT_AGAIN = "wait"
 
@@ -43,6 +52,7 @@ def _names(steps: Sequence[Step]) -> str:
 
 def _caution(task: Task) -> str:
     """Warns about work that the new task may repeat even if it keeps all recorded steps."""
+    # A flow (a chain, a group or a chord) has children too, but no handler of the user's submits them.
     has_own_children = Child.objects.filter(parent_id=task.pk).exists() and not is_flow(task.namespace_id, task.pk)
     published = _("If the handler calls ctx.publish() outside a step, the new task submits those child tasks again.")
     return sentences(_side_effect_warning(task), published if has_own_children else None)
@@ -52,6 +62,7 @@ def _side_effect_warning(task: Task) -> str | None:
     if step := open_step(task):
         warning = _("The step “%(step)s” was interrupted and may have taken effect. The new task runs it again.")
         return warning % {"step": step}
+    # Values below RECORDED mean that the task has no completed steps, so the new task repeats all of its work.
     if task.attempts and task.retry_mode != RetryMode.SAFE and task.steps < Steps.RECORDED:
         return str(_("This task is not marked as safe to retry. Check that its last attempt left no side effects."))
     return None
@@ -70,6 +81,7 @@ def _repeated_by_starting_over(records: Records) -> str:
 class ReplayForm(ReasonForm):
     """Asks for the new task's priority and, if the task has recorded steps, which of them to keep."""
 
+    # The first two fields exist only in `EditAndReplayForm`.
     field_order = ("payload", "other_format", "steps", "checked", "priority", "reason")
     preselects_steps: ClassVar[bool] = True
 
@@ -149,6 +161,8 @@ class EditAndReplayForm(ReplayForm):
         if self.target.unique_key is not None:
             payload = self.fields["payload"]
             payload.help_text = sentences(payload.help_text, fields.UniqueKey.removal_notice)
+        # The checkbox appears only after a payload in another format was submitted. `clean` removes it in all other
+        # cases.
         if not self.is_bound:
             del self.fields["other_format"]
 
@@ -202,7 +216,7 @@ class CorrectSignalForm(ReasonForm):
     def prepare(self) -> None:
         self.caution = _caution(self.target)
         records = Records(self.target.pk)
-        signals = records.signals()
+        signals = records.signals()  # name -> payload, oldest first; the payload is None if the wait timed out
         timed_out = _("%(name)s (the wait timed out)")
         choices = [(name, timed_out % {"name": name} if value is None else name) for name, value in signals.items()]
         field = cast(forms.ChoiceField, self.fields["signal"])

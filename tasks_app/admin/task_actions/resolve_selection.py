@@ -2,6 +2,8 @@
 
 Its form carries the revision of every task that it showed, signed, so the decision covers no other task or attempt.
 The POST stores a bulk operation (see `bulk_operations.py`).
+
+An *open* step is one that began and was interrupted, so that it may or may not have taken effect.
 """
 
 import uuid
@@ -42,10 +44,10 @@ class Selection(NamedTuple):
     """What a confirmation page showed. Both groups map task IDs to revisions."""
 
     user: str
-    key: str
-    waiting: dict[str, int]  # for an operator
-    automatic: dict[str, int]  # Orbit is still finding out their outcomes
-    left_out: int
+    key: str  # makes a form that is sent twice store one operation
+    waiting: dict[str, int]  # the tasks that wait for an operator's decision
+    automatic: dict[str, int]  # the tasks whose outcome Orbit is still asking workers about
+    left_out: int  # how many matching tasks did not fit into the form
 
 
 class _Group(NamedTuple):
@@ -74,6 +76,7 @@ class ResolveManyForm(forms.Form):
         super().__init__(*args, **kwargs)
         self.selection = selection
         task_ids = [*selection.waiting, *selection.automatic]
+        # `rows` has these columns of every task. `samples` has the IDs and calls of the first few.
         rows, self.samples = read_selected(request, task_ids, "task_id", "handler__handler", "queue_id")
         self.groups = _groups(task_ids, rows)
         if selection.automatic:
@@ -160,6 +163,7 @@ def _sent_form(request: HttpRequest) -> ResolveManyForm | None:
 
 
 def _store(request: HttpRequest, form: ResolveManyForm) -> str:
+    """Stores the bulk operation, which the servers then run, and returns its ID."""
     selection, entered = form.selection, form.cleaned_data
     return bulk.confirm(
         operator_of_request(request),
@@ -173,6 +177,7 @@ def _store(request: HttpRequest, form: ResolveManyForm) -> str:
 
 
 def _groups(task_ids: list[str], rows: list[tuple[Any, ...]]) -> list[_Group]:
+    """Counts the tasks by handler, queue and open step, largest group first."""
     open_steps = dict(Step.objects.filter(task_id__in=task_ids, state=StepState.OPEN).values_list("task_id", "name"))
     counts = Counter((handler, queue_id, open_steps.get(task_id)) for task_id, handler, queue_id in rows)
     queue_ids = {queue_id for _handler, queue_id, _step in counts}

@@ -15,6 +15,7 @@ ACTIONS = AdminActions(seen=seen_state, right=Right.RUN_NOW)
 
 
 def _is_delayed_or_retrying(task: Task) -> bool:
+    # A task that is "behind" waits for an earlier task of its sequence. Every retry waits in the lane BACK_OFF.
     is_delayed = not task.attempts and not is_placeholder(task) and not is_behind(task)
     return task.state == TaskState.SCHEDULED and (task.lane == Lane.BACK_OFF or is_delayed)
 
@@ -27,5 +28,7 @@ def _is_delayed_or_retrying(task: Task) -> bool:
     applies_to=_is_delayed_or_retrying,
 )
 def _run_now(operator: Operator, task: Task, data: FormData) -> Outcome:
+    # `allowed` checks the operator's permission and tenant. `guarded` adds the actor, and the revision that the form
+    # showed, so that the action is refused if the task has changed.
     run_now(allowed(operator, Right.RUN_NOW, task), task.pk, reason=data["reason"], **guarded(operator, data))
     return Outcome(_("The task is due now."))

@@ -26,6 +26,7 @@ def awaited_signals(task: Task) -> list[str]:
     """Returns the names of the signals that the task is waiting for."""
     if task.state != TaskState.SCHEDULED:
         return []
+    # A task's `Wait` row can be left from an earlier attempt, so only that of the latest attempt counts.
     wait = Wait.objects.filter(task_id=task.task_id, attempt=task.attempts).first()
     return [] if wait is None else list(json.loads(wait.signals))
 
@@ -61,10 +62,11 @@ class SignalForm(ReasonForm):
 )
 def _send_signal(operator: Operator, task: Task, data: FormData) -> Outcome:
     """Sends the signal, and warns if the task is waiting for other ones."""
+    # `allowed` checks the operator's permission and tenant, and returns the principal as which the domain is called.
     principal, name = allowed(operator, Right.RECONCILE, task), data["name"]
     if fault := printable_fault(name, length_max=limits.SIGNAL_NAME_LENGTH_MAX):
         raise InvalidArgument.field("name", fault)
-    awaited = awaited_signals(task)
+    awaited = awaited_signals(task)  # read first, because the signal may end the wait
     signal(principal, task.pk, name, data["payload"], key=data["key"], reason=data["reason"], actor=operator.actor)
     if awaited and name not in awaited:
         message = _("The signal “%(name)s” was stored, but the task is still waiting for %(names)s.")

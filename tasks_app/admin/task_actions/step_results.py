@@ -39,6 +39,7 @@ def example_result(task: Task, name: str) -> str | None:
 def check_step_result(task: Task, name: str, result: str | None) -> None:
     """Rejects a result whose JSON type differs from that of the same step in another task."""
     example = example_result(task, name)
+    # Both are JSON texts. A null is compatible with any type, and `result` is None if the field was left empty.
     if example is None or "null" in (example, result):
         return
     if result is None:
@@ -60,5 +61,5 @@ def step_result_field(*, required: bool) -> BoundedJson:
         help_text=_STEP_RESULT_HELP,
         required=required,
         bytes_max=limits.STEP_RESULTS_BYTES_MAX,
-        level=2,
+        level=2,  # how deep a worker's request nests the result, which counts toward the depth limit
     )

@@ -47,6 +47,12 @@ def _milliseconds(seconds: int | None) -> int | None:
 
 
 class SubmitForm(CreateForm):
+    """Asks for a task's queue, handler, payload and options.
+
+    The base class calls `prepare`, and reads three attributes: `side_by_side` groups fields into rows, `advanced`
+    fields start collapsed, and `domain_fields` maps the field that a domain error names to the form's field.
+    """
+
     side_by_side = (
         ("priority", "delay"),
         ("max_attempts", "attempt_timeout"),
@@ -60,7 +66,7 @@ class SubmitForm(CreateForm):
     )
     domain_fields: ClassVar[Mapping[str, str]] = {"queue_id": "queue", "Idempotency-Key": "idempotency_key"}
 
-    queue = fields.Select()
+    queue = fields.Select()  # `prepare` replaces it with a choice among the operator's queues.
     handler = fields.Name(label=_("Handler"), help_text=_("The name under which a worker registers the function."))
     payload = BoundedJson(
         label=_("Payload (JSON)"),
@@ -181,6 +187,7 @@ def _request(data: FormData) -> SubmitRequest:
     retry = NEVER
     if data["retry"] != RetryMode.NEVER:
         retry = RetryPolicy.safe(max_attempts=data["max_attempts"] or limits.RETRY_ATTEMPTS_DEFAULT)
+        # ON_REQUEST uses the same default backoff as SAFE, so only the mode is replaced.
         retry = replace(retry, mode=data["retry"])
     debounce = None
     if data["debounce_key"]:
@@ -216,7 +223,9 @@ def _request(data: FormData) -> SubmitRequest:
 def _submit(operator: Operator, target: None, data: FormData) -> Outcome:
     principal = allowed(operator, Right.SUBMIT_TASK, data["queue"])
     request = _request(data)
+    # `data["key"]` is a hidden field that is generated for each form, so that sending a form twice creates one task.
     key = check_idempotency_key([data["idempotency_key"] or f"admin-{data['key']}"])
+    # This must come first, because accepting the task makes its handler known.
     warning = new_handler_warning(principal.namespace_id, request)
     receipt = accept(principal, Submission(key, request, digest(request, principal.policy), operator.actor)).receipt
     page = reverse("admin:tasks_app_task_change", args=[receipt.task_id])
@@ -226,4 +235,6 @@ def _submit(operator: Operator, target: None, data: FormData) -> Outcome:
 
 
 class SubmitPage(CreatingAdmin):
+    """Adds the page to the task admin."""
+
     create_actions = ACTIONS

@@ -26,7 +26,7 @@ from tasks_app.wire.strict_json import parse_document
 NAMES_LISTED_MAX: Final = 5
 SUGGESTIONS_MAX: Final = 500
 DEFAULT_VERSION: Final = "v1"  # as in the SDK
-_CELERY_REFERENCE_LENGTH: Final = 32
+_CELERY_REFERENCE_LENGTH: Final = 32  # the length of the task's reference, which every Celery message carries
 
 
 class BoundedJson(fields.Json):
@@ -55,6 +55,7 @@ class BoundedJson(fields.Json):
 
 
 def check_priority(priority: int | None, namespace: Namespace) -> None:
+    """Raises a ValidationError for the field `priority` if the namespace's policy does not allow the value."""
     lowest, highest = priority_range(Policy(namespace.policy))
     if priority is not None and not lowest <= priority <= highest:
         message = _("Enter a number from %(lowest)s to %(highest)s.") % {"lowest": lowest, "highest": highest}
@@ -92,6 +93,7 @@ def seen_state(task: Task) -> str:
 
     The last number is the revision. An action is refused if this text has changed since the form was rendered.
     """
+    # Correcting a step's result does not change the revision, so the text also counts the corrections.
     is_correctable = task.state == TaskState.FAILED and task.steps >= Steps.RECORDED
     corrections = count_corrections(task.task_id) if is_correctable else 0
     corrected = f" · corrected {corrections}" if corrections else ""
@@ -105,7 +107,10 @@ def seen_corrections(data: FormData) -> int:
 
 
 def guarded(operator: Operator, data: FormData) -> dict[str, Any]:
-    """Returns the `actor` argument of a domain function, and the `revision` that it checks on the locked row."""
+    """Returns the `actor` argument of a domain function, and the `revision` that it checks on the locked row.
+
+    The revision is the last word of the hidden field `seen`, which `seen_state` filled when the form was rendered.
+    """
     return {"revision": int(data["seen"].rpartition(" ")[2]), "actor": operator.actor}
 
 

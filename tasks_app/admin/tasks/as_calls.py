@@ -27,7 +27,7 @@ def as_python(task: Task) -> str:
     retry = members.pop("retry", None)
     lines = [f"queue={members.pop('queue_id')!r}", *(f"{name}={value!r}" for name, value in members.items())]
     if retry is not None:
-        method = retry.pop("mode").lower()
+        method = retry.pop("mode").lower()  # `RetryPolicy` has a constructor for each mode.
         lines.append(f"retry=RetryPolicy.{method}({', '.join(f'{name}={value}' for name, value in retry.items())})")
     lines.append(f"payload=decode({task.payload!r}, numbers=Numbers.LITERAL)")
     return "\n".join(
@@ -49,7 +49,7 @@ def _key(task: Task) -> str:
 
 
 def _members(task: Task) -> dict[str, Any]:
-    """Returns the request's fields, except the payload, and the start time and deadline, which have passed."""
+    """Returns the fields of the request, except its payload. The start time and deadline are omitted as outdated."""
     members: dict[str, Any] = {
         "queue_id": task.queue_id,
         "handler": task.handler.handler,
@@ -71,6 +71,7 @@ def _members(task: Task) -> dict[str, Any]:
         members["sequence_on_failure"] = "continue"
     if task.tags:
         members["tags"] = list(decode_tags(task.tags))
+    # The mode ON_REQUEST is stored as NEVER with a flag, so it takes both columns to tell the mode.
     if (mode := mode_of(task.retry_mode, task.retry_on_request)) != RetryMode.NEVER:
         numbers = ("max_attempts", "initial_backoff_ms", "max_backoff_ms", "multiplier")
         members["retry"] = {"mode": str(mode), **{name: getattr(task, name) for name in numbers}}

@@ -1,4 +1,7 @@
-"""Serves the page that groups dead letters by queue, handler and error code."""
+"""Serves the page that groups dead letters by queue, handler and error code.
+
+A *dead letter* is a failed task that has been neither replayed nor dismissed.
+"""
 
 from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext_lazy as _
@@ -24,6 +27,7 @@ class DeadLetterPages(BulkSelectionPages):
     def groups_view(self, request: HttpRequest) -> HttpResponse:
         self.authorize(request)
         now_us, operator = database_now_us(), operator_of_request(request)
+        # Only the oldest `GROUPED_MAX` dead letters of each namespace are grouped. `is_cut` says that there are more.
         groups, is_cut = attention.dead_groups(application_ids(request))
 
         def ago(at_us: int) -> str:

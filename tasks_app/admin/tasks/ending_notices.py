@@ -30,8 +30,9 @@ def cancellation(task: Task, children: Children) -> Cancellation | None:
     newest_first = events.order_by("-revision").values_list("data", flat=True)
     reasons = (json.loads(data or "{}").get("reason") for data in newest_first)
     reason = next(filter(None, reasons), None)
-    if not children.counts.keys() <= FINAL_STATES:
+    if not children.counts.keys() <= FINAL_STATES:  # `counts` has the states of the direct children.
         return Cancellation(reason, True)
+    # All direct children have finished, but their own descendants may not have.
     return Cancellation(reason, children.total > 0 and count_unfinished(task.task_id).cancelable > 0)
 
 

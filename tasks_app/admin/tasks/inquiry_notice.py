@@ -11,11 +11,11 @@ from tasks_app.states import Finding, InquiryKind
 
 
 class InquiryNotice(NamedTuple):
-    is_active: bool
+    is_active: bool  # workers are being asked, so no operator needs to act yet
     status: str
     answer: str | None
     answered_at: datetime | None
-    error: str | None
+    error: str | None  # the worker's message, if the user may read payloads
 
 
 def inquiry_notice(task_id: str, *, may_read: bool) -> InquiryNotice | None:
@@ -24,6 +24,7 @@ def inquiry_notice(task_id: str, *, may_read: bool) -> InquiryNotice | None:
     Returns None if no worker has been or will be asked about the current unknown outcome.
     """
     # An inquiry without `due_at` is over. It is shown only if a worker was asked, and then left it to an operator.
+    # One of the kind RESTORED, which a recovery from a backup creates, is never shown once it is over.
     current = Inquiry.objects.exclude(due_at=None, asked_at=None).exclude(due_at=None, kind=InquiryKind.RESTORED)
     inquiry = current.filter(pk=task_id).first()
     if inquiry is None:
@@ -38,6 +39,6 @@ def inquiry_notice(task_id: str, *, may_read: bool) -> InquiryNotice | None:
     answer = None
     if inquiry.finding == Finding.UNDECIDED:
         answer = _("The worker could not tell.")
-    elif inquiry.finding == Finding.NOT_DONE:
+    elif inquiry.finding == Finding.NOT_DONE:  # With `due_at`, Orbit will ask again.
         answer = _("Not done, but the request could still arrive.") if inquiry.due_at else _("Not done.")
     return InquiryNotice(is_active, status, answer, inquiry.answered_at, inquiry.message if may_read else None)

@@ -15,6 +15,7 @@ from tasks_app.models import Queue, Task
 from tasks_app.states import LEASED, TaskState
 
 _QUEUE_FILTER: Final = "queue__queue_id__exact"
+# URL parameter -> lookup on queues
 _OWNER_FILTERS: Final = {"namespace__namespace_id__exact": "namespace_id__in", _QUEUE_FILTER: "queue_id__in"}
 _TAB_PARAMETERS: Final = ("state__exact", "attention", "question")
 _TABS: Final[tuple[tuple[Any, dict[str, str]], ...]] = (
@@ -41,13 +42,14 @@ class Tab(NamedTuple):
 def tabs(request: HttpRequest, change_list: KeysetChangeList) -> list[Tab]:
     """Returns the tabs. They keep the other filters, and have counts if an index alone can answer those."""
     current = {name: request.GET[name] for name in _TAB_PARAMETERS if request.GET.get(name)}
+    # In `get_query_string`, the value None removes a parameter. `kept` are the filters that every tab's link keeps.
     cleared = dict.fromkeys([*_TAB_PARAMETERS, IncidentFilter.parameter_name])
     kept = change_list.get_filters_params().keys() - cleared.keys()
     can_count = not change_list.query and kept <= _OWNER_FILTERS.keys()
     queues = _listed_queues(request) if can_count else {}
     found = []
     for label, params in _TABS:
-        # The index of dead letters does not have the queue.
+        # The index of dead letters has no column for the queue, so it cannot count those of one queue.
         is_counted = queues and not (_QUEUE_FILTER in kept and params.get("attention") == "DEAD")
         total = queue_waits.count_text(_count(params, queues)) if is_counted else None
         found.append(Tab(label, change_list.get_query_string(cleared | params), params == current, total))

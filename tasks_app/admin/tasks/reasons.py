@@ -1,4 +1,9 @@
-"""Explains why a task is waiting: a full sentence for its page, and a short phrase for lists."""
+"""Explains why a task is waiting: a full sentence for its page, and a short phrase for lists.
+
+A task is *suspended* if its own code waits for a signal, child tasks or the end of a sleep. A task's `Wait` row
+describes its latest wait, and counts only while its `attempt` is the task's latest. Snoozes and requested retries also
+have such a row. Every retry waits in the lane BACK_OFF.
+"""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -19,7 +24,7 @@ FAIRNESS_KEY_REASONS: Final = frozenset({Reason.KEY_PAUSED, Reason.KEY_HELD, Rea
 
 def sentence(waiting: Waiting) -> str:
     """Says what keeps the task from starting, and when that will change."""
-    if waiting.reason is Reason.WAITS:
+    if waiting.reason is Reason.WAITS:  # The task is suspended.
         return _suspension(waiting.detail)
     detail = dict(waiting.detail)
     for name, value in detail.items():
@@ -73,12 +78,18 @@ def suspended_ids(tasks: Sequence[Task]) -> set[str]:
 
 
 def _sequence_wait(detail: Mapping[str, Any]) -> str:
+    """Returns a sentence that ends in a colon, because the page follows it with a link to the sequence's head."""
     if detail.get("halted"):
         return _("The sequence “%(sequence_key)s” is halted until this failed task is replayed or dismissed:")
     return _("Waiting for earlier tasks of the sequence “%(sequence_key)s”. The first one is:")
 
 
 def _queue_position(detail: Mapping[str, Any]) -> str:
+    """Returns the sentence about the tasks that are ahead of this one.
+
+    If `scope` is "key", only the tasks with the same fairness key were counted. `more` means that the count reached its
+    limit.
+    """
     if detail.get("scope") != "key":
         if detail.get("more"):
             return _("More than %(ahead)s tasks are ahead of it in the queue.")

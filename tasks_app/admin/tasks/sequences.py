@@ -38,10 +38,10 @@ class HaltedSequencePages(OrbitModelAdmin):
         return [("halted-sequences/", self.halts_view, "tasks_app_halted_sequences"), *super().routes()]
 
     def halts_view(self, request: HttpRequest) -> HttpResponse:
-        self.authorize(request)
+        self.authorize(request)  # requires the permission to view tasks
         now_us, operator = database_now_us(), operator_of_request(request)
         page = Paginator(halts.of_tenants(application_ids(request)), ROWS_PER_PAGE).get_page(request.GET.get("page"))
-        found = halts.with_counts(page)
+        found = halts.with_counts(page)  # each halt of this page, with the number of tasks that wait behind it
         heads = _rows([halt.head_id for halt in found], may_read=operator.may(Right.READ_PAYLOAD))
         actions = [name for name, right in _HEAD_ACTIONS.items() if operator.may(right)]
         rows = [
@@ -56,6 +56,7 @@ class HaltedSequencePages(OrbitModelAdmin):
         ]
         title = _("Halted sequences")
         context = {"page": page, "rows": rows, "has_one_namespace": has_one_namespace(request)}
+        # Without `opts`, the page header shows `content_title` instead of "Tasks".
         return self.render(request, "halted_sequences.html", title, opts=None, content_title=title, **context)
 
 
@@ -87,7 +88,7 @@ def _rows(task_ids: Sequence[str], *, may_read: bool) -> dict[str, dict[str, Any
     """Maps each task's ID to the cells of its table row."""
     selected = with_ids(Task, task_ids).prefetch_related("handler", "namespace__application")
     tasks = list(calls.with_payload_start(selected, may_read=may_read))
-    suspended = suspended_ids(tasks)
+    suspended = suspended_ids(tasks)  # the tasks that wait for a signal, child tasks or the end of a sleep
     return {
         task.pk: {
             "task": task,

@@ -1,4 +1,9 @@
-"""Registers the admin pages of tasks, attempts, events and idempotency records."""
+"""Registers the admin pages of tasks, attempts, events and idempotency records.
+
+Beyond Django's options, these classes use some of `OrbitModelAdmin`. `tenant_path` is the lookup for a row's namespace.
+`unindexed_search` names the search fields that need a scan. `hidden_fields` are never shown. `payload_fields`, and the
+JSON members in `payload_members`, need the permission to read payloads.
+"""
 
 from typing import Any
 
@@ -53,7 +58,7 @@ class TaskAdmin(SubmitPage, TaskExport, TaskList, TaskPage, UnknownOutcomePages,
 class _TaskRecordAdmin(OrbitModelAdmin):
     """Lists rows that belong to a task, each with a link to that task."""
 
-    is_large = True
+    is_large = True  # The table grows with the number of tasks, and no index sorts one tenant's rows.
     created = columns.time_column("created_at", _("Created"))
 
     @admin.display(description=_("task"))

@@ -64,6 +64,7 @@ class Children:
     def page(self, number: object, state: str | None) -> tuple[Any, list[Task]]:
         """Returns a page and its tasks, optionally of one state. Each task has `child_count` set."""
         counts = {listed: count for listed, count in self.counts.items() if state in (None, listed)}
+        # The paginator only does the arithmetic, so it gets a range of the right length.
         page = Paginator(range(sum(counts.values())), CHILDREN_PER_PAGE).get_page(str(number))
         tasks = self._read(counts, (page.number - 1) * CHILDREN_PER_PAGE, CHILDREN_PER_PAGE)
         links = Child.objects.filter(parent_id__in=[task.task_id for task in tasks])
@@ -82,6 +83,7 @@ class Children:
         """Reads a slice of the children in the states of `counts`, one state after the other."""
         task_ids: list[str] = []
         for state, count in counts.items():
+            # `offset` is how many children remain to be skipped. A state with no more than that is skipped whole.
             wanted = min(count - offset, limit - len(task_ids))
             if wanted > 0:
                 rest = "AND t.state = %s ORDER BY c.child_id LIMIT %s OFFSET %s"
@@ -89,6 +91,7 @@ class Children:
             offset = max(0, offset - count)
         tasks = with_run_time(calls.with_payload_start(Task.objects.all(), may_read=self._may_read))
         found = tasks.prefetch_related("handler").in_bulk(task_ids)
+        # A child that changes its state between two of the queries can be listed twice, so duplicates are removed.
         return [found[task_id] for task_id in dict.fromkeys(task_ids) if task_id in found]
 
     def _select(self, columns: str, rest: str, *params: object) -> Any:

@@ -24,8 +24,9 @@ from tasks_app.models import Handler, Queue, ResourceKey
 from tasks_app.shared.celery_calls import shown_payload
 from tasks_app.shared.tags import decode_tags
 
+# The columns that come from other tables, in the order in which `_rows` builds them.
 _NAMES: Final = ("application", "namespace", "queue", "handler", "handler_version", "idempotency_key", "resource_key")
-_STORED: Final = (
+_STORED: Final = (  # the columns of the task's own row
     *("state", "priority", "attempts", "max_attempts", "error_code"),
     *("created_at", "available_at", "updated_at", "finished_at", "dismissed_at"),
     *("parent_task_id", "plan_id", "replayed_from", "replayed_as"),
@@ -60,7 +61,7 @@ class TaskExport(OrbitModelAdmin):
         with_payloads = form.is_valid() and form.cleaned_data["with_payloads"]
         self.authorize(request, Right.EXPORT_TASKS, *([Right.READ_PAYLOAD] if with_payloads else []))
         operator, change_list = operator_of_request(request), self.change_list(request)
-        if not form.is_valid() or change_list.scan.errors:
+        if not form.is_valid() or change_list.scan.errors:  # `scan.errors` are invalid filter values.
             if not operator.may(Right.READ_PAYLOAD):
                 del form.fields["with_payloads"]
             return self.render(request, "task_export.html", _("Export tasks"), form=form, cl=change_list)
@@ -78,7 +79,7 @@ class TaskExport(OrbitModelAdmin):
 def _audited(request: HttpRequest, search_mode: str | None) -> dict[str, str]:
     """Returns the filters for the audit log, which must not contain parts of payloads or errors."""
     hidden = {*PAYLOAD_COLUMNS, PayloadFilter.parameter_name}
-    if search_mode in CONTENT_MODES:
+    if search_mode in CONTENT_MODES:  # The search term quotes a payload or an error.
         hidden.add(SEARCH_VAR)
     return {
         name: "(hidden)" if name.partition("__")[0] in hidden else ",".join(values)
@@ -99,6 +100,7 @@ def _rows(batches: Iterable[list[dict[str, Any]]]) -> Iterator[export.Row]:
             if task["is_sensitive"]:
                 task["payload"] = None
             elif "payload" in task:
+                # without the arguments that a Celery caller has hidden
                 task["payload"] = shown_payload(task["payload"])
             names = (
                 *queues[task["queue_id"]],

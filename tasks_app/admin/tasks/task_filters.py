@@ -3,6 +3,10 @@
 The table can be very large, so a list reads a limited number of rows for each page (see `lists/paging.py`). Besides
 returning its condition, a filter therefore tells the list where to look, if it can: `_in_index` names a part of an
 index, and `within_keys` a range of task IDs.
+
+`mark_indexed` tells the list that the condition is cheap enough to need no scan. `search.INLINE_MAX` is the most rows
+that count as few. `search.span_of` returns the lowest and highest ID of some rows, or None if there are none or too
+many. IDs are ordered by time, and `id_floor` is the lowest ID that is possible at a time.
 """
 
 from abc import abstractmethod
@@ -103,6 +107,8 @@ class StateFilter(ConditionFilter):
 
 
 def _needing_attention(attention: str) -> Callable[[HttpRequest], Q]:
+    """Returns a function that builds the condition for dead letters ("DEAD") or unknown outcomes ("UNKNOWN")."""
+
     def condition(request: HttpRequest) -> Q:
         namespaces = listed_namespace_ids(request) or namespace_ids(request)
         return _in_index(request, "task_needing_attention", Q(namespace_id__in=namespaces, attention=attention))
@@ -120,6 +126,7 @@ class AttentionFilter(ConditionFilter):
 
 
 def _leased(request: HttpRequest) -> Q:
+    """Returns the condition for tasks that are reserved or running."""
     return _in_index(request, "task_to_claim", Q(queue_id__in=_queue_ids(request), state__in=sorted(LEASED)))
 
 
@@ -128,6 +135,7 @@ def _slow(request: HttpRequest) -> Q:
 
 
 def _late(request: HttpRequest) -> Q:
+    """Returns the condition for tasks that have been ready for `LONG_SECONDS` without a worker taking them."""
     return Q(_in_state(TaskState.READY)(request), available_at__lt=seconds_ago(LONG_SECONDS))
 
 
@@ -152,6 +160,7 @@ def _retrying(request: HttpRequest) -> Q:
 
 
 def _overdue(request: HttpRequest) -> Q:
+    """Returns the condition for tasks that a sweep should have changed, at `wake_at`, over `LATE_SECONDS` ago."""
     applications = application_ids(request) or Application.objects.values_list("application_id", flat=True)
     overdue = Q(application_id__in=sorted(applications), wake_at__lt=seconds_ago(LATE_SECONDS))
     return _in_index(request, "task_to_wake", overdue)
@@ -209,7 +218,7 @@ class FairnessKeyFilter(NameFilter):
 
     def condition(self, request: HttpRequest, name: str) -> Q:
         if not key_links.is_valid(name):
-            return reject(request, key_links.invalid_key_message())
+            return reject(request, key_links.invalid_key_message())  # shows the error, and matches nothing
         states = [state for state in TaskState if state in request.GET.getlist(StateFilter.parameter_name)]
         of_key = Q(queue_id__in=_queue_ids(request), state__in=states or list(TaskState), fairness_key=name)
         if not _has_many_entries(_KEY_INDEX, of_key):
@@ -293,6 +302,7 @@ class PayloadFilter(NameFilter):
         return self.is_allowed
 
     def condition(self, request: HttpRequest, name: str) -> Q:
+        # `name` is the text that the operator has typed.
         return payload_contains(name) & payload_search_range(request)
 
 

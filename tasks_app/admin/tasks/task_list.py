@@ -1,4 +1,9 @@
-"""Serves the task list, with its columns, tabs, filters and search."""
+"""Serves the task list, with its columns, tabs, filters and search.
+
+A row is a `Task` with further attributes. `page_rows` adds `payload_start` and `run_us`, `complete` adds what comes
+from other tables, and the change list adds `listed_at_us`, the database's current time. A task is *suspended* if it
+waits for a signal, child tasks or the end of a sleep. In URLs, `question` is the parameter of `SituationFilter`.
+"""
 
 from typing import Any, Final
 
@@ -76,7 +81,7 @@ class TaskList(OrbitModelAdmin):
     def scanned(self, request: HttpRequest, rows: QuerySet[Any]) -> Scanned:
         """Returns what a page scans if no index answers its filters: only the namespaces that can match.
 
-        An index has the tasks of each namespace in order.
+        The index `task_in_namespace` sorts each namespace separately, so several namespaces are scanned as `parts`.
         """
         namespaces = task_filters.listed_namespace_ids(request)
         if namespaces is None:
@@ -87,7 +92,7 @@ class TaskList(OrbitModelAdmin):
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
         response: HttpResponse = super().changelist_view(request, extra_context)
         context = response.context_data if isinstance(response, TemplateResponse) else None
-        if context and "cl" in context:
+        if context and "cl" in context:  # "cl" is Django's change list. A redirect or an error page has none.
             context["tabs"] = list_tabs.tabs(request, context["cl"])
             context["cl"].empty_search_notes = task_search.empty_search_notes(request, context["cl"])
             usable = _usable_actions(request, context["cl"])
@@ -143,9 +148,9 @@ class TaskList(OrbitModelAdmin):
     def complete(self, rows: list[Any]) -> None:
         """Sets the attributes that the columns need from other tables: each task's key, and what it waits for."""
         keys = idempotency_keys([task.task_id for task in rows])
-        waits = reasons.waiting_for(rows)
+        waits = reasons.waiting_for(rows)  # task ID -> a phrase that says what a SCHEDULED task waits for
         suspended = reasons.suspended_ids(rows)
-        waits |= list_details(rows)
+        waits |= list_details(rows)  # the same for UNKNOWN tasks
         have_waited = set(Wait.objects.filter(pk__in=[task.pk for task in rows]).values_list("pk", flat=True))
         for task in rows:
             task.has_waited = task.pk in have_waited
@@ -163,6 +168,7 @@ class TaskList(OrbitModelAdmin):
         if task.payload_start:
             arguments = calls.arguments_text(task.payload_start)
             below += format_html('<span class="orbit-arguments" title="{0}">({0})</span>', arguments)
+        # `chosen_key` is None for a key that Orbit generated, which would tell the operator nothing.
         name = calls.celery_id(task.handler, key, task.payload_start) or calls.chosen_key(key)
         if name or not task.payload_start:
             below += format_html('<span class="orbit-line-more">{}</span>', columns.clipped(name or task.task_id))
@@ -217,6 +223,7 @@ class TaskList(OrbitModelAdmin):
 
     @admin.display(description=_("Action"))
     def row_action(self, task: Task) -> str:
+        """Renders a "Run now" button for a task that waits for a retry, as all tasks in the lane BACK_OFF do."""
         return self.row_button(task, "run-now") if task.lane == Lane.BACK_OFF else columns.EMPTY
 
 
@@ -269,6 +276,7 @@ def _possible_states(request: HttpRequest) -> set[str]:
 
 def _usable_actions(request: HttpRequest, change_list: KeysetChangeList) -> set[str]:
     """Returns the bulk actions that apply to some matching task. For a list of several pages, the filters decide."""
+    # The list has other pages, or its scan stopped early, so this page does not show every match.
     if (
         change_list.first_address
         or change_list.previous_address
@@ -288,6 +296,7 @@ def _usable_actions(request: HttpRequest, change_list: KeysetChangeList) -> set[
 def _is_exempt(task: Any, action: str) -> bool:
     """Returns whether a bulk action would skip the task, although it applies to the task's state."""
     if action == "run-now":
+        # A task that is "behind" waits for an earlier task of its sequence.
         return bool(task.is_suspended) or is_placeholder(task) or is_behind(task)
     return bool(task.replayed_as or task.superseded_by or (action == "dismiss" and task.dismissed_at))
 
@@ -298,6 +307,7 @@ def _offer_for_selection(context: dict[str, Any], usable: set[str]) -> None:
         return
     menu = context["action_form"].fields["action"]
     blank, *actions = menu.choices
+    # The menu's action `run_now_selected` corresponds to the bulk action "run-now", and so on.
     offered = [(name, label) for name, label in actions if name.removesuffix("_selected").replace("_", "-") in usable]
     menu.choices = [blank, *offered]
     if not offered:

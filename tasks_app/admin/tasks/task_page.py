@@ -1,4 +1,8 @@
-"""Serves the page of one task: its state and error, its history in tabs, and its payload and result."""
+"""Serves the page of one task: its state and error, its history in tabs, and its payload and result.
+
+A *document* is a stored JSON text, such as a payload or an error. An *open* step has begun and not ended. A task is
+*suspended* if it waits for a signal, child tasks or the end of a sleep. `may_read` is the permission to read payloads.
+"""
 
 import json
 from collections.abc import Mapping
@@ -38,7 +42,7 @@ from tasks_app.models import Attempt, Plan, Step, Task
 from tasks_app.shared.celery_calls import hides_arguments, shown_payload
 from tasks_app.states import FINAL_STATES, TaskState
 
-HINT_CHARACTERS_MAX: Final = 500
+HINT_CHARACTERS_MAX: Final = 500  # the length to which error messages and the hints beside a form are shortened
 _DOCUMENTS: Final = {"payload": _("Payload"), "result": _("Result"), "error": _("Error")}
 # Documents in other tables, by their name in the URL.
 _RELATED_DOCUMENTS: Final[Mapping[str, tuple[Any, str]]] = {
@@ -47,6 +51,7 @@ _RELATED_DOCUMENTS: Final[Mapping[str, tuple[Any, str]]] = {
     "late-report": (Attempt, "late_report"),
 }
 # The first of these actions that is available gets the primary button.
+# "decide" resolves an open step, and "reconcile" a whole task.
 _NEXT_ACTIONS: Final = ("decide", "reconcile", "signal", "retry", "undo-retry", "replay")
 _CHILDREN_FIRST: Final = _(
     "Retry the failed child tasks first. Retrying this task does not repeat the children that it waited for."
@@ -100,7 +105,7 @@ class TaskPage(OrbitModelAdmin):
 
     def panel(self, target: Task, operator: Operator) -> dict[str, Any]:
         """Returns the template context that the task's page shares with the pages of its actions."""
-        why = wait_reasons.explain(target.task_id)
+        why = wait_reasons.explain(target.task_id)  # why the task has not started, or None
         may_read = operator.may(Right.READ_PAYLOAD)
         is_unknown = target.state == TaskState.UNKNOWN
         has_ended = target.state in FINAL_STATES
@@ -108,14 +113,20 @@ class TaskPage(OrbitModelAdmin):
         children = Children(target, now, may_read=may_read)
         unresolved_step = open_step(target) if is_unknown else None
         is_suspended = bool(reasons.suspended_ids([target]))
+        # The tasks that this one waits for: those that have its resource key, its UNKNOWN children, or its sequence's
+        # head.
         blocker_ids = [] if why is None else [*why.detail.get("holders", ()), *why.detail.get("unknown_children", ())]
         if why is not None and "head_task_id" in why.detail:
             blocker_ids.append(why.detail["head_task_id"])
         key = idempotency_keys([target.task_id]).get(target.task_id)
+        # An attempt can keep running after Orbit has given it up. `reporting_workers` names its worker, and this
+        # condition saves that query for most tasks. `losses` counts the attempts whose lease expired.
         may_still_run = target.losses or target.sequence_key is not None
         return {
             "has_own_header": True,
             "heading": target.handler.handler,
+            # A live page refreshes itself. That of a finished task stays live if it has a replay or unfinished
+            # children.
             "is_live": not has_ended or target.replayed_as is not None or not children.counts.keys() <= FINAL_STATES,
             "may_read": may_read,
             "now": now,
@@ -130,7 +141,7 @@ class TaskPage(OrbitModelAdmin):
             "key_tasks": target.fairness_key and key_links.tasks(target.queue_id, target.fairness_key),
             "blockers": _tasks(blocker_ids),
             "has_more_blockers": len(blocker_ids) >= wait_reasons.HOLDERS_MAX,
-            "halt": sequences.halt_by(target),
+            "halt": sequences.halt_by(target),  # None unless this task's failure halts its sequence
             "is_unknown": is_unknown,
             "still_running_on": may_still_run and reporting_workers([target.task_id]).get(target.task_id),
             "inquiry": inquiry_notice(target.task_id, may_read=may_read) if is_unknown else None,
@@ -144,6 +155,7 @@ class TaskPage(OrbitModelAdmin):
 
     def render_change_form(self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
         """Adds the parts that only the task's own page has. They depend on the query string."""
+        # `change_view` has put the task, its action buttons and the result of `panel` into the context.
         task = context["target"]
         available = {action.name for action, _address, _form in context["action_buttons"]}
         context["main_action"] = next((name for name in _NEXT_ACTIONS if name in available), None)
@@ -221,8 +233,8 @@ def _contents(task: Task, unresolved_step: str | None) -> dict[str, Any]:
     """Returns the part of the panel that needs the permission to read payloads."""
     step = unresolved_step  # the step whose result an operator may enter or correct
     if not step and is_dead_letter(task):
-        step = next(iter(answered_steps(task)), None)
-    example = example_result(task, step) if step else None
+        step = next(iter(answered_steps(task)), None)  # the latest step whose result an operator entered
+    example = example_result(task, step) if step else None  # the same step's result in another task
     latest = Attempt.objects.filter(task_id=task.task_id, number=task.attempts).first() if unresolved_step else None
     form_shows_payload = bool(unresolved_step) and not task.is_sensitive and not hides_arguments(task.payload)
     documents = {
@@ -257,6 +269,7 @@ def _document(task: Task, name: str) -> str | None:
 
 
 def _is_hidden(task: Task, document: str) -> bool:
+    """Returns whether the document is one that a sensitive task never shows: its payload, or a step's result."""
     return bool(task.is_sensitive) and document in ("payload", "step")
 
 

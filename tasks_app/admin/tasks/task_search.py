@@ -2,6 +2,13 @@
 
 Each `_by_…` function is a search mode (see `lists/search.py`). It gets the filtered rows and the term, and returns a
 `Match`, or None to let the next mode try. An operator can also choose a mode in the URL.
+
+A `Match` has a condition, and hints on how the list finds its rows. With `is_indexed`, the list needs no scan.
+`in_range` builds a cheaper condition for one range of task IDs, `key_range` bounds the IDs, and `candidates` supplies
+IDs page by page. `few_values` returns a column as a list, or None if there are too many rows. `match_any` looks up each
+condition in its index.
+
+Idempotency keys are not in the task's row, but in its idempotency *record*.
 """
 
 import re
@@ -47,7 +54,7 @@ _AFTER_EVERY_KEY: Final = "\x7f"  # keys are printable ASCII
 
 def search_modes(request: HttpRequest) -> list[SearchMode]:
     """Returns the search modes that the operator may use, in the order in which they are tried."""
-    may_read = _may_read_errors(request)
+    may_read = _may_read_contents(request)
     modes = [SearchMode("exact", _("ID, key or tag"), _by_id_or_key), SearchMode("handler", _("Handler"), _by_handler)]
     if may_read:
         modes.append(SearchMode(_ARGUMENT_MODE, _("Argument"), _by_argument))
@@ -64,7 +71,7 @@ def empty_search_notes(request: HttpRequest, listing: KeysetChangeList) -> list[
     scan, notes = listing.scan, []
     if listing.result_list or scan.errors or not (listing.query or request.GET.get(PayloadFilter.parameter_name)):
         return []
-    if not listing.scanned_rows and not scan.notes:
+    if not listing.scanned_rows and not scan.notes:  # `scanned_rows` is set only if the scan stopped at its limit.
         if any(request.GET.get(time_filter.parameter_name) for time_filter in _TIME_FILTERS):
             notes.append(gettext("The search covered only the period that the filters above show."))
         else:
@@ -90,15 +97,17 @@ def _search_link(listing: KeysetChangeList, text: str, term: str, mode: str) -> 
 def _by_id_or_key(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
     """Matches a whole idempotency key, resource key, sequence key or tag, or the ID of a task, attempt or result."""
     namespaces = namespace_ids(request)
+    # Naming every operation lets the query use the index of keys, in which the operation comes before the key.
     records = _records(request).filter(operation__in=Operation.values, idempotency_key=term, task_id__isnull=False)
     resources = ResourceKey.objects.filter(namespace_id__in=namespaces, resource_key=term)
     conditions = [
         Q(pk__in=list(records.values_list("task_id", flat=True))),
         Q(resource__in=list(resources.values_list("pk", flat=True))),
-        Q(pk__in=places(namespaces, term).values("task_id")),
+        Q(pk__in=places(namespaces, term).values("task_id")),  # the tasks of the sequence with this key
     ]
     if is_id(term):
         of_attempt = Attempt.objects.filter(attempt_id=term).values_list("task_id", flat=True)
+        # A call that joined an existing task through a unique key has its own reference, which leads to that task.
         joined = JoinedCall.objects.filter(reference=term).values_list("task_id", flat=True)
         conditions += [Q(pk__in=[term, *of_attempt.union(joined)]), Q(reference=term, namespace_id__in=namespaces)]
     visible = filter_by_tenant(request, Task.objects.all(), "namespace_id")
@@ -156,7 +165,7 @@ def _by_key_prefix(request: HttpRequest, rows: QuerySet[Task], term: str) -> Mat
     """Matches a key's prefix, unless that would hide the arguments and errors that a later mode finds too."""
     is_chosen = request.GET.get(SEARCH_MODE) == _PREFIX_MODE
     may_be_argument = argument_search.looks_like_argument(term) and len(term) <= argument_search.TERM_CHARACTERS_MAX
-    if may_be_argument and _may_read_errors(request) and not is_chosen:
+    if may_be_argument and _may_read_contents(request) and not is_chosen:
         return None
     return _match_key_prefix(request, rows, term)
 
@@ -186,7 +195,10 @@ def _match_key_prefix(request: HttpRequest, rows: QuerySet[Task], term: str) -> 
 
 
 def _around(lowest: str | None, highest: str | None) -> Q:
-    """Widens a range of task IDs to contain the IDs of their idempotency records, or the reverse."""
+    """Widens a range of task IDs to contain the IDs of their idempotency records, or the reverse.
+
+    IDs begin with their time, and a task's ID is at most `LARGEST_GAP_MS` from that of its record.
+    """
     key_range = Q()
     if lowest and is_id(lowest):
         key_range &= Q(pk__gte=id_prefix(timestamp_ms(lowest) - LARGEST_GAP_MS))
@@ -205,12 +217,13 @@ def _by_json(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | N
 
 def _by_error(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match:
     condition = Q(error_code=term)
-    if _may_read_errors(request):
+    if _may_read_contents(request):
         condition |= json_contains_in_any_case("error", term)
     return Match(condition)
 
 
-def _may_read_errors(request: HttpRequest) -> bool:
+def _may_read_contents(request: HttpRequest) -> bool:
+    """Returns whether the operator may read payloads, results and error messages. One permission covers all three."""
     return operator_of_request(request).may(Right.READ_PAYLOAD)
 
 

@@ -22,7 +22,7 @@ _SUSPENDED = _("Suspended until a signal arrives, child tasks finish or a sleep 
 def state_badge(task: Task, *, is_suspended: bool = False) -> SafeString:
     """Renders the task's state. A failed task that was replayed or dismissed looks different from a dead letter."""
     is_handled = task.state == TaskState.FAILED and not is_dead_letter(task)
-    kind = "dealt" if is_handled else task.state.lower()
+    kind = "dealt" if is_handled else task.state.lower()  # the suffix of a CSS class
     label = state_text(task, is_suspended=is_suspended)
     if is_suspended or task.state == TaskState.RESERVED:
         hint = _SUSPENDED if is_suspended else _RESERVED
@@ -31,6 +31,7 @@ def state_badge(task: Task, *, is_suspended: bool = False) -> SafeString:
 
 
 def state_text(task: Task, *, is_suspended: bool = False) -> str:
+    """Names the task's state. A task is "Waiting" if it is suspended, or behind an earlier task of its sequence."""
     if is_suspended or is_behind(task):
         return str(_("Waiting"))
     if task.state == TaskState.FAILED and not is_dead_letter(task):

@@ -1,4 +1,8 @@
-"""Builds the Child tasks, Logs and Events tabs of a task's page. Each shows one page of a complete list."""
+"""Builds the Child tasks, Logs and Events tabs of a task's page. Each shows one page of a complete list.
+
+`query` is the request's query string, and `may_read` is the permission to read payloads. A *gather* submits child tasks
+and waits for them.
+"""
 
 import json
 from collections.abc import Mapping
@@ -49,8 +53,8 @@ _EVENT_LABELS: Final[Mapping[str, Any]] = {
 def children_tab(children: Children, query: Mapping[str, Any], *, may_read: bool) -> dict[str, Any]:
     state = query.get("state") if query.get("state") in TaskState.values else None
     page, tasks = children.page(query.get("page"), state)
-    waits = waiting_for(tasks)
-    suspended = suspended_ids(tasks)
+    waits = waiting_for(tasks)  # task ID -> a phrase that says what a SCHEDULED task waits for
+    suspended = suspended_ids(tasks)  # the tasks that wait for a signal, child tasks or the end of a sleep
     rows = [
         {
             "task": task,
@@ -85,13 +89,15 @@ def events(task: Task) -> QuerySet[Event]:
 
 def events_tab(task: Task, query: Mapping[str, Any], *, may_read: bool) -> dict[str, Any]:
     page = Paginator(events(task), EVENTS_PER_PAGE).get_page(query.get("page", 1))
+    # An entry is one thing that the handler did. `first` and `last` are the step records that began and ended it.
     waits = {
         step.name: entry
-        for entry in step_records.entries(task, [])
+        for entry in step_records.entries(task, awaited_signals=[])
         for step in (entry.first, entry.last)
         if step is not None and entry.kind is not Kind.STEP
     }
     rows = [(event, *_describe(event, waits, may_read=may_read)) for event in page]
+    # Every task's first event is ACCEPTED. If that is missing, retention has deleted the oldest events.
     is_pruned = events(task).values_list("type", flat=True).first() != EventType.ACCEPTED
     return {"page": page, "rows": rows, "is_pruned": is_pruned}
 
@@ -105,10 +111,12 @@ def _describe(event: Event, waits: Mapping[str, Entry], *, may_read: bool) -> tu
     data = json.loads(event.data or "{}")
     step = data.get("step")
     if step in waits and waits[step].kind is Kind.EXCEPTION:
+        # The second record of an exception says that it ended an attempt after all.
         label = _("Exception caught") if step == waits[step].first.name else _("Failed")
         return label, waits[step].name
     if step in waits:
         return _wait_label(waits[step], step), waits[step].name
+    # The next four kinds of record are the SDK's own bookkeeping, and belong to no entry.
     if step is not None and step_records.is_result_marker(step):
         return _("Step result checked"), ""
     if step is not None and step_records.is_failed_try(step):

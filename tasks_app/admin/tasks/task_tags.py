@@ -1,4 +1,8 @@
-"""Shows the tags of tasks as links, and filters the task list by one."""
+"""Shows the tags of tasks as links, and filters the task list by one.
+
+The list learns from the request's `Scan` how to find its rows. With `is_indexed` it runs the query as it is, and with
+`candidates` it filters the IDs that those supply.
+"""
 
 from collections.abc import Collection, Sequence
 from typing import Final
@@ -43,6 +47,7 @@ class TagFilter(NameFilter):
 
     def condition(self, request: HttpRequest, name: str) -> Q:
         scan = scan_of(request)
+        # `few_values` returns None if the tag has too many tasks to list.
         if (task_ids := search.few_values(tag_entries(namespace_ids(request), name), "task_id")) is not None:
             scan.is_indexed, scan.narrowed = True, None
             return Q(pk__in=task_ids)
@@ -60,7 +65,8 @@ class TaggedTasks:
     def __init__(self, request: HttpRequest, tag: str) -> None:
         self._request, self._tag = request, tag
         self.other_ids: Sequence[str] = ()  # further candidates, which need not have the tag
-        # Unlike IN, this cannot make the planner read all rows of the tag.
+        # The condition means "the task has this tag". It looks up each task's own row, because with IN, the planner
+        # might read all rows of the tag.
         own_row = TaskTag.objects.filter(task_id=OuterRef("pk"), tag=tag).values("task_id")
         self.condition = Q(IsNull(Subquery(own_row), False))
 
@@ -80,13 +86,14 @@ class TaggedTasks:
         is_unknown_handler = bool(handler) and not handler_refs
         if wanted and not is_unknown_handler:
             for namespace_id in self._namespace_ids():
+                # These are the index ranges that hold the matches. An empty list of states or handlers means all.
                 seeks = tags.seeks(namespace_id, self._tag, () if wanted == set(TaskState) else wanted, handler_refs)
                 found.update(tags.task_ids(seeks, id_range, direction, count))
         return sorted(found, reverse=not ascending)[:count]
 
     def in_states(self, states: Collection[TaskState]) -> Q:
         """Returns a condition that lists the candidates in these states, or an empty one if there are too many."""
-        task_ids = self.after(None, True, search.INLINE_MAX + 1, states)
+        task_ids = self.after(cursor=None, ascending=True, count=search.INLINE_MAX + 1, states=states)
         return Q(pk__in=task_ids) if len(task_ids) <= search.INLINE_MAX else Q()
 
     def _namespace_ids(self) -> list[str]:

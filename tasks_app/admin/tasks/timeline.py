@@ -3,6 +3,10 @@
 An *entry* is one thing that the handler did: a step, a sleep, a signal wait, a caught exception, or a *gather*, which
 submits child tasks and waits for them. `step_records` decodes entries from the task's step rows, its *records*.
 `entry.first` is the record that began it, and `entry.last` the one that ended it, if there is one.
+
+An attempt in the state WAITING has ended without finishing the task. With an error, it asked for a retry, and with
+`snoozed_until`, it snoozed. Otherwise it *suspended* the task until a signal, its children or a time. A step is OPEN if
+it has begun and not ended. `may_read` is the permission to read payloads.
 """
 
 import json
@@ -65,7 +69,7 @@ class Row:
     kind: str  # attempt, step, sleep, signal, gather, child or state
     name: str
     status: str
-    tone: str
+    tone: str  # names the color, such as "success" or "danger"
     start: datetime | None = None
     end: datetime | None = None
     queued_at: datetime | None = None  # when the wait for this start began
@@ -86,7 +90,7 @@ class _Item(NamedTuple):
     """An item of the paginated timeline: an attempt, or an entry that the attempt recorded."""
 
     attempt: int
-    place: int = 0
+    place: int = 0  # the number of the entry's first record; 0 sorts an attempt before its entries
     entry: Entry | None = None
 
 
@@ -96,7 +100,7 @@ class Timeline:
     def __init__(self, task: Task, children: Children, *, now: datetime, may_read: bool, page: int | str) -> None:
         self.task, self.children, self.may_read, self._page_number = task, children, may_read, page
         self.has_ended = task.state in FINAL_STATES
-        self.end = task.finished_at or now
+        self.end = task.finished_at or now  # where the bars of unfinished things end
 
     @cached_property
     def page(self) -> Any:
@@ -110,6 +114,7 @@ class Timeline:
     def rows(self) -> list[Row]:
         """The rows of this page, with their bars. The last page also shows what the task is doing now."""
         rows = []
+        # A child's row follows that of its gather. Children that belong to no gather come at the end of the last page.
         unplaced = {child.task_id: child for child in self.shown_children}
         for number, _place, entry in self.page:
             if entry is not None:
@@ -126,7 +131,7 @@ class Timeline:
             rows += [self._child_row(child) for child in unplaced.values() if child.task_id not in gathered]
             rows += self._current_state()
             rows += self._run_now_rows(self.task.attempts + 1)
-        place(rows)
+        place(rows)  # sets each row's bars
         return rows
 
     @cached_property
@@ -164,6 +169,7 @@ class Timeline:
     @cached_property
     def _attempts(self) -> dict[int, Attempt]:
         """The attempts of this page, the one before them, and the latest one."""
+        # No attempt has the number 0, so an empty page adds none.
         numbers = [item.attempt for item in self.page] or [0]
         wanted = Q(number__range=(numbers[0] - 1, numbers[-1])) | Q(number=self.task.attempts)
         attempts = Attempt.objects.filter(wanted, task_id=self.task.task_id).defer("result")
@@ -229,6 +235,7 @@ class Timeline:
         return row
 
     def _add_late_report(self, row: Row, attempt: Attempt, reported_at: datetime) -> None:
+        """Adds to an attempt's row the outcome that its worker reported after the lease had expired."""
         report = json.loads(attempt.late_report or "{}")
         outcome = dict(AttemptState.choices).get(report.get("outcome"), report.get("outcome"))
         note = _("Reported “%(outcome)s” at %(time)s, after the lease had expired. Orbit did not apply the report.")
@@ -288,10 +295,10 @@ class Timeline:
         last, began_at = entry.last, entry.first.done_at
         if last is None:
             return self._pending("signal", entry.name, began_at, entry.until)
-        if last.state != StepState.SIGNAL:
+        if last.state != StepState.SIGNAL:  # The record that ended the wait is its timeout, not the signal.
             return Row("signal", entry.name, _("Timed out"), "warning", began_at, entry.until)
         row = Row("signal", entry.name, _("Received"), "success", last.done_at, result=self._result(last))
-        if last is entry.first:
+        if last is entry.first:  # The signal is the entry's only record, so the start of the wait must be inferred.
             began_at = self._suspended_for(last)
         if began_at is not None and last.done_at is not None and began_at < last.done_at:
             row.start, row.end = began_at, last.done_at
@@ -308,8 +315,10 @@ class Timeline:
         if attempt is None or attempt.state != AttemptState.WAITING or attempt.snoozed_until:
             return None
         if self._wait is not None and attempt.number == self._wait.attempt:
-            is_awaited = signal.name.partition(":")[2] in self._awaited_signals
+            is_awaited = signal.name.partition(":")[2] in self._awaited_signals  # The record's name is "signal:NAME".
         else:
+            # What an earlier attempt waited for is no longer stored. It was this signal if the attempt recorded no
+            # other wait.
             waits = (entry for entry in self._entries if entry.kind not in (Kind.STEP, Kind.EXCEPTION))
             others = (entry for entry in waits if entry.first is not signal)
             is_awaited = all(entry.first.attempt != attempt.number for entry in others)
@@ -337,6 +346,7 @@ class Timeline:
         is_latest = not any(
             other.kind is Kind.GATHER and other.first.number > entry.first.number for other in self._entries
         )
+        # `child_id` is set if the task is waiting for children, so this gather is still in progress.
         if is_latest and self._is_suspended and self._wait is not None and self._wait.child_id is not None:
             return None
         children = Task.objects.filter(task_id__in=entry.child_ids, namespace_id=self.task.namespace_id)

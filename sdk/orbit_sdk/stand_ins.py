@@ -1,8 +1,12 @@
-"""Lets a running process of 1.8.0 import this release's modules after its files were replaced.
+"""Lets a running process of 1.8.0 import this release's modules after an upgrade has replaced its files.
 
-Since 1.10.0, a process keeps its own release's modules (`shared.kept_sources`). An older one loads these, which use
-names that its loaded modules lack. Its program uses none of the features behind those names, so neutral values do.
-A module that such a process can load first imports this one before any other. In later releases, that does nothing.
+Since 1.10.0, a process keeps its own release's modules (`shared.kept_sources`). A process of 1.8.0 does not: a module
+that it first imports after the upgrade comes from this release, and uses names that the loaded 1.8.0 modules lack. This
+module adds *stand-ins* for those names. Neutral values are enough, because a program that was written for 1.8.0 uses
+none of the features behind them.
+
+Each module that such a process may load late imports this one before any other. In a process of any other release,
+importing it does nothing.
 """
 
 import sys
@@ -26,7 +30,7 @@ def _needs_restart(*args: object, **kwargs: object) -> NoReturn:
 
 
 _NEW_TASK_FIELDS: dict[str, object] = {"tags": (), "sequence_key": None, "sequence_on_failure": None}
-# By module, or by module and class.
+# The stand-ins by name, for each "module" or "module:Class".
 _STAND_INS: dict[str, dict[str, object]] = {
     "contrib.django.models": {"OutboxTag": _needs_restart},
     "contrib.django.results.building": {"set_tags": _returning(None)},
@@ -56,5 +60,6 @@ def _add_stand_ins() -> None:
                 setattr(owner, name, value)
 
 
-if VERSION == "1.8.0":  # The version of the process, which has loaded that module long ago.
+# An old process loaded `shared.version` before the upgrade, so VERSION is that of the process, and not of this file.
+if VERSION == "1.8.0":
     _add_stand_ins()

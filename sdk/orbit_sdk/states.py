@@ -6,9 +6,9 @@ from orbit_sdk import limits
 
 
 class TaskState(StrEnum):
-    SCHEDULED = "SCHEDULED"
-    READY = "READY"
-    RESERVED = "RESERVED"
+    SCHEDULED = "SCHEDULED"  # waits for a time or an event before it can be claimed
+    READY = "READY"  # due, and waits for a worker
+    RESERVED = "RESERVED"  # claimed for a worker, but not started
     RUNNING = "RUNNING"
     UNKNOWN = "UNKNOWN"  # not final: an operator must reconcile the outcome
     SUCCEEDED = "SUCCEEDED"
@@ -17,14 +17,14 @@ class TaskState(StrEnum):
     EXPIRED = "EXPIRED"
 
 
-ENDS = frozenset({TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELED, TaskState.EXPIRED})
+ENDS = frozenset({TaskState.SUCCEEDED, TaskState.FAILED, TaskState.CANCELED, TaskState.EXPIRED})  # the final states
 
 
 class EventType(StrEnum):
     ACCEPTED = "ACCEPTED"
     STARTED = "STARTED"
     PROGRESS = "PROGRESS"
-    YIELDED = "YIELDED"
+    YIELDED = "YIELDED"  # A reservation was given up for a more urgent task.
     RETRY_SCHEDULED = "RETRY_SCHEDULED"
     CANCEL_REQUESTED = "CANCEL_REQUESTED"
     SUCCEEDED = "SUCCEEDED"
@@ -34,7 +34,7 @@ class EventType(StrEnum):
     UNKNOWN = "UNKNOWN"
     RECONCILED = "RECONCILED"
     REPLAYED = "REPLAYED"
-    DISMISSED = "DISMISSED"
+    DISMISSED = "DISMISSED"  # An operator removed the failed task from the dead letters.
     STEP_BEGUN = "STEP_BEGUN"
     STEP_DONE = "STEP_DONE"
     STEP_UNDONE = "STEP_UNDONE"
@@ -43,8 +43,10 @@ class EventType(StrEnum):
 
 
 class Policy(StrEnum):
-    AGED = "AGED"
-    STRICT = "STRICT"
+    """How priorities order the tasks of a namespace."""
+
+    AGED = "AGED"  # A higher priority is a head start, so a task that has waited long enough still goes first.
+    STRICT = "STRICT"  # A higher priority always goes first.
 
 
 PRIORITY_RANGES = {
@@ -54,12 +56,16 @@ PRIORITY_RANGES = {
 
 
 class RetryMode(StrEnum):
+    """When Orbit may run a task again by itself."""
+
     NEVER = "NEVER"
-    SAFE = "SAFE"
-    ON_REQUEST = "ON_REQUEST"
+    SAFE = "SAFE"  # after a failure or a lost worker, because the task is safe to repeat
+    ON_REQUEST = "ON_REQUEST"  # only after a failure for which the task asks for a retry
 
 
 class RetryPriority(StrEnum):
+    """Whether a retry keeps a task's priority or lowers it by one, under the policy STRICT."""
+
     KEEP = "KEEP"
     LOWER = "LOWER"
 
@@ -83,6 +89,8 @@ class Decision(StrEnum):
 
 
 class OperationState(StrEnum):
+    """The state of an operation intent, which tracks a resource in another system (docs/lifecycle)."""
+
     RESERVED = "RESERVED"
     SUBMITTING = "SUBMITTING"
     SUBMITTED = "SUBMITTED"

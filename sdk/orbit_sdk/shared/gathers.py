@@ -5,6 +5,8 @@ some of those children, by their position in the gather.
 
 A worker submits children first and records them afterwards. If the task ends in between, only their keys show which
 gather they belong to. A replay has keys of its own, so Orbit gives it those children as a part.
+
+Keys and part names contain the *digest* of a gather, which is a short hash of its step's name.
 """
 
 import re
@@ -25,22 +27,23 @@ def unrecorded_parts(
     `result_of` returns the stored result of a step.
     """
     pattern = re.compile(key_prefix(parent_id) + r"(?P<gather>[0-9a-f]{16}):(?P<position>\d+)")
-    complete = {_digest(name) for name in steps}  # A gather whose own step is recorded needs no part.
-    submitted: dict[str, dict[int, str]] = defaultdict(dict)
+    recorded_gathers = {_digest(name) for name in steps}  # A gather whose own step is recorded needs no part.
+    submitted: dict[str, dict[int, str]] = defaultdict(dict)  # task IDs, by the gather's digest and position
     for key, task_id in children.items():
         match = pattern.fullmatch(key)
-        if match and match["gather"] not in complete:
+        if match and match["gather"] not in recorded_gathers:
             submitted[match["gather"]][int(match["position"])] = task_id
 
     parts = {}
     for gather, task_ids in sorted(submitted.items()):
         # Leave out what the recorded parts list. The loop ends with the first name that is free.
-        number = 1
-        while (name := _part_name(gather, number)) in steps:
+        part_number = 1
+        while (name := _part_name(gather, part_number)) in steps:
             for position in _positions_in(result_of(name), task_ids):
                 del task_ids[position]
-            number += 1
+            part_number += 1
         if task_ids:
+            # The keys do not show what the gather's list of children was, so the part has an empty `order`.
             parts[name] = GatherPart(parent_id, "", dict(sorted(task_ids.items()))).encode()
     return parts
 
@@ -81,7 +84,9 @@ class GatherPart:
     """The children that a gather submitted before it waited for queue capacity, or was interrupted."""
 
     parent_id: str
-    order: str  # the gather's `Fingerprint.ordered`, or empty if it was interrupted
+    # A hash of all the gather's children in their order, which shows whether a later attempt gathers the same list. It
+    # is empty if the gather was interrupted, and the part was rebuilt from idempotency keys.
+    order: str
     task_ids: Mapping[int, str]  # by position, in ascending order
 
     def encode(self) -> dict[str, Any]:
@@ -100,6 +105,7 @@ def packed(task_ids: Sequence[str]) -> str:
 
 
 def unpacked(text: str) -> list[str]:
+    """Decode the result of `packed`. A task ID has 32 hexadecimal digits."""
     digits = b64decode(text).hex()
     return [digits[first : first + 32] for first in range(0, len(digits), 32)]
 
@@ -116,4 +122,5 @@ def _ranges(positions: Iterable[int]) -> list[list[int]]:
 
 
 def _expanded(ranges: Iterable[Sequence[int]]) -> list[int]:
+    """Undo `_ranges`."""
     return [position for start, stop in ranges for position in range(start, stop)]

@@ -10,8 +10,8 @@ import secrets
 
 _DIRECT = "orbit-direct:"
 _OUTBOX = "django:orbit-outbox:"  # SDKs of every release take a key that begins with "django:" for a generated one.
-_LABEL = "[!-~]{1,85}"
-_RANDOM = "[A-Za-z0-9_-]{22}"
+_LABEL = "[!-~]{1,85}"  # visible ASCII characters
+_RANDOM = "[A-Za-z0-9_-]{22}"  # the form of `secrets.token_urlsafe(16)`
 
 
 def new_direct_key() -> str:
@@ -19,7 +19,10 @@ def new_direct_key() -> str:
 
 
 def new_outbox_key(label: str = "") -> str:
-    """Return a new outbox key. If a key can contain `label`, it begins with it, so a search by prefix finds it."""
+    """Return a new outbox key, which begins with `label` so that a search by prefix finds it.
+
+    The label is, for example, the ID of a Celery message. One that does not match _LABEL is left out.
+    """
     prefix = f"{label}:" if re.fullmatch(_LABEL, label) else ""
     return prefix + _OUTBOX + secrets.token_urlsafe(16)
 

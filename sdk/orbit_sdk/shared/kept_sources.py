@@ -54,7 +54,10 @@ class _Finder:
 
 
 def _modules_in(folder: str, package: str) -> Iterator[tuple[str, str]]:
-    """Yield the name and the path of each module. A package in an archive has no files that pip could replace."""
+    """Yield the name and the path of each module in a package's folder.
+
+    This yields nothing for a package in a zip archive. That does no harm, because pip replaces no files in there.
+    """
     for parent, _, files in os.walk(folder, followlinks=True):
         prefix = package + parent.removeprefix(folder).replace(os.sep, ".")
         for file in files:

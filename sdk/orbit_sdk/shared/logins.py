@@ -20,11 +20,11 @@ HEADER: Final = "Orbit-Login"
 RESULT_HEADER: Final = "Orbit-Login-Result"  # ACCEPTED or a Refusal; a server that predates assertions omits it
 ACCEPTED: Final = "accepted"
 VALID_SECONDS: Final = 60  # before and after the time of signing, because clocks differ
-KEY: Final = re.compile(r"[^\x00-\x20,\x7f-\U0010ffff]{32,512}")
+KEY: Final = re.compile(r"[^\x00-\x20,\x7f-\U0010ffff]{32,512}")  # the form of a signing key, as KEY_RULE describes it
 KEY_RULE: Final = "32 to 512 printable ASCII characters without spaces or commas"
 
 _ASSERTION: Final = re.compile(r"[A-Za-z0-9_=-]+(\.[0-9a-f]{64})+")
-_PREFIX: Final = re.compile(r"(/[^/\\]+)*")
+_PREFIX: Final = re.compile(r"(/[^/\\]+)*")  # a URL path without a trailing slash, or empty
 
 
 class Role(StrEnum):
@@ -40,9 +40,9 @@ class Refusal(StrEnum):
 
     MALFORMED = "malformed"
     UNTRUSTED = "untrusted"  # The server has none of the keys.
-    EXPIRED = "expired"
-    MISMATCH = "mismatch"  # It was signed for another request.
-    NO_APPLICATION = "no_application"  # The key's application does not exist.
+    EXPIRED = "expired"  # The time of signing is more than VALID_SECONDS from the server's time.
+    MISMATCH = "mismatch"  # The assertion was signed for another request.
+    NO_APPLICATION = "no_application"  # The server assigns the key to an Orbit application that does not exist.
 
 
 class LoginRefused(Exception):
@@ -58,7 +58,7 @@ class Login:
     user_id: str
     user_name: str
     role: Role
-    prefix: str  # such as /orbit
+    prefix: str  # the path under which the project serves the admin site, such as /orbit
     origin: str  # such as https://shop.example.com
     time_zone: str = "UTC"  # Releases up to 1.8.0 neither send nor read it.
 
@@ -73,7 +73,7 @@ class Request:
     body: bytes
 
     def digest(self) -> str:
-        # HTTP clients differ in which characters of a query they escape.
+        # HTTP clients differ in which characters of a query they escape, so the digest covers the unescaped bytes.
         query = [[unquote_to_bytes(part).hex() for part in pair.split("=", 1)] for pair in self.query.split("&")]
         return hashlib.sha256(json.dumps([self.method, self.path, query]).encode() + self.body).hexdigest()
 

@@ -12,8 +12,8 @@ from typing import Any
 
 from .mysql_schema_changes import change_table, changed_table, describe_blockers
 
-POLL_SECONDS = 1.0  # shorter than the lock timeout of a migration
-REPEAT_SECONDS = 30.0
+POLL_SECONDS = 1.0  # shorter than a migration's lock timeout, so that a blocker is seen before the wait ends
+REPEAT_SECONDS = 30.0  # the least time between two reports of the same line
 RETRY_PAUSE_SECONDS = 3  # lets the queries run that waited behind a schema change
 _SCHEMA_CHANGE = re.compile(r"(ALTER|COMMENT|CREATE|DROP)\s")
 
@@ -39,8 +39,9 @@ class WaitReporter:
 
     def __init__(self, report: Callable[[str], object]) -> None:
         self._report = report
-        self._quiet_until: dict[str, float] = {}
-        self._unchanged_table: str | None = None  # of the last statement, if that has failed
+        self._quiet_until: dict[str, float] = {}  # by line: the monotonic time before which it is not repeated
+        # On MariaDB and MySQL, the table of the schema change in progress. A failure leaves it set, for `pause`.
+        self._unchanged_table: str | None = None
 
     def __call__(self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
         connection = context["connection"]
@@ -55,6 +56,8 @@ class WaitReporter:
         if connection.vendor == "mysql" and (table := changed_table(sql)):
             self._unchanged_table = table
             with connection.wrap_database_errors:
+                # This calls `run` with short lock timeouts. It gets the driver's own cursor, so that its statements do
+                # not pass through this wrapper again.
                 result = change_table(context["cursor"].cursor, sql, run)
             self._unchanged_table = None
             return result
@@ -77,7 +80,9 @@ class WaitReporter:
             return run()
         finally:
             ended.set()
-            watcher.join(POLL_SECONDS)  # In a full pool, it may be waiting for the migration's own connection.
+            # The join has a timeout: if the pool is full, the watcher may be waiting for the migration's own
+            # connection.
+            watcher.join(POLL_SECONDS)
 
     def _watch(self, connection: Any, ended: threading.Event) -> None:
         """Reports PostgreSQL's blockers, through a connection of its own, until `ended` is set."""
@@ -90,7 +95,8 @@ class WaitReporter:
                     for row in cursor.fetchall():
                         self.say(f"Orbit's migration is waiting for {_describe_blocker(*row)}")
                     ended.wait(POLL_SECONDS)
-        except Exception as error:  # The migration does not depend on this, and Django's errors cannot be imported.
+        # The migration does not depend on the watcher, and this package cannot import Django's error classes.
+        except Exception as error:
             self.say(f"Orbit's migration is still running, and cannot check whether it is blocked: {error}")
 
     def say(self, line: str) -> None:

@@ -1,17 +1,20 @@
 """Changes MariaDB and MySQL tables while they are in use.
 
-A schema change needs its table to itself for a moment, and every query of that table waits behind that request. A
-change that works online, such as an index build, needs it again at its end, and is discarded if it does not get it.
+A schema change needs an exclusive lock on its table for a moment. While it waits for that lock, all queries of the
+table wait too. An *online* change, such as an index build, needs the lock twice: at its start and at its end. If it
+does not get the lock at the end, the database discards its work.
 """
 
 import re
 from collections.abc import Callable
 from typing import Any, Final
 
-LOCK_SECONDS: Final = 1
-# Orbit's own transactions end sooner, and the queries that wait this long do not time out yet.
+LOCK_SECONDS: Final = 1  # how long a change waits for the lock at its start
+# How long a change waits for the lock at its end. Orbit's own transactions end sooner than this, and the queries that
+# wait behind the change for this long do not time out yet.
 FINAL_LOCK_SECONDS: Final = 8
 
+# Error numbers of MariaDB and MySQL.
 LOCK_WAIT_TIMEOUT: Final = 1205
 TABLE_EXISTS: Final = 1050
 _CANNOT_CREATE_TABLE: Final = 1005
@@ -48,15 +51,16 @@ def changed_table(statement: str) -> str | None:
 def change_table(cursor: Any, statement: str, execute: Callable[[], Any]) -> Any:
     """Calls `execute`, which runs the statement, with short lock waits. `cursor` must bypass execute wrappers.
 
-    One setting limits both waits of an online change. A change that does nothing therefore goes first, with the
-    shorter limit, so that the longer one applies only to transactions that begin later.
+    The one setting `lock_wait_timeout` limits both the first and the final wait of an online change. To give them
+    different limits, a change that does nothing takes the lock first, with LOCK_SECONDS. Once it has succeeded, no
+    older transaction uses the table, so FINAL_LOCK_SECONDS applies only to transactions that begin later.
     """
     cursor.execute("SELECT @@lock_wait_timeout")
     (previous,) = cursor.fetchone()
     try:
         cursor.execute(f"SET lock_wait_timeout = {LOCK_SECONDS}")
-        if not statement.startswith("DROP "):
-            cursor.execute(f"ALTER TABLE `{changed_table(statement)}` ENABLE KEYS")
+        if not statement.startswith("DROP "):  # A drop builds nothing, so the shorter limit is enough.
+            cursor.execute(f"ALTER TABLE `{changed_table(statement)}` ENABLE KEYS")  # the change that does nothing
             cursor.execute(f"SET lock_wait_timeout = {FINAL_LOCK_SECONDS}")
         return execute()
     finally:
@@ -64,13 +68,16 @@ def change_table(cursor: Any, statement: str, execute: Callable[[], Any]) -> Any
 
 
 def describe_blockers(connection: Any, table: str, *, open_seconds: int) -> str:
-    """Describes what may lock the table. By default, the database shows open transactions but not their tables."""
+    """Describes what may lock the table, and lists the transactions that have been open for `open_seconds`.
+
+    By default, the database does not show which tables a transaction has used, so the list can include harmless ones.
+    """
     cause = f"a transaction that has used the table {table}"
     try:
         with connection.cursor() as cursor:
             cursor.execute(_OPEN_TRANSACTIONS, [open_seconds])
             transactions = [_describe_transaction(*row) for row in cursor.fetchall()]
-    except Exception as error:  # Django's errors cannot be imported.
+    except Exception as error:  # This package cannot import Django's error classes.
         if error.args[:1] != (_MISSING_PRIVILEGE,):
             raise
         return f"{cause}. A user with the PROCESS privilege can find it in information_schema.innodb_trx"

@@ -2,6 +2,8 @@
 
 A notification is only a hint to poll early. All functions raise the driver's errors. They have no timeouts, except
 that `notify` gives up on a lock. Channels and payloads are Orbit's own text, without quotes or backslashes.
+
+After a notification, a sender skips further ones for a short *silence* (see `Throttle`).
 """
 
 import math
@@ -9,13 +11,15 @@ import time
 from collections import deque
 from typing import Any
 
-LONE_SECONDS = 0.015  # for how long a sender stays silent after a notification
+LONE_SECONDS = 0.015  # the usual silence
 STREAM_SECONDS = 0.2  # the longer silence of a busy sender, whose commits are less than LONE_SECONDS apart
-PAYLOADS_MAX = 1024  # Of more unread notifications, the newest are kept.
+PAYLOADS_MAX = 1024  # If more notifications than this are unread, the oldest are dropped.
 _IDLE = 0  # libpq's status outside a transaction
-# PostgreSQL keeps notifications until every listener has taken them, so it must drop one that has stopped reading.
+# PostgreSQL keeps notifications until every listener has taken them, so a frozen listener would fill its queue. This
+# makes PostgreSQL disconnect a listener that has stopped reading, unless such a timeout is already set.
 _DROP_IF_FROZEN = "SELECT set_config('tcp_user_timeout', '60s', false) WHERE current_setting('tcp_user_timeout') = '0'"
-# Any transaction that notifies holds a lock of the whole cluster during its commit, which may be waiting for a standby.
+# Any transaction that notifies holds a lock of the whole cluster during its commit. That commit may be waiting for a
+# database replica, so `notify` limits its own wait for the lock.
 _NOTIFY = "SELECT set_config('lock_timeout', '250ms', true), pg_notify(%s, %s)"
 
 
@@ -34,7 +38,10 @@ def notify(session: Any, channel: str, payload: str = "") -> None:
 
 
 def subscribe(session: Any, channel: str) -> "Subscription | None":
-    """Listen until the idle session is closed. Return None behind a pooler, whose other clients would inherit that."""
+    """Listen on the channel until the session, which must be idle, is closed.
+
+    Return None behind a connection pooler, because the pooler's other clients would inherit the LISTEN.
+    """
     with session.cursor() as cursor:
         cursor.execute("SELECT pg_backend_pid()")
         if cursor.fetchone()[0] != session.info.backend_pid:  # A pooler announces a process ID that it has made up.
@@ -58,7 +65,7 @@ class Subscription:
         if self._is_psycopg3:
             session.add_notify_handler(self.append)
         else:
-            session.notifies = self
+            session.notifies = self  # psycopg 2 calls `session.notifies.append` for each notification.
 
     def fileno(self) -> int:
         return int(self._session.fileno())
@@ -87,8 +94,9 @@ class Subscription:
 class Throttle:
     """Limits how often a process notifies: after each notification, it stays silent for a moment.
 
-    This needs no timer, because the receiver polls during each silence, and once after it. There is no lock either,
-    which a fork could inherit. A race between threads costs one more notification.
+    A skipped notification is never sent later, so no timer is needed. Instead, the receiver polls during each silence,
+    and once after it. The class has no lock, because a forked process could inherit one that is held. A race between
+    threads only costs one more notification.
     """
 
     def __init__(self) -> None:

@@ -5,8 +5,8 @@ Every change can be repeated after an interruption, and queries have the old or 
 
 from typing import Any, Protocol
 
-SMALL_TABLE_BYTES = 16 * 1024 * 1024  # Writes wait while an index of such a table is built.
-LOCK_TIMEOUT_MS = 1_500  # Autovacuum gives way after a second.
+SMALL_TABLE_BYTES = 16 * 1024 * 1024  # Up to this size, a plain build is tried first, although it blocks writes.
+LOCK_TIMEOUT_MS = 1_500  # longer than the second after which autovacuum gives up its lock
 
 
 class Connection(Protocol):
@@ -30,6 +30,7 @@ class OnlineIndexes:
             table,
         )
         self._is_small = size <= SMALL_TABLE_BYTES
+        # An empty table needs no concurrent change, and a transaction does not allow one.
         self._index_keyword = "INDEX CONCURRENTLY" if size and not connection.in_atomic_block else "INDEX"
 
     def replace(self, name: str, definition: str) -> None:
@@ -45,8 +46,8 @@ class OnlineIndexes:
         self.drop(name)  # An interrupted build leaves an invalid index.
         create = "CREATE UNIQUE" if unique else "CREATE"
         target = f"{name} ON {self._schema}.{self._table} {definition}"
-        # For a small table, try a plain build first, because a concurrent one waits for every older snapshot in the
-        # database. A concurrent drop does not.
+        # A concurrent build waits for every older snapshot in the database, so a small table gets a plain build if its
+        # lock is free. `drop` needs no such shortcut, because a concurrent drop does not wait for snapshots.
         if self._is_small and not self._connection.in_atomic_block:
             self._execute_unless_locked(f"{create} INDEX {target}")
         if not self._is_usable(name):
@@ -60,7 +61,10 @@ class OnlineIndexes:
         return bool(self._rows(query, f"{self._schema}.{name}"))
 
     def _execute_unless_locked(self, statement: str) -> None:
-        """Run the statement, or do nothing if it does not get its lock soon. Writes wait behind the request for it."""
+        """Run the statement, or do nothing if it does not get its lock soon.
+
+        The wait must be short, because writes to the table queue up behind a statement that waits for its lock.
+        """
         self._execute(
             f"DO $$ BEGIN SET LOCAL lock_timeout = {LOCK_TIMEOUT_MS}; {statement};"
             " EXCEPTION WHEN lock_not_available OR deadlock_detected THEN NULL; END $$"

@@ -10,7 +10,8 @@ from urllib.parse import urljoin
 # their names on an index may be somebody else's, so Orbit neither installs nor recommends them.
 PUBLISHED_FROM = ""
 
-_PATHS = {"orbit-sdk": "/path/to/orbit/sdk", "orbit-server": "/path/to/orbit"}  # The longer path must come first.
+# The placeholder for each package's checkout. The longer path must be replaced first, because it contains the other.
+_PATHS = {"orbit-sdk": "/path/to/orbit/sdk", "orbit-server": "/path/to/orbit"}
 _RELATIVE_LINK = re.compile(r"(?P<image>!?)\[(?P<text>[^\[\]]*)\]\((?![a-z]+:)(?P<target>[^)\s]+)\)")
 _UNPUBLISHED_NOTICE = re.compile(r"^.*is not on PyPI.*\n", re.MULTILINE)
 

@@ -2,7 +2,9 @@
 
 from datetime import timedelta
 
-RECONCILED_HOLD = timedelta(days=1)  # how long workers have to pass a reconciled task's arguments to `on_settled`
+# How long a payload is kept after a reconciliation has ended its task, so that a worker can still pass the arguments to
+# the `on_settled` task. It has nothing to do with the hold of a queue.
+RECONCILED_HOLD = timedelta(days=1)
 CHECK_SECONDS_MIN, CHECK_SECONDS_MAX = 1.0, 3600.0
 ERASED_MESSAGE = "the message was erased, because the task is sensitive"
 

@@ -28,7 +28,8 @@ _Handler = Callable[[int, FrameType | None], object] | int | None
 def stop_signals(callback: Callable[[], None] = lambda: None) -> Iterator[list[int]]:
     """Record each request to stop during the block, and call `callback`. Does nothing outside the main thread.
 
-    Duplicates are ignored even after the block, because an idle program can leave it before they arrive.
+    The block receives a list, to which the signal number of each request is appended. Duplicates are ignored even
+    after the block, because an idle program can leave it before they arrive.
 
     `callback` interrupts the main thread at any point, so it must take no lock: `Event.set()` would wait forever for an
     `Event.wait()` that it has interrupted.
@@ -47,7 +48,7 @@ def exit_on_stop_signal() -> Iterator[None]:
     """Unwind the block on a request to stop, with the exit status that a shell reports for the signal."""
 
     def leave() -> None:
-        raise SystemExit(128 + received[-1])
+        raise SystemExit(128 + received[-1])  # `received` is bound by the `with` statement below.
 
     with stop_signals(leave) as received:
         yield
@@ -56,7 +57,8 @@ def exit_on_stop_signal() -> Iterator[None]:
 def on_stop_signal(loop: asyncio.AbstractEventLoop, callback: Callable[[], None]) -> None:
     """Run `callback` in the event loop, once for each request, whichever thread receives the signal.
 
-    Duplicates are ignored even after the loop has closed, which would remove a handler of `add_signal_handler`.
+    This avoids `loop.add_signal_handler`. Closing the loop would remove such a handler, but duplicates must still be
+    ignored afterwards. A new request after the loop has closed gets the signal's default action.
     """
 
     def pass_to_loop() -> None:
@@ -93,7 +95,7 @@ def request_stop() -> None:
 class DuplicateFilter:
     """Tells a new request from the duplicates of the previous one."""
 
-    until: float = -math.inf
+    until: float = -math.inf  # Signals before this monotonic time are duplicates.
 
     def admit(self) -> bool:
         """Note a signal, and return whether it is a new request."""
@@ -154,7 +156,7 @@ def _wake_on_signals(loop: asyncio.AbstractEventLoop) -> None:
     for end in (reader, writer):
         end.setblocking(False)
         atexit.register(end.close)
-    loop.add_reader(reader, reader.recv, 4096)
+    loop.add_reader(reader, reader.recv, 4096)  # The bytes only wake the loop, and are discarded.
     signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
     atexit.register(signal.set_wakeup_fd, -1)
 

@@ -12,8 +12,9 @@ from typing import Any, NamedTuple
 Query = tuple[str, Sequence[Any]]  # SQL, or a part of it, and its parameters
 Select = Callable[[str, Sequence[Any]], Iterable[Iterable[Any]]]
 
-# The defaults of the columns `final_state` and `handler_ref`. A server before 1.10.0 never changes them, so such a row
-# may match any search.
+# The defaults of the columns `final_state` and `handler_ref` (a number that stands for the handler's name). A server
+# before 1.10.0 never changes them, so a row with a default may belong to a task of any state or handler. Every search
+# therefore reads those rows too.
 NOT_ENDED = ""
 UNKNOWN_HANDLER = 0
 FINAL_STATES = ("SUCCEEDED", "FAILED", "CANCELED", "EXPIRED")
@@ -21,7 +22,7 @@ UNFINISHED_STATES = ("SCHEDULED", "READY", "RESERVED", "RUNNING", "UNKNOWN")
 
 HANDLERS_MAX = 50  # Each handler takes up to five seeks, and SQLite allows 500 in a union.
 FEW_TAGGED_MAX = 200  # With no more unfinished tasks than this, a tag's own rows are cheap to read.
-FEW_IN_STATE_MAX = 5000  # the most tasks that are listed by their state instead
+FEW_IN_STATE_MAX = 5000  # the most tasks that a search lists by their state, instead of reading the tag's rows
 
 # PostgreSQL has no index hints, so these two indexes are partial there, with a condition that holds for every row. Only
 # a query that repeats an index's condition can use it.
@@ -29,6 +30,7 @@ CONDITIONS = {
     "tag_by_state": "length(final_state) <> -1",
     "tag_by_handler": "abs(handler_ref) <> -1",
 }
+# The condition of each partial index that a query here can ask for. `task_to_claim` is an index of `orbit_task`.
 _HINTED = {**CONDITIONS, "task_to_claim": "dispatch_at IS NOT NULL"}
 # This steers the planner away from the other indexes. A query adds `condition OR _SEEMS_EXPENSIVE`, which the planner
 # drops only for the index that has the condition. Every other plan then seems to run a costly subquery for each row.
@@ -38,7 +40,7 @@ _SEEMS_EXPENSIVE = "(SELECT COUNT(*) FROM generate_series(length(g.task_id), 0))
 class Wanted(NamedTuple):
     """The tasks with a tag in one namespace. An empty collection matches everything."""
 
-    namespace: Query  # an expression for its ID
+    namespace: Query  # an SQL expression for the namespace's ID
     tag: str
     states: Collection[str] = ()
     handler_refs: Collection[int] = ()
@@ -53,7 +55,10 @@ class TagIndex:
     table_prefix: str = ""
 
     def seeks(self, wanted: Wanted) -> list[Query]:
-        """Return the FROM and WHERE clauses of rows `g` that include every match. The caller must test their tasks."""
+        """Return the FROM and WHERE clauses of seeks that together find the row `g` of every wanted task.
+
+        They can find other rows too, so the caller must still test each row's task.
+        """
         final_states = [state for state in FINAL_STATES if not wanted.states or state in wanted.states]
         task_ids = None
         if not final_states:
@@ -82,11 +87,14 @@ class TagIndex:
         return [self._seek(wanted, "tag_by_handler", f"{in_state} AND g.handler_ref = {ref:d}") for ref in handler_refs]
 
     def _few_in_unfinished_states(self, wanted: Wanted) -> list[str] | None:
-        """Return the namespace's tasks in the wanted unfinished states, if reading them is cheaper than the seeks.
+        """Return the IDs of all the namespace's tasks in the wanted unfinished states, or None to use the seeks
+        instead.
 
-        The rows of the tag do not tell these states apart, and a few running tasks may be among many ready ones.
+        A tag's rows do not tell the unfinished states apart, so finding a few running tasks could mean reading many
+        ready ones. The IDs are returned only if the tag has many unfinished tasks, and the wanted states have few.
         """
         states = ", ".join(f"'{state}'" for state in UNFINISHED_STATES if state in wanted.states)
+        # This finds a row only if the tag has more than FEW_TAGGED_MAX unfinished tasks.
         unfinished, values = ids_query(self._in_final_state(wanted, NOT_ENDED), [], "ASC", 1, offset=FEW_TAGGED_MAX)
         has_many_unfinished = bool(self._column(unfinished, values))
         if not has_many_unfinished:
@@ -94,6 +102,7 @@ class TagIndex:
         namespace, values = wanted.namespace
         queues = f"SELECT queue_id FROM {self.table_prefix}orbit_queue WHERE namespace_id = {namespace}"
         queue_ids = self._column(queues, values)
+        # In this query alone, `g` is a task.
         tasks = f"{self._table('orbit_task', 'task_to_claim')} g.queue_id IN ({_placeholders(queue_ids)})"
         sql = f"SELECT g.task_id FROM {tasks} AND g.state IN ({states}) LIMIT {FEW_IN_STATE_MAX + 1}"
         task_ids = self._column(sql, queue_ids)

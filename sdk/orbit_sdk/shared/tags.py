@@ -4,7 +4,8 @@ import json
 from collections.abc import Sequence
 
 TAGS_MAX = 10  # of one submission
-INHERITED_TAGS_MAX = 40  # Without a limit, each task in a long chain could have more tags than the one before.
+# The most tags that a child takes from its parent. Without a limit, they could pile up along a chain of descendants.
+INHERITED_TAGS_MAX = 40
 
 
 def tags_of_child(of_parent: Sequence[str], own: Sequence[str]) -> tuple[str, ...]:

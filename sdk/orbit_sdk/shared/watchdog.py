@@ -1,7 +1,8 @@
 """Ends the wait for a database that has gone silent, which the drivers would continue forever.
 
-A thread *cuts* an overdue request: it shuts down the socket, and the driver then reports a lost connection. The request
-is never canceled: a COMMIT that is waiting for a standby would succeed without it.
+A thread *cuts* an overdue request: it shuts down the socket, and the driver then reports a lost connection. It never
+asks the database to cancel the request. Canceling a COMMIT that is waiting for a replica would make the COMMIT report
+success, although the replica does not have the data.
 """
 
 import os
@@ -13,14 +14,17 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
-RETRANSMISSIONS_MAX = 7  # These take at least 25 seconds.
+# After this many unanswered TCP retransmissions, at least 25 seconds, a machine counts as gone.
+RETRANSMISSIONS_MAX = 7
 
 
 @dataclass(eq=False, slots=True)
 class Request:
     """A call of the driver. Without a time limit, it is cut only if the server's machine acknowledges nothing."""
 
-    descriptor: int | Callable[[], int | None] | None  # A function is called in the watchdog's thread.
+    # The file descriptor of the connection's socket, or a function that returns it, which is called in the watchdog's
+    # thread. With None, the request is not watched.
+    descriptor: int | Callable[[], int | None] | None
     seconds_max: float | None
     due_at: float = 0.0  # when the watchdog first looks at it
     was_cut: bool = False
@@ -36,7 +40,9 @@ class Watchdog:
             os.register_at_fork(after_in_child=self._reset)  # A child must not shut down its parent's sockets.
 
     def _reset(self) -> None:
-        self._lock = threading.RLock()  # The garbage collector can end the request of an abandoned cursor.
+        # The lock is reentrant, because the garbage collector can call `forget` for an abandoned cursor while this
+        # thread holds it.
+        self._lock = threading.RLock()
         self._requests: set[Request] = set()
         self._is_running = False
 
@@ -90,12 +96,16 @@ def _retransmissions(sock: socket.socket) -> int:
     """
     if sys.platform != "linux" or sock.family == socket.AF_UNIX:
         return 0
-    return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 8)[2]  # tcpi_retransmits
+    # The third byte of `tcp_info` is `tcpi_retransmits`.
+    return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 8)[2]
 
 
 @contextmanager
 def borrowed_socket(descriptor: int) -> Iterator[socket.socket]:
-    """Yield the driver's own socket, and leave it open. A duplicate would need a descriptor, and none may be left."""
+    """Yield the driver's own socket, and leave it open.
+
+    It is not duplicated, because the process may have run out of file descriptors.
+    """
     # Without SOCK_NONBLOCK, a default timeout of the program would make the driver's socket non-blocking.
     sock = socket.socket(type=socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0), fileno=descriptor)
     try:

@@ -25,6 +25,7 @@ from orbit_sdk.worker.running.system.forks import guarded_forks
 from orbit_sdk.worker.workflows.publishing import ChildPublisher
 from orbit_sdk.worker.workflows.steps import Steps
 
+# The members of a task, as the API shows it, that an offer includes.
 _OFFERED = {*OfferedTask.__annotations__, "available_at", "deadline_at"}
 
 
@@ -51,31 +52,37 @@ class LocalAttempt:
         self.has_crashed = False
         self.progress: list[Progress] = []
         self.steps = dict(steps)
-        self.open_step: str | None = None
-        self.step_reconcile: str | None = None
+        self.open_step: str | None = None  # a step that has begun, and whose end is not recorded
+        self.step_reconcile: str | None = None  # what that step has declared for its reconcile function, as JSON
         task = OfferedTask(decode(encode(offer), numbers=numbers))
         self.context = Context(
+            # A retry's jitter comes from the ID's end. This gives none.
             attempt_id=secrets.token_hex(14) + WITHOUT_JITTER,
             fencing_token=str(task.attempt),
             task=task,
             publisher=publisher,
             on_progress=self.progress.append,
         )
-        # Through JSON, as on the wire: the store keeps the numbers of signals as text.
+        # The store keeps the numbers in signals as text. Encoding and decoding gives the handler the types that it
+        # would get from a server. `marked` makes Decimals come back as Decimals.
         done = [
             {"name": name, "state": "DONE", "result": decode(encode(marked(result)), numbers=numbers)}
             for name, result in steps.items()
         ]
+        # The context's steps replay what is `done`, and report each new event to `_record`.
         self.context._steps = Steps(task, done, self._record, in_coroutine=handler.run_in is RunIn.COROUTINE, now=now)
 
     def run(self) -> Report:
         if self._handler.run_in is RunIn.COROUTINE and is_in_event_loop():
             with ThreadPoolExecutor(1) as thread:  # The test is a coroutine, and this call blocks its loop.
                 return thread.submit(copy_context().run, self.run).result()
+        # As in a worker, a database error undoes only its own statement, and forks drop the parent's connections.
+        # Transactions that the handler leaves open are rolled back, but those of the test stay.
         with imitated_autocommit(), borrowed_connections(), guarded_forks(in_main_thread=True):
             if self._handler.run_in is not RunIn.COROUTINE:
                 return execute(self._handler, self.context, with_traceback=True)
-            # The async ORM must use this thread's connection, with the test's transaction.
+            # `lasting_loop` is an event loop that outlives the attempt. `run_with_django` makes the async ORM use this
+            # thread's connection, which has the test's transaction.
             run = lasting_loop.run_with_django if is_in_a_django_project() else lasting_loop.run
             return copy_context().run(run, self._run_coroutine, self.context.task)
 
@@ -85,7 +92,10 @@ class LocalAttempt:
         return await execute_coroutine(self._handler, self.context, with_traceback=True)
 
     def _record(self, name: str, event: str, result: str | None) -> Future[None]:
-        """Record a step's event as a server would, and return a future that has already completed."""
+        """Record a step's event as a server would, and return a future that has already completed.
+
+        For DONE, `result` is the step's result. For BEGUN, it is the declaration of the step's reconcile function.
+        """
         self._crash_if(event == "DONE" and self._crash_at == (name, "report"))
         if event == "BEGUN":
             self.open_step = name

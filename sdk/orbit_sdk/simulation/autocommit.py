@@ -13,7 +13,7 @@ from typing import Any
 from orbit_sdk.internals import django as internals
 from orbit_sdk.worker.databases.django_connections import is_in_a_django_project
 
-_PREFIX = "orbit_autocommit_"
+_PREFIX = "orbit_autocommit_"  # begins the names of the savepoints that this module creates
 _SAVEPOINT_STATEMENTS = ("SAVEPOINT", "RELEASE", "ROLLBACK")
 
 
@@ -31,6 +31,7 @@ def imitated_autocommit() -> Iterator[None]:
 
 @contextmanager
 def _imitated_on(connection: Any) -> Iterator[None]:
+    """Imitate autocommit on one connection. Afterwards, remove the added savepoints from its log of queries."""
     outer, savepoints = internals.savepoints_of(connection), _Savepoints(connection)
     internals.replace_savepoints(connection, savepoints)
     internals.add_execute_wrapper(connection, savepoints.execute)
@@ -51,7 +52,7 @@ class _Savepoints(list[str | None]):
     def __init__(self, connection: Any) -> None:
         super().__init__(internals.savepoints_of(connection))
         self._connection = connection
-        self._test_depth = len(self)
+        self._test_depth = len(self)  # The savepoints up to here are the test's, and later ones are the task's.
 
     def append(self, name: str | None) -> None:
         """Add the savepoint of an atomic block that begins, and create one if the task's outermost block has none.

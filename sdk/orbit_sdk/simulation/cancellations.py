@@ -2,6 +2,8 @@
 
 A bulk cancel also leaves a *standing cancel* in the store. That is a test for calls which were enqueued before the
 cancel, but are still in an outbox and arrive later.
+
+A *flow* is the parent task of a chain, group or chord. Canceling it always cancels its descendants too.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -24,8 +26,8 @@ def cancel_matching(store: Store, matching: Sequence[TaskRow], document: Mapping
     if not set(document.get("states", ())) <= set(_CANCELABLE):
         raise Refused("INVALID_ARGUMENT", f"must contain only {', '.join(_CANCELABLE)}", field="states")
     if "queue_id" in document:
-        store.queue(document["queue_id"])
-    created_to = store.now() + timedelta(microseconds=1)
+        store.queue(document["queue_id"])  # This raises Refused if there is no such queue.
+    created_to = store.now() + timedelta(microseconds=1)  # The bound is exclusive, and must include this moment.
     if "created_to" in document:
         created_to = min(created_to, datetime.fromisoformat(document["created_to"]))
     selected = [task for task in matching if task.state in _CANCELABLE]
@@ -62,6 +64,9 @@ def cancel_for_relay(store: Store, requests: Sequence[Mapping[str, Any]]) -> dic
     """Apply the cancels that a relay delivers from an outbox, and return the outcome of each.
 
     Unlike a server, this defers none, because no task starts while a relay has cancels to deliver.
+
+    A request's `scope` is TASK, TREE (with descendants), or TAGGED: like TREE, but even if the task is UNKNOWN. A
+    request that is left out of the answer is sent again alone by the relay.
     """
     store.run_maintenance()
     items = []
@@ -86,6 +91,7 @@ def _is_flow(task: TaskRow) -> bool:
 
 def enqueue_times(headers: Mapping[str, str]) -> dict[int, datetime]:
     """When the items of a batch were written to an outbox, by index."""
+    # The header lists microseconds since the epoch: when the batch was sent, and then one time for each item.
     _sent_at, *times = headers.get(ENQUEUED_HEADER, "").split(",")
     return {index: datetime.fromtimestamp(int(time) / 1_000_000, UTC) for index, time in enumerate(times)}
 
@@ -119,6 +125,7 @@ def _matches(task: TaskRow, filters: Mapping[str, Any]) -> bool:
 
 def _is_caused_by_cancel(store: Store, key: str, filters: Mapping[str, Any]) -> bool:
     """Whether this is the key of the `on_failure` or `on_settled` task of a canceled task that matches the filters."""
+    # The key of a follow-up task contains the ID of the task whose end caused it.
     cause = store.tasks.get(cause_in(key) or "")
     if cause is None or "parent_task_id" in filters:
         return False

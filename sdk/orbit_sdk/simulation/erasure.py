@@ -21,10 +21,12 @@ def erase_unneeded(tasks: Mapping[str, TaskRow], now: datetime) -> None:
 
 
 def _needs_payload(tasks: Mapping[str, TaskRow], task: TaskRow, now: datetime) -> bool:
+    """Whether the task or its parent may run again, or a follow-up task may still need the task's arguments."""
     if _may_run(tasks, task) or (task.parent_task_id is not None and _may_run(tasks, tasks[task.parent_task_id])):
         return True
-    if task.has_unconfirmed_failure:
+    if task.has_unconfirmed_failure:  # No worker has confirmed that it has enqueued the `on_failure` task.
         return True
+    # After a reconciliation, workers get RECONCILED_HOLD (a day) to enqueue the `on_settled` task.
     return task.reconciled_at is not None and now < task.reconciled_at + RECONCILED_HOLD
 
 
@@ -36,6 +38,7 @@ def _may_run(tasks: Mapping[str, TaskRow], task: TaskRow) -> bool:
 
 
 def _erase(task: TaskRow, now: datetime) -> None:
+    """Remove the payload, the steps' results, and the messages of progress and errors, which may quote the payload."""
     task.document, task.erased_at = {**task.document, "payload": None}, now
     task.steps, task.step_reconcile = dict.fromkeys(task.steps), None
     task.progress = task.progress and {"percent": task.progress["percent"]}

@@ -13,10 +13,11 @@ from orbit_sdk.simulation.store import Store
 
 def watch_failures(store: Store, handlers: Collection[str], after: str = "") -> dict[str, Any]:
     """Watch these handlers, and return a page of their tasks with unconfirmed failures, after the ID `after`."""
-    store.run_maintenance()
+    store.run_maintenance()  # This expires overdue tasks, which counts as a failure.
     tasks = [task for task in store.tasks.values() if task.document["handler"] in handlers]
     for task in tasks:
-        # A test can cancel a task, or let it expire, before its first `run_pending()` starts the watch.
+        # A task is normally marked as watched when it ends. But a test can cancel a task, or let it expire, before its
+        # first `run_pending()` starts the watch. So a new watch also covers the tasks that have never run.
         if task.document["handler"] not in store.watched_handlers and not task.attempts:
             task.is_watched = True
     store.watched_handlers.update(handlers)
@@ -25,6 +26,7 @@ def watch_failures(store: Store, handlers: Collection[str], after: str = "") -> 
 
 
 def confirm_failures(store: Store, task_ids: Collection[str]) -> dict[str, Any]:
+    """Stop listing these tasks, and return the body of the response, which is empty."""
     for task_id in task_ids:
         store.tasks[task_id].is_watched = False
     return {}

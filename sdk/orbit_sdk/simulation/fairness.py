@@ -26,7 +26,10 @@ class KeySettings:
 
 @dataclass(frozen=True)
 class _Bucket:
-    """A token bucket: the starts that a key had left at a point in time."""
+    """A token bucket: the starts that a key had left at a point in time.
+
+    A `rate` allows `rate["starts"]` starts in `rate["per_ms"]` milliseconds. A key without a bucket has all of them.
+    """
 
     starts: Fraction
     at: datetime
@@ -45,7 +48,7 @@ class QueueKeys:
 
     def __init__(self) -> None:
         self.overrides: dict[str, KeySettings] = {}
-        self.holds: dict[str, datetime] = {}  # when each ends
+        self.holds: dict[str, datetime] = {}  # when each key's hold ends
         self._buckets: dict[str, _Bucket] = {}
         self._passes: dict[Key, Fraction] = {None: Fraction(1)}  # in order of assignment, which breaks ties
         self._virtual_time = Fraction(0)
@@ -95,7 +98,8 @@ class QueueKeys:
     def sync_ready_keys(self, ready: Collection[Key]) -> None:
         """Assign a pass to each new key that has ready tasks, and drop the passes of idle keys.
 
-        The tasks without a key always have a pass. A key whose weight was raised can get a lower one.
+        The tasks without a key always have a pass. If a key's weight was raised, its stride is shorter, so the key gets
+        a new pass if that would be lower than its current one.
         """
         self._passes = {key: next_pass for key, next_pass in self._passes.items() if key is None or key in ready}
         for key in ready:

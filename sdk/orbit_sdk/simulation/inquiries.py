@@ -1,4 +1,9 @@
-"""Calls the reconcile functions of the in-memory Orbit's UNKNOWN tasks, and decides as a server does."""
+"""Calls the reconcile functions of the in-memory Orbit's UNKNOWN tasks, and decides as a server does.
+
+A reconcile function finds that the work is DONE, NOT_DONE or FAILED, or leaves it undecided. It belongs to the task or
+to its *open step*: a step that has begun, and whose end was not recorded. For an atomic task, it is the search for the
+completion record.
+"""
 
 from collections import Counter
 from collections.abc import Awaitable
@@ -19,8 +24,8 @@ from orbit_sdk.worker.running.event_loops import is_in_event_loop
 from orbit_sdk.worker.session.inquiries import Inquiry
 from orbit_sdk.worker.workflows.reconciling import Answer, Finding
 
-RETRIES_MAX = 3
-ASKING_TIME = timedelta(days=1)
+RETRIES_MAX = 3  # how often NOT_DONE may lead to a retry of one task or step
+ASKING_TIME = timedelta(days=1)  # for how long an undecided task is asked about, beyond its `after_ms`
 
 Doubt = tuple[str, int]  # an UNKNOWN task's id and revision
 
@@ -32,7 +37,7 @@ class LocalInquiries:
         self._store = store
         self._numbers = numbers
         self._retries: Counter[tuple[str, str | None]] = Counter()  # by task and step
-        self._given_up: set[Doubt] = set()
+        self._given_up: set[Doubt] = set()  # These are left to an operator, and not asked about again.
 
     def ask(self, handlers: Handlers, asked: set[Doubt]) -> bool:
         """Ask about each UNKNOWN task that is not in `asked`, and add it. Return whether any was decided."""
@@ -47,7 +52,10 @@ class LocalInquiries:
         return any(task.state is not TaskState.UNKNOWN for task in unknown)
 
     def _ask(self, task: TaskRow, handler: Handler) -> None:
-        """Call the reconcile function of the task or of its open step, if there is one, and act on the answer."""
+        """Call the reconcile function of the task or of its open step, if there is one, and act on the answer.
+
+        `after_ms` is how long the work may take to show. Until it has passed, NOT_DONE does not lead to a retry.
+        """
         if task.open_step is not None and task.step_reconcile is not None:
             declared = decode(task.step_reconcile, numbers=self._numbers)
             kind, after_ms, call = "STEP", declared["after_ms"], declared["call"]
@@ -60,6 +68,7 @@ class LocalInquiries:
         waited = self._store.now() - task.updated_at
         if waited >= ASKING_TIME + timedelta(milliseconds=after_ms):
             self._given_up.add((task.task_id, task.revision))
+        # The function runs on the test's connections, and must not break the test's transaction.
         with imitated_autocommit(), borrowed_connections():
             answer = copy_context().run(find_answer, inquiry, handler, _wait, with_traceback=True)
         with self._store.lock:
@@ -72,9 +81,11 @@ class LocalInquiries:
             elif waited >= timedelta(milliseconds=after_ms):
                 self._retry(task)
             if task.state is TaskState.UNKNOWN:
+                # The list of UNKNOWN tasks shows that a task needs an operator once this is False.
                 task.is_asked_about = (task.task_id, task.revision) not in self._given_up
 
     def _apply_answer(self, task: TaskRow, answer: Answer) -> None:
+        """Act on DONE or FAILED. An undecided answer changes nothing."""
         result = decode(answer.result or "null", numbers=Numbers.LITERAL)
         if answer.finding is Finding.FAILED and answer.error is not None:
             self._decide(task, "FAILED", error=error_of(answer.error))
@@ -86,7 +97,8 @@ class LocalInquiries:
     def _retry(self, task: TaskRow) -> None:
         """Run a task again whose work was not done, or leave it to an operator if it may not be retried."""
         if task.stopped_state(self._store.now()) is not None:
-            self._decide(task, "RETRY")  # This ends the task, so it needs no retry to be left.
+            # The task was canceled or is past its deadline. RETRY then ends it, so RETRIES_MAX does not apply.
+            self._decide(task, "RETRY")
         elif self._retries[task.task_id, task.open_step] < RETRIES_MAX and not self._has_canceled_ancestor(task):
             self._retries[task.task_id, task.open_step] += 1
             self._decide(task, "RETRY")
@@ -103,6 +115,7 @@ class LocalInquiries:
     def _retry_by_policy(self, task: TaskRow) -> None:
         """Treat an atomic task that did not commit like a failed attempt: its retry policy decides."""
         may_retry = task.retry["mode"] == "SAFE" and task.attempts < task.max_attempts
+        # For a task that was canceled or is past its deadline, RETRY ends it as CANCELED or EXPIRED.
         if may_retry or task.stopped_state(self._store.now()) is not None:
             self._decide(task, "RETRY")
         else:
@@ -114,6 +127,7 @@ class LocalInquiries:
 
 
 def _wait(found: Awaitable[object], task: OfferedTask) -> object:
+    """Wait for the answer of an async reconcile function."""
     if not is_in_event_loop():
         return wait_in_lasting_loop(found, task)
     with ThreadPoolExecutor(1) as thread:  # The test is a coroutine, and this call blocks its loop.

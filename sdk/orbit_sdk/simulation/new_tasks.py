@@ -34,9 +34,9 @@ def new_task(
 
     `replaced` is the waiting task of the same debounce group, and `in_outbox` is how long the call waited in an outbox.
     """
-    began_at = now - _time_waited(submission, in_outbox)
+    began_at = now - _time_waited(submission, in_outbox)  # when its delay or debounce began
     debounce_started_at = began_at if replaced is None else replaced.debounce_started_at
-    # An overdue debounce group keeps its place in the queue.
+    # If the replaced task was already due, the new one may be dated back as far, and so keeps its place in the queue.
     not_before = now if replaced is None else min(now, replaced.available_at)
     available_at = max(not_before, _due_at(submission, began_at, debounce_started_at))
     expires_in_ms = submission["expires_in_ms"]
@@ -44,7 +44,8 @@ def new_task(
     deadline_at = None if expires_in_ms is None else called_at + timedelta(milliseconds=expires_in_ms)
     if deadline_at is not None and deadline_at <= _due_at(submission, called_at, debounce_started_at):
         raise invalid("expires_in_ms", "must end after the task is available")
-    # A cancel of scheduled tasks covers a delayed one even if its delay has passed. Maintenance then makes it ready.
+    # A task with a delay begins as SCHEDULED even if the delay has passed in the outbox, so that a standing cancel of
+    # scheduled tasks covers it. `Store.run_maintenance` then makes it READY.
     is_scheduled = available_at > now or submission["delay_ms"]
     parent_priority = None if parent is None else parent.priority
     priorities = submission["priority"], parent_priority, queue.default_priority, default_priority
@@ -76,6 +77,7 @@ def _time_waited(submission: dict[str, Any], in_outbox: timedelta) -> timedelta:
         return in_outbox
     wait_ms = submission["debounce"]["wait_ms"]
     outbox_ms = in_outbox // timedelta(milliseconds=1)
+    # Even a call that has spent its whole wait in the outbox has a short wait left.
     left_ms = remaining_wait_ms(wait_ms, outbox_ms=outbox_ms, expires_in_ms=submission["expires_in_ms"])
     return timedelta(milliseconds=wait_ms - left_ms)
 
@@ -92,13 +94,14 @@ def _due_at(submission: dict[str, Any], began_at: datetime, debounce_started_at:
 
 
 def resubmission_of(source: TaskRow) -> dict[str, Any]:
-    """Return the document that replays a task. An operator's RETRY may have removed its deadline, or added attempts."""
+    """Return the document that replays a task. It keeps any attempts that an operator's RETRY has added."""
     left_out = {"available_at", "delay_ms", "debounce", "parent_task_id", "parent_fencing_token", "tags"}
-    # The deadline of a placeholder was not chosen by the caller.
+    # An operator's RETRY may have removed the deadline. That of a placeholder was not chosen by the caller.
     if source.deadline_at is None or is_placeholder_submission(source.document):
         left_out.add("expires_in_ms")
     document = {name: value for name, value in source.document.items() if name not in left_out}
     if source.retry["mode"] != "NEVER":
+        # Each wait of the original has raised its `max_attempts` by one, which the replay must not inherit.
         document["retry"] = {**source.retry, "max_attempts": min(source.max_attempts - source.waits, ATTEMPTS_MAX)}
     inherited = {"fairness_key": source.fairness_key, "sensitive": source.sensitive, "priority": source.priority}
     return {**document, **without_none(inherited), "replayed_from": source.task_id}

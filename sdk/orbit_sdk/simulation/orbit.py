@@ -2,6 +2,8 @@
 
 It simulates idempotency, conflicts, quotas, batch statuses and, on demand, lost responses and unknown outcomes. Plans
 can only be set and deleted by name, and operations are not supported. Call `run_pending` to run tasks.
+
+A *document* is the decoded body of a request. `Refused` is the exception that becomes an error response.
 """
 
 import re
@@ -52,7 +54,7 @@ Json = dict[str, Any]
 _BATCH_STOPPED = {"code": "BATCH_STOPPED", "message": "not tried in this request"}
 _BEHIND_REFUSED = {"field": "sequence_key", "reason": "an earlier item of its sequence was refused"}
 _EQUALITY_FILTERS = ("queue_id", "handler", "priority", "resource_key", "fairness_key", "parent_task_id")
-_ID = re.compile("(?<=/)[0-9a-f]{32}")
+_ID = re.compile("(?<=/)[0-9a-f]{32}")  # an ID in a request's path
 
 
 @dataclass
@@ -62,7 +64,8 @@ class _Faults:
     lost_answers: list[bool] = field(default_factory=list)  # for each, whether the request takes effect
     unknown_commits: list[bool] = field(default_factory=list)  # for each, whether the task is accepted
     garbled_answers: int = 0
-    deaths: list[tuple[str, str]] = field(default_factory=list)  # as `crash_at` of `LocalAttempt`
+    # Each crash is a step's name and a moment: "after" the step is recorded, or just before its "report".
+    deaths: list[tuple[str, str]] = field(default_factory=list)
 
 
 class SimulatedOrbit(PollingClient):
@@ -78,8 +81,8 @@ class SimulatedOrbit(PollingClient):
     ) -> None:
         self.store = Store(policy=Policy(policy), default_priority=default_priority)
         self.faults = _Faults()
-        self._schedule_clock = ScheduleClock()
-        self._plans = StoredPlans(self.store)
+        self._schedule_clock = ScheduleClock()  # fires the schedules that are declared in code
+        self._plans = StoredPlans(self.store)  # has the schedules that were set at run time
         known = {name: self.store.add_queue(name).queue_id for name in queues}
         credentials = Credentials("http://in-memory.invalid", "in-memory", queues=known, policy=Policy(policy))
         transport = _MemoryTransport(self.store, self.faults, self._plans)
@@ -131,7 +134,7 @@ class SimulatedOrbit(PollingClient):
         """Advance the clock used for delays, backoff, deadlines and schedules."""
         with self.store.lock:
             start, length = self.store.now(), timedelta(seconds=seconds)
-            self._schedule_clock.jump(start, length)
+            self._schedule_clock.jump(start, length)  # This only notes the time. `run_pending` fires it.
             self.store.advance(length)
             self.store.run_maintenance()
             self._plans.fire(start, length)
@@ -145,7 +148,7 @@ class SimulatedOrbit(PollingClient):
             self._enqueue_on_settled(handlers)
         known = handlers if isinstance(handlers, Handlers) else handlers.handlers
         ran = 0
-        asked: set[Doubt] = set()
+        asked: set[Doubt] = set()  # the UNKNOWN tasks whose reconcile functions this call has already asked
         while limit is None or ran < limit:
             with self.store.lock:
                 task = start_next(self.store, partial(_handler_of, handlers=known))
@@ -153,12 +156,13 @@ class SimulatedOrbit(PollingClient):
                 self._run(task, handler)
                 ran += 1
             elif not self._inquiries.ask(known, asked):
-                break
+                break  # No task can start, and no reconcile function has decided an UNKNOWN one.
             elif isinstance(handlers, App):
                 self._enqueue_on_settled(handlers)
         return ran
 
     def _enqueue_on_settled(self, app: App) -> None:
+        """Read the event feed to its end, and enqueue the `on_settled` tasks that its events call for."""
         settled = SettledAppTasks(app)
         while settled.run_once(self):
             pass
@@ -167,6 +171,7 @@ class SimulatedOrbit(PollingClient):
         return ChildPublisher(self.credentials, client=self)
 
     def _run(self, task: TaskRow, handler: Handler) -> None:
+        """Run the attempt that `start_next` has begun, and store its steps, its progress and its outcome."""
         crash = next((crash for crash in self.faults.deaths if crash[0] not in task.steps), None)
         publisher = self._new_publisher()
         attempt = LocalAttempt(
@@ -198,6 +203,7 @@ class SimulatedOrbit(PollingClient):
 
 def _handler_of(task: TaskRow, handlers: Handlers) -> Handler | None:
     name, version = task.document["handler"], task.document["handler_version"]
+    # The built-in handler runs flows (chains, groups and chords), and needs no registration.
     return built_in_handler(name, version) or handlers.get(name, version)
 
 
@@ -261,8 +267,9 @@ class _MemoryTransport:
         return task_id
 
     def _serve_tasks(self, route: str, task_id: str, request: Request) -> Json | None:
+        """Return the response's data, or None for an unsupported route, as all `_serve_` methods do."""
         store, query, key = self._store, dict(request.query), request.headers.get("Idempotency-Key", "")
-        document = decode(request.body or b"{}", numbers=Numbers.LITERAL)
+        document = decode(request.body or b"{}", numbers=Numbers.LITERAL)  # Numbers keep their text.
         match route:
             case "POST /v1/tasks":
                 return self._accepted(key, self._submit(key, document))
@@ -323,9 +330,9 @@ class _MemoryTransport:
                 return confirm_failures(store, document["task_ids"])
             case "POST /v1/outbox:cancel":
                 return cancel_for_relay(store, document["tasks"])
-            case "GET /v1/recovery":
+            case "GET /v1/recovery":  # An in-memory Orbit is never restored from a backup.
                 return {"restore_token": None}
-            case "POST /v1/outbox:release":
+            case "POST /v1/outbox:release":  # It also deletes no tasks, so it releases no outbox entries.
                 return {"days": None, "keys": []}
             case "GET /v1/events":
                 # `after=-N` asks for the last N events. As text it sorts before every cursor, so all are returned.
@@ -436,7 +443,7 @@ class _MemoryTransport:
         """Return the matching tasks as the API shows them: newest first, or with `in_sequence` in that order."""
         query = dict(filters)
         for name in ("handler", "resource_key", "fairness_key", "tag", "in_sequence"):
-            check_name(query.get(name, "-"), name)
+            check_name(query.get(name, "-"), name)  # "-" is a valid name that stands in for a missing filter.
         if "parent_task_id" in query:
             query["parent_task_id"] = self._resolve(query["parent_task_id"])
         self._store.run_maintenance()
@@ -465,6 +472,7 @@ class _MemoryTransport:
         return query.get("created_from", "") <= created_at < query.get("created_to", "9")
 
     def _halted_sequences(self) -> list[Json]:
+        """Return the sequences whose head has failed and blocks the rest, the earliest halt first."""
         self._store.run_maintenance()
         found: list[Json] = []
         for key, (first, *rest) in in_order(self._store.tasks).items():

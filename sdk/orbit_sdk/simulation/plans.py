@@ -28,7 +28,11 @@ class _Jump:
 
 
 class ScheduleClock:
-    """Fires the times that `advance` has skipped. Real time fires nothing, which keeps tests repeatable."""
+    """Fires the schedules that are declared in code, for the times that `advance` has skipped.
+
+    `advance` only records a jump, because the schedules are not known until a test runs its tasks. Real time fires
+    nothing, which keeps tests repeatable.
+    """
 
     def __init__(self) -> None:
         self._jumps: list[_Jump] = []
@@ -39,7 +43,10 @@ class ScheduleClock:
         self._jumps.append(_Jump(start, length, earlier))
 
     def fire(self, orbit: OrbitClient, find: Callable[[], Sequence[TaskPlan]]) -> None:
-        """Submit one task for each time that has not been fired yet. As with a plan, it is not debounced."""
+        """Submit one task for each time that has not been fired yet. `find` returns the schedules.
+
+        As on a server, a scheduled run is neither debounced nor sensitive.
+        """
         if not self._jumps:
             return
         for schedule in find():
@@ -91,6 +98,7 @@ class StoredPlans:
 def _firings(when: str | timedelta, timezone: str, jump: _Jump) -> int:
     """Count the times of a schedule that fall within the jump, up to FIRINGS_MAX."""
     if isinstance(when, timedelta):
+        # An interval counts only skipped time, so it fires at each of its multiples in the total length of the jumps.
         return min(FIRINGS_MAX, (jump.earlier + jump.length) // when - jump.earlier // when)
     times = itertools.islice(cron.times_after(when, jump.start.astimezone(cron.time_zone(timezone))), FIRINGS_MAX)
     return sum(time.astimezone(UTC) <= jump.start + jump.length for time in times)

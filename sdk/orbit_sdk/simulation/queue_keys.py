@@ -1,4 +1,8 @@
-"""`/v1/queues/{id}/keys` for the in-memory Orbit, and the checks of a queue's key limits."""
+"""Lists and changes a queue's fairness keys (`/v1/queues/{id}/keys`) in the in-memory Orbit.
+
+A key's *overrides* are its own settings, which replace the queue's defaults. `check_name` and `integers` raise Refused
+for an invalid name, or for a member outside its range.
+"""
 
 from collections import defaultdict
 from collections.abc import Mapping
@@ -41,7 +45,7 @@ def check_key_limits(document: Mapping[str, Any], *, prefix: str = "") -> None:
 
 
 def list_keys(store: Store, queue: QueueRow, *, also: str | None = None) -> list[dict[str, Any]]:
-    """The keys that have overrides, a hold, or ready or running tasks, in key order."""
+    """The keys that have overrides, a hold, or ready or running tasks, in key order. `also` is listed in any case."""
     store.run_maintenance()
     now, running = store.now(), running_by_key(store, queue)
     waits_ms: dict[str | None, list[int]] = defaultdict(list)

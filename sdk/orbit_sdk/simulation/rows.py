@@ -43,8 +43,8 @@ class QueueRow:
     start_rate: dict[str, int] | None = None
     weight: int = 1
     default_priority: int | None = None
-    retry_priority: str = "KEEP"
-    key_max_running: int | None = None
+    retry_priority: str = "KEEP"  # With LOWER, each retry lowers a task's priority under the policy STRICT.
+    key_max_running: int | None = None  # This and the next are the default limits of each fairness key.
     key_start_rate: dict[str, int] | None = None
     keys: QueueKeys = field(default_factory=QueueKeys)
     deleted_at: datetime | None = None
@@ -93,28 +93,29 @@ class TaskRow:
     result: Any = None
     error: dict[str, Any] | None = None
     cancel_requested: bool = False
-    replayed_from: str | None = None
-    replayed_as: str | None = None
+    replayed_from: str | None = None  # the ID of the original, if this task is a replay
+    replayed_as: str | None = None  # the ID of this task's replay
     inherits_children: bool = False  # It is a replay that has kept steps of its original.
-    superseded_by: str | None = None
-    dismissed: bool = False
+    superseded_by: str | None = None  # the ID of the newer task of its debounce group that replaced it
+    dismissed: bool = False  # An operator has removed it from the dead letters.
     sensitive: bool | None = None
     tags: tuple[str, ...] = ()
     erased_at: datetime | None = None
     reconciled_at: datetime | None = None  # if a reconciliation ended it
     is_watched: bool = False  # Workers watched its handler's failures when it ended. None has confirmed that end yet.
     steps: dict[str, Any] = field(default_factory=dict)  # results, by step
-    open_step: str | None = None
+    open_step: str | None = None  # a step that has begun, and whose end is not recorded
     step_reconcile: str | None = None  # what the open step declared, as JSON text
     has_reconcile: bool = False  # The handler of the latest attempt has a reconcile function.
     is_asked_about: bool = False  # A reconcile function has not decided yet, and will be asked again.
     progress: dict[str, Any] | None = None
-    wait: dict[str, Any] | None = None
+    wait: dict[str, Any] | None = None  # what a suspended task waits for: a time, signals or children
     history: list[dict[str, Any]] = field(default_factory=list)  # the attempts, as the API shows them
     sequence_key: str | None = None
     sequence_on_failure: str | None = None  # None stands for "halt".
-    place: int = 0  # in its sequence, if it has one
-    due_at_turn: datetime | None = None  # its own start time, until it is the head of its sequence
+    place: int = 0  # its rank in its sequence, the lowest first; 0 if it is in none
+    # While it waits behind the head of its sequence, its own start time is kept here. Otherwise this is None.
+    due_at_turn: datetime | None = None
 
     @property
     def is_behind_head(self) -> bool:
@@ -147,5 +148,6 @@ class TaskRow:
 
 def is_placeholder_submission(document: dict[str, Any]) -> bool:
     """Whether it is a *placeholder*, which a relay submits only to take the idempotency key of a canceled call."""
+    # A placeholder has no flag. It is recognized by a reserved pair of delay and expiry.
     times = (int(document.get("delay_ms") or 0), int(document.get("expires_in_ms") or 0))
     return times == (PLACEHOLDER_DELAY_MS, PLACEHOLDER_EXPIRES_IN_MS)

@@ -10,6 +10,7 @@ from orbit_sdk.states import TaskState
 
 
 def run_now(store: Store, task_id: str, revision: str) -> TaskRow:
+    """Make one task due at once. Raises Refused if that would not let it run."""
     task = store.task(task_id)
     if task.state not in (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED):
         message = f"only a delayed or retrying task can be run now; this one is {task.state}"
@@ -28,10 +29,11 @@ def run_now(store: Store, task_id: str, revision: str) -> TaskRow:
 
 def run_matching_now(store: Store, scheduled: Sequence[TaskRow], document: Mapping[str, Any]) -> dict[str, Any]:
     """Make the tasks due that await a retry, and with `delayed` also those that have never started."""
-    check_name(document.get("error_code", "-"), "error_code")
+    check_name(document.get("error_code", "-"), "error_code")  # "-" stands in for a missing filter.
     if "queue_id" in document:
-        store.queue(document["queue_id"])
+        store.queue(document["queue_id"])  # This raises Refused if there is no such queue.
     now = store.now()
+    # Tasks that changed after `as_of` are left alone, so that repeating the request does not skip a later backoff.
     as_of = min(now, datetime.fromisoformat(document["as_of"])) if "as_of" in document else now
     selected = [
         task

@@ -1,4 +1,8 @@
-"""Keeps the tasks of a sequence in order in the in-memory Orbit."""
+"""Keeps the tasks of a sequence in order in the in-memory Orbit.
+
+`task.place` is a task's rank in its sequence, or 0 if it is in none. While a task waits behind the head,
+`task.due_at_turn` keeps its own start time. `ENDS` are the final states.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +34,7 @@ def in_order(tasks: Mapping[str, TaskRow]) -> dict[str | None, list[TaskRow]]:
 def halts(task: TaskRow) -> bool:
     """Whether the task has failed and blocks its sequence until it is replayed or dismissed."""
     is_dead = task.state is TaskState.FAILED and task.replayed_as is None and not task.dismissed
+    # A `sequence_on_failure` of None stands for the default, "halt".
     return is_dead and task.sequence_key is not None and task.sequence_on_failure is None
 
 
@@ -44,6 +49,7 @@ def waiting_for_ancestors(tasks: Mapping[str, TaskRow], parent_id: str | None, q
     """Count the tasks of a queue that wait in the sequences of a parent and of its ancestors."""
     keys = set()
     ancestor = tasks.get(parent_id or "")
+    # A FAILED ancestor counts too, because it can still halt its sequence.
     while ancestor is not None and (ancestor.state not in ENDS or ancestor.state is TaskState.FAILED):
         keys.add(ancestor.sequence_key)
         ancestor = tasks.get(ancestor.parent_task_id or "")
@@ -54,7 +60,7 @@ def waiting_for_ancestors(tasks: Mapping[str, TaskRow], parent_id: str | None, q
 
 
 def check_ancestors(tasks: Mapping[str, TaskRow], task: TaskRow) -> None:
-    """Raise Refused if the task would wait behind a task that may wait for it."""
+    """Raise Refused if the task is in the sequence of an unfinished ancestor, because each could wait for the other."""
     ancestor = task
     while task.sequence_key is not None and ancestor.parent_task_id is not None:
         ancestor = tasks[ancestor.parent_task_id]

@@ -1,7 +1,8 @@
 """Stores the queues, tasks, idempotency records and events of the in-memory Orbit, and changes their states.
 
 The in-memory Orbit stands in for a server in tests. `orbit.py` turns each API request into calls of `Store`, which
-follows the server's rules. A *document* is a request as the client sent it. `rows.py` defines what is stored.
+follows the server's rules. A *document* is a request as the client sent it, and a *submission* is its checked form.
+A *holder* is the unfinished task with a unique key. An *open step* has begun, but its end is not recorded.
 """
 
 import secrets
@@ -32,7 +33,7 @@ from orbit_sdk.worker.outcomes import Report
 NO_RETRIES_LEFT = {"code": "WORKER_LOST", "message": "the worker was lost and the task has no retries left"}
 _KEY_REUSED = "the idempotency key was already used with different content"
 _RETRIED_LOSS = {"code": "WORKER_LOST", "message": "the worker was lost, so the task was queued again"}
-_NEVER = datetime(9999, 12, 31, tzinfo=UTC)
+_NEVER = datetime(9999, 12, 31, tzinfo=UTC)  # the `available_at` of a task that waits for something other than a time
 _IMMEDIATE_SNOOZES_MAX = 5  # Later ones are throttled, as on the server, so that `run_pending` returns.
 _NOT_STARTED = (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED)
 
@@ -160,6 +161,7 @@ class Store:
         """
         queue = self.queue(document["queue_id"])
         submission = read_submission(document, self.policy)
+        # This digest only serves to name the options that differ in a later conflict.
         call_digest = call_digest_of(submission) if operation == "task.submit" else None
         if (operation, key) in self.records:
             digest, receipt = self.records[operation, key]
@@ -183,7 +185,7 @@ class Store:
             in_outbox=in_outbox,
             default_priority=self.default_priority,
         )
-        check_ancestors(self.tasks, task)
+        check_ancestors(self.tasks, task)  # This raises Refused if it shares a sequence with an unfinished ancestor.
 
         has_expired = task.is_past_deadline(task.created_at)
         is_canceled = enqueued_at is not None and self._was_canceled_in_outbox(task, key, enqueued_at)
@@ -223,10 +225,10 @@ class Store:
         if self._follows_stopping_task(task):
             task.state = TaskState.SCHEDULED
         if task.sequence_key is not None and not task.is_placeholder:
-            task.place = place or len(self.tasks) + 1
+            task.place = place or len(self.tasks) + 1  # A new task goes last. 0 means "no place".
             if not place and task.sequence_key in heads(self.tasks):
                 task.state = TaskState.SCHEDULED
-                task.due_at_turn = task.available_at
+                task.due_at_turn = task.available_at  # kept until it is the head
                 task.available_at = _NEVER
         self.tasks[task.task_id] = task
         self.add_event(task, EventType.ACCEPTED)
@@ -291,9 +293,9 @@ class Store:
     def move(self, task: TaskRow, state: TaskState, event: str | None = None) -> None:
         """Change the state. The event has the name of the state unless it is given."""
         if task.state not in ENDS:
-            task.is_watched = task.document["handler"] in self.watched_handlers
+            task.is_watched = task.document["handler"] in self.watched_handlers  # for `on_failure`
         task.state = state
-        task.is_asked_about = False
+        task.is_asked_about = False  # Any inquiry was about the previous state.
         task.revision += 1
         task.updated_at = self.now()
         task.finished_at = (task.finished_at or task.updated_at) if state in ENDS else None
@@ -444,7 +446,7 @@ class Store:
                 self.move(task, TaskState.CANCELED)
             elif task.state in _NOT_STARTED and task.is_past_deadline(now):
                 self.move(task, TaskState.EXPIRED)
-        wake_heads(self.tasks, now)
+        wake_heads(self.tasks, now)  # The new head of each sequence gets its own start time back.
         for task in self.tasks.values():
             if task.state is not TaskState.SCHEDULED:
                 continue
@@ -550,7 +552,7 @@ class Store:
                 return {**earlier_receipt, "deduplicated": True}  # Its request cannot be rebuilt.
         with_steps = document.pop("steps", True)
         resubmission = resubmission_of(source)
-        place = source.place if halts(source) else 0
+        place = source.place if halts(source) else 0  # 0 unless the original's failure blocks its sequence
         holder = self._holder(resubmission, may_borrow=bool(place))
         if record is None and holder is not None:
             detail = {"field": "unique_key", "reason": "is held by an unfinished task", "task_id": holder.task_id}
@@ -572,7 +574,7 @@ class Store:
                 if operation == "task.submit"
             }
             unrecorded = unrecorded_parts(source.task_id, task_ids_by_key, source.steps, source.steps.get)
-            replay.steps = source.steps | unrecorded
+            replay.steps = source.steps | unrecorded  # The latter list children that a gather had not recorded.
             replay.inherits_children = any(not name.startswith(SIGNAL_PREFIX) for name in replay.steps)
         parent = self.tasks.get(source.parent_task_id or "")
         if parent is not None and parent.state not in ENDS:

@@ -1,4 +1,7 @@
-"""Validates the submissions of the in-memory Orbit, and fills in their defaults."""
+"""Validates the submissions of the in-memory Orbit, and fills in their defaults.
+
+In calls of `check_name`, "-" is a valid name that stands in for an optional member that is missing.
+"""
 
 from collections.abc import Mapping
 from typing import Any
@@ -48,14 +51,18 @@ def invalid(field: str, reason: str) -> Refused:
 
 
 def read_submission(document: dict[str, Any], policy: Policy) -> dict[str, Any]:
-    """The normal form of a request that was decoded with literal numbers. Raises Refused where Orbit would."""
+    """Check a request, and return it with its defaults filled in. Raises Refused where Orbit would.
+
+    `document` was decoded with literal numbers, which means that each number is a `Literal` with its original text.
+    """
     for name in ("handler", "handler_version", "payload_version", "resource_key", "fairness_key", "unique_key"):
         check_name(document.get(name, "-"), name)
     if len(encode(document["payload"])) > limits.PAYLOAD_BYTES_MAX:
         raise Refused("PAYLOAD_TOO_LARGE", "payload: must be at most 256 KiB", field="payload")
     numbers = integers(document, {**_RANGES, "priority": PRIORITY_RANGES[policy]})
     delay_ms = numbers["delay_ms"] or 0
-    # In an AGED namespace no priority means 0; in a STRICT one it stands for a default that may change.
+    # Under the policy AGED, a missing priority means 0. It stays None for a child, which inherits its parent's, and
+    # under STRICT, where it stands for a default that may change.
     if policy is Policy.AGED and "parent_task_id" not in document:
         numbers["priority"] = numbers["priority"] or 0
     available_at = parse_instant(document["available_at"]) if "available_at" in document else None
@@ -85,7 +92,10 @@ def digest_of(submission: dict[str, Any]) -> bytes:
 
 
 def call_digest_of(submission: dict[str, Any]) -> str | None:
-    """Return the digest of `shared/call_digests.py`, or None for a child task or a payload that is not a call."""
+    """Return a digest of the call and of each option, from which a conflict can name the options that differ.
+
+    Return None for a child task, and for a payload that is not a function's arguments.
+    """
     payload = submission["payload"]
     if not isinstance(payload, dict) or not is_call(payload) or "parent_task_id" in submission:
         return None
@@ -116,7 +126,10 @@ def _tags(document: dict[str, Any]) -> tuple[str, ...]:
 
 
 def _on_failure(document: dict[str, Any]) -> str | None:
-    """Check the sequence key, and return None for the default. `SubmitTask` has checked the rest."""
+    """Check the sequence key, and return `sequence_on_failure`: "continue", or None for the default, "halt".
+
+    The client's `SubmitTask` has already refused other values.
+    """
     check_name(document.get("sequence_key", "-"), "sequence_key")
     return "continue" if document.get("sequence_on_failure") == "continue" else None
 

@@ -18,7 +18,7 @@ _DEPTH_MEMBERS = ("backlog_by_priority", "oldest_waiting_ms_by_priority")
 
 
 class PollingClient(OrbitClient):
-    """A client whose subscriptions poll instead of opening a WebSocket."""
+    """A client whose subscriptions poll: it overrides `_frames`, which would read from a WebSocket."""
 
     def _frames(self, subscription: "Subscription") -> Generator[str | bytes, None, None]:
         depths: dict[str, object] = {}
@@ -47,7 +47,10 @@ def async_client(orbit: OrbitClient, transport: AsyncTransport) -> AsyncOrbitCli
 
 
 def _new_frames(orbit: OrbitClient, subscription: "Subscription", depths: dict[str, object]) -> Iterator[bytes]:
-    """Yield the next events, and each backlog that differs from the last one in `depths`."""
+    """Yield the next events, the backlog of each queue that has changed, and a heartbeat with the next cursor.
+
+    `depths` has the backlog that was last yielded for each queue ID, and is updated here.
+    """
     page = orbit.events(after=subscription.cursor)
     # After an upgrade, a running 1.9.0 process can import this module, and its Subscription has no `events`.
     if getattr(subscription, "events", True):

@@ -16,6 +16,7 @@ def child_counts(store: Store, task: TaskRow) -> dict[str, int]:
 
 
 def cancel_tree(store: Store, root: TaskRow) -> TaskRow:
+    """Cancel a task unless it has ended, and in either case its descendants. Raises Refused for an UNKNOWN task."""
     if root.state is TaskState.UNKNOWN:
         raise Refused("FAILED_PRECONDITION", f"the task is {root.state}")
     if root.state not in ENDS:
@@ -25,7 +26,10 @@ def cancel_tree(store: Store, root: TaskRow) -> TaskRow:
 
 
 def cancel_descendants(store: Store, root: TaskRow, *, is_tree: bool) -> int:
-    """Cancel the unfinished descendants except UNKNOWN ones, with `is_tree` also replays. Return their number."""
+    """Cancel the unfinished descendants, except UNKNOWN ones, and return their number.
+
+    With `is_tree`, descendants include the replays of children, and the children that `root` has inherited as a replay.
+    """
     children_of = partial(_children_and_replays, store) if is_tree else store.children
     left = children_of(root) + (_inherited(store, root) if is_tree else [])
     count = 0

@@ -1,4 +1,8 @@
-"""Lists the UNKNOWN tasks of the in-memory Orbit, and reconciles many of them."""
+"""Lists the UNKNOWN tasks of the in-memory Orbit, and reconciles many of them.
+
+An *incident* groups the tasks that became UNKNOWN for one cause. An *open step* is a step that has begun, and whose end
+was not recorded.
+"""
 
 import hashlib
 from collections.abc import Mapping
@@ -83,5 +87,5 @@ def _document(task: TaskRow) -> Json:
         "worker_name": attempt["worker_name"],
         "since": format_instant(task.updated_at),
         "has_open_step": task.open_step is not None,
-        "needs_operator": not task.is_asked_about,
+        "needs_operator": not task.is_asked_about,  # No reconcile function will be asked about it again.
     }

@@ -1,4 +1,4 @@
-"""Reads the calls given to `enqueue_many`, and submits many tasks directly."""
+"""Reads the calls given to `enqueue_many`, and submits many tasks directly to Orbit, without an outbox."""
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -51,7 +51,7 @@ def submit_many(
     If a limit refuses an item, it is retried for up to `seconds`.
     """
     for queue in {item.task.queue for item in items}:
-        look_up_queue(client, queue, seconds=seconds)
+        look_up_queue(client, queue, seconds=seconds)  # This caches the queue's ID, which the check below needs.
     sizes = _checked_sizes(client, items)
     accepted: list[Accepted] = []
     for batch in _batches(items, sizes):
@@ -71,7 +71,7 @@ def _checked_sizes(client: OrbitClient, items: Sequence[BatchItem]) -> list[int]
     first_with_key: dict[str, BatchItem] = {}
     for index, item in enumerate(items):
         try:
-            item.task.as_json(client.credentials)
+            item.task.as_json(client.credentials)  # The result is not needed: this raises for an invalid task.
             sizes.append(_payload_size(item.task.payload))
             if first_with_key.setdefault(item.key, item) != item:
                 raise InvalidRequest("key", f"{item.key!r} is also the key of an earlier call with different content")
@@ -92,9 +92,9 @@ def _payload_size(payload: Any) -> int:
 
 
 def _batches(items: Sequence[BatchItem], sizes: Sequence[int]) -> Iterator[list[BatchItem]]:
-    """Split the items into requests. A request cannot have a key twice.
+    """Split the items into requests, none of which has an idempotency key or a debounce key twice.
 
-    Nor does it have a debounce key twice: if the earlier item had to be sent again, it would replace the later one.
+    Orbit does not allow the former. With the latter, an earlier item that had to be sent again would replace the later.
     """
     batch: dict[str, BatchItem] = {}
     debounce_keys: set[object] = set()
@@ -123,6 +123,7 @@ def _try_batch(client: OrbitClient, batch: Sequence[BatchItem]) -> list[Accepted
 
 
 def _submit_with_backoff(submit_one: Callable[[BatchItem], Accepted], item: BatchItem, seconds: float) -> Accepted:
+    """Submit one item, and repeat that for up to `seconds` while a limit refuses it (Exhausted)."""
     deadline = time.monotonic() + seconds
     refusals = 0
     while True:

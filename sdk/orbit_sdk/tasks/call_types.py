@@ -1,7 +1,9 @@
 """Stores a task's arguments and result as JSON, and restores them from its function's annotations.
 
-A value that had to be converted, such as a UUID, is *wrapped* in a mark (see `encoding/typed_marks.py`), and only
-wrapped values are converted back. Below, `name` is a parameter's name, or "return" for the result. `place` is the
+A value that had to be converted, such as a UUID, is *wrapped*: its JSON carries a mark that says so. Only wrapped
+values are converted back.
+
+Below, `name` is a parameter's name, or "return" for the result. `place` is the
 value's path in error messages, such as `args[0]`.
 """
 
@@ -36,11 +38,13 @@ class CallTypes:
         names = [parameter.name for parameter in declared if parameter.kind <= Parameter.POSITIONAL_OR_KEYWORD]
         if takes_context:
             names = names[1:]
+        # The positional parameters as callers see them, through the function's decorators.
         passed = parameters_of(function, takes_context=takes_context).positional
         # If callers pass only some of the positional parameters, a decorator supplies the others.
         self._positional = list(passed) if passed and set(passed) < set(names) else names
         keyword_kinds = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
         self._named = {parameter.name for parameter in declared if parameter.kind in keyword_kinds}
+        # This is read only to find the names of `*args` and `**kwargs`.
         self._by_kind = {parameter.kind: parameter.name for parameter in declared}
 
     def payload(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
@@ -66,6 +70,7 @@ class CallTypes:
         """Restore enum members that are strings or integers themselves. Being JSON, they are never wrapped."""
         if name not in self._with_enums:
             return value
+        # `restored` applies the whole annotation, and `_choices` takes only the enum members from its result.
         return _choices(value, restored(value, self._annotations[name]))
 
     def stored_result(self, value: Any, *, decimals_are_json: bool = True) -> Any:
@@ -116,8 +121,10 @@ class CallTypes:
 
     def _stored(self, value: Any, name: str, place: str, decimals_are_json: bool) -> Any:
         """Return the value as JSON. Raises InvalidRequest if its annotation would not restore a converted value."""
+        # `form` is the value itself if that is JSON already, and otherwise wrapped JSON.
         form = stored(value, place, decimals_are_json=decimals_are_json)
         if form is not value and is_wrapped(form):
+            # The error message uses this to show the annotation that is needed.
             declaration = "->" if name == "return" else f"{name}:"
             require_round_trip(value, form, self._annotations.get(name, Any), place, declaration)
         return form

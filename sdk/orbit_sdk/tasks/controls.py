@@ -1,4 +1,7 @@
-"""Cancels a task, signals it and reads its progress, for Django results and App handles alike."""
+"""Cancels a task, signals it and reads its progress, for Django results and App handles alike.
+
+A *flow* is the parent task of a chain, group or chord, and its *parts* are its child tasks.
+"""
 
 import asyncio
 import hashlib
@@ -27,7 +30,8 @@ from orbit_sdk.worker.handling.flows import FLOW_HANDLER
 T = TypeVar("T")
 SIGNAL_PAYLOAD_BYTES_MAX = 64 * KIB
 REASON_LENGTH_MAX = 1000
-_FLOW_STOP_SECONDS = 5.0  # an attempt of a flow only submits parts or reads their results
+# How long a cancel waits for a running flow to stop. Its attempts are short: they only submit parts or read results.
+_FLOW_STOP_SECONDS = 5.0
 
 
 class Progress(NamedTuple):
@@ -132,7 +136,8 @@ class DirectControl:
     def cancel(self, reason: str | None) -> Task:
         task = self.request_cancel(reason)
         if task.handler == FLOW_HANDLER and task.state is TaskState.RUNNING:
-            # The running attempt can still submit parts. Cancel those too, once it has ended.
+            # The running attempt can still submit parts. Cancel those too, once it has ended. The wait is short, so
+            # it needs none of the usual warning about a task that waits for another one.
             with suppress(WaitTimeout), slot_waits.without_warning():
                 task = self._client.wait_task(task.task_id, timeout=_FLOW_STOP_SECONDS)
             if task.state is TaskState.CANCELED:
@@ -183,7 +188,7 @@ def _check_signal(name: str, payload: Any) -> None:
     """Validate the signal now, because a later rejection by Orbit cannot be raised to the caller."""
     try:
         checked_name(name, "a signal's name", length_max=SIGNAL_NAME_LENGTH_MAX)
-        size = len(encode_text(payload, level=2).encode())
+        size = len(encode_text(payload, level=2).encode())  # In the request, the payload is nested one level deep.
     except ConfigError as error:
         raise InvalidRequest("name", str(error)) from None
     except InvalidJson as error:

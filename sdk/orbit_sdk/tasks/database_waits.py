@@ -1,4 +1,8 @@
-"""Suspends Django tasks and App tasks while the project's main database is unusable, which uses no attempt."""
+"""Suspends Django tasks and App tasks while the project's main database is unusable, which uses no attempt.
+
+`postponed` returns the Suspended exception that ends an attempt and makes the task wait. An outage is *suspected* if a
+connection has failed since the database last worked. Testing that never blocks, but confirming it can.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -38,6 +42,7 @@ async def arun_or_wait(ctx: Context, options: TaskOptions, call: Callable[[], Aw
     try:
         return await call()
     except Exception as error:
+        # `failure_behind` finds the connection failure that caused a database error, if there was one.
         if outages.is_suspected(MAIN_ALIAS) or failure_behind(error) is not None:
             await asyncio.to_thread(wait_after_error, ctx, options, error)
         raise
@@ -61,7 +66,9 @@ def wait_after_error(ctx: Context, options: TaskOptions, error: Exception) -> No
     if _is_in_worker() and outages.is_caused_by_outage(error, MAIN_ALIAS) and _may_repeat(ctx, options):
         state = AttemptState(ctx)
         if state.has_steps:
-            drive(state.steps.fail(error), perform)  # A step must run again, and not replay the exception.
+            # Report the failure to the task's steps, and wait for that. The interrupted step must run again after the
+            # wait, and not replay the exception.
+            drive(state.steps.fail(error), perform)
         raise postponed(ctx, _REASON) from error
 
 
@@ -70,10 +77,12 @@ def _is_in_worker() -> bool:
 
     An in-memory Orbit may advance its clock to the end of each wait, so waiting for the database would be a busy loop.
     """
+    # Only an attempt that runs on its caller's connections, as in a test, has a count of borrowed atomic blocks.
     return borrowed_blocks(MAIN_ALIAS) is None
 
 
 def _may_repeat(ctx: Context, options: TaskOptions) -> bool:
+    """Whether the task may run again after an error. It may not if a reconcile function or an operator must decide."""
     state = AttemptState(ctx)
     if not state.may_retry or options.reconcile is not None or (state.has_steps and state.steps.open_step_error):
         return False
@@ -85,7 +94,8 @@ def _may_repeat(ctx: Context, options: TaskOptions) -> bool:
 @without_retries()  # Orbit may share the database that is down.
 def _has_safe_policy(ctx: Context, *, if_unreadable: bool) -> bool:
     """Ask Orbit whether the task's retry mode is SAFE. Return `if_unreadable` if the request fails."""
-    try:  # The caller may have replaced the policy in the task's options.
+    # The task's options do not settle this, because whoever enqueued the call may have replaced the retry policy.
+    try:
         return AttemptState(ctx).publisher.client.get_task(ctx.task.task_id).retry.get("mode") == RetryMode.SAFE
     except OrbitError as error:
         ctx.log.warning("reading the task's retry policy failed during a database outage: %s", error)

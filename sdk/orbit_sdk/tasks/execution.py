@@ -1,4 +1,8 @@
-"""Registers Django tasks and App tasks as handlers, and wraps each of their attempts: middleware and `retry_on`."""
+"""Registers Django tasks and App tasks as handlers, and wraps each of their attempts: middleware and `retry_on`.
+
+A task can end its attempt with special exceptions. `Retry` and `Fail` are kinds of `HandlerExit`, which sets the
+outcome. `Unknown` makes the task UNKNOWN. `Suspended` makes it wait, and a snooze is one kind of wait.
+"""
 
 import inspect
 import sys
@@ -39,9 +43,11 @@ def attempt(
 ) -> Iterator[None]:
     """Wrap the call of a task's function, which takes its arguments from `ctx.args` and `ctx.kwargs`.
 
-    Middleware receives `task_context`, or else `ctx`. It sees every exception except Suspended, which only means that
-    the task waits. Of those, it sees only the snooze of a task without steps. It can replace an exception, but it
-    cannot suppress one or replace Unknown: the task would succeed without a result, or repeat its work.
+    Middleware receives `task_context`, or else `ctx`. It sees every exception except a wait (Suspended). The one wait
+    that it does see is the snooze of a task without steps. Middleware can replace an exception. It cannot suppress one,
+    or the task would succeed without a result. Nor can it replace Unknown, or the task could repeat its work.
+
+    After an exception, this sets `ctx._may_retry` and `ctx._retry_requested`, which the worker reads for its report.
     """
     ctx.args, ctx.kwargs = list(args), dict(kwargs)
     ctx._step_retry, ctx._retry_on = options.step_retry, options.retry_on
@@ -53,6 +59,8 @@ def attempt(
             for factory in middleware:
                 entered.enter_context(_Unsuppressed(factory(task_context or ctx)))
             try:
+                # In this block, outlasting the timeout logs a stack, and a failed connection to the main database is
+                # waited for instead of raised at once.
                 with reporting_a_hang(ctx), waiting_for_database(lambda: ctx.cancelled):
                     yield
                     has_returned = True
@@ -78,7 +86,7 @@ def _is_shown_to_middleware(error: BaseException, options: TaskOptions) -> bool:
     if not is_suspension(error):
         return True
     # A middleware's transaction must roll back after a snooze, but not undo a workflow's recorded steps.
-    return not options.steps and bool(prevailing_snooze(_leaves(error)))
+    return not options.steps and bool(prevailing_snooze(_leaves(error)))  # None if no leaf is a snooze
 
 
 @dataclass(frozen=True)
@@ -221,8 +229,9 @@ def register(
     if is_process and not inspect.iscoroutinefunction(function):  # `add` rejects a coroutine function.
         function = _ProcessHandler(function, load)
     if options.atomic:
+        # This raises ConfigError unless Orbit's Django app, which stores completion records, is installed.
         require_records()
-        reconcile = partial(find_completion, options.atomic)
+        reconcile = partial(find_completion, options.atomic)  # The completion record shows whether it committed.
     for handler_name in (name, *(options.aliases or ())):
         if handlers.get(handler_name, version) is not None:
             raise ConfigError(
@@ -260,6 +269,7 @@ def reconciler(
                 except Fail as failure:
                     own_failure = failure
                     raise
+            # `checked_answer` lets NotDone and None through, and raises for anything else.
             return Done(convert(answer.result)) if isinstance(answer, Done) else checked_answer(answer, function)
         except Fail as failure:
             if failure is own_failure:
@@ -297,7 +307,10 @@ class _ProcessHandler:
 
 
 def _in_child(load: Callable[[], HandlerFunction], needs_django: bool) -> PreparedCall:
-    """Build what a child process gets when it unpickles a `_ProcessHandler`."""
+    """Build what a child process gets when it unpickles a `_ProcessHandler`.
+
+    The child loads a `PreparedCall` before the attempt begins, and then calls the handler that it has loaded.
+    """
     return PreparedCall(partial(_load_in_child, load, needs_django))
 
 
@@ -305,6 +318,8 @@ def _run_in_child(load: Callable[[], HandlerFunction], needs_django: bool, ctx: 
     """Load and run a handler in a child process.
 
     After an upgrade in place, a worker of an earlier release sends this name to its new children.
+
+    Nothing in this release calls it.
     """
     return _load_in_child(load, needs_django)(ctx, payload)
 

@@ -20,8 +20,8 @@ from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.reporting.observers import errors_printed
 from orbit_sdk.worker.running.event_loops import is_in_event_loop
 
-# After its timeout, an attempt has 5 seconds to stop, and its process is killed after 6. Reporting earlier leaves time
-# to deliver the log record.
+# After its timeout, an attempt has 5 seconds to stop, and its process is killed after 6 seconds. Reporting before then
+# leaves time to deliver the log record.
 REPORT_AFTER_SECONDS = 4.0
 _POLL_SECONDS = 0.2
 
@@ -97,13 +97,14 @@ def reporting_a_hang(ctx: Context) -> Iterator[None]:
 
 
 def follow_coroutine(ctx: Context) -> None:
-    """If the caller is a coroutine, take the stack of a hang from it."""
+    """If a coroutine calls this, remember it, so that the report of a hang shows its stack and not the thread's."""
     watched = _watchdog.attempts.get(ctx)
     if watched is not None and is_in_event_loop() and (task := asyncio.current_task()):
         watched.coroutine = (threading.get_ident(), task)
 
 
 def _report(ctx: Context, frames: list[FrameType]) -> None:
+    """Log a TimeoutError whose traceback is built from `frames`, so that error trackers show where the task hangs."""
     stack = None
     for frame in reversed(frames):
         stack = TracebackType(stack, frame, frame.f_lasti, frame.f_lineno or 0)
@@ -120,7 +121,7 @@ def _frames_of(watched: _Watched) -> list[FrameType]:
     if task.done():
         return _frames_of_thread(watched.thread_id)
     awaited: Any = task.get_coro()
-    if getattr(awaited, "cr_running", False):  # It blocks its event loop.
+    if getattr(awaited, "cr_running", False):  # The coroutine is blocking its loop, so it is on that thread's stack.
         return _frames_of_thread(thread_id)
     frames = []
     while (frame := getattr(awaited, "cr_frame", None)) is not None:

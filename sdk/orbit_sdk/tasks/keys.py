@@ -14,7 +14,7 @@ from orbit_sdk.errors import ConfigError
 from orbit_sdk.tasks.parameters import Parameters
 from orbit_sdk.tasks.unique import key_of_arguments
 
-Check = Callable[[Any, str], str]
+Check = Callable[[Any, str], str]  # takes a key and its name for error messages; returns the key or raises
 Arguments = tuple[Sequence[object], Mapping[str, object]]
 
 
@@ -27,7 +27,7 @@ class KeyedCall(NamedTuple):
     ignored: Collection[str]
 
     def digest(self) -> str:
-        """The key of `unique=True`. Raises InvalidRequest."""
+        """The key of `unique=True`: a digest of the call's arguments. Raises InvalidRequest."""
         return key_of_arguments(self.parameters, self.args, self.kwargs, self.ignored)
 
     def key(self, option: str | Callable[..., str] | None, name: str, check: Check = checked_name) -> str | None:
@@ -51,6 +51,7 @@ class KeyedCall(NamedTuple):
             signature = signature_of(function)
         except ValueError:  # Some built-in functions have no signature.
             return self._as_passed
+        # `spellings` yields equivalent calls: with arguments moved between names and positions, and defaults filled in.
         for args, kwargs in chain([self._as_passed], self.parameters.spellings(*self._as_passed)):
             with suppress(TypeError):
                 signature.bind(*args, **kwargs)
@@ -74,4 +75,5 @@ class KeyedCall(NamedTuple):
 
     @property
     def _as_passed(self) -> Arguments:
+        """The arguments as the caller wrote them, without the ignored keywords."""
         return self.args, {name: value for name, value in self.kwargs.items() if name not in self.ignored}

@@ -1,4 +1,8 @@
-"""Builds the plans of schedules with arguments, and lets a task set and delete them at run time."""
+"""Builds the plans of schedules with arguments, and lets a task set and delete them at run time.
+
+A *plan* is the server's record of a schedule, and is named `<task name>:<schedule name>`. A task's *aliases* are its
+former names, under which older plans may still exist.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
@@ -94,7 +98,7 @@ class ScheduleChange(NamedTuple):
 
     name: str
     deleted: list[str]
-    times: dict[str, Any]
+    times: dict[str, Any]  # when it fires: an interval, or a cron expression and a time zone
     task: SubmitTask | None
 
     def send(self, client: OrbitClient) -> None:
@@ -109,7 +113,7 @@ def schedule_change(task_name: str, options: TaskOptions, name: str, plan: TaskP
     if any(declared.name == name for declared in options.named_schedules):
         raise ConfigError(f"the schedule {name!r} is declared in code, so change it there")
     current, *former = _plan_names([task_name, *(options.aliases or ())], name)
-    # A plan from before the task was renamed would keep firing.
+    # The plans under the task's former names are deleted in both cases, because they would keep firing.
     if plan is None:
         return ScheduleChange(current, [current, *former], {}, None)
     return ScheduleChange(current, former, plan.times, plan.run)
@@ -122,12 +126,13 @@ def _plan_names(task_names: Sequence[str], name: str) -> list[str]:
     return [current, *(plan_name for plan_name in former if len(plan_name) <= NAME_LENGTH_MAX)]
 
 
-@looks_up_queues
+@looks_up_queues  # If the queue's name is unknown, this lists the queues and calls the function again.
 def _set_plan(client: OrbitClient, name: str, times: dict[str, Any], task: SubmitTask) -> None:
     call = post("/v1/plans:set", {"name": name, "definition": client.plan_definition(task, **times)}, any_object)
     try:
         client.call(call)
-    except NotFound as error:  # A relay creates a deleted queue again, as it does for a task.
+    except NotFound as error:
+        # If the queue was deleted, look it up again, and retry if it now exists. A relay's lookup can create it again.
         if not (any("deleted" in detail for detail in error.details) and look_up_again(client, task.queue)):
             raise
         client.call(call)
@@ -136,7 +141,8 @@ def _set_plan(client: OrbitClient, name: str, times: dict[str, Any], task: Submi
 def _delete_plan(client: OrbitClient, name: str, *, renamed: bool) -> None:
     """Delete a plan. A server that does not know the field `renamed` is asked again without it.
 
-    With `renamed`, old code can still delete a schedule that a newer worker has moved to the task's new name.
+    `renamed` asks the server to delete the plan even if a newer worker has moved it to the task's new name, which the
+    calling code may not know yet.
     """
     if renamed:
         try:

@@ -174,12 +174,15 @@ class TaskOptions:
         if self.process and inspect.iscoroutinefunction(function):
             raise ConfigError("process cannot be used with an async function")
         self._check_outcome_options(function, takes_context=takes_context)
+        # This is no check. It caches how the function's decorators pass arguments on, which is read from their source
+        # files. By the task's first call, a deploy may have replaced those files.
         read_decorators(function, takes_context=takes_context)
         if isinstance(self.schedule, str | timedelta):
             _check_needs_no_arguments(function, takes_context=takes_context)
 
     @property
     def named_schedules(self) -> tuple[Schedule, ...]:
+        """The `Schedule` objects in `schedule`. A bare cron expression or interval has no name, and is not included."""
         return self.schedule if isinstance(self.schedule, tuple) else ()
 
     def check_for_schedule(self, schedule: Schedule) -> None:
@@ -201,6 +204,7 @@ class TaskOptions:
             raise ConfigError("unique cannot be combined with debounce: one keeps the first call, the other the last")
 
     def _check_outcome_options(self, function: Callable[..., Any], *, takes_context: bool) -> None:
+        """Check `atomic`, `reconcile` and `reconcile_after`, which decide the outcome of an interrupted attempt."""
         if self.atomic and self.steps:
             raise ConfigError("atomic cannot be combined with steps: pass atomic=True to each step that needs it")
         if self.atomic and inspect.iscoroutinefunction(function):
@@ -237,6 +241,7 @@ class TaskOptions:
         except (ImportError, AttributeError, ValueError) as error:
             raise ConfigError(f"reconcile: {self.reconcile!r} cannot be imported: {error}") from error
         reconcile = _plain_function(found, "reconcile")
+        # `passes` is the task's signature without its context, and `takes` is that of the reconcile function.
         passes, takes = task_signature(function, takes_context=takes_context), signature_of(reconcile)
         if not can_take_calls(passes, takes):
             raise ConfigError(f"reconcile must accept the task's arguments {passes}, but it takes {takes}")
@@ -271,7 +276,8 @@ class TaskOptions:
             "sensitive": self.sensitive or None,
             "tags": self.tags_for(args, kwargs, parameters) or None,
             "sequence_key": call.key(self.sequence_key, "sequence_key"),
-            # A task can declare this for those of its calls that get a key from `using()`.
+            # A task can declare this option without a key, for those of its calls that get one from `using()`. The
+            # other calls must not send it.
             "sequence_on_failure": None if self.sequence_key is None else self.sequence_on_failure,
         }
         return replace(submission, **{name: value for name, value in members.items() if value is not None})
@@ -289,20 +295,20 @@ class TaskOptions:
     def _debounce_for(self, call: KeyedCall) -> Debounce | None:
         if self.debounce is None or not callable(self.debounce.key):
             return self.debounce
-        return replace(self.debounce, key=self._unreadable(call.result_of(self.debounce.key, "debounce.key")))
+        return replace(self.debounce, key=self._hashed_if_sensitive(call.result_of(self.debounce.key, "debounce.key")))
 
     def _unique_key_for(self, call: KeyedCall) -> str | None:
         if callable(self.unique):
-            return self._unreadable(call.result_of(self.unique, "unique"))
+            return self._hashed_if_sensitive(call.result_of(self.unique, "unique"))
         if self.unique is True:
             return call.digest()
         return self.unique or None
 
-    def _unreadable(self, key: str) -> str:
-        """Hash a key that was derived from sensitive arguments.
+    def _hashed_if_sensitive(self, key: str) -> str:
+        """Return a key that a function has derived from the arguments. For a sensitive task, return a hash of it.
 
-        This is only for debounce keys and unique keys, which only calls of one task share. Other tasks and operators
-        must be able to name the other keys.
+        Only debounce keys and unique keys are hashed, because only the calls of one task share them. Resource, fairness
+        and sequence keys stay readable, because other tasks and operators must be able to name them.
         """
         return f"key:{reference_of(key)}" if self.sensitive else key
 
@@ -378,7 +384,7 @@ def _check_needs_no_arguments(function: Callable[..., Any], *, takes_context: bo
     """Raise ConfigError unless a schedule without arguments can call the function."""
     try:
         parameters = parameters_of(function, takes_context=takes_context)
-        if parameters.differ_from_signature:
+        if parameters.differ_from_signature:  # A decorator supplies or adds arguments.
             parameters.check((), ())
         else:
             context = [None] if takes_context else []
@@ -468,6 +474,7 @@ def _keywords(value: object, name: str) -> tuple[str, ...]:
     return tuple(value)
 
 
+# The check of each option takes its value and name. It returns the form to store, or raises ConfigError.
 _CHECKS: dict[str, Callable[[Any, str], Any]] = {
     "retry": checked_retry,
     "retry_on": _exception_classes,

@@ -20,6 +20,7 @@ from orbit_sdk.limits import HELLO_HANDLERS_MAX
 from orbit_sdk.tasks.wrappers import Forwarding, forwarding_of
 
 _DECORATORS_MAX = 32  # Closures can call each other in a circle.
+# The kinds of value that `_suits` tells apart.
 _KINDS: Mapping[type, str] = {bool: "flag", int: "number", float: "number", str: "text"}
 _VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
@@ -28,17 +29,19 @@ _VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 class Parameters:
     """The parameters that a caller passes. The context and what decorators supply are not among them."""
 
-    positional: tuple[str, ...] = ()
-    keywords: frozenset[str] = frozenset()
+    positional: tuple[str, ...] = ()  # the names of those that can be passed by position, in order
+    keywords: frozenset[str] = frozenset()  # the names of those that can be passed by keyword
     defaults: Mapping[str, object] = field(default_factory=dict)
-    var_positional: str = "*"
-    var_keyword: str = "**"
+    var_positional: str = "*"  # the name of `*args`; the default cannot clash with a parameter's name
+    var_keyword: str = "**"  # likewise for `**kwargs`
     # The parameters whose position is only presumed: a decorator may pass the argument in that position to another
     # parameter, which has another default.
     presumed_positions: frozenset[str] = frozenset()
-    # Those of them whose default suits no later parameter, so a call that passes it means this one.
+    # Those presumed positions whose default would make no sense as the value of a later parameter. If a call passes
+    # that value there, it must be meant for this parameter.
     distinct_defaults: frozenset[str] = frozenset()
-    # Each signature that a call must fit, with the positional arguments and keywords that are added on the way to it.
+    # Each signature that a call must fit, as (signature, number of positional arguments that are put in front of the
+    # caller's, keywords that are added). Decorators and the context add those. If this is empty, no call is refused.
     required: tuple[tuple[Signature, int, frozenset[str]], ...] = ()
     differ_from_signature: bool = False  # The signature that `inspect` reports does not describe the calls.
 
@@ -143,10 +146,11 @@ def _suits(value: object, default: object) -> bool:
 
 
 def _read(function: Callable[..., Any], takes_context: bool) -> Parameters:
-    return _after(int(takes_context), frozenset(), _through_decorators(function, _DECORATORS_MAX))
+    """Read the parameters through all decorators, and leave out the first if it is the task's context."""
+    return _after_supplying(int(takes_context), frozenset(), _through_decorators(function, _DECORATORS_MAX))
 
 
-_read_once = lru_cache(HELLO_HANDLERS_MAX)(_read)
+_read_once = lru_cache(HELLO_HANDLERS_MAX)(_read)  # The cache has room for as many handlers as a worker can have.
 
 
 def _through_decorators(function: Callable[..., Any], levels_left: int) -> Parameters:
@@ -162,6 +166,7 @@ def _through_decorators(function: Callable[..., Any], levels_left: int) -> Param
     signature = signature_of(function, follow_wrapped=False)
     own = _declared(signature)
     is_variadic = any(parameter.kind in _VARIADIC for parameter in signature.parameters.values())
+    # This reads from the wrapper's source which function it calls, and how. It is None if `function` wraps none.
     forwarding = forwarding_of(function) if is_variadic and levels_left else None
     if forwarding is None:
         return replace(own, differ_from_signature=has_wraps)
@@ -170,7 +175,9 @@ def _through_decorators(function: Callable[..., Any], levels_left: int) -> Param
     combined = _combined(own, _passed_on(forwarding, inner))
     if has_wraps:
         return combined
-    # Without `functools.wraps`, it may be no decorator, but a task that also does something else with its arguments.
+    # Without `functools.wraps`, the function may be a task that happens to call another, and not a decorator. So it
+    # counts as a wrapper only if it does nothing else with its arguments, and even then only its own signature can
+    # refuse a call.
     return replace(combined, required=own.required) if forwarding.only_forwards else own
 
 
@@ -188,7 +195,7 @@ def _declared(signature: Signature) -> Parameters:
     )
 
 
-def _after(leading: int, keywords: frozenset[str], inner: Parameters) -> Parameters:
+def _after_supplying(leading: int, keywords: frozenset[str], inner: Parameters) -> Parameters:
     """Return what is left of `inner` for the caller once `leading` positions and these keywords are supplied."""
     supplied = inner.positional[:leading]
     return replace(
@@ -202,18 +209,19 @@ def _after(leading: int, keywords: frozenset[str], inner: Parameters) -> Paramet
 
 def _passed_on(forwarding: Forwarding, inner: Parameters) -> Parameters:
     """Return the parameters of the wrapped function, `inner`, that a wrapper's `*args` and `**kwargs` reach."""
+    # `leading` is the number of positional arguments that a call of the wrapped function puts before `*args`.
     leading_counts = {call.leading for call in forwarding.calls}
     if forwarding.rearranges_args or len(leading_counts) > 1:  # No position can be matched to a parameter.
         reached = replace(inner, positional=())
     elif leading_counts:
         call = next(iter(forwarding.calls))
-        reached = _after(call.leading, call.keywords, inner)
-    else:  # No plain call was found, so presume that the wrapper keeps the positions.
+        reached = _after_supplying(call.leading, call.keywords, inner)
+    else:  # The source shows no direct call, so presume that the wrapper keeps the positions.
         reached = replace(inner, presumed_positions=frozenset(inner.positional))
-    if forwarding.is_doubtful:
+    if forwarding.is_doubtful:  # The source is missing or may be outdated, so it must not refuse a call.
         reached = replace(reached, required=(), differ_from_signature=True)
 
-    # The wrapper may set these keywords itself, so omitting one need not mean the function's default.
+    # The wrapper may set any keyword that its source mentions, so omitting one need not mean the function's default.
     touched = inner.keywords if forwarding.changes_any_keyword else inner.keywords & forwarding.mentions
     has_one_known_call = forwarding.only_forwards and len(forwarding.calls) == 1
     return replace(
@@ -227,6 +235,7 @@ def _passed_on(forwarding: Forwarding, inner: Parameters) -> Parameters:
 def _combined(own: Parameters, inner: Parameters) -> Parameters:
     """A wrapper's named parameters, followed by those that it passes on."""
     own_names = {*own.positional, *own.keywords}
+    # `by_name` could not tell the wrapper's parameter from the inner `*args` or `**kwargs` of the same name.
     if own_names & {inner.var_positional, inner.var_keyword}:
         return replace(own, differ_from_signature=True)
     # Positions are known up to the first parameter that the wrapper also has.

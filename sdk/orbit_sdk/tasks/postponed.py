@@ -1,4 +1,7 @@
-"""Keeps one item's error from blocking the items behind it, when a worker enqueues follow-up tasks."""
+"""Keeps one item's error from blocking the items behind it, when a worker enqueues follow-up tasks.
+
+An *item* is one follow-up task to enqueue. If that fails, the item is set aside and retried later.
+"""
 
 import logging
 import time
@@ -9,7 +12,8 @@ from orbit_sdk.errors import Exhausted, OutcomeUnknown, Unauthenticated, Unavail
 
 _log = logging.getLogger("orbit_sdk.settled")
 LONGEST_DELAY_SECONDS = 300.0
-# These say nothing about the item, and end by themselves or for all items together.
+# These errors are not caused by the item: they pass by themselves, or affect all items alike. So they are raised to the
+# caller, and postpone nothing.
 _GENERAL_ERRORS = (OutcomeUnknown, Unavailable, Unauthenticated, Exhausted)
 
 
@@ -22,8 +26,9 @@ class _Item(NamedTuple):
 class Postponed:
     """The follow-up tasks that could not be enqueued, which are retried at growing intervals.
 
-    They are only in memory, so the owner must not save a position beyond them. `check_health` is called after an
-    error, and raises if the cause is an outage of something that every item needs.
+    They are only in memory. So while there are any, the owner must not save its position in the event feed, or a crash
+    would lose them. `check_health` is called after an error, and raises if the cause is an outage of something that
+    every item needs.
     """
 
     def __init__(self, check_health: Callable[[], object] = lambda: None) -> None:

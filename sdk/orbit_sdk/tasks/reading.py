@@ -13,7 +13,8 @@ from orbit_sdk.models.children import ChildCounts
 from orbit_sdk.models.tasks import Attempt, Task
 from orbit_sdk.tasks.tag_search import CANCELABLE, FoundTask, TagSearch
 
-_ID_LEAD = timedelta(seconds=2)  # more than the time in a task's ID can be ahead of its `created_at`
+# A task's ID begins with a time, which can be ahead of its `created_at`, but by less than this.
+_ID_LEAD = timedelta(seconds=2)
 
 
 class TaskReader:
@@ -23,10 +24,11 @@ class TaskReader:
         self.client = client
 
     def task(self, task_id: str) -> Task:
-        """The task with its progress. A subclass may leave out `waiting`."""
+        """The task with its progress. A subclass may leave out `waiting`, the reason why it has not started."""
         return self.client.get_task(task_id)
 
     def task_with_wait_reason(self, task_id: str) -> Task:
+        """Like `task`, but always with `waiting`."""
         return self.client.get_task(task_id)
 
     def attempts(self, task_id: str) -> list[Attempt]:
@@ -60,6 +62,11 @@ class TaskReader:
                     yield FoundTask(task, self.attempts(task_id) if task.attempts else [])
 
     def _matching_ids(self, search: TagSearch, handler: str | None) -> Iterator[str]:
+        """Yield the IDs of one handler's matching tasks, or of all handlers' for None, newest first.
+
+        `search.before` is a time, or the task after which a page continues. The API filters only by time, so for a task
+        this asks for slightly more, and then compares the IDs.
+        """
         before = search.before
         until = before.created_at + _ID_LEAD if isinstance(before, Task) else before
         tasks = self.client.list_tasks(tag=search.tag, handler=handler, states=search.states, created_to=until)

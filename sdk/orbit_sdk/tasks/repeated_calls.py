@@ -25,13 +25,18 @@ _MEMBERS = {
 
 
 class Definition(NamedTuple):
-    """A task's former names, and the options that a call has set itself. All others come from the definition."""
+    """What is needed to tell a change of a task's definition from a different call.
+
+    `aliases` are the task's former names. `overridden` names the options that the call has set itself. All other
+    options come from the definition.
+    """
 
     aliases: Sequence[str] = ()
     overridden: Collection[str] = ()
 
     def explains(self, different: Iterable[str]) -> bool:
         """Whether all these members of a submission come from the definition."""
+        # OPTIONS are the members of a submission that a task's definition can set.
         defined = set(OPTIONS) - {_MEMBERS.get(name, name) for name in self.overridden}
         return all(_MEMBERS.get(name, name) in defined for name in different)
 
@@ -47,6 +52,7 @@ def find_earlier_call(
         try:
             return client.submit_task_until_known(key, replace(task, handler=name), deadline=deadline)
         except IdempotencyConflict as conflict:
+            # Orbit lists the options that differ only if the rest of the call, such as name and arguments, is the same.
             different = conflict.detail("different_options")
             if different is not None and definition.explains(different):
                 members = {member: conflict.detail(member) for member in ("task_id", "queue_id", "created_at")}

@@ -11,7 +11,7 @@ from orbit_sdk.models.tasks import Task
 
 
 def restore_token_of(task: Task) -> str | None:
-    """Return a token if what follows the task's ending may have run in the time that a restore has erased."""
+    """Return the task's restore token, if its follow-up tasks may have run in the time that a backup lacks."""
     token: str | None = task.raw.get("restore_token")
     return token
 

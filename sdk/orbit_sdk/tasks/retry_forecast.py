@@ -14,7 +14,8 @@ from orbit_sdk.worker.outcomes import Report
 def will_be_retried(ctx: Context, report: Report, *, has_reconcile: bool = False) -> bool:
     """Whether another attempt follows a retryable `report`. Raises OrbitError.
 
-    It reads the task, because waits, replays and operators change its limits, and a cancel may be on its way.
+    This asks Orbit for the task, because waits, replays and operators change its limits, and a cancel may not have
+    reached the worker yet. With `has_reconcile`, a failure in the mode SAFE makes the task UNKNOWN instead of retrying.
     """
     state = AttemptState(ctx)
     task = state.publisher.client.get_task(ctx.task.task_id)
@@ -39,4 +40,6 @@ def _backoff_ms(client: OrbitClient, task: Task, ctx: Context) -> float:
     failures = ctx.attempt - sum(attempt.state == "WAITING" for attempt in attempts)
     retry = task.retry
     delay_ms: int = min(retry["initial_backoff_ms"] * retry["multiplier"] ** (failures - 1), retry["max_backoff_ms"])
+    # Orbit varies the delay by up to JITTER_RATIO either way. `jitter_of` derives the same number from 0 to 1 from the
+    # attempt's ID as the server does.
     return delay_ms * (1 + JITTER_RATIO * (2 * jitter_of(ctx.attempt_id) - 1))

@@ -7,8 +7,9 @@
 
 A *tree* is a task with its descendants, which one cancel can cover (`tree_cancels`).
 
-Orbit cancels in two passes. While a group has more cancels to come, Orbit *defers* those that would let another task
-start, and the relay repeats them at the end of the group (docs/internals/decisions/cancels.md).
+Orbit cancels a group in two passes, so that canceling one task does not start another that the group also cancels.
+While a group has more cancels to come, Orbit *defers* those that would let another task start. In the second pass, the
+relay repeats them at the end of the group (docs/internals/decisions/cancels.md).
 
 A cancel that Orbit leaves out of its answer, for any reason, is then delivered alone, which finds the exact error.
 """
@@ -41,7 +42,7 @@ class CancelRequest(NamedTuple):
     """What Orbit is asked to do with one task in a request that cancels several."""
 
     reason: str | None
-    scope: str = "TASK"  # one of SCOPES
+    scope: str = "TASK"  # TASK alone, its TREE, or TAGGED: a tree whose root may have become UNKNOWN
     defer: bool = False  # Its group has more cancels, so it must not yet end a task that others wait for.
 
 
@@ -57,21 +58,22 @@ class _Cancel(NamedTuple):
 
     command: Command
     task_id: str
-    due: Due
-    has_later_signals: bool
+    due: Due  # its group, and whether Orbit has deferred it before
+    has_later_signals: bool  # Its task has further commands, which must be delivered after it.
 
 
 @dataclass
 class _Plan:
-    """How the cancels of one page are delivered."""
+    """How the cancels of one page are delivered. `_prepare_page` fills it in, and `_send_together` adds to it."""
 
     cut_group: datetime | None  # the group that has further cancels
-    task_ids: dict[int, str]  # by command ID
+    task_ids: dict[int, str]  # the task of each cancel, by command ID, as far as it is known
     cancels: list[_Cancel] = field(default_factory=list)  # to send together
     one_by_one: list[str] = field(default_factory=list)  # references whose commands are delivered alone afterwards
 
     def add(self, due: Due, commands: Sequence[Command]) -> None:
         """Add the cancels with which a task's commands begin."""
+        # A cancel is "known" unless a later release has written it in a form that this one cannot deliver.
         leading = list(takewhile(lambda command: command.is_known_cancel, commands))
         task_id = self.task_ids[commands[0].id]
         has_later_signals = len(leading) < len(commands)
@@ -82,9 +84,12 @@ class RoundDelivery(Delivery[TaskT]):
     """Delivers the due commands of one database and destination, one round at a time.
 
     `connection` returns Django's connection to `database`.
+
+    The base class handles single commands. It provides `pending` (read a task's commands), `send` (deliver one and
+    delete it), and `_task_id`, which may submit a placeholder to get an ID.
     """
 
-    orbit_error: ClassVar[type[Exception]]
+    orbit_error: ClassVar[type[Exception]]  # the base class of the errors that requests to Orbit raise
     permanent_errors: ClassVar[tuple[type[Exception], ...]]  # A retry would not fix these.
 
     def __init__(self, database: Database, connection: Callable[[], Any], destination: str) -> None:
@@ -124,9 +129,10 @@ class RoundDelivery(Delivery[TaskT]):
         request_count = 0
         for due in page.tasks:
             commands = by_reference.get(due.reference, [])
-            if commands and commands[0].id not in plan.task_ids:  # The first is no cancel, or its task is not known.
+            # The first command is not a cancel, or the ID of its task is not known yet.
+            if commands and commands[0].id not in plan.task_ids:
                 if request_count == COMMANDS_PER_ROUND or self._is_cut_off():
-                    plan.cut_group = due.group
+                    plan.cut_group = due.group  # The page now ends here, so this group has more to come.
                     break
                 request_count += 1
                 commands = self._try_in_order(commands, partial(self._prepare, plan=plan))
@@ -143,11 +149,13 @@ class RoundDelivery(Delivery[TaskT]):
             return False
         try:
             task_id = self._task_id(command)
-        except self.orbit_error:  # A full queue has room after the other cancels. A second failure is recorded.
+        # The queue may be too full for the placeholder, and have room after the other cancels. So the command is tried
+        # again alone, and only a failure of that second try is recorded.
+        except self.orbit_error:
             plan.one_by_one.append(command.reference)
             return False
         if task_id is None:  # Orbit does not have the task, and will not get it.
-            record_delivery(self._database, command.id)
+            record_delivery(self._database, command.id)  # This deletes the command.
             return True
         plan.task_ids[command.id] = task_id
         return False
@@ -157,7 +165,11 @@ class RoundDelivery(Delivery[TaskT]):
         return True
 
     def _try_in_order(self, commands: list[Command], deliver: Callable[[Command], bool]) -> list[Command]:
-        """Deliver one task's commands until `deliver` returns False, and return the rest. A failure postpones them."""
+        """Pass one task's commands to `deliver` in order, until it returns False. Return that command and the rest.
+
+        After a permanent error, the command is refused and the next one is tried. After any other error, the remaining
+        commands are postponed, and the result is empty.
+        """
         for index, command in enumerate(commands):
             try:
                 if not deliver(command):
@@ -212,7 +224,8 @@ class RoundDelivery(Delivery[TaskT]):
         """Read the pending commands of these tasks. Each task's list has the oldest first."""
         if not references:
             return {}
-        # With the state as a condition, stale statistics would make this read every pending command.
+        # The state is selected instead of filtered on. With a condition on it, stale statistics could make the database
+        # read every pending command.
         columns = ", ".join(Command._fields)
         listed = ", ".join(["%s"] * len(references))
         is_pending = "state = 'PENDING' AND destination = %s"
@@ -238,6 +251,7 @@ class RoundDelivery(Delivery[TaskT]):
             sent_as |= self._take_keys(unsent)
         task_ids = {}
         for command in cancels:
+            # No entry has the ID 0, so a command without an entry gets its reference.
             task_id = sent_as.get(command.entry_id or 0, command.reference)
             if task_id:  # It is empty for an entry that is still unsent.
                 task_ids[command.id] = task_id
@@ -281,7 +295,7 @@ class RoundDelivery(Delivery[TaskT]):
         """Postpone a command after a temporary error."""
 
     def _is_cut_off(self) -> bool:
-        """Whether Orbit could not be reached in this round."""
+        """Whether Orbit could not be reached in this round, which ends the round. A subclass may override this."""
         return False
 
 
@@ -302,11 +316,12 @@ def _requests_by_task(cancels: Sequence[_Cancel], cut_group: datetime | None) ->
     """Return one request for each task. It has the first cancel's reason, and the widest scope."""
     requests: dict[str, CancelRequest] = {}
     for command, task_id, due, _ in cancels:
+        # The payload of a plain cancel is its reason as JSON. That of a tree is `{"tree": {"reason": …, "scope": …}}`.
         reason = reason_in(command.payload) if is_tree(command.payload) else json.loads(command.payload)
         scope = _scope_of(command.payload)
         is_first_pass = due.group == cut_group and not due.is_deferred
         first = requests.setdefault(task_id, CancelRequest(reason, scope, defer=is_first_pass))
-        widest_scope = max(first.scope, scope, key=SCOPES.index)
+        widest_scope = max(first.scope, scope, key=SCOPES.index)  # SCOPES has the narrowest first.
         requests[task_id] = first._replace(scope=widest_scope)
     return requests
 

@@ -21,11 +21,15 @@ from .table import BurstEntry, EntryT, Table, Timestamp
 
 HOLD_SECONDS = 1.0  # for how long a relay postpones an entry that has to wait for something else
 BURST_ENTRIES = 500  # the most entries of one group that are superseded at a time
-LATE_WAIT_MS = 10_000  # see `remaining_wait_ms`
+LATE_WAIT_MS = 10_000  # what is left of a debounce, at most, if the call has spent its whole wait in an outbox
 
 
 class NewerTask(enum.Enum):
-    """What a relay has learned about the task that was sent ahead of an entry that was committed late."""
+    """What a relay has learned about the task that was sent ahead of an entry that was committed late.
+
+    UNREADABLE means that the request for the task has failed, although this relay can reach Orbit. UNREACHABLE means
+    that this relay could not ask Orbit.
+    """
 
     NOT_STARTED = enum.auto()
     MAY_HAVE_STARTED = enum.auto()  # also if it has ended, is gone, or is hidden from the relay
@@ -91,6 +95,7 @@ class Bursts(Generic[EntryT]):
 
     def _supersede_older(self, burst: str) -> list[BurstEntry]:
         """Supersede all untried entries of a group but the newest, and return the entries that decide its next step."""
+        # These are the group's oldest pending entries, its newest sent one, and a tried one that is being canceled.
         entries = self._table.burst_entries(burst, BURST_ENTRIES)
         untried = _pending(entries, tried=False)
         if len(untried) <= 1:
@@ -109,7 +114,9 @@ class Bursts(Generic[EntryT]):
         untried = _pending(entries, tried=False)
         if len(untried) != 1:
             return None
-        if any(entry.state == "REFUSED" for entry in entries):  # A cancel has yet to take its entry's key.
+        # A REFUSED entry in this list is a tried one that is being canceled. It can still reach Orbit until a
+        # placeholder has taken its key, so the newer entry must wait.
+        if any(entry.state == "REFUSED" for entry in entries):
             self._postpone(untried, until=self._soon())
             return None
         sent = next((entry for entry in entries if entry.state == "SENT"), None)
@@ -128,7 +135,8 @@ class Bursts(Generic[EntryT]):
     def _mark_as_tried(self, entries: Sequence[BurstEntry]) -> dict[str | None, EntryT]:
         """Mark the entries as tried, and return those that are still pending, by debounce group."""
         self._table.update_untried({entry.id: {"attempts": 1} for entry in entries})
-        # The mark stands for the attempt that follows, so a failure of that attempt must not count twice.
+        # The returned entries keep their earlier count of attempts. The mark already stands for the attempt that
+        # follows, and the relay adds one if that attempt fails, which would count it twice.
         attempts = {entry.id: entry.attempts for entry in entries}
         marked = self._table.still_pending(list(attempts))
         return {entry.burst: entry._replace(attempts=attempts[entry.id]) for entry in marked}
@@ -147,7 +155,8 @@ class Bursts(Generic[EntryT]):
 def remaining_wait_ms(wait_ms: int, *, outbox_ms: int, expires_in_ms: int | None) -> int:
     """Return how much of its wait a debounced call has left after `outbox_ms` in an outbox.
 
-    A late call still waits briefly, though not until it expires: a relay may have sent it just ahead of a newer one.
+    Even a call whose wait has passed waits briefly, because a relay may have sent it just ahead of a newer call that
+    should replace it. That brief wait takes at most half of the time until the call expires.
     """
     shortest_ms = min(wait_ms, LATE_WAIT_MS)
     if expires_in_ms is not None and expires_in_ms - outbox_ms < 2 * shortest_ms:
@@ -161,9 +170,9 @@ def superseded_columns(successor_digest: str) -> dict[str, str | int | None]:
         "state": "REFUSED",
         "error_code": "CANCELED",
         "error_message": "A newer call of the debounced task replaced this one before it left the outbox.",
-        "superseded_by": successor_digest[:32],
+        "superseded_by": successor_digest[:32],  # the successor's reference
         "burst": None,  # Later reads of the group need not scan it.
-        "fairness_hash": BEFORE_ALL_KEYS,  # Searches among refused entries can skip this range of its index.
+        "fairness_hash": BEFORE_ALL_KEYS,  # This sorts before every real hash, so searches for refused entries skip it.
     }
 
 

@@ -7,7 +7,7 @@ no column for the unique key, so a call waits for the cancels of all unique and 
 from collections.abc import Sequence
 from typing import Generic
 
-from .bursts import HOLD_SECONDS
+from .bursts import HOLD_SECONDS  # the length of a postponement
 from .key_rotation import FIRST_WITH_QUEUE, KEY_BITS
 from .table import EntryT, Table
 
@@ -24,8 +24,8 @@ class CancelWaits(Generic[EntryT]):
 
     def __init__(self, table: Table[EntryT]) -> None:
         self._table = table
-        self._waiting: set[int] = set()
-        self._waited: set[int] = set()  # in the previous batch
+        self._waiting: set[int] = set()  # the IDs of the entries that wait in the current batch
+        self._waited: set[int] = set()  # the IDs of those that waited in the previous batch
 
     def begin_batch(self) -> None:
         """Start a new batch, and remember which entries waited in the previous one."""
@@ -41,7 +41,9 @@ class CancelWaits(Generic[EntryT]):
 
         The cancels are read after the batch, so that they include those that were committed together with an entry.
         """
+        # `burst` identifies an entry's debounce group, and is None without a debounce.
         unique_or_debounced = [entry.id for entry in batch if entry.burst is not None or _UNIQUE in entry.request]
+        # By the ID of each entry that must wait: whether one of its cancels is itself postponed.
         waiting = dict(self._table.behind_cancels(unique_or_debounced)) if unique_or_debounced else {}
         to_postpone = []
         for entry_id, cancel_is_postponed in waiting.items():
@@ -54,10 +56,13 @@ class CancelWaits(Generic[EntryT]):
 
 
 def behind_cancels_statement(entries_by_id: str, ids: Sequence[int]) -> str:
-    """Return the query of `Table.behind_cancels`. Its parameters are the current time and the destination.
+    """Return a query for those of the entries `ids` that were written at or after a pending cancel in their queue.
 
-    `entries_by_id` is the table with a hint for its primary key. An unknown queue matches every queue.
+    Each row has an entry's ID, and whether one of those cancels is postponed. The parameters are the current time and
+    the destination. `entries_by_id` is the table of entries with a hint for its primary key.
     """
+    # The high bits of `fairness_hash` identify the queue. The result is NULL for a cancel without an entry, and for an
+    # entry of an old SDK, whose hash lacks those bits. Such an unknown queue matches every queue.
     queue = f"CASE WHEN fairness_hash >= {FIRST_WITH_QUEUE} THEN fairness_hash >> {KEY_BITS} END"
     cancels = (
         f"SELECT {queue} AS queue_hash, CASE WHEN c.next_attempt_at > %s THEN 1 ELSE 0 END AS is_postponed,"

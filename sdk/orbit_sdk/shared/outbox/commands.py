@@ -7,6 +7,12 @@ A cancel stops relays from sending an unsent entry, but a request with it may be
 accepted without a response. To decide that race, the relay submits a placeholder under the entry's idempotency key: the
 same task, with a start window that no worker can meet. If Orbit accepts it, the key is taken and the original can
 never be accepted. If it conflicts, Orbit has the original. Either way there is now one task to cancel.
+
+A canceled, unsent entry has the state REFUSED, and its `error_code` shows how far this has come:
+
+- CANCELING: no placeholder has taken the key yet. Once the key is known to have a task, the entry becomes SENT.
+- CANCELED: Orbit does not have the task, and will not get it.
+- CANCEL_REFUSED: the relay was not permitted to submit the placeholder, so Orbit may have the task.
 """
 
 from abc import ABC, abstractmethod
@@ -32,10 +38,10 @@ class Command(NamedTuple):
 
     id: int
     reference: str
-    entry_id: int | None
-    action: str
-    name: str
-    payload: str
+    entry_id: int | None  # the task's outbox entry, if it has one
+    action: str  # CANCEL or SIGNAL, unless a later release has written the row
+    name: str  # the signal's name
+    payload: str  # JSON: the signal's payload, or the cancel's reason and scope
     attempts: int
 
     @property
@@ -47,6 +53,7 @@ class Command(NamedTuple):
 
     @property
     def is_known_cancel(self) -> bool:
+        """Whether this is a cancel in a form that this release can deliver."""
         return self.action == "CANCEL" and self.unknown_part is None
 
 
@@ -57,8 +64,9 @@ class Delivery(ABC, Generic[TaskT]):
     returns.
     """
 
-    key_conflict: ClassVar[type[Exception]]  # Another request has used the idempotency key.
-    unacceptable: ClassVar[tuple[type[Exception], ...]]  # The key is free, and Orbit would refuse the original too.
+    key_conflict: ClassVar[type[Exception]]  # Orbit's error if another request has used the idempotency key
+    # The errors for a placeholder which show that the key is free, and that Orbit would refuse the original too.
+    unacceptable: ClassVar[tuple[type[Exception], ...]]
     permission_denied: ClassVar[Any]  # an exception class whose instances have a `message`
 
     def __init__(self, database: Database, destination: str) -> None:
@@ -93,6 +101,7 @@ class Delivery(ABC, Generic[TaskT]):
         """Record a failure in the command and those behind it. Without `seconds`, they stay due."""
         due_at = None if seconds is None else self._database.timestamp(seconds=seconds)
         later = "attempts = %s, next_attempt_at = COALESCE(%s, next_attempt_at), error_code = %s, error_message = %s"
+        # The column `error_code` has room for 64 characters.
         values = (command.attempts + 1, due_at, code[:64], message, command.reference, self._destination)
         with_storable_text(self._database.execute, f"UPDATE {COMMAND_TABLE} SET {later} WHERE {_PENDING}", *values)
 
@@ -141,14 +150,16 @@ class Delivery(ABC, Generic[TaskT]):
         with_storable_text(self._database.execute, statement, *values)
 
     @abstractmethod
-    def _submit_placeholder(self, key: str, request: str) -> str: ...
+    def _submit_placeholder(self, key: str, request: str) -> str:
+        """Submit the placeholder for an entry's request under its idempotency key, and return the task's ID."""
 
     @abstractmethod
     def _holder(self, key: str, request: str) -> str | None:
         """Return the ID of the task that has the key, or None if that is a different call. This creates no task."""
 
     @abstractmethod
-    def _find_task(self, reference: str) -> str: ...
+    def _find_task(self, reference: str) -> str:
+        """Ask Orbit for the ID of the task with this reference, which has no entry in the outbox."""
 
     @abstractmethod
     def _signal(self, task_id: str, name: str, payload: str) -> None: ...
@@ -161,7 +172,8 @@ class Delivery(ABC, Generic[TaskT]):
         """Return the code and the message of a permanent error."""
 
     @abstractmethod
-    def _unknown_field(self, name: str) -> Exception: ...
+    def _unknown_field(self, name: str) -> Exception:
+        """Return the error for a command with a part that this release does not know."""
 
     @abstractmethod
     def _not_found(self, message: str) -> Exception: ...

@@ -1,8 +1,10 @@
 """Chooses the commands that a relay delivers in one round (docs/internals/decisions/cancels.md).
 
 The commands of one transaction form a *group*, and have the same `next_attempt_at`. A round takes the first page of
-commands, and one more from behind the large groups, so that those delay no single cancel or signal. A cancel that Orbit
-defers moves to the end of its group.
+commands, and one more from behind the large groups, so that those delay no single cancel or signal.
+
+Orbit *defers* a cancel that would let another task start before the group's other cancels arrive. Such a cancel moves
+to the end of its group.
 """
 
 from datetime import datetime, timedelta
@@ -14,13 +16,14 @@ from .erasures import Database
 from .statements import by_index
 from .table import COMMAND_TABLE, ENTRY_TABLE
 
-DEFERRED = "DEFERRED"  # the error code of a cancel that waits for the rest of its group
+DEFERRED = "DEFERRED"  # the `error_code` of a cancel that waits for the rest of its group
 END_OF_GROUP = timedelta(microseconds=1)  # how much later such a cancel is due
 # The condition for commands that can be delivered. The parameters are the destination and the current time.
 IS_DUE = (
     "state = 'PENDING' AND destination = %s AND next_attempt_at <= %s"
-    # Signals for an entry that Orbit refused wait until it is sent again.
-    # Not NOT EXISTS: MariaDB can answer that by reading all entries first.
+    # A command waits while its entry is unsent, whether pending or refused by Orbit. The three error codes are the
+    # exception: they mark entries that were canceled unsent.
+    # The subquery avoids NOT EXISTS, which MariaDB may answer by reading all entries first.
     f" AND (SELECT 1 FROM {ENTRY_TABLE} e WHERE e.id = {COMMAND_TABLE}.entry_id AND e.state <> 'SENT'"
     " AND (e.state = 'PENDING' OR e.error_code NOT IN ('CANCELING', 'CANCELED', 'CANCEL_REFUSED'))) IS NULL"
 )
@@ -30,7 +33,7 @@ class Due(NamedTuple):
     """A task that has commands to deliver."""
 
     reference: str
-    group: datetime  # as the database driver returns it
+    group: datetime  # the `next_attempt_at` that its group shares, as the database driver returns it
     is_deferred: bool
 
 
@@ -46,6 +49,7 @@ def due_pages(database: Database, connection: Any, destination: str) -> list[Pag
     # With the index, a page has a group's oldest commands. MariaDB could instead sort them all, into any order.
     read = partial(_page, database, by_index(connection, "orbit_command_due", COMMAND_TABLE), destination)
     first = later = read(after=None)
+    # Skip each group that fills a whole page. The first page that is not filled by one group is delivered first.
     while later.cut_group is not None:
         later = read(after=later.cut_group)
         is_filled_by_one_group = later.cut_group is not None and later.tasks[0].group == later.cut_group
@@ -60,7 +64,7 @@ def _page(database: Database, table: str, destination: str, *, after: datetime |
     values = [destination, database.timestamp()]
     if after is not None:
         source += " AND next_attempt_at > %s"
-        values.append(after + END_OF_GROUP)
+        values.append(after + END_OF_GROUP)  # This also skips the deferred cancels of that group.
     select = f"SELECT next_attempt_at, id, reference, error_code {source} ORDER BY next_attempt_at LIMIT {CANCELS_MAX}"
     rows = sorted(database.execute(select, *values))
     tasks: dict[str, Due] = {}

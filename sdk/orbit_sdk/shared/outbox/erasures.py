@@ -13,8 +13,8 @@ from typing import Any, NamedTuple, Protocol
 from ..sensitive import seconds_to_next_check
 from .table import Timestamp
 
-ERASED = "erased"  # the member of an erased request that has the payload's digest; every server refuses it
-ACTION, STATE = "ERASE", "DEFERRED"
+ERASED = "erased"  # An erased request has its payload's digest under this name. Servers refuse such a request.
+ACTION, STATE = "ERASE", "DEFERRED"  # the columns `action` and `state` of an erasure
 ERASURES_PER_ROUND = 32
 _ENTRIES, _COMMANDS = "orbit_outbox_outboxentry", "orbit_outbox_outboxcommand"
 DUE_ERASURES = f"FROM {_COMMANDS} WHERE state = '{STATE}' AND destination = %s AND next_attempt_at <= %s"
@@ -25,7 +25,8 @@ class Database(Protocol):
 
     def execute(self, statement: str, *values: Any) -> list[Any]: ...
 
-    def timestamp(self, *, seconds: float = 0.0) -> Timestamp: ...
+    def timestamp(self, *, seconds: float = 0.0) -> Timestamp:
+        """The time that is `seconds` from now."""
 
 
 class _Erasure(NamedTuple):
@@ -41,7 +42,7 @@ def erase_due(database: Database, destination: str, has_ended: Callable[[str], b
     due = f"SELECT {', '.join(_Erasure._fields)} {DUE_ERASURES} ORDER BY next_attempt_at LIMIT {ERASURES_PER_ROUND}"
     rows = database.execute(due, destination, database.timestamp())
     for erasure in map(_Erasure._make, rows):
-        if erasure.action != ACTION:  # The stored changes of schedules have the same state.
+        if erasure.action != ACTION:  # Changes of schedules wait in the same table, also as DEFERRED.
             continue
         if _erase_entry(database, erasure.entry_id, has_ended):
             database.execute(f"DELETE FROM {_COMMANDS} WHERE id = %s", erasure.id)
@@ -66,7 +67,7 @@ def _erase_entry(database: Database, entry_id: int, has_ended: Callable[[str], b
     They are not needed once its task has ended, or if it was canceled unsent. Any other entry may be sent again.
     """
     entries = database.execute(f"SELECT request, task_id, error_code FROM {_ENTRIES} WHERE id = %s", entry_id)
-    for request, task_id, error_code in entries:
+    for request, task_id, error_code in entries:  # There is one row, or none if the entry was deleted.
         can_erase = has_ended(task_id) if task_id else error_code == "CANCELED"
         if not can_erase:
             return False
@@ -87,6 +88,7 @@ def erased(request: str) -> str:
     if members is None or ERASED in members:
         return request
     digest = hashlib.sha256(ascii(members["payload"]).encode()).hexdigest()
+    # `_sensitive_members` has kept the numbers as bytes, and `default` turns them back into numbers.
     return json.dumps({**members, "payload": None, ERASED: digest}, default=json.loads, separators=(",", ":"))
 
 

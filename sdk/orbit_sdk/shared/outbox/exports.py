@@ -9,11 +9,13 @@ _LAST_LINE = '{"complete": true}\n'
 
 
 class ExportedEntry(NamedTuple):
+    """One line of the file: an entry's idempotency key, its request as JSON text, and what is known of its task."""
+
     key: str
     request: str
     task_id: str  # empty while the entry is pending
     enqueued_at: str  # RFC 3339
-    from_acceptance: bool = False  # whether its delay and deadline count from acceptance
+    from_acceptance: bool = False  # whether its delay and deadline count from Orbit's acceptance, instead of the call
 
 
 def write_export(file: TextIO, entries: Iterable[ExportedEntry]) -> None:

@@ -4,6 +4,8 @@ Half of a full batch goes to the queues in turn, and each queue's part to its ke
 has the queue in its high bits and the key in its low bits. The relay walks an index in that order and jumps over the
 rest of each key that fills a page, so a batch reads only a few pages however large the backlog is. Entries without a
 key count as one more key, and the entries of SDKs that hash only the key count as one more queue.
+
+Below, a `key` is a whole fairness hash, and a *page* is one read of that index.
 """
 
 from collections.abc import Collection, Sequence
@@ -12,13 +14,13 @@ from typing import Generic
 
 from .table import EntryT, Table
 
-QUEUES = 4  # in one batch
-PAGES = 4  # shared by the queues of a batch
+QUEUES = 4  # the most queues that get a turn in one batch
+PAGES = 4  # the reads for one batch, which its queues share
 QUEUE_PAGES_MIN = 2  # If a key fills the first page, the second shows whether it is the last key.
 PAGE_ENTRIES = 32
 QUEUE_BITS, KEY_BITS = 24, 36
-FIRST_WITH_QUEUE = 1 << 62  # above every hash of a key alone
-BEFORE_ALL_KEYS = -1
+FIRST_WITH_QUEUE = 1 << 62  # Hashes that include a queue begin here. Those of older SDKs are lower.
+BEFORE_ALL_KEYS = -1  # lower than every hash, so a search after it begins at the start
 
 Queue = range  # A queue is represented by the range of the fairness hashes that its entries can have.
 
@@ -37,16 +39,16 @@ class KeyRotation(Generic[EntryT]):
 
         It is smaller if one of the added entries is no longer pending.
         """
-        places = (len(batch) + 1) // 2  # The rotation fills half of the batch.
-        queues = self._next_queues(min(QUEUES, places))
+        rotation_size = (len(batch) + 1) // 2  # how many entries the rotation contributes: half of the batch
+        queues = self._next_queues(min(QUEUES, rotation_size))
         due_by_queue = {}
         for queue in queues:
             pages = max(QUEUE_PAGES_MIN, PAGES // len(queues))
-            due_by_queue[queue] = self._next_keys(queue, places // len(queues), pages)
+            due_by_queue[queue] = self._next_keys(queue, rotation_size // len(queues), pages)
         self._last_due = due_by_queue
 
         ids_of_each_queue = [_alternating(*due_by_key.values()) for due_by_key in due_by_queue.values()]
-        rotation_ids = _alternating(*ids_of_each_queue)[:places]
+        rotation_ids = _alternating(*ids_of_each_queue)[:rotation_size]
         entries = {entry.id: entry for entry in batch}
         chosen = _alternating(rotation_ids, list(entries))[: len(batch)]
 
@@ -60,7 +62,8 @@ class KeyRotation(Generic[EntryT]):
         A relay calls this for the entries that did not fit into its request or transaction, so that those keys do not
         lose their turn.
         """
-        for queue, due_by_key in reversed(self._last_due.items()):  # The earliest queue sets the position last.
+        # In reverse, so that the earliest missed queue is next.
+        for queue, due_by_key in reversed(self._last_due.items()):
             missed_keys = [key for key, ids in due_by_key.items() if ids[0] in entry_ids]
             if not missed_keys:
                 continue
@@ -73,6 +76,7 @@ class KeyRotation(Generic[EntryT]):
         """Advance past up to `limit` queues that have pending entries. After the last queue, begin again."""
         queues: list[Queue] = []
         while len(queues) < limit:
+            # A page lists the pending entries after a hash, as (ID, fairness hash, whether it is due).
             page = self._table.pending_by_key(self._after_queue, 1)
             if page:
                 ((_, key, _),) = page

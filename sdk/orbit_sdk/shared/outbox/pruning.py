@@ -1,7 +1,10 @@
 """Decides when a relay deletes sent entries: once Orbit has deleted their succeeded tasks, or else after `KEPT`.
 
-An outbox does not know how its tasks ended, so the relay asks Orbit about the entries that are old enough. That also
-tells Orbit that they will not be sent again (docs/internals/decisions/retention.md).
+An outbox does not know how its tasks ended, so the relay asks Orbit about the entries that are old enough. Orbit
+*releases* the idempotency keys of those that can be deleted. The request also tells Orbit that these entries will not
+be sent again (docs/internals/decisions/retention.md).
+
+The *period* is how long Orbit keeps succeeded tasks: the server's setting ORBIT_RETAIN_SUCCEEDED.
 """
 
 import time
@@ -12,8 +15,10 @@ from typing import NamedTuple, Protocol
 from .table import Timestamp
 
 KEPT = timedelta(days=30)
-SHORTEST_PERIOD = timedelta(days=1)  # of ORBIT_RETAIN_SUCCEEDED
-LAG = timedelta(hours=1)  # A task's period starts at its end, which is later than the sending of its entry.
+SHORTEST_PERIOD = timedelta(days=1)  # No server has a shorter period, so younger entries need no request.
+# How much longer than the period a relay waits before it asks. A task's period starts when the task ends, which is
+# later than the sending of its entry.
+LAG = timedelta(hours=1)
 REVISIT_SECONDS = 12 * 3600  # how often Orbit is asked again about the entries that had to stay
 KEYS_MAX = 200  # of one request
 
@@ -35,7 +40,7 @@ class SentEntries(Protocol):
     """The entries of one database and destination."""
 
     def sent(self, age: timedelta, after: SentEntry | None, limit: int) -> list[SentEntry]:
-        """The result of `sent_query` for the entries that are older than `age`."""
+        """Read up to `limit` sent entries that are older than `age`. Begin after `after`, or at the oldest for None."""
 
     def delete(self, ids: Sequence[int]) -> object: ...
 
@@ -54,7 +59,7 @@ class Pruner:
         self._release = release
         self._expire = expire
         self._after: SentEntry | None = None  # the last entry that Orbit was asked about
-        self._revisit_at = 0.0
+        self._revisit_at = 0.0  # the monotonic time at which to begin again at the oldest entry
 
     def step(self) -> bool:
         """Delete one batch, and return whether there may be more."""
@@ -64,7 +69,7 @@ class Pruner:
         if days is None:
             return self._expire(KEPT)
         period = timedelta(days=days)
-        # With a long period, the extra day lets an entry release its key before it expires.
+        # Entries expire at least a day after the period, so that Orbit is asked about each before it is deleted anyway.
         return self._delete_released(period + LAG) or self._expire(max(KEPT, period + timedelta(days=1)))
 
     def _delete_released(self, age: timedelta) -> bool:

@@ -1,10 +1,12 @@
 """Keeps the stored changes of each schedule in order, for any number of relays.
 
-A change is a row in the table of commands. It has the same state as the rows of `erasures`, so the same poll finds it,
-and the relays of earlier releases ignore it.
+A change is a row in the table of commands. Its state is DEFERRED (`STATE`), which older relays ignore.
+The rows that schedule the erasure of sensitive arguments have that state too, so one query (`DUE_ERASURES`) finds both.
 
 A late copy of a change would undo the next one. So a relay claims a change before sending it, and the next one waits
 until it is delivered or refused. A failed attempt keeps its claim, because its request may still arrive.
+
+A *claim* is a random token in the row's `error_code`. It ends after CLAIM_SECONDS, when the row is due again.
 """
 
 import json
@@ -32,8 +34,8 @@ class Change(NamedTuple):
     id: int
     name: str
     deleted: list[str]
-    times: dict[str, Any]
-    request: str | None
+    times: dict[str, Any]  # when the schedule fires: an interval, or a cron expression and a time zone
+    request: str | None  # the task to submit at those times, as JSON
 
 
 def claim_due(database: Database, destination: str) -> Iterator[Change]:
@@ -43,9 +45,10 @@ def claim_due(database: Database, destination: str) -> Iterator[Change]:
         if action != ACTION:
             continue
         # CASE keeps the planner from choosing the index on the state, which can match many rows.
-        waiting = f"CASE WHEN state = '{STATE}' AND destination = %s AND id < %s THEN 1 ELSE 0 END = 1"
-        earlier = f"SELECT 1 FROM {COMMAND_TABLE} WHERE reference = %s AND {waiting} LIMIT 1"
+        is_earlier = f"CASE WHEN state = '{STATE}' AND destination = %s AND id < %s THEN 1 ELSE 0 END = 1"
+        earlier = f"SELECT 1 FROM {COMMAND_TABLE} WHERE reference = %s AND {is_earlier} LIMIT 1"
         if database.execute(earlier, reference, destination, change_id):
+            # It stays unclaimed until the earlier change is gone.
             _postpone(database, change_id, WAIT_SECONDS, claim="")
             continue
         claim = secrets.token_hex(16)  # Reading it back shows whether this relay's update has won.

@@ -28,14 +28,14 @@ class _Place(NamedTuple):
 
     id: int
     state: str
-    queue_hash: int
+    queue_hash: int  # identifies its queue: the high bits of `fairness_hash`
     next_attempt_at: Timestamp
     is_due: bool
-    # An atomic task has written it early from an `on_commit` callback, and has dated it in the future until the earlier
-    # callbacks have run. It can become due at any moment.
+    # An atomic task has written the entry early, from an `on_commit` callback. The entry is dated in the future until
+    # the earlier callbacks have run, so it can become due at any moment.
     awaits_callback: bool
-    is_cancel_due: bool | None  # None unless it is being canceled
-    awaits_upgrade: bool  # An older relay has refused it.
+    is_cancel_due: bool | None  # whether the cancel of this entry is due; None unless it is being canceled
+    awaits_upgrade: bool  # An older relay has refused the entry because it has a field that was too new.
 
     @property
     def is_occupied(self) -> bool:
@@ -59,8 +59,8 @@ class Sequences(Generic[EntryT]):
     def __init__(self, table: Table[EntryT], connection: Callable[[], Any]) -> None:
         self._table = table
         self._connection = connection
-        self._cancel_waits = CancelWaits(table)
-        self._digests: dict[int, str] = {}  # by entry ID
+        self._cancel_waits = CancelWaits(table)  # Unique and debounced entries wait for earlier cancels.
+        self._digests: dict[int, str] = {}  # the sequence of each entry in the batch that has one, by entry ID
         self._stopped_at: dict[str, int] = {}  # the ID of the first entry that stays pending, by digest
 
     def choose(self, batch: Sequence[EntryT]) -> list[EntryT]:
@@ -133,6 +133,8 @@ class Sequences(Generic[EntryT]):
         """Return when to look at an entry again, or None if the first one of its sequence is about to leave."""
         if first.state == "PENDING" and first.is_due:
             return None
+        # A due cancel is usually delivered within a round. `must_hold` notes that the entry waits, and returns True
+        # only if it has waited in the previous batch too.
         if first.is_cancel_due and not self._cancel_waits.must_hold(entry_id):
             return None
         if first.state == "PENDING" and not first.awaits_callback:
@@ -149,7 +151,8 @@ class Sequences(Generic[EntryT]):
             for digest in limits:
                 unsent = [places[entry_id] for entry_id in listed[digest] if entry_id in places]
                 found[digest] = [place for place in unsent if place.is_occupied]
-            # A longer read begins at the start again, because a transaction may have committed lower IDs meanwhile.
+            # If too few of the listed places were occupied and there may be more, read four times as many. That read
+            # begins at the start again, because a transaction may have committed lower IDs meanwhile.
             limits = {
                 digest: limit * 4
                 for digest, limit in limits.items()
@@ -170,9 +173,13 @@ class Sequences(Generic[EntryT]):
         return listed
 
     def _read_unsent(self, ids: Sequence[int]) -> dict[int, _Place]:
-        """Read the unsent entries among these, and delete the others' places. Reopen what an old relay refused."""
+        """Read the unsent entries among these, by ID.
+
+        This also writes: it deletes the places of the other entries, and makes those that await an upgrade pending.
+        """
         if not ids:
             return {}
+        # An entry's reference, by which commands name it, is the first 32 digits of its key's digest.
         cancels = (
             f"SELECT MIN(c.next_attempt_at) <= %s FROM {COMMAND_TABLE} c"
             f" WHERE c.reference = SUBSTR({ENTRY_TABLE}.key_digest, 1, 32) AND c.state = 'PENDING'"
@@ -182,6 +189,7 @@ class Sequences(Generic[EntryT]):
             f" CASE WHEN error_code = 'CANCELING' THEN ({cancels}) END, {ENTRY_AWAITS_UPGRADE}"
             f" FROM {by_index(self._connection(), 'PRIMARY')} WHERE id IN ({id_list(ids)})"
         )
+        # The columns are the fields of `_Place`, in order. All three parameters are the current time.
         places = map(_Place._make, self._rows(statement, [self._table.timestamp()] * 3))
         unsent = {place.id: place for place in places if place.state != "SENT"}
         self._remove([entry_id for entry_id in ids if entry_id not in unsent])

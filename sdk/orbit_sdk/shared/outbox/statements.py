@@ -1,4 +1,8 @@
-"""The statements on outbox entries that both relays use. A `database` is one of Django's connections."""
+"""The statements on outbox entries that both relays use. A `database` is one of Django's connections.
+
+The column `burst` identifies an entry's debounce group. The error code CANCELING marks an entry that was canceled
+unsent, and whose key no placeholder has taken yet.
+"""
 
 import json
 from collections.abc import Iterable, Mapping
@@ -8,8 +12,9 @@ from typing import Any
 from .characters import with_storable_text
 from .table import COMMAND_TABLE, ENTRY_TABLE, PLACE_TABLE, TAG_TABLE, BurstEntry
 
-BURST_INDEX = "orbit_outbox_burst"  # the last thing that migration 0006 creates
-# An entry stays CANCELING if its cancel is refused, and must then not delay its debounce group.
+BURST_INDEX = "orbit_outbox_burst"  # Migration 0006 creates it last, so its presence shows that 0006 is complete.
+# An entry stays CANCELING even if Orbit refuses its cancel. It must then not delay its debounce group, so this also
+# requires a pending command.
 _IS_BEING_CANCELED = (
     "error_code = 'CANCELING' AND EXISTS"
     f" (SELECT 1 FROM {COMMAND_TABLE} c WHERE c.state = 'PENDING' AND c.entry_id = {ENTRY_TABLE}.id)"
@@ -64,6 +69,8 @@ def delete_tags_and_places(database: Any, entry_ids: Iterable[int]) -> None:
     """Delete the rows that index these entries, of which there is at least one.
 
     A table is read only for entries that use its feature, because a relay may have no grant on it otherwise.
+
+    A *place* is the row that lists an entry under its sequence.
     """
     requests = f"SELECT id, request FROM {by_index(database, 'PRIMARY')} WHERE id IN ({id_list(entry_ids)})"
     with database.cursor() as cursor:
@@ -78,18 +85,25 @@ def delete_tags_and_places(database: Any, entry_ids: Iterable[int]) -> None:
 
 
 def member_of(request: str, name: str) -> object:
-    """Return a top-level member of an entry's request, or None. A payload can contain the same name."""
+    """Return a top-level member of an entry's request, or None.
+
+    Searching the text only rules a member out, because the payload can contain the same name.
+    """
     if f'"{name}"' not in request:
         return None
     try:
-        members = json.loads(request, parse_int=float)  # Python limits the digits of an integer.
+        # As an int, a very long number would exceed Python's limit of digits.
+        members = json.loads(request, parse_int=float)
     except ValueError:  # The relay refuses a damaged entry when it sends it.
         return None
     return members.get(name) if isinstance(members, dict) else None
 
 
 def burst_entries(database: Any, destination: str, burst: str, limit: int) -> list[BurstEntry]:
-    """Read the entries that decide a debounce group's next step, as `Table.burst_entries` describes."""
+    """Read the entries that decide a debounce group's next step, sorted by ID.
+
+    They are its oldest pending entries, its newest sent one, and one that is being canceled after a relay has tried it.
+    """
     source = f"SELECT {', '.join(BurstEntry._fields)} FROM {by_index(database, BURST_INDEX)}"
     parts = {
         "pending": f"{_in_state(database, 'PENDING')} ORDER BY id LIMIT {limit:d}",
@@ -114,7 +128,10 @@ def _in_state(database: Any, state: str) -> str:
 
 
 def by_index(database: Any, name: str, table: str = ENTRY_TABLE) -> str:
-    """Return the table for a FROM clause, with a hint to use this index."""
+    """Return the table for a FROM clause, with a hint to use this index.
+
+    PostgreSQL has no hints. On SQLite, NOT INDEXED leaves only the primary key to search by.
+    """
     if database.vendor not in ("mysql", "sqlite"):
         return table
     if database.vendor == "mysql":
@@ -123,9 +140,10 @@ def by_index(database: Any, name: str, table: str = ENTRY_TABLE) -> str:
 
 
 def _update_without_message(database: Any, changes: Mapping[int, Changes], guard: str) -> int:
-    """If a whole batch was sent, update the entries that have no error message to clear, and return how many.
+    """Take a shortcut for a batch that was all sent, on MariaDB and MySQL. Return how many entries it has updated.
 
-    MariaDB needs a temporary table on disk for a join that sets a TEXT column.
+    MariaDB needs a temporary table on disk for a join that sets a TEXT column, such as `error_message`. So this updates
+    the entries whose message is already empty, and leaves that column out.
     """
     is_sent = all(change.get("state") == "SENT" for change in changes.values())
     if database.vendor != "mysql" or len(changes) <= 1 or not is_sent:
@@ -142,7 +160,8 @@ def _update(database: Any, changes: Mapping[int, Changes], guard: str) -> int:
     assignments, values = _assignments(changes)
     # With the index on `state`, MySQL would also wait for entries that the project has not committed yet.
     table = by_index(database, "PRIMARY")
-    if database.vendor == "postgresql":  # It would look for the IDs among all pending entries.
+    if database.vendor == "postgresql":
+        # IS TRUE hides the condition from the planner, which would look for the IDs among all pending entries.
         guard = f"({guard}) IS TRUE"
     pending = f"id IN ({id_list(changes)}) AND {guard}"
     unlocked = f"SELECT id AS unlocked_id FROM {table} WHERE {pending} LIMIT {len(changes)} FOR UPDATE SKIP LOCKED"

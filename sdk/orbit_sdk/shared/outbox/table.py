@@ -6,8 +6,8 @@ from typing import NamedTuple, Protocol, Self, TypeVar
 
 ENTRY_TABLE = "orbit_outbox_outboxentry"
 COMMAND_TABLE = "orbit_outbox_outboxcommand"
-TAG_TABLE = "orbit_outbox_outboxtag"
-PLACE_TABLE = "orbit_outbox_outboxplace"
+TAG_TABLE = "orbit_outbox_outboxtag"  # a row for each tag of an entry
+PLACE_TABLE = "orbit_outbox_outboxplace"  # a row for each unsent entry of a sequence
 
 Timestamp = datetime | str | None  # as the database driver takes or returns it
 
@@ -22,7 +22,8 @@ class Entry(Protocol):
     def request(self) -> str: ...
 
     @property
-    def burst(self) -> str | None: ...
+    def burst(self) -> str | None:
+        """The identifier of its debounce group, if it is debounced."""
 
     def _replace(self, *, attempts: int) -> Self: ...
 
@@ -36,8 +37,8 @@ class BurstEntry(NamedTuple):
     id: int
     state: str
     attempts: int
-    key_digest: str
-    task_id: str
+    key_digest: str  # the hash of its idempotency key
+    task_id: str  # empty until it is sent
     next_attempt_at: Timestamp
 
 
@@ -51,6 +52,8 @@ class Table(Protocol[EntryT]):
         """The ID and the fairness hash of the pending entries whose hash follows `after`, and whether each is due.
 
         Entries that are not due are returned too, because skipping them could take a scan of the whole backlog.
+
+        The *fairness hash* is a column that combines an entry's queue and fairness key. The result is in its order.
         """
 
     def burst_entries(self, burst: str, limit: int) -> list[BurstEntry]:
@@ -61,7 +64,10 @@ class Table(Protocol[EntryT]):
         """
 
     def behind_cancels(self, ids: Sequence[int]) -> list[tuple[int, bool]]:
-        """The IDs of those entries that wait for cancels, and for each, whether one of its cancels is postponed."""
+        """The IDs of those entries that must wait for an earlier cancel of a unique or debounced task in their queue.
+
+        Each comes with whether one of those cancels is postponed, which means that it is not due yet.
+        """
 
     def update_pending(self, changes: Mapping[int, dict[str, object]]) -> None:
         """Set columns, by entry ID, in those of the entries that are pending."""

@@ -1,7 +1,8 @@
-"""Treats the refusal of a relay or server that is too old as temporary (docs/internals/decisions/two-relays.md).
+"""Treats a refusal as temporary if its cause is that a relay or server is too old to know a field or request.
 
-Relays before 1.10.0 store such a refusal like any other. Its code and message identify it, so readers count the entry
-or command as pending, and a newer relay makes it pending again.
+Relays before 1.10.0 store such a refusal like any other, with the state REFUSED. Its code and message identify it, so
+readers count the entry or command as pending, and a newer relay *reopens* it: it makes the row pending again
+(docs/internals/decisions/two-relays.md).
 """
 
 import logging
@@ -16,15 +17,16 @@ from .table import COMMAND_TABLE
 _log = logging.getLogger("orbit_sdk.outbox")
 CODE = "TOO_OLD"  # the error code of an entry or command that waits for an upgrade
 UNKNOWN_FIELD = "is not a known field"
-# The code of a refusal, and a part of its message. Released versions fix both.
+# Each refusal is an error code and a part of the message. Neither can change, because released versions produce them.
 UNKNOWN_FIELD_REFUSAL = ("INVALID_ARGUMENT", UNKNOWN_FIELD)
 COMMAND_REFUSALS = (
     UNKNOWN_FIELD_REFUSAL,
     ("NOT_FOUND", "no such path"),
     ("INVALID_ARGUMENT", "reason: must be a string"),  # 1.8.0 takes the payload of a tree's cancel for a reason.
 )
-# A schedule's change with options that 1.8.0 refuses has a payload that begins with this mark. Only a marked change is
-# sent again after that refusal. The next change of the schedule removes the mark, because the old one would undo it.
+# If a change of a schedule has options that 1.8.0 refuses, its payload begins with this mark. Only marked changes are
+# reopened. The schedule's next change removes the mark, because sending the older change again would undo the newer
+# one.
 LATEST_CHANGE = '{"latest": true, '
 PAUSE_SECONDS_MIN = 5.0
 PAUSE_SECONDS_MAX = 60.0
@@ -57,13 +59,19 @@ def explanation(message: str) -> str:
 
 
 def record_outcomes(database: Any, changes: Mapping[int, Changes]) -> None:
-    """Apply the changes to pending entries, and to those that an older relay has refused meanwhile."""
+    """Apply the changes to pending entries, and to those that an older relay has refused meanwhile.
+
+    An entry whose change names no state becomes pending, which undoes such a refusal.
+    """
     with_states = {entry_id: {"state": "PENDING", **change} for entry_id, change in changes.items()}
     update_where(database, with_states, f"(state = 'PENDING' OR {ENTRY_AWAITS_UPGRADE})")
 
 
 def reopen_entries(database: Any, ids: Sequence[int]) -> None:
-    """Make the entries pending again. They count as untried, so that none replaces a newer debounced call."""
+    """Make the entries pending again.
+
+    Their attempts are reset, because a relay sends a debounced entry that has attempts even if a newer one exists.
+    """
     reopened = {"state": "PENDING", "attempts": 0, "error_code": CODE}
     update_where(database, dict.fromkeys(ids, reopened), ENTRY_AWAITS_UPGRADE)
 
@@ -78,7 +86,7 @@ class Reopener:
         self._connection = connection
         self._destination = destination
         self._due_at = 0.0
-        self.has_key_index = True  # False for an outbox that lacks migration 0006
+        self.has_key_index = True  # The owner clears this if the outbox lacks migration 0006, which adds that index.
 
     @property
     def is_due(self) -> bool:
@@ -111,6 +119,7 @@ class Reopener:
         """Return the queries for entries and for commands. The parameter of each is the destination."""
         index, condition = "orbit_outbox_due", ENTRY_AWAITS_UPGRADE
         if self.has_key_index:
+            # Superseded debounced calls are REFUSED too. Their hash is BEFORE_ALL_KEYS, so this skips them.
             index, condition = "orbit_outbox_by_key", f"{condition} AND fairness_hash > {BEFORE_ALL_KEYS}"
         rest = "AND destination = %s ORDER BY next_attempt_at"
         return (
@@ -124,6 +133,7 @@ class Reopener:
             return [row_id for (row_id,) in cursor.fetchall()]
 
     def _reopen_command(self, command_id: int) -> None:
+        # A change of a schedule waits in the state DEFERRED, and other commands in PENDING.
         state = "CASE action WHEN 'SCHEDULE' THEN 'DEFERRED' ELSE 'PENDING' END"
         table = by_index(self._connection(), "PRIMARY", COMMAND_TABLE)
         statement = f"UPDATE {table} SET state = {state}, error_code = %s WHERE id = %s AND {_COMMAND_AWAITS_UPGRADE}"

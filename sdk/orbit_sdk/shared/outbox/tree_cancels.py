@@ -1,12 +1,15 @@
-"""The payload of a stored cancel that includes the task's descendants.
+"""Writes and reads the payload of a stored cancel of a *tree*: a task together with its descendants.
 
-A plain cancel's payload is its reason. This one is an object, which a relay of 1.8 or earlier cannot deliver as a
-reason, so it never cancels the task without its descendants.
+A plain cancel's payload is its reason, as JSON. A tree's is `{"tree": {"reason": …}}`, with an optional `scope` beside
+the reason. A relay of 1.8 or earlier fails to deliver that object as a reason. This is intended: such a relay must not
+cancel the task without its descendants.
 """
 
 import json
 
-SCOPES = ("TASK", "TREE", "TAGGED")  # Each covers more. TAGGED is a tree whose root may have become UNKNOWN.
+# What a cancel covers, from the narrowest to the widest. TAGGED comes from a cancel by tag. It is like TREE, but
+# cancels the descendants even if the root has become UNKNOWN.
+SCOPES = ("TASK", "TREE", "TAGGED")
 
 Payload = dict[str, dict[str, str | None]]
 

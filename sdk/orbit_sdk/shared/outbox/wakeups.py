@@ -15,8 +15,8 @@ from contextlib import suppress
 
 IS_SUPPORTED = sys.platform == "linux"
 GATHER_SECONDS = 0.02  # the least time between rounds without a backlog, so that a stream of entries forms batches
-STOP_CHECK_SECONDS = 0.1
-DATAGRAMS_PER_WAKE_UP = 1024  # more than a socket queues by default
+STOP_CHECK_SECONDS = 0.1  # how often a waiting relay checks whether it should stop
+DATAGRAMS_PER_WAKE_UP = 1024  # the most that `clear` discards; more than a socket queues by default
 _LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 _DEFAULT_PORTS = ("3306", "5432")
 
@@ -30,7 +30,10 @@ def wake_relay(address: bytes) -> None:
 
 
 def socket_address(*, engine: str, name: str, host: str, port: str, destination: str) -> bytes:
-    """Return the socket's name for a database and destination. The usual names of a local server give one result."""
+    """Return the socket's name for a database and destination.
+
+    The sender and the relay may spell one database differently, so local hosts and default ports count as not given.
+    """
     if "sqlite" in engine:
         name = os.path.normpath(name)
     if host in _LOCAL_HOSTS or host.startswith("/"):

@@ -1,7 +1,7 @@
 """The errors of the domain, each with a stable code.
 
 `api/responses/errors.py` maps codes to HTTP statuses, `workers_app/protocol/closing.py` to close codes.
-The SDK mirrors the tree.
+The SDK has a matching hierarchy of exceptions.
 """
 
 from collections.abc import Sequence

@@ -1,4 +1,7 @@
-"""Model fields that behave the same on every database engine: exact times, exact text, ids."""
+"""Model fields that behave the same on every database engine: exact times, exact text, ids.
+
+`connection.dialect` is added by Orbit's database backends, and knows the column types of the connection's engine.
+"""
 
 from datetime import datetime
 from typing import Any, TypeVar
@@ -64,7 +67,7 @@ class AsciiField(ExactTextField):
         return name, path, args, kwargs
 
     def get_db_prep_value(self, value: Any, connection: Any, prepared: bool = False) -> Any:
-        if prepared and isinstance(value, str):  # for a look-up, not to be stored
+        if prepared and isinstance(value, str):  # Django passes `prepared` for a look-up, and not for a save.
             value = as_ascii(value)
         return super().get_db_prep_value(value, connection, prepared)
 
@@ -103,7 +106,8 @@ class Reference(models.ForeignKey[_Set, _Get]):
     def deconstruct(self) -> Any:
         name, path, args, kwargs = super().deconstruct()
         del kwargs["on_delete"], kwargs["db_constraint"]
-        if kwargs.pop("db_index", True):  # Django leaves out its own default, which is not ours
+        # Django omits `db_index` if it is True, its own default. Here the default is False, so True must be written.
+        if kwargs.pop("db_index", True):
             kwargs["db_index"] = True
         return name, path, args, kwargs
 

@@ -6,7 +6,7 @@ import threading
 
 _ID = re.compile(r"[0-9a-f]{32}", re.ASCII)
 _lock = threading.Lock()
-_last = 0
+_last = 0  # the stamp of this process's latest id
 
 
 def is_id(text: object) -> bool:
@@ -22,7 +22,8 @@ def new_id(at_us: int) -> str:
     global _last
     stamp = at_us * 4096 // 1000  # in 4096ths of a millisecond
     with _lock:
-        # A clock that was once far ahead must not freeze the order, so restart if the time is over a second behind.
+        # A stamp that is not after the last one is raised, so that ids increase. That stops at a gap of one second:
+        # otherwise a clock that was once far ahead would put all later ids in the future.
         if 0 <= _last - stamp <= 1000 * 4096:
             stamp = _last + 1
         _last = stamp

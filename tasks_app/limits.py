@@ -2,6 +2,8 @@
 
 These limits are part of the public contract. Tunable values are settings (`orbit_project/config/configuration.py`).
 Relations between limits are asserted at the end, so a change that breaks one fails at import.
+
+AGED and STRICT are the two priority policies of a namespace. A plan is a schedule.
 """
 
 from tasks_app.shared import backoff, cron
@@ -30,9 +32,10 @@ PROGRESS_EVENTS_PER_LEASE = 6  # per attempt; two per renewal if the worker rene
 NAME_LENGTH_MAX = 128
 HORIZON_DAYS_MAX = 3_650  # how far ahead a task may be due or end
 HORIZON_MS_MAX = HORIZON_DAYS_MAX * MS_PER_DAY
-HOLD_MS_MAX = MS_PER_DAY
+HOLD_MS_MAX = MS_PER_DAY  # the longest hold that a snooze can put on a queue or a fairness key
 DEBOUNCE_WAIT_MS_MAX = MS_PER_DAY
-# The times of the placeholder that a relay submits for a task that was canceled in the outbox. No worker can meet them.
+# The times of the placeholder that a relay submits for a task that was canceled in the outbox. It expires one
+# millisecond after it becomes due, so that no worker can start it.
 PLACEHOLDER_DELAY_MS = MS_PER_DAY
 PLACEHOLDER_EXPIRES_IN_MS = PLACEHOLDER_DELAY_MS + 1
 ATTEMPT_TIMEOUT_MS_MIN = 100
@@ -83,14 +86,15 @@ CHILD_RESULTS_BYTES_MAX = 2048 * KIB  # per page of children with results; the l
 WAIT_MS_MAX = 30_000
 REASON_LENGTH_MAX = 1000
 CREDENTIAL_NAME_LENGTH_MAX = 64
-RETRY_AFTER_MS = 1_000
+RETRY_AFTER_MS = 1_000  # the default `retry_after_ms` of an error that a caller may retry
 
 # -- Queues
 NAMESPACE_QUEUES_MAX = 10_000
 QUEUE_WEIGHT_MIN, QUEUE_WEIGHT_MAX = 1, 100
 KEY_WEIGHT_MIN, KEY_WEIGHT_MAX = 1, 100  # of a fairness key
 QUEUE_KEY_EXCEPTIONS_MAX = 100_000  # fairness keys of a queue that have their own settings
-RESOURCE_WAITERS_SEARCHED_MAX = 1000  # tasks of held fairness keys that a task can pass to get a free resource key
+# A task can get a free resource key ahead of at most this many tasks whose fairness keys keep them from starting.
+RESOURCE_WAITERS_SEARCHED_MAX = 1000
 QUOTA_MAX = 2**53 - 1
 START_RATE_STARTS_MAX = 1_000_000
 START_RATE_PER_MS_MAX = 31 * MS_PER_DAY
@@ -120,13 +124,13 @@ HELLO_HANDLERS_MAX = 4096
 MESSAGE_ITEMS_MAX = 64
 SDK_NAME_LENGTH_MAX = 128
 INBOUND_FRAMES_IN_FLIGHT_MAX = 64
-UNREAD_BYTES_MAX = 256 * KIB  # Beyond this, offers wait in the server, so that the replies to renewals pass them.
-UNREAD_SECONDS_MAX = 15
-UNSENT_BYTES_MAX = 4 * KIB * KIB
-UNSENT_SECONDS_MAX = 5
+UNREAD_BYTES_MAX = 256 * KIB  # If a worker has more to read, its offers wait, so they do not delay renewals.
+UNREAD_SECONDS_MAX = 15  # how long a worker may take to read what it was sent
+UNSENT_BYTES_MAX = 4 * KIB * KIB  # that may wait in the server for one connection's socket
+UNSENT_SECONDS_MAX = 5  # how long that socket may stay blocked
 PING_SECONDS = 10
 SESSION_RESUME_SECONDS = 60
-EMPTY_ANSWERS_MAX = 128
+EMPTY_ANSWERS_MAX = 128  # waitlists for which the claim scheduler remembers that a claim found nothing
 
 # -- Calls to other systems
 NAME_LOOKUPS_MAX = 64  # concurrent lookups per process, including those whose caller has timed out
@@ -138,9 +142,10 @@ WEBHOOKS_MAX = 20  # of a namespace
 
 # -- Records
 SUCCEEDED_DAYS = 7  # the default of ORBIT_RETAIN_SUCCEEDED in a new database
-IDEMPOTENCY_DAYS = 90
+IDEMPOTENCY_DAYS = 90  # the lowest value of ORBIT_RETAIN_RECEIPTS
 
-# The level of a bucket is counted in (start x microsecond); the largest bucket must fit a signed 64-bit column.
+# A start rate is a token bucket, whose level is stored as starts multiplied by the period in microseconds. The level
+# of the largest bucket must fit a signed 64-bit column.
 assert START_RATE_STARTS_MAX * START_RATE_PER_MS_MAX * 1000 < 2**63
 assert PAYLOAD_BYTES_MAX < BODY_BYTES_MAX < BATCH_BODY_BYTES_MAX < FRAME_BYTES_MAX
 assert STEP_RESULTS_BYTES_MAX + SIGNALS_BYTES_MAX + SIGNAL_PAYLOAD_BYTES_MAX < FRAME_BYTES_MAX

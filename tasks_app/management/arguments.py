@@ -21,6 +21,7 @@ DEFAULT_ACTIONS: Final = tuple(
     action for action in Action.values if action.startswith(("tasks:", "queues:", "plans:", "operations:"))
 )
 WORKER_ACTIONS: Final = (Action.WORKERS_CONNECT.value, Action.WORKERS_CONSUME.value)
+# How a missing table shows in an error: SQLite's text, MySQL's number and text, and PostgreSQL's SQLSTATE.
 _NO_SUCH_TABLE: Final = ("no such table", "1146", "doesn't exist", "42P01")
 _UNIT_MS: Final = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}
 _PERIOD: Final = re.compile(r"(?P<count>[0-9]{1,18})?(?P<unit>ms|[smhd])")
@@ -50,6 +51,7 @@ def start_rate_or_none(text: str) -> tuple[int, int] | str:
 
 
 def seconds(text: str) -> int:
+    """Reads a positive number of seconds, small enough to be stored in microseconds."""
     return _bounded_int(text, 1, QUOTA_MAX // 1_000_000)
 
 
@@ -80,7 +82,7 @@ def path(text: str) -> Path:
 
 
 def given(options: dict[str, Any], names: Sequence[str], prefix: str = "") -> dict[str, Any]:
-    """The values of those options that are on the command line."""
+    """Returns the values of the options `names` that are on the command line, where each begins with `prefix`."""
     return {name: options[prefix + name] for name in names if options[prefix + name] is not None}
 
 

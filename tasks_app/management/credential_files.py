@@ -48,8 +48,12 @@ def write_secret_file(path: Path, make: Callable[[], str], *, undo: Callable[[],
 
 
 def write_credential_file(path: Path, issue: Callable[[], dict[str, Any]], *, actor: Actor) -> dict[str, Any]:
-    """Writes the members that `issue` returns with `write_secret_file`, and returns them."""
-    address = settings.ORBIT.http_addr  # the URL is known for a node on loopback, not for one behind a balancer
+    """Writes a credentials file with the JSON members that `issue` returns, and returns the file's members.
+
+    If the write fails, the credential is revoked. Raises CommandError.
+    """
+    # Only a loopback address is certain to be the one that clients use. Any other may be behind a load balancer.
+    address = settings.ORBIT.http_addr
     members: dict[str, Any] = {"url": f"http://{address}"} if address.is_loopback and address.port else {}
 
     def make() -> str:

@@ -15,6 +15,7 @@ def check(name: str, condition: Q) -> CheckConstraint:
 
 
 def at_least(name: str, column: str, minimum: int, *, null: bool = False) -> CheckConstraint:
+    """Requires `column` to be at least `minimum`. With `null`, the condition also names NULL as valid."""
     rule = Q(**{f"{column}__gte": minimum})
     return CheckConstraint(name=name, condition=rule | Q(**{f"{column}__isnull": True}) if null else rule)
 
@@ -39,6 +40,7 @@ def exactly_when(name: str, column: str, *, condition: Q) -> CheckConstraint:
 
 
 def only_when(name: str, column: str, *, condition: Q) -> CheckConstraint:
+    """Requires `column` to be NULL unless `condition` holds."""
     return CheckConstraint(name=name, condition=Q(**{f"{column}__isnull": True}) | condition)
 
 

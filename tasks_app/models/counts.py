@@ -43,13 +43,14 @@ class CountField(models.BigIntegerField):
     """A count that includes its parts wherever a query reads it. Writing back what was read would add them twice."""
 
     def get_col(self, alias: str | None, output_field: Any = None) -> Col:
-        if alias is None:  # A constraint sees only its own row.
+        if alias is None:  # Django is compiling a constraint, which can read only its own row.
             return super().get_col(alias, output_field)  # type: ignore[arg-type]
         return _WholeCount(alias, self, output_field)
 
     def deconstruct(self) -> Any:
         name, _, args, kwargs = super().deconstruct()
-        return name, "django.db.models.BigIntegerField", args, kwargs  # Early migrations have no table of parts.
+        # Migrations see a plain field, because early ones run before the table of parts exists.
+        return name, "django.db.models.BigIntegerField", args, kwargs
 
 
 class _WholeCount(Col):

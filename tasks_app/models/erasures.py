@@ -6,7 +6,10 @@ from tasks_app.fields import IdField, InstantField
 
 
 class Erasure(models.Model):
-    """A sensitive task that still has its payload. It is a separate table, to spare other tasks an index."""
+    """A sensitive task whose payload has yet to be erased.
+
+    It is a separate table, because an index on the task table would need an entry for every other task too.
+    """
 
     task_id = IdField(primary_key=True, db_comment="the task's ID")
     due_at = InstantField(db_comment="when to check whether the payload is still needed")

@@ -3,6 +3,9 @@
 A task stores its key as text, so a key needs no row. These rows exist only while a key has its own settings or a
 hold, has used part of its start rate, or has tasks that a worker could claim. They are written only while their queue's
 row is locked.
+
+A start rate is a token bucket: each start takes a token, and tokens return over time. A row's lane is 0 for tasks
+without a resource key, and 1 for tasks whose resource key has a free permit.
 """
 
 from django.db import models

@@ -37,7 +37,8 @@ def computed(sql: str, *, output_field: Field[Any, Any], db_comment: str) -> Gen
     )
 
 
-# Under AGED, tier is 0, so each priority level moves a task 30 s ahead. Under STRICT, tier cancels out the priority.
+# Tasks are claimed in the order of `tier` and then of this time. Under the policy AGED, `tier` is 0, so each priority
+# level moves a task 30 s ahead. Under STRICT, `tier` is the negated priority, so the sum is 0 and nothing moves.
 DISPATCH_AT = f"available_at - (priority + tier) * {AGED_STEP_SECONDS * 1_000_000}"
 
 # When maintenance must next process the row. One narrow index then finds all due work.
@@ -52,7 +53,8 @@ WAKE_AT = (
     " END"
 )
 
-# Marks UNKNOWN tasks and dead letters. NULL for all other tasks, so that the index stays small.
+# Marks the tasks that need an operator: UNKNOWN ones, and dead letters (failed, and neither replayed nor dismissed).
+# NULL for all other tasks, so that the index stays small.
 ATTENTION = (
     "CASE WHEN state = 'UNKNOWN' THEN 'UNKNOWN'"
     " WHEN state = 'FAILED' AND replayed_as IS NULL AND dismissed_at IS NULL THEN 'DEAD' END"

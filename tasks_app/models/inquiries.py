@@ -1,4 +1,9 @@
-"""The model of inquiries, in which Orbit asks a worker to find out whether an UNKNOWN task took effect."""
+"""The model of inquiries, in which Orbit asks a worker to find out whether an UNKNOWN task took effect.
+
+An inquiry's kind says what it is about: ATOMIC for an atomic task, whose completion record has the answer, and TASK or
+STEP for a task or step with a reconcile function. RESTORED is for a task that may have run before a restore. The answer
+NOT_DONE means that the attempt had no effect.
+"""
 
 from datetime import datetime, timedelta
 
@@ -56,4 +61,5 @@ class Inquiry(models.Model):
         """Returns the earliest time at which a reconcile call can begin for its answer NOT_DONE to be trusted."""
         if self.kind == InquiryKind.ATOMIC:
             return self.opened_at  # The worker that answers prevents the old attempts from committing.
+        # Before this time, the attempt may still be running, or an external call that it made may still arrive.
         return max(self.heard_at + timedelta(milliseconds=self.after_ms), self.runs_until)

@@ -1,4 +1,4 @@
-"""The model of Orbit nodes: server processes that share a database."""
+"""Models of Orbit's nodes (the server processes that share a database), and of two single rows that they share."""
 
 from django.db import models
 

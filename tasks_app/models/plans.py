@@ -1,4 +1,7 @@
-"""Models of plans: schedules, their versions and firings."""
+"""Models of plans: schedules, their versions and firings.
+
+A firing is one scheduled run. A source is a program that declares plans in its code, and whose workers sync them.
+"""
 
 from django.db import models
 from django.db.models import F, Q
@@ -9,8 +12,8 @@ from tasks_app.models.tenancy import Namespace
 
 
 class FiringStatus(models.TextChoices):
-    ACCEPTED = "ACCEPTED", "Accepted"
-    REFUSED = "REFUSED", "Refused"
+    ACCEPTED = "ACCEPTED", "Accepted"  # A task was submitted.
+    REFUSED = "REFUSED", "Refused"  # The submission failed, and the firing has the error.
     SKIPPED = "SKIPPED", "Skipped"
     MISSED = "MISSED", "Missed"
 

@@ -142,7 +142,10 @@ class AuditPosition(models.Model):
 
 
 class ShortHistory(models.Model):
-    """At most one row: the state of `ORBIT_RETAIN_SUCCEEDED`. A new database has none until a task is deleted."""
+    """At most one row: the state of `ORBIT_RETAIN_SUCCEEDED`, the shorter retention period of succeeded tasks.
+
+    A new database has no row until a task is deleted under that period.
+    """
 
     history_id = models.SmallIntegerField(primary_key=True, db_comment="always 1")
     needs_setting = models.BooleanField(

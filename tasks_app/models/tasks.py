@@ -2,6 +2,10 @@
 
 An `InstantField` is a `datetime` in Python, and microseconds since the epoch in the database. A `Reference` is a
 foreign key without a database constraint. AGED and STRICT are the two policies by which a namespace orders its tasks.
+
+A lane says whether a task can be claimed: OPEN (it needs no resource key) and KEYED (its key has a free permit) can be,
+while HELD (its key has none), YIELDED and BACK_OFF (it waits for a retry) cannot. A dead letter is a failed task that
+was neither replayed nor dismissed. A step is open if it has begun and its outcome is not recorded.
 """
 
 from django.db import models
@@ -16,7 +20,7 @@ from tasks_app.states import FINAL_STATES, LEASED, AttemptState, Lane, RetryMode
 
 _STORED_RETRY_MODES = {mode.value: mode.label for mode in (RetryMode.NEVER, RetryMode.SAFE)}
 
-_LEASED = Q(state__in=sorted(LEASED))
+_LEASED = Q(state__in=sorted(LEASED))  # RESERVED or RUNNING
 _ENDED = Q(state__in=sorted(FINAL_STATES))
 _CLAIM_ORDER = ("tier", "dispatch_at", "available_at", "task_id")  # The order in which tasks are claimed.
 

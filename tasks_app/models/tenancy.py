@@ -1,4 +1,9 @@
-"""Models of applications, namespaces, queues and credentials."""
+"""Models of applications, namespaces, queues and credentials.
+
+AGED and STRICT are the two policies by which a namespace orders its tasks. A start rate is a token bucket, and
+`bucket_is_whole` requires both of its numbers or neither. Reading a `CountField` adds its count parts to the column. A
+`Reference` is a foreign key without a database constraint.
+"""
 
 from datetime import UTC, datetime
 from typing import Any

@@ -11,13 +11,15 @@ from tasks_app.shared.driver_errors import code_of
 WITHHELD: Final = "the message may quote data, so it is not logged"
 
 _DRIVERS: Final = ("psycopg", "MySQLdb", "sqlite3")
+# The beginnings of the codes whose messages may be logged: PostgreSQL's SQLSTATEs, and SQLite's error names.
 _SAFE_PREFIXES: Final = (
     *("08", "28", "3D"),  # connection, login, unknown database
     *("25", "40", "55"),  # read-only, conflicts, locks
     *("53", "54", "57", "58", "XX001", "XX002"),  # resources, limits, shutdown, I/O, corruption
     *("3F", "42501", "42703", "42P01"),  # unknown schema, privileges, unknown column or table
-    "SQLITE_",  # Its values are never part of a statement.
+    "SQLITE_",  # SQLite binds values separately, so a quoted statement contains none.
 )
+# The error numbers of MySQL and MariaDB whose messages may be logged.
 _SAFE_NUMBERS: Final = frozenset(
     {
         *range(2000, 2100),  # the client library
@@ -64,12 +66,14 @@ def _with_causes(error: BaseException) -> list[BaseException]:
 def _safe_part(error: BaseException) -> str:
     """Returns what may be logged of a driver's error: its message, or a note that the message is withheld."""
     code, diagnostics = code_of(error), getattr(error, "diag", None)
-    if not code:  # The driver itself failed. Only SQLite's reports a value that it cannot decode as operational.
+    # An error without a code comes from the driver itself, and is safe if it is about the connection. SQLite's driver
+    # is excluded, because it also raises OperationalError for a value that it cannot decode, and quotes the value.
+    if not code:
         class_names = {base.__name__ for base in type(error).__mro__}
         is_about_connection = "OperationalError" in class_names or "InterfaceError" in class_names
         return str(error).strip() if is_about_connection and type(error).__module__ != "sqlite3" else WITHHELD
     if code in _SAFE_NUMBERS or (isinstance(code, str) and code.startswith(_SAFE_PREFIXES)):
-        return str(error if diagnostics is None else diagnostics.message_primary)  # The other parts quote data.
+        return str(error if diagnostics is None else diagnostics.message_primary)  # PostgreSQL's details quote data.
     constraint = getattr(diagnostics, "constraint_name", None)
     of_constraint = f" of {constraint}" if constraint else ""
     return f"error {code}{of_constraint}: {WITHHELD}"

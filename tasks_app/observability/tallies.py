@@ -11,7 +11,7 @@ from tasks_app.instants import US_PER_MS, US_PER_SECOND, process_now_us
 from tasks_app.states import EventType
 
 MINUTE_US: Final = 60 * US_PER_SECOND
-KEYS_MAX: Final = 50_000  # reached only if they are not being stored; new keys are then dropped
+KEYS_MAX: Final = 50_000  # reached only if the counts are not being stored; new keys are then dropped
 COUNTED: Final = (
     EventType.ACCEPTED, EventType.STARTED, EventType.SUCCEEDED, EventType.FAILED, EventType.RETRY_SCHEDULED,
 )  # fmt: skip
@@ -20,7 +20,9 @@ RUN_BUCKETS_MS: Final = (
     5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000,
     60_000, 150_000, 300_000, 600_000, 1_500_000, 3_600_000, 10_800_000,
 )  # fmt: skip
-# Each histogram ends with an overflow bucket.
+# The counters of a key are one list: an entry per event in `COUNTED`, the histogram of waits, an entry for UNKNOWN,
+# and the histogram of run times. Each histogram has an extra bucket for longer times. `THROUGHPUT_COUNTERS` is the
+# length of the first two parts, and so also the index of UNKNOWN.
 THROUGHPUT_COUNTERS: Final = len(COUNTED) + len(WAIT_BUCKETS_MS) + 1
 _FIRST_RUN_BUCKET: Final = THROUGHPUT_COUNTERS + 1
 COUNTERS_PER_KEY: Final = _FIRST_RUN_BUCKET + len(RUN_BUCKETS_MS) + 1

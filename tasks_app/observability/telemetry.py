@@ -62,7 +62,10 @@ OUTBOX_ENTRIES = Counter("orbit_outbox_entries_total", "Attempts to send outbox 
 
 
 def should_log(*failure: str) -> bool:
-    """Whether to log this failure now. An outage may last for hours, so each is logged twice a minute at most."""
+    """Returns whether to log the failure that these strings identify, and if so, records it as logged.
+
+    An outage may last for hours, so each failure is logged twice a minute at most.
+    """
     now = time.monotonic()
     with _lock:
         logged_at = _logged_at.get(failure)
@@ -156,7 +159,7 @@ def plan_fired(statuses: Mapping[str, int]) -> None:
 
 
 def counters_drifted(object_id: str, *, unfinished: int, running: int) -> None:
-    """Logs that the counters of a queue or an application are wrong. One server calls it, once."""
+    """Logs that the counters of a queue or an application are wrong. One server calls it, once per drift."""
     extra = {"id": object_id, "unfinished_off_by": unfinished, "running_off_by": running}
     logger.warning("counters are wrong: run manage.py orbit_check --repair", extra=extra)
 
@@ -184,7 +187,7 @@ def lateness_ended() -> None:
 
 
 def starvation(*, began: bool, **extra: Any) -> None:
-    """Logs that a priority has begun or ceased to starve. One server calls it, once.
+    """Logs that a priority has begun or ceased to starve. Only the server that notices the change calls it.
 
     A priority starves while its oldest due task has waited longer than `ORBIT_STARVATION_ALERT_MS`. When that ends,
     `oldest_seconds` is what was last seen.

@@ -24,7 +24,7 @@ from tasks_app.release import VERSION
 USER_AGENT: Final = f"orbit/{VERSION}"
 RETRY_AFTER_SECONDS_MAX: Final = 3600
 
-_ssl_context = cache(ssl.create_default_context)
+_ssl_context = cache(ssl.create_default_context)  # created on first use, and then shared
 
 
 class CallFault(StrEnum):
@@ -107,6 +107,7 @@ def call_once(
     except httpcore2.ProtocolError:
         # A connection that closes in the middle of the response is reported as a protocol error too.
         fault = CallFault.CONNECTION_BROKEN if backend.ended else CallFault.NOT_HTTP
+    # A timeout before the first write means that the peer has received nothing.
     if fault is CallFault.TIMED_OUT and not backend.connected:
         fault = CallFault.NOT_CONNECTED
     elapsed_ms = round((time.monotonic() - started) * 1000)

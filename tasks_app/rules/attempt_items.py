@@ -15,7 +15,7 @@ from tasks_app.errors import OrbitError
 from tasks_app.rules.endings import Report
 from tasks_app.states import InquiryKind, Policy, TaskState
 
-UNKNOWN_TASK: Final = ""  # no task has this id
+UNKNOWN_TASK: Final = ""  # a `task_id` that the connection has not filled in, or does not know
 NO_TOKEN: Final = 0  # stands for an attempt id or fencing token that Orbit cannot have issued
 
 
@@ -23,18 +23,18 @@ class Answer(Enum):
     """The status of one item, as named in the worker protocol."""
 
     STARTED = "STARTED"
-    LEASE_LOST = "LEASE_LOST"  # expired, taken or yielded
+    LEASE_LOST = "LEASE_LOST"  # to a start: the reservation has expired, or was taken or yielded
     CANCELED = "CANCELED"
     EXPIRED = "EXPIRED"
     QUEUE_PAUSED = "QUEUE_PAUSED"
     LIMITED = "LIMITED"  # a permit or budget was exhausted since the claim; the reservation is released
     RENEWED = "RENEWED"
-    RECORDED = "RECORDED"
-    COMMITTED = "COMMITTED"
-    ALREADY = "ALREADY"
-    INVALID = "INVALID"
+    RECORDED = "RECORDED"  # The step, or an answer that did not settle an inquiry, is stored.
+    COMMITTED = "COMMITTED"  # The outcome is stored.
+    ALREADY = "ALREADY"  # The same step or outcome was stored earlier.
+    INVALID = "INVALID"  # The item is malformed or not allowed. `Result.message` says why.
     RELEASED = "RELEASED"
-    LOST = "LOST"
+    LOST = "LOST"  # to any other item: the worker no longer owns the attempt
     LOCKED = "LOCKED"  # Another transaction has locked the task. The server retries, and never sends this answer.
 
 
@@ -50,7 +50,8 @@ class AttemptRef:
     attempt_id: str
     fencing_token: int
     namespace_id: str
-    unsent: bool = False  # its claim started it, but it never ran: the offer was not sent, or the worker says so
+    # True if the claim has started the attempt, but its code never ran: the offer was not sent, or the worker says so.
+    unsent: bool = False
     queue_scope: frozenset[str] | None = None  # of the connection's credential; None: every queue
 
 
@@ -70,7 +71,8 @@ class Claimant:
 class Declaration(NamedTuple):
     """How a worker can find out whether an interrupted attempt of a handler took effect."""
 
-    is_atomic: bool = False
+    is_atomic: bool = False  # The handler commits a completion record together with its work.
+    # Set if the handler has a reconcile function: how long the attempt's external calls may take to arrive.
     reconcile_after_ms: int | None = None
 
     @property
@@ -212,7 +214,9 @@ class FinishItem(Item):
     next: AttemptRef | None = None  # a reservation that takes over the slot
     starter: Starter | None = None  # the session that starts `next`; None if it is not to start in this transaction
     connection_id: str = ""  # the connection that has a free slot afterwards
-    retry_requested: bool = False  # not in the digest: a worker omits it if it resends the report to an old server
+    # The task asked for a retry, which the mode ON_REQUEST requires. This is not in the digest, because a worker omits
+    # it if it resends the report to an old server.
+    retry_requested: bool = False
     successor_queue_id: str = ""  # where the next task of its sequence probably waits
     postponed: bool = False  # The worker has imposed the wait, so the task is still due.
     snooze: Snooze | None = None
@@ -229,7 +233,8 @@ class FinishItem(Item):
     def digest(self) -> bytes:
         """Returns a hash that identifies a repeat of this report. It is stored, so its content must not change."""
         error: tuple[str | None, ...] = (None, None, None)
-        if self.error is not None and self.wait is None:  # An older server gets the same wait without its error.
+        # A worker resends a wait to an older server without its error, so the error of a wait must not count.
+        if self.error is not None and self.wait is None:
             error = (self.error.code, self.error.message, self.error.details)
         content: list[object] = [f"finish {self.outcome}", self.result, *error, self.retryable, self.retry_after_ms]
         if self.wait is not None:

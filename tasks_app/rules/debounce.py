@@ -26,8 +26,8 @@ class OpenGroup(NamedTuple):
     """A debounce group whose newest task has never started, so that the next submit replaces it."""
 
     task_id: str
-    began_at: int
-    due_at: int
+    began_at: int  # when the group's first task was accepted
+    due_at: int  # when its newest task is due
 
 
 def due_at(debounce: Debounce, now_us: int, group: OpenGroup | None) -> int:
@@ -36,8 +36,9 @@ def due_at(debounce: Debounce, now_us: int, group: OpenGroup | None) -> int:
     if group is None or debounce.max_wait_ms is None:
         return after_wait
     latest = group.began_at + debounce.max_wait_ms * US_PER_MS
-    # An overdue group keeps its place in the queue. Otherwise steady submits would keep it behind a backlog forever.
-    # A shorter `max_wait_ms` cannot move it ahead of that place.
+    # `latest` may be in the past, and is not raised to the present: an overdue group keeps its place in the queue.
+    # Otherwise steady submits would keep it behind a backlog forever. `earliest` prevents a call with a shorter
+    # `max_wait_ms` from moving the group ahead of the place that it had.
     earliest = min(now_us, group.due_at)
     return max(earliest, min(after_wait, latest))
 
@@ -55,5 +56,6 @@ def check_debounce(debounce: Debounce, faults: Faults) -> None:
     if reason := printable_fault(debounce.key, length_max=limits.NAME_LENGTH_MAX):
         faults.add("key", reason)
     faults.range("wait_ms", debounce.wait_ms, 1, limits.DEBOUNCE_WAIT_MS_MAX)
+    # `wait_ms` is the lower bound of `max_wait_ms`, so that one is checked only if `wait_ms` is not too large.
     if debounce.wait_ms <= limits.DEBOUNCE_WAIT_MS_MAX:
         faults.range("max_wait_ms", debounce.max_wait_ms, max(debounce.wait_ms, 1), limits.HORIZON_MS_MAX)

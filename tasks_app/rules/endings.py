@@ -6,6 +6,8 @@ jitter are arguments. `domain/tasks/attempts/finishing.py` applies the result.
 A *loss* is an attempt that ended without an outcome, such as by a crash. An *open step* has begun but not ended, so
 nobody knows whether it took effect. An *atomic* task commits a *completion record* together with its work, which shows
 later whether it did. An *inquiry* asks a worker to find that out, from the record or with a *reconcile function*.
+
+The retry mode SAFE allows any retry, ON_REQUEST only one that the task asks for, and NEVER none.
 """
 
 from dataclasses import dataclass, replace
@@ -14,6 +16,7 @@ from enum import Enum, StrEnum
 from tasks_app.rules.retries import RetryPolicy, retry_at
 from tasks_app.states import AttemptState, EventType, RetryMode, TaskState
 
+# Error codes.
 WORKER_LOST = "WORKER_LOST"
 ATTEMPT_TIMEOUT = "ATTEMPT_TIMEOUT"
 STEP_UNKNOWN = "STEP_UNKNOWN"
@@ -62,9 +65,9 @@ class Running:
 class Ending:
     """The task's next state and what goes with it.
 
-    `invalid` is a report that the row does not allow: nothing changes and the attempt continues. `retry_at`
-    (microseconds) is set exactly for a retry. `error_code` is Orbit's own reason; None leaves the worker's error as it
-    was reported.
+    `invalid` means that the report is not allowed in the task's situation: nothing changes and the attempt continues.
+    `retry_at` (microseconds) is set exactly for a retry. `error_code` is Orbit's own reason; None leaves the worker's
+    error as it was reported. `losses` is the task's new total.
     """
 
     state: TaskState
@@ -105,7 +108,7 @@ def ending_of(
     reason = stop_reason(running, now_us)
     if running.is_atomic and report in (Report.UNKNOWN, Report.LEASE_ENDED):
         # An atomic task is safe to repeat, because the next attempt finds the completion record if the work was done.
-        # If there is no next attempt, `Ledger.move` opens an inquiry.
+        # If no attempt follows, the ledger opens an inquiry when it applies this ending.
         ending = _lease_ended(running, reason, now_us, max_losses, random_unit)
         return replace(ending, attempt_state=AttemptState.UNKNOWN) if report is Report.UNKNOWN else ending
     if report is Report.UNKNOWN:
@@ -170,7 +173,8 @@ def _canceled(running: Running, reason: StopReason, now_us: int, random_unit: fl
         return _end(TaskState.CANCELED, AttemptState.CANCELED, running.losses)
     if reason is StopReason.DEADLINE:
         return _end(TaskState.EXPIRED, AttemptState.CANCELED, running.losses)
-    at = _next_attempt_at(running, now_us, random_unit, None)
+    # The attempt was stopped at its timeout.
+    at = _next_attempt_at(running, now_us, random_unit, retry_after_ms=None)
     if at is not None:
         return _retry(running, at, now_us, AttemptState.CANCELED, running.losses, error_code=ATTEMPT_TIMEOUT)
     return _end(TaskState.FAILED, AttemptState.CANCELED, running.losses, error_code=ATTEMPT_TIMEOUT)
@@ -193,7 +197,7 @@ def _lease_ended(running: Running, reason: StopReason, now_us: int, max_losses: 
     if is_orderly:  # Nothing has failed, so the retry needs no backoff.
         at = _next_attempt_at(running, now_us, random_unit, retry_after_ms=0)
     elif losses < max_losses:
-        at = _next_attempt_at(running, now_us, random_unit, None)
+        at = _next_attempt_at(running, now_us, random_unit, retry_after_ms=None)
     if at is not None:
         return _retry(running, at, now_us, AttemptState.LOST, losses, error_code=code)
     return _end(TaskState.FAILED, AttemptState.LOST, losses, error_code=code)
@@ -233,4 +237,5 @@ def _retry(
 
 
 def _end(state: TaskState, attempt_state: AttemptState, losses: int, *, error_code: str | None = None) -> Ending:
+    """Returns an ending without a retry. Its event has the name of the new state."""
     return Ending(state, attempt_state, EventType(state.value), losses, error_code=error_code)

@@ -1,6 +1,10 @@
 """The values of inquiries that pass between the protocol and the domain, and the schedule for asking again.
 
 An *inquiry* asks a worker to find out whether an interrupted attempt or step took effect.
+
+Its kind is ATOMIC if a completion record has the answer, TASK or STEP if the reconcile function of a task or a step has
+it, and RESTORED if the task may have run before a restore. A `Declaration` says whether a worker's handler is atomic or
+has a reconcile function.
 """
 
 from collections.abc import Mapping
@@ -41,6 +45,7 @@ class Respondent:
             return False
         if kind == InquiryKind.RESTORED:
             return declared.kind is not None
+        # A step names its own reconcile function, so any worker with the handler can be asked about it.
         return kind in (InquiryKind.STEP, declared.kind)
 
 

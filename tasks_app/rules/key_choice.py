@@ -8,8 +8,8 @@ Each slot goes to the key that ranks first among those with a task of the most u
    never set behind the clock, so an idle key saves no credit.
 3. The key that has had its turn the longest.
 
-A *tier* is the tasks of one priority in a STRICT namespace; an AGED one has a single tier. `choose` applies the rule,
-and `demand` tells a claim how many tasks to read for it.
+A *tier* is the tasks of one priority in a STRICT namespace; an AGED one has a single tier. A task is *urgent* if its
+tier is below 0. `choose` applies the rule, and `demand` tells a claim how many tasks to read for it.
 """
 
 import heapq
@@ -65,10 +65,11 @@ def choose(
     while heap and len(chosen) < limit:
         tier, _, contender = heapq.heappop(heap)
         task = waiting[contender.key].popleft()
-        # Urgent tasks come first, so all tasks chosen before an urgent one are urgent too.
+        # Urgent tasks come first, so at an urgent task, `len(chosen)` is the number of urgent ones chosen so far.
         if tier >= 0 or len(chosen) < urgent_limit:
             chosen.append((contender.key, task))
             clock, turn = take_turn(clock, contender.turn, contender.weight)
+            # `turn_at` only breaks ties, so any value that is later than all others will do.
             contender = _served(contender, turn, turn_at=latest_turn_at + len(chosen))
         if waiting[contender.key] and contender.allowance != 0:
             heapq.heappush(heap, (waiting[contender.key][0].tier, _rank(contender), contender))
@@ -156,7 +157,7 @@ class RoundRobin:
                 if clock is None:
                     clock = max(self.clock, position.turn)
                 _, turn = take_turn(clock, position.turn, position.weight)
-                self.positions[key] = Position(turn, now_us + number, position.weight)
+                self.positions[key] = Position(turn, now_us + number, position.weight)  # `number` keeps the order.
             self.clock = max(self.clock, clock or 0)
 
 
@@ -201,7 +202,10 @@ def _served(contender: Contender, turn: int, *, turn_at: int) -> Contender:
 
 
 def _most_tasks(contender: Contender, rivals: Sequence[_Rank], room: int, *, is_rival: bool) -> int:
-    """Counts the key's tasks that fit into `room` slots if each rival takes one slot as soon as it ranks first."""
+    """Counts the key's tasks that fit into `room` slots if each rival takes one slot as soon as it ranks first.
+
+    `rivals` has the sorted ranks of the competing keys. `is_rival` says whether this key's own rank is among them.
+    """
     count, rank = 0, _rank(contender)
     ahead = bisect_left(rivals, rank)
     while count + ahead < room and count != contender.allowance:

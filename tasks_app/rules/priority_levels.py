@@ -3,6 +3,8 @@
 The SDK maps a Django priority (-100 to 100) to one of Orbit's *levels*, and the mapping depends on the namespace's
 policy and the SDK's release. A parent that runs again may therefore submit the same child with another level.
 `submission/duplicates.py` tries these levels, so that it still recognizes the repeat.
+
+The policy STRICT has the levels -9 to 9, and AGED has 0 to 9.
 """
 
 from bisect import bisect_right
@@ -21,7 +23,8 @@ _LEVEL_STARTS: Final = (1, 2, 5, 10, 20, 30, 50, 75, 95)  # the lowest Django pr
 def earlier_levels(child: SubmitRequest, policy: Policy) -> set[int]:
     """Returns the levels with which the parent may have published this child before the policy changed."""
     levels: set[int] = set()
-    if policy is Policy.AGED:  # It refuses negative levels, so a parent that used one had to replace it.
+    # AGED refuses negative levels, so a parent that used one under STRICT now has to send another.
+    if policy is Policy.AGED:
         levels.update(range(STRICT_PRIORITY_MIN, AGED_PRIORITY_MIN))
     priority = _django_priority(child.payload)
     if priority and child.priority in possible_levels(priority):  # With 0, a child inherits its parent's level.
@@ -33,6 +36,7 @@ def possible_levels(priority: int) -> list[int]:
     """Returns every level that the SDK can have chosen for a Django priority. See the SDK's `priorities.py`."""
     linear = round(priority * 9 / 100)  # the mapping of earlier releases
     level = bisect_right(_LEVEL_STARTS, abs(priority))
+    # The next three are the levels that the SDK chooses under STRICT, if it does not know the policy, and under AGED.
     strict = level if priority >= 0 else -level
     unknown_policy = max(level, 2) if priority > 0 else 0
     aged = 1 if priority == 0 else unknown_policy

@@ -9,8 +9,8 @@ import re
 from typing import Final
 
 RESTORED: Final = "RESTORED"  # the error code of a task that is UNKNOWN for this reason
-_RAISED_TOKEN_MIN: Final = 10**15
-RAISED_TOKEN: Final = re.compile(r"[1-9][0-9]{15}")
+_RAISED_TOKEN_MIN: Final = 10**15  # Any time since 2001, in microseconds, is at least this.
+RAISED_TOKEN: Final = re.compile(r"[1-9][0-9]{15}")  # a raised token as text: 16 digits
 
 
 def may_have_run(fencing_token: int) -> bool:

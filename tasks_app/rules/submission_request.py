@@ -5,6 +5,9 @@ Validation has three stages:
 - Values (`semantic_fault`): ranges, lengths, characters, enums and cross-field rules. An error rejects one item.
 - Time (`time_fault`): rules that depend on the current time. They are checked only for a new idempotency key, so that a
   repeated request gets its first answer however late it arrives.
+
+A `Faults` object collects invalid values, and its `refusal()` returns one error for all of them, or None. AGED and
+STRICT are the two priority policies of a namespace.
 """
 
 import hashlib
@@ -49,6 +52,7 @@ OPTIONAL: Final = (
     "sequence_key",
     "sequence_on_failure",
 )
+# The values of `sequence_on_failure`: whether a sequence stops or goes on after this task has failed.
 HALT: Final = "halt"
 CONTINUE: Final = "continue"
 _RETRY_OPTIONAL: Final = ("max_attempts", "initial_backoff_ms", "max_backoff_ms", "multiplier")
@@ -82,7 +86,7 @@ class SubmitRequest:
     fairness_key: str | None = None
     debounce: Debounce | None = None
     unique_key: str | None = None
-    restore_token: str | None = None  # not in the digest
+    restore_token: str | None = None  # a fencing token that a recovery has raised; not in the digest
     sensitive: bool | None = None
     tags: tuple[str, ...] = ()  # not in the digest
     sequence_key: str | None = None
@@ -216,6 +220,7 @@ def resolve_times(
         available_at = max(request.available_at, now_us)
     if request.debounce is not None:
         outbox_ms = (now_us - called_at) // US_PER_MS
+        # The time in the outbox counts toward the debounce wait, although a late call still waits briefly.
         wait_ms = remaining_wait_ms(request.debounce.wait_ms, outbox_ms=outbox_ms, expires_in_ms=request.expires_in_ms)
         available_at = due_at(replace(request.debounce, wait_ms=wait_ms), now_us, group)
     deadline_at = None if request.expires_in_ms is None else called_at + request.expires_in_ms * US_PER_MS
@@ -262,7 +267,8 @@ def _normalized(request: SubmitRequest, policy: Policy) -> dict[str, object]:
     """Returns the members that digests cover, in a form that is equal for equivalent requests."""
     payload_digest = request.payload_digest or hashlib.sha256(canonical(parse_document(request.payload))).digest()
     retry, priority = request.retry, request.priority
-    # An omitted priority means 0 only in this case. Otherwise it is that of the queue, the namespace or the parent.
+    # An omitted priority equals 0 only under AGED and without a parent. Otherwise it is inherited from the queue, the
+    # namespace or the parent.
     if policy == Policy.AGED and request.parent_task_id is None:
         priority = priority or 0
     normalized: dict[str, object] = {
@@ -280,7 +286,7 @@ def _normalized(request: SubmitRequest, policy: Policy) -> dict[str, object]:
         "resource_key": request.resource_key,
         "parent_task_id": request.parent_task_id,
     }
-    # Later fields count only when they are set, so that stored digests still match.
+    # The following fields were added in later releases. They count only when set, so that older digests still match.
     if request.fairness_key is not None:
         normalized["fairness_key"] = request.fairness_key
     if request.debounce is not None:
@@ -339,6 +345,7 @@ def _read_retry(fields: Fields | None) -> RetryPolicy:
         if number is not None:
             given[name] = number
     full = NEVER if mode == RetryMode.NEVER else RetryPolicy.safe(**given)
+    # Under NEVER, a given `max_attempts` is kept, so that `_check_retry` can refuse any value but 1.
     attempts = given.get("max_attempts", full.max_attempts)
     return RetryPolicy(mode, attempts, full.initial_backoff_ms, full.max_backoff_ms, full.multiplier, fields.names())
 

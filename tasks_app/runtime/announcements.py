@@ -46,7 +46,7 @@ class Announcer:
     def sending_with(self, send: Callable[[], None]) -> Iterator[None]:
         """Sends the notifications with `send` during the block.
 
-        A server leaves the statement to its listener, so that no request waits for it.
+        A server passes a function that leaves the sending to its listener, so that no request waits for the database.
         """
         before, self._send = self._send, send
         try:
@@ -56,7 +56,7 @@ class Announcer:
 
 
 def _send_on_own_connection() -> None:
-    if (channel := backend_of(connections[DATABASE]).channel) is not None:
+    if (channel := backend_of(connections[DATABASE]).channel) is not None:  # None: the engine has no notifications
         try:
             channel.notify("")
         except Error as error:  # The commit has happened, and a poll finds its events.

@@ -39,7 +39,8 @@ class FailureBackoff(Generic[T]):
         now = time.monotonic()
         known = list(self._failures.items())
         for item_id, (_, until) in known:
-            if until + PAUSE_SECONDS_MAX < now:  # it has not come up again, so another node has processed it
+            # An item that has not been retried long after its pause was processed by another server, so it is dropped.
+            if until + PAUSE_SECONDS_MAX < now:
                 self.succeeded(item_id)
         return {item_id for item_id, (_, until) in known if until > now}
 
@@ -52,7 +53,7 @@ class FailureBackoff(Generic[T]):
         if not may_be_caused_by_a_row(error) or len(self._failures) >= KEPT_MAX:
             raise error
         count = self._failures.get(item_id, (0, 0.0))[0] + 1
-        pause = min(PAUSE_SECONDS_MAX, 2.0 ** min(count, _DOUBLINGS_MAX) - 2)
+        pause = min(PAUSE_SECONDS_MAX, 2.0 ** min(count, _DOUBLINGS_MAX) - 2)  # 0, 2, 6, 14, … seconds
         self._failures[item_id] = (count, time.monotonic() + pause)
         telemetry.due_change_failed(self._kind, error, failures=count, pause_seconds=pause, **names)
 

@@ -21,8 +21,8 @@ NOT_MIGRATED: Final = "the database is not migrated yet: run manage.py migrate"
 
 
 class _Schema(Enum):
-    UNKNOWN = auto()
-    MISSING = auto()
+    UNKNOWN = auto()  # not checked yet
+    MISSING = auto()  # The database was empty, and `migrate` has not finished.
     PRESENT = auto()
 
 
@@ -30,7 +30,7 @@ class FirstStart:
     """Tracks the first migration. It has no lock, because a race between threads only repeats a check."""
 
     def __init__(self) -> None:
-        self._schema = _Schema.PRESENT
+        self._schema = _Schema.PRESENT  # assumed, unless `watch` is called
         self._checked_at = -math.inf
 
     def watch(self) -> None:

@@ -1,6 +1,6 @@
 """Notifies other parts of this process of commits. Hints only reduce latency; correctness never depends on them.
 
-Hints wake the claim dispatcher and long polls. A lost hint causes a delay of at most one scan cycle.
+Hints wake the claim scheduler and long polls. A lost hint only delays them until their next periodic read.
 """
 
 import logging
@@ -25,6 +25,8 @@ class HintKind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Hint:
+    """What a commit has changed. Only the fields that apply to its kind are set."""
+
     kind: HintKind
     application_id: str = ""
     namespace_id: str = ""
@@ -35,7 +37,7 @@ class Hint:
     handler_ref: int = 0
     priority: int | None = None  # WORK_ADDED: of the task, where it is known
     detail: str = ""
-    resource_key: bool = True  # PERMIT_FREED: perhaps the permit of a resource key too
+    resource_key: bool = True  # PERMIT_FREED: whether a resource key may have been freed too
 
 
 Listener = Callable[[Hint], None]

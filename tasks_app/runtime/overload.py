@@ -1,6 +1,8 @@
 """Defines the state of overload that a node's throttle shares with the code below it.
 
 docs/server/isolation.md says what tenants notice.
+
+The throttle slows down the callers that use more than their share of an overloaded server's processor time.
 """
 
 from collections import deque
@@ -32,5 +34,5 @@ class Load:
     flooding: frozenset[Hashable] = frozenset()  # sending more than can be queued; they get only minimal service
 
 
-# The default outside a node, as in management commands. Never pass it to a throttle.
+# The default outside a server, as in management commands. It is shared, so never pass it to a throttle, which writes.
 UNLOADED: Final = Load()

@@ -3,6 +3,8 @@
 The wait follows how long recent transactions took, which tells a blocked transaction from a slow one. A second
 transaction beside a slow one only competes with it for the processor and the queue's row, and makes both batches
 smaller. Beside a blocked one, it lets unrelated work go on.
+
+A group commit is one transaction that does the work of several requests.
 """
 
 from typing import Final

@@ -1,6 +1,8 @@
 """Periodic work: calls a function repeatedly, in a thread and with a database connection of its own.
 
 A failing loop logs once, retries with a growing pause, and logs when it recovers, so an outage is one line in the log.
+
+A batch is one call of the function. A run is the batches that follow each other until no work is left.
 """
 
 import itertools
@@ -56,7 +58,7 @@ class Loop:
         self._last_work = (last_work or work) if runs_at_stop else None
         self._wake = wake or threading.Event()
         self._idle_until = 0.0
-        self._has_skipped = False
+        self._has_skipped = False  # whether the latest run was skipped, because the loop is idle
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"orbit-{name}", daemon=True)
         telemetry.LOOP_ERRORS.labels(loop=name)  # exports the series before its first failure
@@ -90,7 +92,9 @@ class Loop:
 
     def _run(self) -> None:
         failures = 0
-        may_skip = False  # The first run may set something up, and the run after a failure logs the recovery.
+        # Even an idle loop does its first run, which may set something up, and the run after a failure, which logs the
+        # recovery.
+        may_skip = False
         while True:
             pause = _pause(self.seconds, failures)
             if self._has_skipped:
@@ -102,6 +106,7 @@ class Loop:
                 break
             is_idle = time.monotonic() < self._idle_until
             self._has_skipped = may_skip and is_idle and not is_woken
+            # `holds_work` is true while a database that was empty waits for its first `migrate`.
             if not self._has_skipped and not first_start.holds_work():
                 failures = self._run_batches(failures)
                 may_skip = not failures
@@ -120,11 +125,11 @@ class Loop:
             batches = itertools.count() if self._paces_itself else range(BATCHES_MAX)
             for _ in batches:
                 began = time.monotonic()
-                with watchdog.watched():
+                with watchdog.watched():  # The watchdog ends the server if this batch hangs.
                     has_more = self._work()
                 if not has_more or self._stopping.is_set():
                     break
-                if self._load.is_heavy:
+                if self._load.is_heavy:  # The server is overloaded.
                     batch_seconds = time.monotonic() - began
                     self._stopping.wait(min(OVERLOAD_PAUSE_RATIO * batch_seconds, OVERLOAD_PAUSE_SECONDS_MAX))
         except Exception as error:  # the loop must survive any error; the next run may succeed

@@ -51,7 +51,8 @@ def _database() -> str | None:
     database, and would make every node unready at once after a failover.
     """
     if first_start.is_pending():
-        return None  # There is no table to write to, which `_migrations` reports.
+        return None  # The first `migrate` has not finished, so there may be no table. `_migrations` reports that.
+    # `probe` runs its statements with the given function, and raises if the database is unreachable or refuses writes.
     backend_of(connections[DATABASE]).upkeep.probe(lambda sql: run_idempotent_transaction(lambda tx: tx.rows(sql)))
     return None
 

@@ -2,6 +2,9 @@
 
 A queue's keys are ordered by their shares of its running tasks, and then take turns. If several servers serve the
 queue, each writes those changes in batches, so that its claims need not wait for the queue's lock.
+
+A key's share is the slots that it occupies, relative to its weight. `deferred.unwritten` has the changes that are not
+stored yet, and a queue's batch is all of its changes there.
 """
 
 import time
@@ -30,13 +33,13 @@ class RankWriter:
         self.write()
         time.sleep(min(max(PAUSE_RATIO * (time.monotonic() - began), PAUSE_SECONDS_MIN), PAUSE_SECONDS_MAX))
         if deferred.unwritten.queue_ids():
-            deferred.unwritten.wakeup.set()
+            deferred.unwritten.wakeup.set()  # This event wakes the loop that calls `step`.
 
     def write(self) -> None:
         """Writes the batch of each queue, in a transaction of its own."""
         for queue_id in deferred.unwritten.queue_ids() - self._failing_queues.skipped():
             try:
-                with short_lock_timeout():
+                with short_lock_timeout():  # One locked queue must not delay the others.
                     _write_batch(queue_id)
             except Exception as error:
                 self._failing_queues.failed(queue_id, error, queue_id=queue_id)
@@ -47,12 +50,13 @@ class RankWriter:
 def _write_batch(queue_id: str) -> None:
     """Stores the queue's unwritten turns and shares, and then forgets them.
 
-    The keys' slots are counted again, because another node's count may include the batch already.
+    The slots of each key are counted again from its tasks. Adding this server's changes instead could count them twice,
+    because another server may have recounted the key since.
     """
     batch = deferred.unwritten.of(queue_id)
     changes = KeyChanges()
     changes.queues[queue_id].turns.extend(batch.turns)
     for key in batch.keys:
-        changes.of(queue_id, key)
+        changes.of(queue_id, key)  # This marks the key as changed, so that `backlogs.apply` recounts its slots.
     run_transaction(partial(backlogs.apply, changes=changes))
     deferred.unwritten.remove(queue_id, batch)

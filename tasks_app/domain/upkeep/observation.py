@@ -5,8 +5,11 @@ next observation, so the cluster measures once and logs each change once. An obs
 bounded cost: it reads stored counters, counts at most `ROWS_MAX` index entries, and is followed by a pause of at least
 `PAUSE_RATIO` times its duration.
 
-A tier here is the due tasks of one priority in one queue. Only some queues and applications are "named", which gives
-them metric series of their own.
+A tier here is not the column, but the due, unclaimed tasks of one priority in one queue. Only some queues and
+applications are "named", which gives them metric series of their own.
+
+A tier is "starving" while its oldest task has waited longer than `ORBIT_STARVATION_ALERT_MS`. A "drift" is a difference
+between a stored counter and what it counts. An application is "late" if its time-based changes are overdue.
 """
 
 import json
@@ -32,18 +35,19 @@ from tasks_app.observability import telemetry
 INTERVAL_SECONDS: Final = 15
 PAUSE_RATIO: Final = 20
 LEASE_SECONDS: Final = 120  # after that, another node may take over an observation that was begun
-QUEUES_MAX: Final = 1000
+QUEUES_MAX: Final = 1000  # that one observation inspects
 QUEUES_NAMED: Final = 100  # the others are summed under `OTHER`
 APPLICATIONS_NAMED: Final = 100
 ROWS_MAX: Final = 2_000_000
 STARVING_LOGGED: Final = 20  # log lines of each kind in one observation; a last one says how many more
-NAMES_KEPT: Final = 5
-DRIFT_QUEUES: Final = 20
+NAMES_KEPT: Final = 5  # in the summary of each kind of item that needs attention
+DRIFT_QUEUES: Final = 20  # whose counters one observation compares with their tasks
 DRIFT_ROWS: Final = 10_000  # longer queues are compared by `orbit_check` alone
 OTHER: Final = "other"
-_ROW: Final = 1
+_ROW: Final = 1  # the primary key of the only row
 
 LATE: Final = "late_applications"
+# For each kind of item that needs an operator's attention, the function that finds and summarizes those items.
 ATTENTION_KINDS: dict[str, Callable[[], AttentionSummary]] = {
     "unknown_tasks": attention.unknown_tasks,
     "dead_letters": attention.dead_letters,
@@ -97,21 +101,22 @@ class Observation:
     """
 
     taken_at: int
-    seconds: float
+    seconds: float  # how long the measurement took
     queues: tuple[QueueLoad, ...]
     tiers: tuple[Tier, ...]
     starving: tuple[Tier, ...]
     applications: tuple[ApplicationLoad, ...]
-    needs: tuple[StoredSummary, ...]
+    needs: tuple[StoredSummary, ...]  # what needs attention, one for each of `ATTENTION_KINDS`
     drifts: tuple[Drift, ...]
-    drift_after: str  # the last queue that was compared
-    left_out: int  # queues with work beyond `QUEUES_MAX`
-    cut: int  # waiting tasks beyond `ROWS_MAX`
-    check_at: int | None
-    check_faults: int | None
+    drift_after: str  # the ID of the last queue that was compared; "" to begin again with the first
+    left_out: int  # number of queues with unfinished tasks that were not inspected, because of `QUEUES_MAX`
+    cut: int  # number of waiting tasks that were not counted, because of `ROWS_MAX`
+    check_at: int | None  # when `orbit_check` last checked the whole database
+    check_faults: int | None  # how many faults that check left unrepaired
     application_drifts: tuple[Drift, ...] = ()
 
 
+# The fields of `Observation` that are tuples of dataclasses, with the class of their elements.
 _PARTS: Final[dict[str, Any]] = {
     "queues": QueueLoad,
     "tiers": Tier,
@@ -121,6 +126,7 @@ _PARTS: Final[dict[str, Any]] = {
     "drifts": Drift,
     "application_drifts": Drift,
 }
+# Stands for the previous observation when there is none.
 _EMPTY: Final = Observation(0, 0.0, (), (), (), (), (), (), "", 0, 0, None, None)
 
 
@@ -142,7 +148,7 @@ def observe_if_due() -> bool:
     """Takes an observation if it is due and no other node has begun one; True if ours was stored."""
 
     def reschedule(tx: Tx, due_at: datetime, seconds: float, **columns: Any) -> datetime | None:
-        """The new `due_at`; None if another node has changed the row first."""
+        """Moves the row's `due_at` to `seconds` from now and returns it, or None if it is no longer `due_at`."""
         then = to_datetime(tx.now_us + int(seconds * US_PER_SECOND))
         ours = models.Observation.objects.filter(pk=_ROW, due_at=due_at)
         return then if ours.update(due_at=then, **columns) else None
@@ -214,9 +220,9 @@ def _observe(before: Observation) -> Observation:
         tiers, uncounted = _tiers(tx, inspected)
         queues = _with_others_summed(_with_scheduled(tx, inspected), named_ids)
         drifts, drift_after = _drifts(tx, before)
-    # A tier that the count did not reach may still be starving.
+    # A tier that was starving may be missing only because its queue was not counted to the end. It stays in the list.
     unreached = [tier for tier in _not_among(before.starving, tiers) if tier.queue_id in uncounted]
-    check = checks.last_run()
+    check = checks.last_run()  # what `orbit_check` last recorded; empty if there is no record
     return Observation(
         taken_at=now_us,
         queues=tuple(queues),
@@ -260,6 +266,7 @@ def _round_robin(queues: QuerySet[Queue]) -> QuerySet[Queue]:
 
 
 def _count_left_out(inspected: Sequence[QueueLoad]) -> int:
+    """Returns how many queues with unfinished tasks were not inspected."""
     if len(inspected) < QUEUES_MAX:
         return 0
     return max(0, Queue.objects.filter(unfinished__gt=0).count() - sum(1 for queue in inspected if queue.unfinished))
@@ -268,7 +275,7 @@ def _count_left_out(inspected: Sequence[QueueLoad]) -> int:
 def _tiers(tx: Tx, queues: Sequence[QueueLoad]) -> tuple[list[Tier], dict[str, int]]:
     """The tiers, and for each queue that was too long to be counted to its end, how many tasks were left out."""
     rows_left, found, uncounted = ROWS_MAX, [], {}
-    # Short queues first, so that a long one cannot hide them.
+    # `queues` is sorted longest first. The short ones are counted first, so that a long one cannot use up `ROWS_MAX`.
     for queue in reversed(queues):
         if not queue.unfinished:
             continue
@@ -282,7 +289,7 @@ def _tiers(tx: Tx, queues: Sequence[QueueLoad]) -> tuple[list[Tier], dict[str, i
 
 
 def _with_scheduled(tx: Tx, queues: Sequence[QueueLoad]) -> list[QueueLoad]:
-    """Adds the counts of tasks that are not due, within the same bound and short queues first."""
+    """Returns the queues with their counts of tasks that are not due. Like `_tiers`, it counts short queues first."""
     left, found = ROWS_MAX, []
     for queue in reversed(queues):
         delayed, backing_off = statistics.scheduled(tx, queue.queue_id, rows_max=left) if queue.unfinished else (0, 0)
@@ -309,6 +316,7 @@ def _with_others_summed(queues: Sequence[QueueLoad], named_ids: set[str]) -> lis
         paused = any(queue.paused for queue in rest)
         delayed = sum(queue.delayed for queue in rest)
         backing_off = sum(queue.backing_off for queue in rest)
+        # The sum has no queue ID, and `OTHER` as the name of its application, namespace and queue.
         named.append(QueueLoad("", OTHER, OTHER, OTHER, unfinished, running, paused, delayed, backing_off))
     return named
 
@@ -327,6 +335,7 @@ def _named_tiers(tiers: Sequence[Tier], named: set[str]) -> tuple[Tier, ...]:
 
 
 def _applications() -> tuple[ApplicationLoad, ...]:
+    """Returns the counts of the busiest applications, followed by the sum of all others."""
     busiest = Application.objects.order_by("-running", "-unfinished", "application_id")
     found = [ApplicationLoad(*row) for row in busiest.values_list("name", "unfinished", "running")]
     named = {load.name: load for load in found[:APPLICATIONS_NAMED] if load.name != OTHER}
@@ -336,8 +345,12 @@ def _applications() -> tuple[ApplicationLoad, ...]:
 
 
 def _drifts(tx: Tx, before: Observation) -> tuple[tuple[Drift, ...], str]:
-    """Compares the next few queues. A drift is kept until its queue is compared again."""
-    if bookmarks.has_old_snapshot:  # An exact count would step over every task that has ended since.
+    """Compares the counters of the next few queues with their tasks, and returns `drifts` and `drift_after`.
+
+    A drift is kept until its queue is compared again.
+    """
+    # While an old snapshot is open, PostgreSQL keeps the dead rows of ended tasks, and a count would read them all.
+    if bookmarks.has_old_snapshot:
         return before.drifts, before.drift_after
     queues = Queue.objects.filter(queue_id__gt=before.drift_after, unfinished__lte=DRIFT_ROWS).order_by("queue_id")
     queue_ids = list(queues.values_list("queue_id", flat=True)[:DRIFT_QUEUES])

@@ -16,7 +16,9 @@ from tasks_app.models import RunTally, Throughput
 
 def find(tx: Tx, after: Any, cutoff: int, size: int) -> tuple[list[Row], None]:
     """Returns up to `size` expired spans, and no key to continue after. Each length has its own period."""
-    as_of = cutoff + throughput.KEPT_DAYS * MS_PER_DAY * US_PER_MS  # now, or a day ago for `retention.is_behind`
+    # Retention computes `cutoff` as the present less `KEPT_DAYS`, so adding that period gives the present back. It
+    # gives a day ago when `retention.is_behind` is the caller.
+    as_of = cutoff + throughput.KEPT_DAYS * MS_PER_DAY * US_PER_MS
     found: list[Row] = []
     for span, kept in throughput.KEPT_SECONDS.items():
         old = Throughput.objects.filter(span_seconds=span, began_at__lt=as_of - kept * US_PER_SECOND)
@@ -25,7 +27,8 @@ def find(tx: Tx, after: Any, cutoff: int, size: int) -> tuple[list[Row], None]:
 
 
 def delete(tx: Tx, spans: Sequence[Row], cutoff: int) -> int:
+    """Deletes the spans, given as (length, beginning), from both tables. Returns the number of `Throughput` rows."""
     for span, at in spans:
-        # Earlier spans are included, because a node of an older release deletes only from the other table.
+        # A server of an older release prunes only `Throughput`, so earlier spans may be left in `RunTally`.
         RunTally.objects.filter(span_seconds=span, began_at__lte=at).delete()
     return sum(Throughput.objects.filter(span_seconds=span, began_at=at).delete()[0] for span, at in spans)

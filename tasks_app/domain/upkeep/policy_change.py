@@ -1,4 +1,8 @@
-"""Changes a namespace's priority policy, and reorders its unfinished tasks, in one transaction."""
+"""Changes a namespace's priority policy, and reorders its unfinished tasks, in one transaction.
+
+Under STRICT, a higher priority always goes first, and priorities may be negative. Under AGED, a priority only moves a
+task ahead by a fixed time.
+"""
 
 from typing import Final
 
@@ -39,10 +43,11 @@ def change_policy(namespace_id: str, policy: Policy, *, actor: Actor) -> None:
         namespace.update(**after)
         for queue_id in Queue.objects.filter(namespace_id=namespace_id).order_by("pk").values_list("pk", flat=True):
             _reorder(tx, queue_id, policy)
+        # The first task in line for a resource key may be another one now, so this schedules a recheck of those keys.
         resource_keys.mark_waiting_keys(tx, namespace_id)
         data = {"before": before, "after": after}
         audit.write(tx, actor, "namespace.set", "namespace", namespace_id, namespace_id=namespace_id, data=data)
-        _require_stopped_nodes()  # One may have started meanwhile.
+        _require_stopped_nodes()  # A server may have started since the first check.
 
     run_transaction(change)
 
@@ -61,6 +66,7 @@ def _require_stopped_nodes() -> None:
 
 
 def _require_no_strict_settings(namespace_id: str) -> None:
+    """Raises FailedPrecondition if a queue or a schedule has a setting that AGED does not allow."""
     queues = Queue.objects.filter(namespace_id=namespace_id, deleted_at=None)
     found = [
         f"the queue {queue.name} has a weight, default_priority or retry_priority"
@@ -82,9 +88,12 @@ def _reorder(tx: Tx, queue_id: str, policy: Policy) -> None:
     """Rewrites the dispatch order of the queue's unfinished tasks, and the backlog rows that depend on it."""
     order = {"tier": -F("priority")} if policy is Policy.STRICT else {"tier": 0, "priority": Greatest("priority", 0)}
     tasks = using_index(Task.objects.all(), "task_to_claim").filter(queue_id=queue_id, state__in=sorted(UNFINISHED))
+    # A task with priority 0 has tier 0 under both policies, so it needs no change.
     task_ids = list(tasks.exclude(priority=0).values_list("pk", flat=True))
     for start in range(0, len(task_ids), ROWS_PER_STATEMENT):
         Task.objects.filter(pk__in=task_ids[start : start + ROWS_PER_STATEMENT]).update(**order)
+    # A `KeyBacklog` row says that a fairness key has claimable tasks in a tier. The tiers have changed, so the rows are
+    # built again from the tasks.
     keys = sorted(set(KeyBacklog.objects.filter(queue_id=queue_id).values_list("fairness_key", flat=True)))
     for start in range(0, len(keys), ROWS_PER_STATEMENT):
         backlogs.refresh(tx, queue_id, keys[start : start + ROWS_PER_STATEMENT])

@@ -64,14 +64,7 @@ from tasks_app.domain.upkeep.checks import Row
 from tasks_app.domain.upkeep.retention_progress import LEASE_SECONDS, Lease, Progress
 from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime
 from tasks_app.limits import MS_PER_DAY
-from tasks_app.models import (
-    Burst,
-    Child,
-    PlanFiring,
-    SequencePlace,
-    Task,
-    UniqueKey,
-)
+from tasks_app.models import Burst, Child, PlanFiring, SequencePlace, Task, UniqueKey
 from tasks_app.observability import telemetry
 from tasks_app.shared.generated_keys import is_direct_key
 from tasks_app.states import UNFINISHED, TaskState
@@ -89,7 +82,7 @@ US_PER_DAY: Final = MS_PER_DAY * US_PER_MS
 # A round starts this much before the last one's cutoff, because a task ends later than the time in its id.
 OVERLAP_US: Final = 600 * US_PER_SECOND
 
-Expired = tuple[Sequence[Any], Any]  # keys to delete, and the key to continue after (None at the end)
+Expired = tuple[Sequence[Any], Any]  # the first two fields of `Found`
 
 
 class Found(NamedTuple):
@@ -105,7 +98,10 @@ class Found(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """Rows with one retention period. `find(tx, after, cutoff, size)` reads, `delete(tx, keys, cutoff)` counts."""
+    """Rows with one retention period. A `cutoff` is the present less that period: older rows may have expired.
+
+    `find(tx, after, cutoff, size)` reads `size` rows after a key. `delete(tx, keys, cutoff)` returns a row count.
+    """
 
     name: str
     days: Callable[[], int]
@@ -192,7 +188,8 @@ def _find_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
     dead_cutoff = cutoff - (dead_letters_days() - settings.ORBIT.retain_tasks_days) * US_PER_DAY
     columns = "finished_at, attempts, attention, sequence_key, replayed_as"
     rows, last = _oldest(tx, "orbit_task", "task_id", columns, after, cutoff, size)
-    # A task stays as long as its replay: projects delete the completion records that predate all of Orbit's tasks.
+    # A project deletes the completion records that are older than all of Orbit's tasks. A replay may need the record
+    # of its original, so the original stays as long as the replay.
     replay_ids = [replay_id for *_, replay_id in rows if replay_id is not None]
     replays = set(with_ids(Task, replay_ids).values_list("pk", flat=True)) if replay_ids else set()
     dead_ids = [task_id for task_id, *_, attention, sequence_key, _ in rows if attention and sequence_key]
@@ -215,7 +212,7 @@ def _find_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
     as_of = cutoff + settings.ORBIT.retain_tasks_days * US_PER_DAY
     of_ended_parents = _of_ended_tasks([(task_id, parents.get(task_id)) for task_id in expired], as_of=as_of)
     all_parents = workflow_children.parents_of_replays(expired) | parents
-    return workflow_children.deletable_among(of_ended_parents, all_parents), last
+    return workflow_children.deletable_among(of_ended_parents, all_parents), last  # A replay may read the others.
 
 
 def _find_overdue_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
@@ -262,9 +259,9 @@ def _find_succeeded(tx: Tx, after: str, cutoff: int, size: int) -> Found:
         for task_id, state, finished_at, parent_id in rows
         if state == TaskState.SUCCEEDED and tasks_cutoff <= finished_at < cutoff
     }
-    for task_id in short_history.exempt(parents):
+    for task_id in short_history.exempt(parents):  # These were UNKNOWN or an operator acted, so they stay longer.
         del parents[task_id]
-    needed = short_history.still_needed(tx, parents, cutoff)
+    needed = short_history.still_needed(tx, parents, cutoff)  # by a parent, a child or a webhook
     have_ended = all(finished_at is not None and finished_at < cutoff for _, _, finished_at, _ in rows)
     return Found(sorted(parents.keys() - needed), last, is_final=have_ended and not needed)
 
@@ -297,6 +294,7 @@ def _find_generated_keys(tx: Tx, after: str, cutoff: int, size: int) -> Found:
     """
     if (days := short_history.key_days()) is None:
         return Found([], None)
+    # A missing task with an ID above `first` must have succeeded, because other tasks of that age are still kept.
     first, columns = short_history.successes_from(days), "idempotency_key, task_id"
     rows, last = _oldest(tx, "orbit_idempotency_record", "record_id", columns, max(after, first), cutoff, size)
     generated = {record_id: task_id for record_id, key, task_id in rows if task_id and is_direct_key(key)}
@@ -468,7 +466,7 @@ class Batch:
 @dataclass(frozen=True, slots=True)
 class _Deleted:
     rows: int = 0
-    keys_done: int = 0
+    keys_done: int = 0  # how many keys were tried before the time ran out
     work_seconds: float = 0.0
     locked_seconds: float = 0.0
 
@@ -479,17 +477,17 @@ def run(kind: Kind, *, cutoff: int | None = None, dry_run: bool = False) -> Iter
         cutoff = cutoff_of(kind.days())
     size, first_rows, after = FIRST_BATCH_ROWS, FIRST_STATEMENT_ROWS, kind.start
     while after is not None:
-        clock = WorkClock()
+        clock = WorkClock()  # It leaves out the round trips of the statements that it is `counting`.
         with reading() as tx, clock.counting(tx):
             expired, after, is_final = Found(*kind.find(tx, after, cutoff, size))
             if expired and not dry_run:
-                clock.calibrate(tx)
+                clock.calibrate(tx)  # Measures how long a round trip takes.
         deleted, seconds_for_all = _Deleted(len(expired)), 0.0
         if expired and not dry_run:
             deleted = run_transaction(partial(_delete_within_time_limit, kind, expired, cutoff, first_rows, clock))
             if deleted.keys_done < len(expired):
                 after = expired[deleted.keys_done - 1]  # the next batch finds the rest again
-            is_final = is_final and deleted.rows == deleted.keys_done  # Locked rows were skipped otherwise.
+            is_final = is_final and deleted.rows == deleted.keys_done  # Fewer rows mean that some were skipped.
             if not tx.dialect.has_single_writer:
                 first_rows = _fitting_rows(deleted.keys_done, took=deleted.work_seconds, at_least=FIRST_STATEMENT_ROWS)
             seconds_for_all = deleted.work_seconds * len(expired) / deleted.keys_done
@@ -565,9 +563,9 @@ class Retention:
 
     def _round(self) -> Iterator[Batch]:
         progress = self._lease.take()
-        if progress is None:
+        if progress is None:  # Another process runs retention.
             return
-        if progress.is_revisit_due():
+        if progress.is_revisit_due():  # A revisit starts over, to read the rows that had to stay.
             progress.begin_revisit()
         for kind in kinds():
             for batch in resume(kind, progress):
@@ -581,16 +579,16 @@ def resume(kind: Kind, progress: Progress, *, dry_run: bool = False) -> Iterator
     """Like `run`, but skips what `progress` says is done for a kind that `resumes` or `scans_table`, and updates it."""
     name = kind.name
     if kind.scans_table:
-        if name not in progress.starts:
+        if name not in progress.starts:  # The entry only marks the scan as done. The next revisit removes it.
             yield from run(kind, dry_run=dry_run)
             progress.starts[name] = kind.start
         return
     if not kind.resumes:
         yield from run(kind, dry_run=dry_run)
         return
-    cutoff, final = cutoff_of(kind.days()), progress.final.get(name, kind.start)
-    start = max(final, progress.starts.get(name, kind.start))
-    is_final = start == final
+    cutoff, final_until = cutoff_of(kind.days()), progress.final.get(name, kind.start)
+    start = max(final_until, progress.starts.get(name, kind.start))
+    is_final = start == final_until  # whether no row before the current position can ever expire
     for batch in run(replace(kind, start=start), cutoff=cutoff, dry_run=dry_run):
         is_final = is_final and batch.is_final
         if is_final:

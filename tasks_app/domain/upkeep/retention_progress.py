@@ -1,4 +1,8 @@
-"""Lets one process at a time run retention, and stores how far it got for the process that takes over."""
+"""Lets one process at a time run retention, and stores how far it got for the process that takes over.
+
+Some rows are old enough but "have to stay", such as those of an unfinished task. A round of retention continues after
+them. A "revisit" is a round that starts over, to see whether they have expired since.
+"""
 
 import json
 import secrets
@@ -13,9 +17,9 @@ from tasks_app.instants import US_PER_SECOND, from_datetime, to_datetime
 from tasks_app.models import RetentionProgress
 
 LEASE_SECONDS: Final = 180  # longer than the pause between two rounds, so that one node keeps the lease
-RENEW_SECONDS: Final = 1.0
+RENEW_SECONDS: Final = 1.0  # the shortest time between two writes of `renew_if_due`
 REVISIT_US: Final = 12 * 3600 * US_PER_SECOND  # how often the rows that had to stay are read again
-_ROW: Final = 1
+_ROW: Final = 1  # the primary key of the only row
 
 
 @dataclass
@@ -25,8 +29,8 @@ class Progress:
     Stored as JSON that nodes of other versions also read, so do not rename its fields.
     """
 
-    periods: dict[str, int | None] = field(default_factory=dict)  # the settings under which the rows had to stay
-    revisit_at: int = 0
+    periods: dict[str, int | None] = field(default_factory=dict)  # the retention settings at the last revisit
+    revisit_at: int = 0  # when the next revisit is due
     starts: dict[str, str] = field(default_factory=dict)  # by kind, the key after which to continue
     final: dict[str, str] = field(default_factory=dict)  # by kind, the key up to which no row can ever expire
 
@@ -88,12 +92,14 @@ class Lease:
         return self._update(self._holder, held_until=held_until, data=json.dumps(asdict(progress)))
 
     def renew_if_due(self, progress: Progress) -> bool:
+        """Like `renew`, but returns True without a write if the last one was less than `RENEW_SECONDS` ago."""
         return time.monotonic() < self._renewed_at + RENEW_SECONDS or self.renew(progress)
 
     def release(self) -> None:
         self._update(self._holder, held_until=to_datetime(0))
 
     def _update(self, expected_holder: str, **columns: object) -> bool:
+        """Makes this process the holder and writes `columns`. Returns False if a third process has the row by now."""
         row = RetentionProgress.objects.filter(pk=_ROW, holder__in=[expected_holder, self._holder])
         self._renewed_at = time.monotonic()
         return bool(run_idempotent_transaction(lambda tx: row.update(holder=self._holder, **columns)))

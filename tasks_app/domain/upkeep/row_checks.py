@@ -1,4 +1,10 @@
-"""Checks of `orbit_check` that read tasks, attempts, receipts, resource keys and events row by row."""
+"""Checks of `orbit_check` that read tasks, attempts, receipts, resource keys and events row by row.
+
+Each check yields a `Finding` for every violation. `walk(sql)` runs a query over the tasks, or another table, one range
+of keys at a time, and fills the first two `%s` with the bounds of that range. A receipt is an idempotency record.
+
+A ready task with a resource key is in the lane KEYED if it can be claimed, and in HELD if it waits for a permit.
+"""
 
 from collections.abc import Iterator
 from itertools import groupby
@@ -59,7 +65,7 @@ def leases() -> Iterator[Finding]:
     """Checks that no two tasks share an attempt, and that leases end in time.
 
     A lease must end by the task's deadline and by its attempt's timeout, plus the grace period. Tasks in a sequence are
-    exempt.
+    exempt, because they keep their leases for as long as their code runs.
     """
     grace = settings.ORBIT.finish_grace_ms * US_PER_MS
     rows = walk(
@@ -95,7 +101,7 @@ def ownership() -> Iterator[Finding]:
         found_and_wanted = zip(owned, owners[::2], owners[1::2], strict=True)
         if wrong := [what for what, found, wanted in found_and_wanted if found != wanted]:
             yield Finding("ownership", f"task {task_id}", f"does not match its namespace in: {', '.join(wrong)}")
-        # Retention may have deleted the replay: then only its id is left.
+        # `original_of_replay` is NULL if retention has deleted the replay, which is no fault.
         if replay_id is not None and original_of_replay is not None and original_of_replay != task_id:
             yield Finding(
                 "ownership",
@@ -146,7 +152,7 @@ def receipts() -> Iterator[Finding]:
     """Every receipt has its task, with its first event and its audit entry, or is older than retention."""
     tasks_from = cutoff_of(settings.ORBIT.retain_tasks_days)
     events_from = cutoff_of(settings.ORBIT.retain_events_days)
-    audit_from = submissions_audited_from()
+    audit_from = submissions_audited_from()  # Retention may have deleted the entries of earlier submissions.
     rows = walk(
         "SELECT r.idempotency_key, r.created_at, r.task_id, t.task_id,"
         " CASE WHEN t.namespace_id = r.namespace_id AND t.queue_id = r.queue_id THEN 1 ELSE 0 END,"
@@ -158,8 +164,9 @@ def receipts() -> Iterator[Finding]:
         table="orbit_idempotency_record",
         key="record_id",
     )
-    for key, created_at, task_id, found, fits, has_event, has_entry, deleted_until in rows:
-        if found is None:
+    for key, created_at, task_id, stored_task_id, fits, has_event, has_entry, deleted_until in rows:
+        if stored_task_id is None:
+            # Succeeded tasks have a shorter period. `deleted_until` is the newest ID that was deleted under it.
             may_be_pruned = created_at <= tasks_from or task_id <= (deleted_until or "")
             missing = [] if may_be_pruned else ["its task"]
         else:
@@ -196,7 +203,9 @@ def lanes() -> Iterator[Finding]:
             text = f"{free} permits are free and {blocked} tasks wait, but only {claimable} can be claimed"
             yield Finding("lanes", name, text)
         if claimable_with_fairness_key:
-            continue  # If such a task's fairness key may start nothing, later tasks are claimable too.
+            # A fairness key's limits can keep its task from starting. Later tasks are then made claimable as well, so
+            # neither the number nor the order of the claimable tasks can be checked.
+            continue
         if claimable > free:
             yield Finding(
                 "lanes", name, f"{claimable} tasks are claimable, but only {free} permits are free", is_note=True
@@ -231,7 +240,7 @@ def _order_fault(ref: int, queue_id: str, handler_ref: int) -> str | None:
         rows = tx.rows(tx.dialect.union_all(arms), [ref, queue_id, handler_ref] * 2)
     if len(rows) < 2:
         return None
-    last_open, first_held = sorted(map(_Waiter._make, rows), key=attrgetter("lane"))
+    last_open, first_held = sorted(map(_Waiter._make, rows), key=attrgetter("lane"))  # KEYED sorts before HELD.
     if first_held.claim_order < last_open.claim_order and first_held.recheck_at is None:
         return f"task {first_held.task_id} is held although it comes before task {last_open.task_id}, which is not"
     return None

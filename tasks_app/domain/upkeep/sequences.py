@@ -2,6 +2,8 @@
 
 A sequence's head is its first task, the only one that may run. A place is the row that gives a task its position. A
 recheck makes a sweep look at the head again, and move on if that has ended.
+
+`walk(sql)` runs a query over a table one range of keys at a time, and fills the two `%s` with the range's bounds.
 """
 
 from collections.abc import Iterator, Sequence
@@ -14,7 +16,11 @@ from tasks_app.domain.tasks.records import older_servers
 from tasks_app.domain.tasks.records.placeholders import IS_PLACEHOLDER_SQL
 from tasks_app.domain.upkeep.checks import Finding, walk
 
-# A server before 1.9.0 ends a task without telling its sequence.
+# These imported conditions are about the task `t`:
+# - `KEEPS_PLACE_SQL`: it is unfinished, or it is a dead letter that halts its sequence.
+# - `IS_BEHIND_SQL`: it still waits for an earlier task of its sequence.
+# The sequence `s` is outdated if no recheck is pending, although its head `t` has lost its place or still waits, or
+# `halted_at` disagrees with the head's state. A server before 1.9.0 causes that: it ends a task without telling `s`.
 _IS_OUTDATED: Final = (
     f"(s.recheck_at IS NULL AND (NOT {KEEPS_PLACE_SQL} OR {IS_BEHIND_SQL}"
     " OR (t.state = 'FAILED') <> (s.halted_at IS NOT NULL)))"
@@ -34,7 +40,7 @@ def check() -> Iterator[Finding]:
     )
     for task_id, state, needs_place, head_id, cannot_start, recheck_at in tasks:
         if task_id == head_id and recheck_at is not None:
-            continue  # It may have ended while its code still runs.
+            continue  # A head can keep its place after it has ended, while its code still runs.
         if bool(needs_place) != (head_id is not None):
             text = f"is {state}, but has {'no' if needs_place else 'a'} place in its sequence"
             yield Finding("sequences", f"task {task_id}", text)
@@ -64,7 +70,7 @@ def catch_up_with_older_servers() -> None:
             outdated, after = find_outdated(tx, after, 0, _PAGE_SEQUENCES)
         if outdated:
             run_idempotent_transaction(partial(request_rechecks, sequence_ids=outdated, cutoff=0))
-            recheck_expected.set()
+            recheck_expected.set()  # Tells this process that there are rechecks to do.
 
 
 def find_outdated(tx: Tx, after: str, cutoff: int, size: int) -> tuple[list[str], str | None]:

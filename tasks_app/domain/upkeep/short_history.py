@@ -4,6 +4,8 @@ Whatever it does not cover is left to the other periods. See docs/internals/deci
 
 Retention deletes these sooner than other rows. A generated key is an idempotency key that the SDK made up, because the
 caller gave none.
+
+A principal is the credential of a caller. `settings.ORBIT.given` names the settings that were set explicitly.
 """
 
 from collections.abc import Collection, Sequence
@@ -37,9 +39,11 @@ def days() -> int | None:
     config = settings.ORBIT
     if config.retain_succeeded_days is not None:
         return int(config.retain_succeeded_days)
+    # The shorter default applies only if the operator chose no period for tasks. It also does not apply to a database
+    # from before this setting, which `needs_setting` marks.
     if _is_set("retain_tasks_days") or ShortHistory.objects.filter(needs_setting=True).exists():
         return None
-    # Logs can be read only through their task.
+    # Logs can be read only through their task, so a task is kept at least as long as its logs.
     return int(min(max(SUCCEEDED_DAYS, config.retain_task_logs_days), config.retain_tasks_days))
 
 
@@ -75,13 +79,14 @@ def _needed_by_relatives(tx: Tx, parents: dict[str, str | None], cutoff: int) ->
     Parents and children go together: a parent may read results again, and children are canceled through it.
     """
     others = with_ids(Task, set(parents.values()) - {None}).exclude(state=TaskState.SUCCEEDED, finished_at__lt=cutoff)
-    needing = set(others.values_list("pk", flat=True))
+    parents_that_stay = set(others.values_list("pk", flat=True))
+    # `children_sql` joins the links between parents and children, as `c`, with the children, as `t`.
     with_other_children = tx.rows(
         f"SELECT DISTINCT c.parent_id FROM {children_sql(tx)}"
         f" WHERE c.parent_id IN ({dialect.placeholders(parents)}) AND (t.state <> 'SUCCEEDED' OR t.finished_at >= %s)",
         [*parents, cutoff],
     )
-    children = [task_id for task_id, parent_id in parents.items() if parent_id in needing]
+    children = [task_id for task_id, parent_id in parents.items() if parent_id in parents_that_stay]
     return [*children, *(task_id for (task_id,) in with_other_children)]
 
 
@@ -97,7 +102,7 @@ def _needed_by_webhooks(task_ids: Collection[str]) -> list[str]:
 def _has_yet_to_send(hook: Webhook, event: Event) -> bool:
     return (
         hook.namespace_id == event.namespace_id
-        and (event.position is None or event.position > hook.position)
+        and (event.position is None or event.position > hook.position)  # None: not numbered in the feed yet
         and event.created_at >= hook.since
         and event.state in hook.states.split()
         and (not hook.queue_ids or event.queue_id in hook.queue_ids.split())
@@ -117,6 +122,7 @@ def history_ids(tx: Tx, task_ids: Sequence[str]) -> tuple[list[str], list[str]]:
     )
     event_ids = [event_id for (event_id,) in events]
     audit_ids = [audit_id for audit_id, action in entries if action in SUBMISSION_ACTIONS]
+    # A period that the operator has set for events or audit entries takes precedence, so those rows stay.
     keeps_audit = _is_set("retain_audit_days", "retain_submission_audit_days")
     if _is_set("retain_events_days"):
         event_ids = []
@@ -149,10 +155,10 @@ def deleted_tasks(task_ids: Collection[str], *, above: str) -> set[str]:
 
 
 def release(principal: Principal, keys: Sequence[str]) -> Release:
-    """Takes the keys of sent outbox entries, and returns those whose succeeded tasks have been deleted.
+    """Tells a relay which of its sent entries it may delete: those of `keys` whose succeeded tasks have been deleted.
 
-    The generated ones among them are deleted now. A key without a record is not returned: a restore may have lost
-    its task, and `orbit_recover` then needs the entry.
+    The idempotency records of the generated keys among them are deleted now. A key without a record is not returned: a
+    restore may have lost its task, and `orbit_recover` then needs the entry.
     """
     period = days()
     if period is None or not keys:

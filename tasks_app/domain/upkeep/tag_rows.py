@@ -3,6 +3,9 @@
 Searches find these rows anyway, but must read the task of each.
 
 A complete row repeats its task's handler and final state, so that a search can filter by them in the index.
+
+An incomplete row has the columns' defaults, `UNKNOWN_HANDLER` and `NOT_ENDED`. It is outdated if its handler is missing
+or its task has ended.
 """
 
 import time
@@ -29,7 +32,7 @@ class TagRowUpkeep:
     """
 
     def __init__(self) -> None:
-        self._after: tuple[str, ...] = ()
+        self._after: tuple[str, ...] = ()  # the `_KEY` of the last row that was read; empty at the start of a pass
         self._rests_until = 0.0
 
     def step(self) -> bool:
@@ -56,12 +59,13 @@ def _rows_after(tx: Tx, after: tuple[str, ...]) -> list[tuple[str, str, str, boo
         f" FROM orbit_task_tag g{tx.dialect.force_index('tag_by_state')} WHERE g.final_state = '{NOT_ENDED}'"
     )
     rows: list[tuple[str, str, str, bool]] = []
-    # MariaDB cannot seek with a comparison of rows. So this reads the rest of the tag, of the namespace, and of all.
+    # MariaDB cannot seek with `(a, b, c) > (x, y, z)`, so three queries continue after `after`: one for the later tasks
+    # of its tag, one for the later tags of its namespace, and one for the later namespaces.
     equal_column_counts = list(reversed(range(len(_KEY)))) if after else [0]
     for equal in equal_column_counts:
         where = "".join(f" AND {column} = %s" for column in _KEY[:equal]) + f" AND {_KEY[equal]} > %s"
         sql = f"{select}{where} ORDER BY {', '.join(_KEY[equal:])} LIMIT {BATCH_ROWS - len(rows)}"
-        rows += tx.rows(sql, after[: equal + 1] or [""])
+        rows += tx.rows(sql, after[: equal + 1] or [""])  # "" is below every namespace ID.
     return rows
 
 

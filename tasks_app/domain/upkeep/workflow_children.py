@@ -1,4 +1,7 @@
-"""Decides which expired child tasks `retention.py` must keep, because a replay of their workflow would read them."""
+"""Decides which expired child tasks `retention.py` must keep, because a replay of their workflow would read them.
+
+A workflow is a task that has recorded steps or signals.
+"""
 
 from collections.abc import Sequence
 
@@ -21,13 +24,17 @@ def deletable_among(expired: Sequence[str], parents: dict[str, str]) -> list[str
     for task_id in sorted(expired):  # A parent's ID is before those of its children.
         if parents.get(task_id) not in kept:
             deletable.append(task_id)
-            kept.discard(task_id)
+            kept.discard(task_id)  # If this task is itself a workflow, its children can go with it.
     return deletable
 
 
 def parents_of_replays(task_ids: Sequence[str]) -> dict[str, str]:
-    """Maps the replays of children to the parents. A replay has no link of its own if the parent had ended."""
+    """Maps each of the tasks that replays a child to the parent of that child.
+
+    A replay has no `Child` row of its own if the parent had ended, so this uses the row of the first original.
+    """
     first_originals = {}
+    # A chain is the task, the task that it replays, the task that that one replays, and so on.
     for task_id, chain in chains(task_ids, "replayed_from").items():
         if len(chain) > 1:
             first_originals[task_id] = chain[-1]

@@ -6,6 +6,9 @@ it in the future, and stops if it finds a value that it did not write. If a node
 node sends it again after `LEASE_SECONDS`.
 
 Headers and signatures follow Standard Webhooks 1.0.0 (https://www.standardwebhooks.com).
+
+An event gets its position some time after its commit, when a reader of the feed asks for it. The feed's head is the
+last position that was assigned. A delivery here is one HTTP request, not the row of a Celery message.
 """
 
 import base64
@@ -47,8 +50,8 @@ TURN_SECONDS: Final = 5.0  # after this time, the thread is released for other w
 THREADS: Final = 8
 PAGE_EVENTS: Final = 500
 RETRY: Final = RetryPolicy.safe(initial_backoff_ms=1_000, max_backoff_ms=300_000, multiplier=2)
-PAUSED_AFTER_SECONDS: Final = 3 * 24 * 3600
-RECENT_MAX: Final = 20
+PAUSED_AFTER_SECONDS: Final = 3 * 24 * 3600  # A webhook that has failed for this long is paused.
+RECENT_MAX: Final = 20  # deliveries that a webhook's row remembers
 _GONE: Final = "410"  # the receiver asks for no more deliveries
 _IPV6_INTERNET: Final = ip_network("2000::/3")
 _6TO4: Final = ip_network("2002::/16")  # holds an IPv4 address, perhaps a private one
@@ -65,7 +68,7 @@ class Delivery:
     task_id: str
     answer: str
     ms: int
-    is_taken: bool
+    is_taken: bool  # whether the receiver answered with a 2xx status
     retry_after_ms: int = 0
 
 
@@ -74,7 +77,7 @@ def may_reach(address: str) -> bool:
 
     Otherwise anyone who can create a webhook could make a node call internal services.
     """
-    parsed = ip_address(address.partition("%")[0])
+    parsed = ip_address(address.partition("%")[0])  # without the zone of an IPv6 address
     if any(parsed in network for network in settings.ORBIT.webhook_networks):
         return True
     if isinstance(parsed, IPv6Address) and (parsed not in _IPV6_INTERNET or parsed in _6TO4):
@@ -134,14 +137,14 @@ def due() -> list[Due]:
     return [
         Due(webhook_id, application_id, next_at)
         for webhook_id, application_id, next_at, namespace_id, position, since, head in rows
-        # The events without a position may all be older than the webhook.
+        # The query also matches unnumbered events from before the webhook's `since`, which `has_new_events` ignores.
         if head > position or has_new_events(namespace_id, after=position, since=since)
     ]
 
 
 def deliver(due_hook: Due) -> None:
     """Sends new events in order, until none is left, a request fails or `TURN_SECONDS` have passed."""
-    lease_until = _store(due_hook.webhook_id, due_hook.next_at)
+    lease_until = _store(due_hook.webhook_id, due_hook.next_at)  # Takes the lease, unless another server was first.
     hook = Webhook.objects.select_related("namespace__application").filter(webhook_id=due_hook.webhook_id).first()
     if lease_until is None or hook is None:
         return
@@ -158,9 +161,10 @@ def deliver(due_hook: Due) -> None:
         has_released_lease = "wait_ms" in columns  # after a failure, or because the time is up
         if lease_until is None or has_released_lease:
             return
+        # The next `_columns_after` reads `recent` and the failures from `hook`, so it must match the stored row.
         for name, value in columns.items():
             setattr(hook, name, value)
-    _store(due_hook.webhook_id, lease_until, wait_ms=0)
+    _store(due_hook.webhook_id, lease_until, wait_ms=0)  # Releases the lease.
 
 
 def _columns_after(hook: Webhook, delivery: Delivery, position: int) -> dict[str, Any]:
@@ -203,7 +207,7 @@ def _store(webhook_id: str, lease_until: int, *, wait_ms: int = LEASE_SECONDS * 
 def _undelivered(hook: Webhook) -> Iterator[tuple[int, Event | None, dict[str, Any]]]:
     """Yields (position, event, data) for each event to send, and (position, None, {}) at the end of each page."""
     position, is_last = hook.position, False
-    principal = operator_of(hook.namespace_id)
+    principal = operator_of(hook.namespace_id)  # It may read the events of every queue.
     while not is_last:
         page = read_feed(principal, after=position, limit=PAGE_EVENTS, since=instants.from_datetime(hook.since))
         wanted = [event for event in page.events if _is_wanted(hook, event)]
@@ -256,7 +260,7 @@ class Deliveries:
                 future = self._pool.submit(partial(deliver, due_hook), key=due_hook.application_id)
                 future.add_done_callback(_log_failure)
             except PoolSaturated:
-                continue  # it stays due
+                continue  # No thread is available. The webhook stays due for the next step.
 
 
 def _log_failure(future: Future[None]) -> None:

@@ -9,7 +9,7 @@ from tasks_app.models import Task
 from tasks_app.shared import celery_calls
 from tasks_app.shared.generated_keys import is_direct_key, label_of
 
-_DJANGO_CALL: Final = {"args", "kwargs", "priority"}
+_DJANGO_CALL: Final = {"args", "kwargs", "priority"}  # the members that the payload of every Django task has
 
 
 def result_id_of(task_id: str) -> str | None:
@@ -48,7 +48,9 @@ def _from_key(task: Task) -> str | None:
     """Derives the result ID from the task's reference and idempotency key, for a payload that does not have it."""
     if task.reference is None:
         return task.task_id
+    # The key is "" if retention has deleted the idempotency record.
     key = idempotency_keys([task.task_id]).get(task.task_id, "")
     if task.handler.handler_version == celery_calls.VERSION:
-        return label_of(key)
+        return label_of(key)  # The key of a Celery call begins with Celery's task ID.
+    # A direct key marks a call that bypassed the outbox, so its caller got the task's own ID.
     return task.task_id if is_direct_key(key) else task.reference

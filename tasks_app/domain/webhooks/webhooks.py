@@ -64,6 +64,7 @@ def make(operator: Operator, namespace_id: str, wanted: Subscription, *, key: st
     `key` becomes the webhook's id, so that a form sent twice makes one. The second time raises AlreadyExists.
     """
     operator.require(Right.MANAGE_WEBHOOKS)
+    # Raises NotFound for the namespace of an application that the operator may not see.
     require_own_namespace(operator, namespace_id, "no such namespace")
     if not ids.is_id(key):
         raise InvalidArgument.field("key", "must be 32 lower-case hex digits")
@@ -84,7 +85,7 @@ def make(operator: Operator, namespace_id: str, wanted: Subscription, *, key: st
         data = _audited(columns)
         audit.write(tx, operator.actor, "webhook.make", "webhook", key, namespace_id=namespace_id, data=data)
 
-    run_insert_transaction(run, unique="PRIMARY")
+    run_insert_transaction(run, unique="PRIMARY")  # If a concurrent call inserts the same ID, `run` runs again.
     return secret
 
 
@@ -108,7 +109,7 @@ def pause(operator: Operator, hook: Webhook, *, reason: str) -> None:
 
 def resume(operator: Operator, hook: Webhook, *, skip: bool) -> None:
     """Continues where it stopped, or with new events only (`skip`). A failing webhook is tried again at once."""
-    head = head_position(hook.namespace_id)  # Read before the clock, so that every later event comes after it.
+    head = head_position(hook.namespace_id)  # Read before the clock, so no event after `now` is skipped.
     now = instants.process_now_us()
     columns = {"paused_at": None, "failing_since": None, "failures": 0, "next_at": now}
     if skip:
@@ -122,7 +123,7 @@ def remove(operator: Operator, hook: Webhook, *, reason: str) -> None:
 
 def send_test(operator: Operator, hook: Webhook) -> Delivery:
     """Sends one message of the type `orbit.test` now, and waits for the response."""
-    _change(operator, hook, "webhook.test", {})
+    _change(operator, hook, "webhook.test", {})  # Checks the permission, and writes the audit entry.
     now = instants.process_now_us()
     return send(hook, ids.new_id(now), "orbit.test", owner_names(hook), at=now)
 
@@ -132,13 +133,16 @@ def new_secret() -> str:
 
 
 def _audited(columns: dict[str, str]) -> dict[str, str]:
-    """Returns the values for the audit log. The path of a URL may be a secret of the receiver."""
+    """Returns the values for the audit log, with only the URL's scheme and host, because the rest may be a secret."""
     return {**columns, "url": "{0.scheme}://{0.hostname}".format(urlsplit(columns["url"]))}
 
 
 def _change(operator: Operator, hook: Webhook, action: str, columns: dict[str, Any] | None, **more: Any) -> None:
-    """Writes columns of a webhook, or removes it (None). Raises PermissionDenied, NotFound."""
-    allowed(operator, Right.MANAGE_WEBHOOKS, hook)
+    """Writes `columns` to the webhook, or removes the webhook if `columns` is None, and audits that as `action`.
+
+    `more` goes into the audit entry. Raises PermissionDenied or NotFound.
+    """
+    allowed(operator, Right.MANAGE_WEBHOOKS, hook)  # Raises if the operator may not manage this webhook.
 
     def run(tx: Tx) -> None:
         found = Webhook.objects.filter(webhook_id=hook.webhook_id)

@@ -101,6 +101,7 @@ class Command(ServerCommand):
         for warning in _likely_mistakes(request):
             self.stderr.write(f"warning: {warning}")
         with arguments.as_command_errors():
+            # This creates the file first, then runs `bootstrap`, and returns the JSON members that it has written.
             made = write_credential_file(options["output"], lambda: bootstrap(request, actor=ACTOR), actor=ACTOR)
         self.stdout.write(
             f"application {request.application}, namespace {request.namespace} ({made['policy']}),"

@@ -1,4 +1,7 @@
-"""`manage.py orbit_check [--repair]`: checks the invariants of the whole database and reports what is wrong."""
+"""`manage.py orbit_check [--repair]`: checks the invariants of the whole database and reports what is wrong.
+
+A finding is either a fault or a note, which is harmless. Only a wrong counter (a finding's `drift`) can be repaired.
+"""
 
 import json
 import time
@@ -17,6 +20,7 @@ from tasks_app.management.base import ServerCommand
 ACTOR = audit.command("orbit_check")
 SHOWN_MAX: Final = 50  # findings per check; one bug causes many
 
+# This must precede `add_arguments`, which lists the registered checks.
 row_checks.register_checks()
 
 
@@ -40,6 +44,7 @@ class Command(ServerCommand):
         began = time.monotonic()
         found: dict[str, list[Finding]] = {}
         repaired: list[Finding] = []
+        # `long_statements` raises the database's timeouts, because the checks read whole tables.
         with arguments.as_command_errors(), backend_of(connection).long_statements():
             for name in options["only"] or checks.names():
                 found[name] = list(checks.run_check(name))
@@ -52,7 +57,7 @@ class Command(ServerCommand):
                         repaired.append(finding)
             unrepaired = [finding for finding in findings if not finding.is_note and finding not in repaired]
             notes, seconds = sum(finding.is_note for finding in findings), time.monotonic() - began
-            if not options["only"]:
+            if not options["only"]:  # Only a run of all checks is recorded in the audit log.
                 checks.record_run(
                     faults=len(unrepaired), notes=notes, repaired=len(repaired), seconds=seconds, actor=ACTOR
                 )

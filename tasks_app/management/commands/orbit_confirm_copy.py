@@ -1,4 +1,7 @@
-"""`manage.py orbit_confirm_copy ID`: lets nodes work on a copy of Orbit's database."""
+"""`manage.py orbit_confirm_copy ID`: lets nodes work on a copy of Orbit's database.
+
+A server refuses to work on a database that it recognizes as a copy, because it would run the original's tasks again.
+"""
 
 from typing import Any
 
@@ -18,7 +21,8 @@ class Command(ServerCommand):
 
     def handle(self, *args: Any, database_id: str, **options: Any) -> None:
         with arguments.as_command_errors():
+            # `confirm` records that the copy may be used, and returns False if the database has another ID.
             if not is_id(database_id) or not CopyGuard().confirm(database_id):
                 raise CommandError(f"ID must be the one that a node logged, not {database_id!r}", returncode=2)
-            remaining = f", but {UNFINISHED_RECOVERY}" if is_recovering() else ""
+            remaining = f", but {UNFINISHED_RECOVERY}" if is_recovering() else ""  # Servers wait for a recovery too.
         self.stdout.write(f"the database {database_id} is confirmed{remaining}")

@@ -55,10 +55,10 @@ class Command(ServerCommand):
         issue.add_argument(
             "--expires-in", type=arguments.seconds, metavar="S", help="credential lifetime (default: no expiry)"
         )
-        found = subparsers.add_parser("list", help="list all credentials, without their tokens")
-        found.add_argument("--application", metavar="A")
-        found.add_argument("--namespace", metavar="N")
-        found.add_argument("--json", action="store_true", help="print a JSON array")
+        listing = subparsers.add_parser("list", help="list all credentials, without their tokens")
+        listing.add_argument("--application", metavar="A")
+        listing.add_argument("--namespace", metavar="N")
+        listing.add_argument("--json", action="store_true", help="print a JSON array")
         revoke = subparsers.add_parser(
             "revoke", help="revoke a credential immediately; its workers are disconnected within 5 seconds"
         )
@@ -119,6 +119,7 @@ class Command(ServerCommand):
 
 
 def _is_in_use_by_project(credential_id: str) -> bool:
+    """Whether a Django project uses this credential, whose token it derives from its SECRET_KEY."""
     credential = Credential.objects.filter(pk=credential_id).first() if is_id(credential_id) else None
     return credential is not None and project_credentials.is_in_use_by_project(credential)
 
@@ -166,6 +167,7 @@ def _rotate(options: dict[str, Any]) -> str:
 
 
 def _write(path: Path, issue: Callable[[Tx], dict[str, Any]]) -> str:
+    """Runs `issue` in a transaction, writes the JSON members that it returns to a new file, and returns a message."""
     members = write_credential_file(path, lambda: run_transaction(issue), actor=ACTOR)
     return f"credential {members['credential_id']} → {path} (mode 0600)"
 

@@ -65,6 +65,8 @@ def _change(options: dict[str, Any]) -> str:
     if user is None:
         raise CommandError(f"no such user: {options['user']}")
     if options["verb"] == "second-factor":
+        # This creates the file and then enables the second factor. If the write fails, it calls `undo` and reports
+        # `undone`.
         write_secret_file(
             options["output"],
             lambda: _for_authenticator(*second_factors.enable(user, actor=ACTOR)),
@@ -75,6 +77,7 @@ def _change(options: dict[str, Any]) -> str:
     if options["verb"] == "no-second-factor":
         had_one = second_factors.disable(user, actor=ACTOR)
         return f"{user.get_username()}: two-factor authentication {'disabled' if had_one else 'was not enabled'}"
+    # The remaining verbs are `tie` and `untie`. `untie` has no applications, and an empty set lifts the restriction.
     names = options.get("application") or []
     wanted = frozenset(applications.find(name).application_id for name in names)
     rights.restrict_to_applications(user.pk, user.get_username(), wanted, actor=ACTOR)

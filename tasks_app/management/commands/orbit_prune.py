@@ -27,7 +27,9 @@ class Command(ServerCommand):
             if options["dry_run"]:
                 self._prune(stored_progress(), dry_run=True, after_batch=lambda: None)
                 return
-            lease = Lease()  # The nodes wait meanwhile, because they would find the same rows.
+            # Taking the lease pauses retention on the servers, which would find the same rows. If a server wins a race
+            # for the lease, the command prunes anyway, because two processes that delete at once do no harm.
+            lease = Lease()
             progress = lease.take(from_others=True) or stored_progress()
             try:
                 self._prune(progress, dry_run=False, after_batch=lambda: lease.renew_if_due(progress))
@@ -36,7 +38,7 @@ class Command(ServerCommand):
                 lease.release()
 
     def _prune(self, progress: Progress, *, dry_run: bool, after_batch: Callable[[], object]) -> None:
-        progress.begin_revisit()
+        progress.begin_revisit()  # Starts over, so that the rows which earlier rounds had to keep are read again.
         for kind in retention.kinds():
             rows = 0
             for batch in retention.resume(kind, progress, dry_run=dry_run):

@@ -1,4 +1,7 @@
-"""`manage.py orbit_release_namespace APPLICATION/NAMESPACE`: lets a namespace accept another outbox."""
+"""`manage.py orbit_release_namespace APPLICATION/NAMESPACE`: lets a namespace accept another outbox.
+
+A namespace belongs to the outbox of one Django project. Releasing it gives it to the next project that starts.
+"""
 
 from typing import Any
 

@@ -42,22 +42,24 @@ class ActorKindFilter(admin.SimpleListFilter):
         if self.value() not in ActorKind.values:
             return queryset
         if self.value() in (ActorKind.USER, ActorKind.COMMAND):
-            mark_indexed(request)
+            mark_indexed(request)  # The list may then search the whole table, and not only a limited number of rows.
         return queryset.filter(actor_kind=self.value())
 
 
 @admin.register(AuditEntry)
 class AuditEntryAdmin(OrbitModelAdmin):
-    is_large = True
+    is_large = True  # The table grows with the number of tasks, so a list scans only a limited part of it.
     list_display = ("time", "shown_action", "shown_object", "shown_actor", "reason")
     list_select_related = ("namespace__application",)
     list_filter = (ActorKindFilter, filters.CreatedFilter)
     list_filter_submit = True
     search_fields = ("=audit_id", "=object_id", "=actor", "=action", "=request_id")
     search_help_text = _("Exact object ID, username, credential ID, action or request ID")
-    unindexed_search = ("=actor", "=action", "=request_id")
+    unindexed_search = ("=actor", "=action", "=request_id")  # the search fields that need such a scan
     indexed_search_label = _("Object ID, or changes by users and commands")
-    payload_members = {"data": "answer"}  # the response of the external service that `lifecycle_app` calls
+    # Showing `data["answer"]` needs the right to read payloads. It is the response of the external service that
+    # `lifecycle_app` calls.
+    payload_members = {"data": "answer"}
     list_before_template = "orbit/audit_export.html"
 
     def get_changelist_instance(self, request: HttpRequest) -> Any:
@@ -85,6 +87,7 @@ class AuditEntryAdmin(OrbitModelAdmin):
     def shown_object(self, entry: Any) -> str:
         name = entry.object_link or clipped(entry.object_id)
         kind = audit_references.type_label(entry.object_type)
+        # The change list sets `shows_namespace`, which is false if the user sees only one namespace.
         return _with_caption(name, f"{kind} · {entry.namespace}" if entry.namespace and entry.shows_namespace else kind)
 
     @admin.display(description=_("Actor"))
@@ -109,6 +112,7 @@ class AuditEntryAdmin(OrbitModelAdmin):
             raise PermissionDenied
         if form not in export.CONTENT_TYPES:
             raise Http404
+        # `matching` yields the rows in batches.
         rows: Iterator[export.Row] = chain.from_iterable(self.matching(request, *EXPORTED_COLUMNS))
         if not operator.may(Right.READ_PAYLOAD):
             rows = ({**row, "data": with_member_hidden(row["data"], self.payload_members["data"])} for row in rows)

@@ -2,6 +2,10 @@
 
 Django's add, change and delete views are disabled. Every change is an `AdminAction`, which has its own
 page that checks the permission, shows the effect, and acts only on POST (see `forms/actions.py`).
+
+An action's *target* is the object that it changes. Its form has two hidden fields that detect concurrent changes:
+`seen` identifies the target's state when the form was rendered, and `shown` has the values that the form showed then. A
+form is *stale* if the target has changed since. An `Operator` is the user with their rights and tenants.
 """
 
 import base64
@@ -90,7 +94,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
     evidence_template: str | None = None  # shown next to an action's form; defaults to the panel
 
     def __init__(self, model: type[models.Model], admin_site: admin.AdminSite) -> None:
-        apply_labels(model)
+        apply_labels(model)  # This gives the model and its fields the names that the admin site shows.
         super().__init__(model, admin_site)
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
@@ -101,7 +105,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         row = super().get_object(request, object_id, from_field)
         if row is None:
             return None
-        keep_last_day_in_utc(row)
+        keep_last_day_in_utc(row)  # Converting a time on the last day of year 9999 to a time zone could overflow.
         if self.payload_members and not operator_of_request(request).may(Right.READ_PAYLOAD):
             for column, member in self.payload_members.items():
                 setattr(row, column, with_member_hidden(getattr(row, column), member))
@@ -151,6 +155,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
             return Scanned(rows)
         # Finding `SCANNED_ROWS_MAX` rows of a small tenant would read the whole table, so every tenant's rows count.
         all_rows = self.model._default_manager.all()
+        # PRIMARY makes the scan follow the primary key.
         return Scanned(all_rows, PRIMARY, has_other_tenants=application_ids(request) is not None)
 
     def page_rows(self, request: HttpRequest, rows: QuerySet[Any]) -> QuerySet[Any]:
@@ -316,7 +321,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
             else:  # The page has no form to show the error in.
                 messages.error(request, error_messages.explain(error))
             return self._action_page(request, action, form)
-        clear_attention_cache()
+        clear_attention_cache()  # The action may have resolved something that the dashboard lists as needing attention.
         back = self.address("changelist") if outcome.is_deleted else self.address("change", target.pk)
         return self.report(request, action, outcome, outcome.address or back)
 
@@ -346,7 +351,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         context = {
             "target": target,
             "object": target,  # for the theme's breadcrumbs
-            "fits": action.applies_to(target),
+            "fits": action.applies_to(target),  # If not, the page has no form.
             "back": self.address("change", target.pk),
             "evidence_template": self.evidence_template or self.panel_template,
             **self.panel(target, operator_of_request(request)),

@@ -13,7 +13,11 @@ from tasks_app.errors import PermissionDenied as DomainPermissionDenied
 
 
 class CreateForm(ActionForm):
-    """The form of a create action. `prepare()` uses `self.request` to offer only the operator's own tenants."""
+    """The form of a create action.
+
+    The base class's constructor calls the hook `prepare()`, in which a subclass can use `self.request` to offer only
+    the operator's own tenants. So `request` is set first.
+    """
 
     def __init__(self, *args: Any, request: HttpRequest, **kwargs: Any) -> None:
         self.request = request
@@ -40,13 +44,14 @@ class CreatingAdmin(OrbitModelAdmin):
         chosen = next((offered for offered in self.create_actions if offered.name == action), None)
         if chosen is None:
             raise Http404
-        self.authorize(request)
+        self.authorize(request)  # This requires the permission to view the model.
         if not chosen.is_allowed_for(operator_of_request(request)):
             raise PermissionDenied
         form_class: Any = chosen.form
         if request.method == "POST":
             form = form_class(request.POST, request=request)
         else:
+            # A link must not set the inherited hidden fields: `key`, the idempotency key, and `seen`, a target's state.
             initial = {name: value for name, value in request.GET.items() if name not in ("key", "seen")}
             form = form_class(initial=initial, request=request)
         if form.is_valid() and "preview" not in request.POST:
@@ -61,8 +66,10 @@ class CreatingAdmin(OrbitModelAdmin):
         except OrbitError as error:
             form.add_domain_error(error)
             return self._create_page(request, action, form)
+        # Show the outcome's message or secret, and lead to the page that the action names, or else to the list.
         return self.report(request, action, outcome, outcome.address or self.address("changelist"))
 
     def _create_page(self, request: HttpRequest, action: AdminAction, form: CreateForm) -> HttpResponse:
         back = self.address("changelist")
+        # The template shows the form only if the action `fits` its target. Without a target, it always does.
         return self.render(request, action.template, action.title, action=action, form=form, fits=True, back=back)

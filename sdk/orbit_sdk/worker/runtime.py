@@ -6,6 +6,13 @@ GIL. Handlers queue their reports, and one wake-up of the loop collects all that
 `Worker` creates a `Runtime` for each run. It connects the parts, and runs their timers in a periodic *tick*.
 An attempt passes through `ContextFactory`, `ActiveAttempts`, `Runners` and `Inbox`. `Intake` pauses the worker,
 `Shutdown` ends it, and `BlockageMonitor` uses both to recover from blocked handlers.
+
+- A *pool* is a group of child processes that run handlers.
+- The *link* owns the WebSocket. Its *writer* sends the protocol's messages whenever it is woken.
+- A handler is *stuck* if it runs on after its attempt has ended. An attempt *lingers* if its outcome is reported, but
+  its observers still run.
+- A *beat* tells a supervisor or a health check that the loop runs. `Pulse` sends it. A *heartbeat* goes to the server.
+- `elapsed()` reads the monotonic clock by which leases are timed.
 """
 
 import asyncio
@@ -56,8 +63,8 @@ class RuntimeSettings:
 
     drain_timeout: float
     with_traceback: bool
-    decimals: bool
-    pools: Mapping[str, PoolOptions] = field(default_factory=dict)  # for the handlers of a version
+    decimals: bool  # Whether JSON fractions are decoded as Decimal.
+    pools: Mapping[str, PoolOptions] = field(default_factory=dict)  # by handler version, for those with their own pool
     before_connecting: Callable[[], None] | None = None  # runs in a thread, once the pools are ready
     while_draining: Callable[[], None] = lambda: None  # called at each tick of a drain
 
@@ -141,15 +148,17 @@ class Runtime:
         Raises WorkerRefused and WorkerStuck.
         """
         self._events.start()
+        # Until the guard is closed, the subprocesses that tasks start are killed if this process ends.
         orphan_guard = guard_against_orphans()
         ticker = asyncio.ensure_future(self._tick())
         ticker.add_done_callback(self._exit_if_crashed)
         try:
-            with guarded_forks():
+            with guarded_forks():  # A process that a handler forks drops the worker's sockets and signal handlers.
                 await self._prepare()
-                await self._link.run()
+                await self._link.run()  # This connects and reconnects until the worker has drained or exits.
                 await self.shutdown.wait_for_observers()
             if self.protocol.draining:
+                # If handlers still run, start a program that reports their end once this process has exited.
                 process_exit.report_afterwards(self.protocol, self._connector.credentials)
         finally:
             ticker.cancel()
@@ -169,7 +178,7 @@ class Runtime:
 
     async def _prepare(self) -> None:
         """Wait until the pools' child processes have started, and then call `before_connecting`. A drain ends this."""
-        starting = [child for pool in self._pools for child in pool.fill()]
+        starting = [child for pool in self._pools for child in pool.fill()]  # futures, one for each child
         while not all(child.done() for child in starting):
             if self.protocol.draining:
                 return
@@ -180,6 +189,7 @@ class Runtime:
     @property
     def has_stuck_handlers(self) -> bool:
         """Whether a cancelled handler still runs, or the logging or cleanup of a finished one is blocked."""
+        # `watching` is true while any cancelled handler has not ended, even before it counts as stuck.
         return self._attempts.stuck.watching or bool(self._attempts.lingering)
 
     def child_pids(self) -> list[int]:
@@ -222,11 +232,12 @@ class Runtime:
     async def _tick(self) -> None:
         """Run the timers for renewals, heartbeats, lease expiry and dead connections."""
         while True:
-            self._blockages.report_stall()
+            self._blockages.report_stall()  # Log it if this loop was blocked for long enough to miss a renewal.
             now = elapsed()
             longest_pause = self.protocol.leases.lease_seconds / 15  # Often enough to renew leases in time.
             tick = min(TICK_SECONDS, longest_pause)
-            self.protocol.expire(now + tick)  # Cancelling one tick early is safer than one tick late.
+            # Cancel the handlers whose leases end before the next tick. One tick early is safer than one tick late.
+            self.protocol.expire(now + tick)
             self._pulse.tick(
                 is_connected=self.protocol.connection.is_established,
                 running=self.protocol.slots.running,
@@ -236,7 +247,7 @@ class Runtime:
             self._blockages.check(now)
             for pool in self._pools:
                 pool.maintain(now)
-            self.shutdown.follow_supervisor(now)
+            self.shutdown.follow_supervisor(now)  # Obey its request to stop, or ask it for a replacement.
             self._link.wake_writer()
             self._link.abort_if_dead(now)
             self._link.exit_if_nothing_to_drain()
@@ -252,8 +263,10 @@ class Runtime:
         """Whether the tick may slow down, because only health checks, heartbeats and idle child processes need it."""
         protocol, connection = self.protocol, self.protocol.connection
         has_work = self._attempts or any(protocol.slots) or not protocol.idle
+        # A reserve needs the tick too, so that it shrinks when no more tasks finish.
         if has_work or connection.announced_reserve:
             return False
+        # `retry_at` ends the backoff after a failed request. `is_loop_blocked` is about the loop of coroutine handlers.
         is_recovering = not connection.is_established or elapsed() < connection.retry_at or self.intake.is_loop_blocked
         return not (is_recovering or protocol.draining)
 
@@ -272,8 +285,8 @@ class Runtime:
         self._blockages.report_stall()  # First, so that the log can still name the handler that caused a stall.
         self._inbox.forward_updates()
         self._attempts.report_ended()
-        self.protocol.slots.unready = sum(pool.unready for pool in self._pools)
-        self.shutdown.check_limits()  # Before the freed slots are filled.
+        self.protocol.slots.unready = sum(pool.unready for pool in self._pools)  # children that are still starting
+        self.shutdown.check_limits()  # Begin to drain at `--max-tasks` or `--max-memory`, before slots are refilled.
         self._link.wake_writer()
 
     def _exit_if_crashed(self, task: asyncio.Task[None]) -> None:

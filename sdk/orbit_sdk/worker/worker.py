@@ -86,7 +86,7 @@ class Worker:
         decimals: bool = False,
         late_results: bool = True,
     ) -> None:
-        token = Secret(token)
+        token = Secret(token)  # This keeps the token out of tracebacks that show local variables.
         credentials = credentials or Credentials(url=url, token=token)
         self.concurrency = checked_integer(concurrency, "concurrency", CAPACITY_MIN, CAPACITY_MAX)
         self._keeps_reserve = prefetch is None
@@ -105,22 +105,25 @@ class Worker:
         if type(late_results) is not bool:
             raise ConfigError(f"late_results must be True or False, not {late_results!r}")
         self._late_results = late_results
-        if not drain_timeout >= 0:
+        if not drain_timeout >= 0:  # This also refuses NaN.
             raise ConfigError("drain_timeout must not be negative")
-        self._settings = RuntimeSettings(drain_timeout, tracebacks, decimals)
+        self._settings = RuntimeSettings(drain_timeout, with_traceback=tracebacks, decimals=decimals)
         self.handlers = Handlers()
         self.background: list[Job] = []  # Each runs in a thread while the worker runs.
         # Lists the URLs to try after a lost connection, if servers can move. It may block, and raise ConnectionLost.
         self.find_nodes: Callable[[], Sequence[str]] | None = None
+        # Such credentials find a Django project's servers through its database. They are replaced with plain ones for
+        # one running server, because a handler's child process may not have loaded Django.
         if isinstance(self.credentials, DiscoveredCredentials):
             self.find_nodes = self.credentials.nodes.urls
-            self.credentials = self.credentials.for_running_node()  # A handler's process may not have loaded Django.
+            self.credentials = self.credentials.for_running_node()
         self.on_beat: Callable[[Beat], None] = lambda beat: None  # Reports to a supervisor or a health check.
         self._recycling: Recycling | None = None  # Set in a supervised process.
         self._runtime: Runtime | None = None
         self._thread: threading.Thread | None = None
         self._failure: BaseException | None = None
         self._unfinished = 0
+        # `supervision/process.py` reads these two after a run, to decide how long the exit waits for threads.
         self._left_stuck_handlers = False
         self._drain_ends_at = 0.0
 
@@ -208,7 +211,7 @@ class Worker:
             with output_format, collecting_zombies():
                 return asyncio.run(self._work(EventLog(quiet, json), signals=signals))
         except WorkerStuck:
-            limit_exit_time()
+            limit_exit_time()  # Python's exit would otherwise wait forever for the stuck threads.
             raise
 
     async def run_async(self, *, json: bool = False, quiet: bool = True) -> int:
@@ -235,7 +238,7 @@ class Worker:
             self.find_nodes,
             self.on_beat,
         )
-        hide_payloads()
+        hide_payloads()  # Sentry's events must not show the variables of Orbit's frames, which have payloads.
         jobs = ExitStack()
         jobs.enter_context(in_background(*self.background, join_seconds=BACKGROUND_JOIN_SECONDS, on_failure=self.drain))
         ready()
@@ -244,7 +247,7 @@ class Worker:
                 return await self._runtime.run()
         finally:
             self._left_stuck_handlers = self._runtime.has_stuck_handlers
-            self._drain_ends_at = self._runtime.drain_ends_at or 0.0
+            self._drain_ends_at = self._runtime.drain_ends_at or 0.0  # Without a drain, a time that is past.
             self._runtime = None
             if self.background:
                 await asyncio.to_thread(jobs.close)
@@ -435,7 +438,7 @@ def _queue_id_with_retries(credentials: Credentials, queue: str) -> str:
 
 def _check_libraries() -> None:
     """Check that Python and the libraries in use have the private names on which the worker relies."""
-    warn(python.untested_version())
+    warn(python.untested_version())  # This does nothing on a tested version.
     expect(python.WORKER_NAMES)
     expect(optional.names_in_use())
     if is_in_a_django_project():

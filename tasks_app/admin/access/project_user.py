@@ -1,4 +1,8 @@
-"""The `request.user` of a request that a trusted Django project has signed."""
+"""The `request.user` of a request that a trusted Django project has signed.
+
+The project has authenticated its own user, who has no account in Orbit. `operator` has the name, the role and the
+rights that follow from the signed request.
+"""
 
 from dataclasses import dataclass
 

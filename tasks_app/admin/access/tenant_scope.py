@@ -1,4 +1,8 @@
-"""Restricts admin pages to the applications that an operator is assigned to."""
+"""Restricts admin pages to the applications that an operator is assigned to.
+
+A *tenant* is an application, with its namespaces. Each model admin has a `tenant_path`, which is the lookup from its
+rows to their namespace's or application's ID.
+"""
 
 from typing import Any, Final
 
@@ -19,7 +23,7 @@ _CACHE_ATTRIBUTE: Final = "_orbit_application_ids"
 def application_ids(request: HttpRequest) -> frozenset[str] | None:
     """Returns the applications that the user is restricted to, or None for all. Cached on the request."""
     user: object = request.user
-    if isinstance(user, ProjectUser):
+    if isinstance(user, ProjectUser):  # A user of a trusted Django project, who has no account in Orbit.
         return user.operator.application_ids
     if not hasattr(request, _CACHE_ATTRIBUTE):
         user_id = getattr(user, "pk", None)
@@ -55,6 +59,7 @@ class TenantRelatedFilter(RelatedDropdownFilter):
     """A drop-down of related rows, without those of other tenants."""
 
     def field_choices(self, field: Any, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
+        # The related model's own admin already restricts its rows to the user's tenants.
         page: Any = admin.site.get_model_admin(field.related_model)
         rows = page.get_queryset(request).select_related(*page.get_list_select_related(request))
         return sorted(((row.pk, str(row)) for row in rows), key=lambda choice: choice[1])

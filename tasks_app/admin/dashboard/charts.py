@@ -1,4 +1,8 @@
-"""Builds the throughput and queue wait charts. `orbit/charts.html` and `charts.js` display them."""
+"""Builds the throughput and queue wait charts. `orbit/charts.html` and `charts.js` display them.
+
+An `Overview` covers a period in intervals of `period.span_seconds`. Its `points` pair each interval's start with its
+`Figures`: the counts of task events, and a histogram of how long tasks waited in their queue.
+"""
 
 import json
 from dataclasses import asdict, dataclass
@@ -22,16 +26,19 @@ COUNTS: Final = {
     EventType.FAILED: _("Failed"),
     EventType.RETRY_SCHEDULED: _("Retried"),
 }
-WAITS: Final = {50: _("Wait p50"), 95: _("Wait p95")}
+WAITS: Final = {50: _("Wait p50"), 95: _("Wait p95")}  # by percentile
 COLUMNS: Final = (*COUNTS.values(), *WAITS.values())
 
+# The name, the chart type and the counted event of each series.
 _THROUGHPUT_SERIES: Final = (
     ("accepted", "line", EventType.ACCEPTED),
     ("succeeded", "bar", EventType.SUCCEEDED),
     ("retried", "bar", EventType.RETRY_SCHEDULED),
     ("failed", "bar", EventType.FAILED),
 )
+# The subtitle for each length of an interval, in seconds.
 _UNITS: Final = {60: _("Tasks per minute"), 600: _("Tasks per 10 minutes"), 3600: _("Tasks per hour")}
+# The marks on the wait chart's logarithmic axis, in milliseconds.
 _WAIT_TICKS: Final = (
     (10, "10 ms"),
     (100, "100 ms"),
@@ -66,7 +73,7 @@ def charts(found: Overview) -> dict[str, Any]:
             for at, figures in reversed(found.points)
         ],
         "until": to_datetime(last_start + found.period.span_seconds * US_PER_SECOND),
-        "is_empty": not any(found.total.now.numbers),
+        "is_empty": not any(found.total.now.numbers),  # All counts for the whole period are zero.
     }
 
 
@@ -109,7 +116,10 @@ def _wait_chart(found: Overview) -> dict[str, Any]:
 
 
 def _ticks_around(waits: list[int]) -> tuple[tuple[int, str], ...]:
-    """Returns the part of the scale that contains all the waits."""
+    """Returns the ticks from the last one below the shortest wait to the first that reaches the longest.
+
+    The range is widened to at least `_WAIT_TICKS_MIN` ticks.
+    """
     shortest, longest = min(waits, default=0), max(waits, default=0)
     ticks_below_shortest = sum(value < shortest for value, _label in _WAIT_TICKS)
     ticks_below_longest = sum(value < longest for value, _label in _WAIT_TICKS)

@@ -42,15 +42,17 @@ ORBIT_CREDENTIALS_FILE=orbit.credentials.json python worker.py"""
 
 @dataclass(frozen=True, slots=True)
 class Step:
+    """One item of the checklist. It has nothing to do with the steps of a task."""
+
     title: StrOrPromise
     text: StrOrPromise
     is_done: bool
     is_possible: bool  # the objects that it needs exist
     address: str | None = None  # None if the step has no form, or the operator lacks the permission
     subject: str = ""  # the name of the object that completed the step
-    code: tuple[str, ...] = ()
+    code: tuple[str, ...] = ()  # snippets to copy
     has_form: bool = True
-    is_next: bool = False
+    is_next: bool = False  # It is the first step that is not done.
 
 
 def steps(request: HttpRequest) -> list[Step]:
@@ -64,13 +66,14 @@ def steps(request: HttpRequest) -> list[Step]:
 
 
 def _steps_of(operator: Operator) -> list[Step]:
-    own = operator.application_ids
+    own = operator.application_ids  # None if the operator is not restricted to some applications
     application, namespace, queue = _being_set_up(operator)
     credentials = _worker_credentials(queue)
     has_credential = credentials.exists()
 
     def form(right: Right, model: str, action: str, **initial: Model | str | None) -> str | None:
         """Returns the URL of a prefilled form that creates an object, or None if the operator may not use it."""
+        # An operator who is restricted to some applications gets no link to add an application or a namespace.
         if not operator.may(right) or (right is Right.CREATE_TENANTS and own is not None):
             return None
         values = {name: str(getattr(value, "pk", value)) for name, value in initial.items() if value is not None}
@@ -140,6 +143,7 @@ def _belongs_to_project(namespace: Namespace) -> bool:
     Its workers lack the example's handler, and the form cannot submit its Celery tasks.
     """
     celery_handlers = Handler.objects.filter(namespace=namespace, handler_version=celery_calls.VERSION)
+    # A derived credential is one that a Django project computes from its own secret.
     return derived_credentials(namespace.pk).exists() or celery_handlers.exists()
 
 
@@ -174,9 +178,10 @@ def is_new(operator: Operator) -> bool:
     tasks = Task.objects.filter(queue_id__in=list(unfinished))
     if tasks.filter(state__in=_PAST_WAITING).exists():
         return False
+    # A scheduled task with an attempt has started before, and now waits to run again.
     if total and tasks.filter(state=TaskState.SCHEDULED, attempts__gt=0).exists():
         return False
-    # Retention may have deleted every task, but the event feed keeps its position.
+    # Without any task, retention may have deleted them all. The event feed's position shows whether there were any.
     namespace_ids = {namespace_id for _queue_id, namespace_id, _count in found}
     return total > 0 or not EventHead.objects.filter(namespace_id__in=namespace_ids, position__gt=0).exists()
 

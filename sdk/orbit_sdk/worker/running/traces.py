@@ -1,4 +1,4 @@
-"""Records a span for each attempt in the trace of its submit, where OpenTelemetry is set up.
+"""Records a span for each attempt, in the trace of the call that submitted its task, if OpenTelemetry is set up.
 
 OpenTelemetry is used only if the program has imported it already.
 """
@@ -21,7 +21,7 @@ def attempt_span(context: Context) -> Iterator[Any]:
         return
     stack = ExitStack()
     span = None
-    with errors_printed("starting a span"):
+    with errors_printed("starting a span"):  # An error of the tracing is printed, and does not fail the task.
         span = stack.enter_context(_span(context))
     try:
         yield span
@@ -50,6 +50,7 @@ def _span(context: Context) -> AbstractContextManager[Any]:
 
 
 def set_outcome(span: Any, outcome: str) -> None:
+    """Record the attempt's outcome on what `attempt_span` has yielded."""
     if span is None:
         return
     with errors_printed("updating a span"):

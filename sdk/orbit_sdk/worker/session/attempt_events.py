@@ -27,7 +27,8 @@ def result_event(attempt: Attempt, task_state: str, now: float) -> Event:
     if report is None:
         return Event("task_ended", fields)
     runs_again = task_state in ("SCHEDULED", "READY")
-    waits_to_retry = report.wait and report.code and runs_again  # A wait with an error, such as a step's backoff.
+    # A report with both a wait and an error code is the backoff of a failed step, which is logged as a failure.
+    waits_to_retry = report.wait and report.code and runs_again
     if report.outcome == "FAILED" or waits_to_retry:
         fields |= {"code": report.code, "message": report.message}
         return Event("task_failed", fields | {"attempt": attempt.task.get("attempt"), "will_retry": runs_again})
@@ -40,7 +41,7 @@ def result_event(attempt: Attempt, task_state: str, now: float) -> Event:
 
 
 def _wait_description(wait: dict[str, Any]) -> str:
-    # The reported time has a UTC offset that encodes the kind of wait, so it is formatted again.
+    # The UTC offset of `until` only encodes the kind of wait, and would confuse a reader. So the time is shown in UTC.
     until = format_instant(parse_instant(wait["until"])) if "until" in wait else None
     return describe_wait(wait.get("signals", ()), children=wait.get("children", False), until=until)
 

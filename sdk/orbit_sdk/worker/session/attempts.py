@@ -1,4 +1,8 @@
-"""Defines what a worker knows about one attempt, from its offer until the server has acknowledged its result."""
+"""Defines what a worker knows about one attempt, from its offer until the server has acknowledged its result.
+
+The *handler* is the function that runs the task. `start`, `renew`, `release`, `finish` and `cancel` are messages
+between the worker and the server. Most are batches, with one *item* for each attempt.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +27,9 @@ class Phase(enum.Enum):
                         STARTED_AHEAD ── not needed ► RELEASING ── released ► (removed)
 
     An attempt is STARTED_AHEAD if the server started it with the offer, and it waits for a slot.
+
+    In the diagram, STARTED is the server's reply to `start`. A *slot* is the room for one running handler. To *release*
+    an offer is to return it to the server without running it.
     """
 
     OFFERED = "offered"
@@ -47,24 +54,26 @@ class Attempt:
     renew_at: float = 0.0
     lease_ends_at: float = math.inf
     hard_deadline: float = math.inf  # No renewal extends the lease beyond this.
-    progress: tuple[int, str | None] | None = None  # The latest progress that was not sent yet.
-    had_progress: bool = False  # Only the first progress is sent immediately.
-    finish_awaits_progress: bool = False  # The server would reject the last progress after the `finish`.
+    progress: tuple[int, str | None] | None = None  # The latest percentage and message, if not sent yet.
+    had_progress: bool = False  # Whether the handler has reported any. Only the first is sent immediately.
+    # Whether the `finish` is delayed until the last progress is sent, which the server would reject afterwards.
+    finish_awaits_progress: bool = False
     steps: Sequence[Mapping[str, Any]] = ()  # The steps that earlier attempts recorded.
     step_reports: list[StepReport] = field(default_factory=list)  # Not acknowledged yet.
     log: LogBuffer | None = None  # The log lines that were not sent yet.
     report: Report | None = None  # The outcome, once the handler has ended.
     report_rejected: bool = False  # The server has already replied INVALID to a report.
-    successor: Attempt | None = None  # Takes over the slot. Its start is sent with this attempt's `finish`.
-    pending_cancel_reason: str | None = None  # Of a `cancel` that arrived before the reply to `start`.
+    # The attempt that takes over this one's slot. Its start is sent with this attempt's `finish`.
+    successor: Attempt | None = None
+    pending_cancel_reason: str | None = None  # The reason in a `cancel` that overtook the reply to `start`.
     has_timed_out: bool = False  # It ran for longer than its timeout.
     expired: bool = False  # The lease expired by the worker's clock, and the handler was cancelled.
     lost: bool = False  # The lease is lost for certain, so the handler's result is a late one.
-    outlives_lease: bool = False  # A lost lease neither kills its handler nor frees its slot.
+    outlives_lease: bool = False  # If set, a lost lease neither kills the handler nor frees the slot.
     # It is a Celery task that is not safe to repeat. Even after its lease is lost, the server delays the task's next
     # run until this one ends.
     is_awaited: bool = False
-    must_stop: bool = False  # The server has refused a renewal without saying `may_continue`.
+    must_stop: bool = False  # The server has refused a renewal, and has not allowed the handler to continue.
     open_step: str | None = None  # The latest step with `once=True` that has begun.
     has_reconciled_step: bool = False  # A step has declared a reconcile function.
 
@@ -76,7 +85,7 @@ class Attempt:
 
     @property
     def reports_its_end(self) -> bool:
-        """Whether the worker renews it and reports its end even without a lease.
+        """Whether the worker keeps sending renewals for this attempt, and reports its end, even without a lease.
 
         The task's retry, or the next task of its sequence, waits until this handler has ended.
         """
@@ -99,6 +108,9 @@ class StepReport:
 
     `text` is JSON: the step's result if `event` is DONE, and the declaration of its reconcile function, if any, if
     `event` is BEGUN.
+
+    BEGUN, DONE and UNDONE are the events: a step with `once=True` is about to run, a step has returned, or a step that
+    had begun has had no effect.
     """
 
     def __init__(self, attempt: Attempt, name: str, event: str, text: str | None) -> None:
@@ -111,7 +123,7 @@ class StepReport:
         self.committed: Future[None] = Future()
 
     def item(self, *, node_inquires: bool) -> str:
-        """Return the item of a `step` message, as JSON text."""
+        """Return the item of a `step` message, as JSON text. `node_inquires`: the server supports inquiries."""
         fields = f',"name":{encode_text(self.name)},"event":"{self.event}"'
         if self._result is not None:
             fields += f',"result":{self._result}'

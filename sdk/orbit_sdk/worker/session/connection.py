@@ -10,7 +10,10 @@ _DOUBLINGS_MAX = 32  # Without a cap, the backoff would overflow a float after 1
 
 
 class ConnectionState(enum.Enum):
-    """CLOSED ── hello sent ► CONNECTING ── welcome ► OPEN ── the server's drain ► NODE_DRAINING"""
+    """CLOSED ── hello sent ► CONNECTING ── welcome ► OPEN ── the server's drain ► NODE_DRAINING
+
+    In NODE_DRAINING, the server is shutting down. Running attempts continue, and waiting offers are released.
+    """
 
     CLOSED = "closed"
     CONNECTING = "connecting"
@@ -26,17 +29,20 @@ class Connection:
     hello_sent_at: float = 0.0
     last_received_at: float = 0.0
     next_heartbeat_at: float = 0.0
-    announced_capacity: int | None = None  # None after a failed `resize`.
-    announced_reserve: int = 0
+    # How many attempts the server was told to send. None after a failed `resize`.
+    announced_capacity: int | None = None
+    announced_reserve: int = 0  # How many of those are the reserve.
     accepts_logs: bool = False
-    starts_next: bool = False  # The server supports `next` in `finish`, `reserve` and the release of started offers.
-    inquires: bool = False  # The server supports inquiries and late results.
+    # The server can start the next attempt as part of a `finish`. Such a server also supports a reserve, and takes back
+    # offers that it has already started.
+    starts_next: bool = False
+    inquires: bool = False  # The server supports inquiries, and results that arrive after their lease is lost.
     accepts_retry_requests: bool = False  # The server supports `retry_requested` in `finish`.
     accepts_loss_reports: bool = False  # The server supports the outcome LOST.
     accepts_wait_causes: bool = False  # The server supports `error` and `postponed` with the outcome WAITING.
     accepts_snoozes: bool = False
-    # It was opened after the worker had drained, only to report attempts that have lost their lease. Another `drain`
-    # would make the server close it.
+    # The connection was opened after the worker had drained, only to report attempts that have lost their lease. The
+    # worker sends no `drain` on it, because the server would then close it.
     follows_drain: bool = False
     consecutive_errors: int = 0
     retry_at: float = 0.0  # Until then, only renewals and heartbeats are sent.

@@ -1,4 +1,8 @@
-"""Starts and cancels the handlers of attempts for `WorkerProtocol`, as their leases begin and end."""
+"""Starts and cancels the handlers of attempts for `WorkerProtocol`, as their leases begin and end.
+
+A lease has *expired* when the worker's own clock says so, and the server may still renew it. It is *lost* when that is
+certain, as after a refused renewal. A *slot* is the room for one running handler.
+"""
 
 from collections.abc import Callable
 from typing import Any, Protocol
@@ -34,7 +38,7 @@ class HandlerControl:
         """Start the handler of an attempt that has a lease, unless that lease has already ended."""
         if now >= attempt.lease_ends_at:
             # This process was frozen or suspended, and another worker may be running the task by now.
-            self.discard(attempt, "left_to_its_lease")
+            self.discard(attempt, "left_to_its_lease")  # The worker reports nothing, and lets the lease expire.
             return
         attempt.started_at = now
         self._slots.handler_started(attempt)
@@ -43,7 +47,7 @@ class HandlerControl:
             self._host.cancel(attempt, attempt.pending_cancel_reason)
 
     def cancel_expired(self, now: float) -> None:
-        """Cancel each handler whose lease has expired by the worker's clock. It keeps its slot and its renewals."""
+        """Cancel each handler whose lease has expired by the worker's clock. Its attempt is still renewed."""
         for attempt in self._slots:
             if attempt.phase is Phase.RUNNING and now >= attempt.lease_ends_at and not attempt.expired:
                 attempt.expired = True
@@ -55,17 +59,19 @@ class HandlerControl:
 
         The worker continues to renew it if the server must know that the handler still runs.
         """
-        self._slots.lease_lost(attempt)
+        self._slots.lease_lost(attempt)  # This forgets the attempt, but its handler still occupies a slot.
         handler = attempt.task.get("handler"), attempt.task.get("handler_version")
+        # While the handler runs, the server must not call a reconcile function for it, or start a task that waits for
+        # its end. So such an attempt goes into `late.running`, whose members are still renewed.
         is_reconciled = attempt.has_reconciled_step or handler in self._get_profile().reconcilers
         if attempt.phase is Phase.RUNNING and (is_reconciled or attempt.reports_its_end):
             self._late.running.add(attempt)
-        if not attempt.expired:
+        if not attempt.expired:  # Otherwise `cancel_expired` has cancelled the handler already.
             self._cancel_without_lease(attempt)
 
     def _cancel_without_lease(self, attempt: Attempt) -> None:
         self.log_attempt("lease_lost", attempt)
-        attempt.fail_pending_steps()
+        attempt.fail_pending_steps()  # A handler that waits for a step's commit gets Cancelled.
         self._host.cancel(attempt, "LEASE_LOST")
 
     def discard(self, attempt: Attempt, event: str) -> None:

@@ -13,7 +13,7 @@ from orbit_sdk.worker.session.messages import Request, Requests
 from orbit_sdk.worker.workflows.reconciling import Answer
 
 CALLS_MAX = 4  # Calls of reconcile functions run beside the worker's slots, so that busy slots do not delay them.
-SLOW_SECONDS = 5.0  # After this long, a call delays neither other inquiries nor a shutdown.
+SLOW_SECONDS = 5.0  # After this long, a call is *slow*, and delays neither other inquiries nor a shutdown.
 
 
 @dataclass(frozen=True, eq=False)
@@ -21,11 +21,11 @@ class Inquiry:
     """One question from the server about a task, one of its steps, or its completion record."""
 
     inquiry_id: str
-    kind: str  # TASK, STEP or ATOMIC
+    kind: str  # TASK, STEP or ATOMIC, for those three subjects.
     task: Mapping[str, Any]
     fencing_token: str
-    attempt_id: str = ""  # Empty if a restore has lost the attempt.
-    call: Mapping[str, Any] | None = None  # What the open step recorded.
+    attempt_id: str = ""  # Empty if the attempt's row was lost when the server's database was restored.
+    call: Mapping[str, Any] | None = None  # For STEP, the reconcile function and the arguments that the step recorded.
 
 
 class Inquiries:
@@ -34,13 +34,13 @@ class Inquiries:
     def __init__(self, requests: Requests, log_event: Callable[..., None]) -> None:
         self._requests = requests
         self._log_event = log_event
-        self.are_due = False
-        self.taken: deque[Inquiry] = deque()
+        self.are_due = False  # The server has said that it has inquiries for this worker.
+        self.taken: deque[Inquiry] = deque()  # Received, but the reconcile function is not called yet.
         self._is_asking = False  # An `inquire` waits for its reply.
         # When each call counts as slow. An entry stays until then, or until its answer is acknowledged.
         self._slow_at: dict[Inquiry, float] = {}
         self._answers: dict[Inquiry, Answer] = {}  # Not acknowledged yet.
-        self._unsent: deque[Inquiry] = deque()
+        self._unsent: deque[Inquiry] = deque()  # The keys of `_answers` that must be sent, or sent again.
 
     @property
     def idle(self) -> bool:
@@ -66,6 +66,7 @@ class Inquiries:
         while self._unsent and self._requests.has_room_for("answer"):
             inquiry = self._unsent.popleft()
             ids = f',"task_id":"{inquiry.task["task_id"]}","inquiry_id":"{inquiry.inquiry_id}"'
+            # `register` remembers the request until its reply, and returns its JSON text with these members.
             frames.append(self._requests.register(Request("answer", [inquiry]), ids + self._answers[inquiry].fields))
         is_free = not self._is_asking and len(self._slow_at) < CALLS_MAX
         if self.are_due and may_take and is_free and self._requests.has_room:

@@ -2,6 +2,10 @@
 
 Each of these requests is a batch, with one item for each *subject*: an attempt, or the report of a step. The reply has
 one item for each subject, in the same order.
+
+A *successor* is the attempt that takes over a finished one's slot. Its start travels as `next` in that `finish`. A
+result is *late* if its attempt had lost its lease. The status ALREADY means that a resent item was committed before,
+and LOST that the server has ended the lease. As a report's outcome, LOST says that the handler ended without a result.
 """
 
 from collections.abc import Callable, Mapping
@@ -18,6 +22,8 @@ from orbit_sdk.worker.session.offers import Offers
 from orbit_sdk.worker.session.outgoing import Outgoing
 from orbit_sdk.worker.session.renewals import finish_after_progress
 from orbit_sdk.worker.session.slots import Slots
+
+_MESSAGE_LENGTH_MAX = 4096  # The server's limit for the message of an error.
 
 
 class ItemReplies:
@@ -68,6 +74,7 @@ class ItemReplies:
 
     def _on_renewed(self, attempt: Attempt, item: Mapping[str, Any], sent_at: float, now: float) -> None:
         """Extend the lease by the worker's clock, or give up the attempt if the server says that it is lost."""
+        # This renewal may have carried the last progress, for which the attempt's `finish` was waiting.
         finish_after_progress(attempt, self._outgoing)
         if item["status"] == "RENEWED":
             attempt.lease_ends_at = max(attempt.lease_ends_at, self._leases.end_if_requested_at(attempt, sent_at))
@@ -85,8 +92,8 @@ class ItemReplies:
 
     def _on_stepped(self, report: StepReport, item: Mapping[str, Any], sent_at: float, now: float) -> None:
         """Wake the handler that waits for a step report. It gets an exception if the step was not recorded."""
-        self._late.steps.discard(report)
-        if not report.is_pending:
+        self._late.steps.discard(report)  # It has been answered, so it is not resent as a late result.
+        if not report.is_pending:  # No handler waits for it any more.
             return
         attempt = report.attempt
         if item["status"] in ("RECORDED", "ALREADY"):
@@ -95,7 +102,7 @@ class ItemReplies:
         elif item["status"] == "INVALID":
             attempt.step_reports.remove(report)
             report.committed.set_exception(Fail(item["code"], item["message"]))
-        else:
+        else:  # The lease is lost.
             if attempt.attempt_id in self._slots:
                 self._control.lose_lease(attempt)
             attempt.fail_pending_steps()
@@ -120,7 +127,8 @@ class ItemReplies:
         else:
             self._on_report_rejected(attempt, item)
         if attempt.successor is not None and attempt.attempt_id not in self._slots:
-            # The report was rejected permanently, or it was resent to a server that does not support `next`.
+            # The successor was not started with this `finish`, so it needs a `start` of its own. Either the report was
+            # rejected permanently, or it was resent to a server that does not support `next`.
             self._outgoing.starts.append(attempt.successor)
 
     def _on_late_finished(self, attempt: Attempt, status: str) -> None:
@@ -135,12 +143,12 @@ class ItemReplies:
         # The worker cancelled this handler although the server had not ended the lease. That is not a task failure.
         was_cancelled_locally = attempt.expired and attempt.report == Report("CANCELED")
         if attempt.report_rejected or was_cancelled_locally or _reports_loss(attempt):
-            self._control.discard(attempt, "left_to_its_lease")
+            self._control.discard(attempt, "left_to_its_lease")  # Report nothing more, and let the lease expire.
             return
         code, reason = item["code"], item["message"]
         self._host.log_event("report_refused", attempt_id=attempt.attempt_id, code=code, message=reason)
         attempt.report_rejected = True
-        message = f"the report was refused: {code}: {reason}"[:4096]
+        message = f"the report was refused: {code}: {reason}"[:_MESSAGE_LENGTH_MAX]
         attempt.report = Report("FAILED", code="REPORT_REFUSED", message=message, retryable=False)
         self._outgoing.finishes.append(attempt)
 

@@ -9,7 +9,8 @@ from orbit_sdk.encoding.instants import parse_instant
 from orbit_sdk.worker.session.attempts import Attempt
 
 FINISH_GRACE_SECONDS = 5.0  # A lease ends at most this long after its attempt's timeout.
-OVERDUE_SECONDS = 1.0  # After that, a handler that still runs is killed or loses its slot.
+# A handler that still runs this long after that end is killed, or its slot is given to another attempt.
+OVERDUE_SECONDS = 1.0
 
 if hasattr(time, "CLOCK_BOOTTIME"):  # On Linux, time.monotonic() stops while the machine is suspended.
 
@@ -25,8 +26,8 @@ class LeaseClock:
     """Times each lease from when it was requested, not from when the reply arrived."""
 
     def __init__(self) -> None:
-        self.lease_seconds = 30.0
-        self._server_offset = math.inf  # An upper bound on how far the server's clock is ahead.
+        self.lease_seconds = 30.0  # The server's `welcome` replaces this default.
+        self._server_offset = math.inf  # An upper bound on the server's clock minus the worker's. Infinite until known.
 
     def synchronize(self, message: Mapping[str, Any], requested_at: float) -> None:
         """Update the offset from a reply. The server read its clock after `requested_at`, so this is an upper bound."""
@@ -41,12 +42,13 @@ class LeaseClock:
         timeout_ms = attempt.task.get("attempt_timeout_ms")
         if timeout_ms is not None:
             attempt.hard_deadline = now + timeout_ms / 1000 + FINISH_GRACE_SECONDS
-        attempt.renew_at = now + self.lease_seconds / 3
+        attempt.renew_at = now + self.lease_seconds / 3  # This leaves time for another try if a renewal fails.
 
     def time_limit(self, attempt: Attempt) -> float:
         """Return when the attempt times out or its task expires. The server ends its lease soon afterwards."""
         deadline = attempt.task.get("deadline_at")
         expires_at = math.inf if deadline is None else parse_instant(deadline).timestamp() - self._server_offset
+        # `hard_deadline` is the attempt's timeout plus the grace period, or infinite without a timeout.
         return min(expires_at, attempt.hard_deadline - FINISH_GRACE_SECONDS)
 
     def end_if_requested_at(self, attempt: Attempt, sent_at: float) -> float:

@@ -2,6 +2,9 @@
 
 `protocol.py` decides when each message is sent. A *frame* is the JSON text of one message, and an *item* is the part of
 a batch that concerns one attempt or step. Most are put together as text, from parts that are already encoded.
+
+An attempt's `lease_item` is the JSON object with its id and fencing token. `lease_item[:-1]` drops the closing brace,
+so that more members can follow.
 """
 
 import enum
@@ -22,9 +25,11 @@ from orbit_sdk.worker.session.attempts import Attempt, Phase, StepReport
 # Part of the server's limit on unacknowledged frames is reserved for renewals and heartbeats, which must never wait.
 _IN_FLIGHT_MAX = INBOUND_FRAMES_IN_FLIGHT_MAX - 16
 # A renewal travels behind everything that was sent before it, so bulk data waits in the worker instead. This limits the
-# size of a batch, and the unanswered bytes of each kind of request. With one limit for all, logs could starve results.
+# size of a batch, and the unanswered bytes of each kind of request. With one limit for all kinds, logs could use it
+# up, and results would wait.
 WINDOW_BYTES = 256 * 1024
 _ENVELOPE_BYTES = 64  # {"type":"finish","seq":…,"items":[…]} around the items
+_DROPPED_MAX = 1_000_000  # The cap on the count of dropped log lines in one item.
 _OLD_HANDLERS_MAX, _OLD_QUEUES_MAX = 256, 64  # The limits of older servers.
 _REPLY_TYPES = {
     "start": "started",
@@ -52,7 +57,7 @@ class Dialect(enum.IntEnum):
 
     CURRENT = 0
     WITHOUT_INQUIRIES = 1
-    OLDEST = 2
+    OLDEST = 2  # Also without the optional fields that the first servers lack, such as `logs`.
 
 
 @dataclass(frozen=True)
@@ -64,15 +69,16 @@ class Profile:
     capacity: int  # The most attempts that it takes at once, running or waiting for a slot.
     queue_ids: Sequence[str]
     handlers: Sequence[tuple[str, str]]  # The name and the version of each.
-    resource_keys: bool = True
-    normal_reserved_slots: int = 0
+    resource_keys: bool = True  # Whether it takes tasks that have a resource key.
+    normal_reserved_slots: int = 0  # The part of `capacity` that tasks with a priority above 0 may not use.
     steps: bool = False  # A handler records steps, so the server must support them.
     max_starts: int | None = None  # The worker starts no more attempts than this.
     replaces_children: bool = False  # Child processes are recycled, so a slot is regularly unavailable.
     keeps_reserve: bool = False  # The worker may take a few tasks beyond `capacity` while its tasks are short.
     app_version: str | None = None  # The release of the program, for display on the admin site.
-    late_results: bool = True
-    reconcilers: Mapping[tuple[str, str], Reconciler] = field(default_factory=dict)  # By the items of `handlers`.
+    late_results: bool = True  # Whether a result that comes after a lost lease may resolve its UNKNOWN task.
+    # The reconcile functions, by their handler's name and version.
+    reconcilers: Mapping[tuple[str, str], Reconciler] = field(default_factory=dict)
 
     def hello(self, capacity: int, session_id: str | None, dialect: Dialect, *, may_start: bool = True) -> str:
         """Return the first message on a connection. With `may_start`, the server may start tasks with their offers."""
@@ -109,7 +115,7 @@ class Profile:
     def _handler_items(self, dialect: Dialect) -> list[dict[str, Any]]:
         """Return the member `handlers` of `hello`."""
         handlers = list(self.handlers)
-        # Every worker that supports steps runs the chains, groups and chords of its queues.
+        # The built-in flow handler runs chains, groups and chords. Every worker that supports steps announces it.
         flow_handler = (FLOW_HANDLER, FLOW_VERSION)
         if dialect is not Dialect.OLDEST and len(handlers) < HELLO_HANDLERS_MAX and flow_handler not in handlers:
             handlers.append(flow_handler)
@@ -205,8 +211,8 @@ class Requests:
         bytes_left = min(self.frame_bytes_max, WINDOW_BYTES) - _ENVELOPE_BYTES
         while queue and len(reported) < MESSAGE_ITEMS_MAX:
             item = item_of(queue[0])
-            size = byte_length(item) + 1
-            if size > bytes_left and reported:
+            size = byte_length(item) + 1  # with its comma
+            if size > bytes_left and reported:  # The first item is sent whatever its size.
                 break
             bytes_left -= size
             reported.append(queue.popleft())
@@ -243,7 +249,10 @@ def finish_item(attempt: Attempt, *, with_retry_request: bool, with_wait_cause: 
 
 
 def finish_and_next_item(attempt: Attempt, *, with_retry_request: bool, with_wait_cause: bool) -> str:
-    """Return an item of `finish` that also starts the attempt's successor, if it has one."""
+    """Return an item of `finish` that also starts the attempt's successor, if it has one.
+
+    The successor is the attempt that takes over the slot.
+    """
     item = finish_item(attempt, with_retry_request=with_retry_request, with_wait_cause=with_wait_cause)
     return item if attempt.successor is None else f'{item[:-1]},"next":{attempt.successor.lease_item}}}'
 
@@ -258,7 +267,7 @@ def release_item(attempt: Attempt) -> str:
 def log_item(attempt: Attempt) -> str:
     """Remove the attempt's unsent log lines, and return them as an item of `log`."""
     unsent, attempt.log = attempt.log or LogBuffer(), None
-    dropped = f',"dropped":{min(unsent.dropped, 1_000_000)}' if unsent.dropped else ""
+    dropped = f',"dropped":{min(unsent.dropped, _DROPPED_MAX)}' if unsent.dropped else ""
     return f'{attempt.lease_item[:-1]},"text":{encode_text(unsent.text)}{dropped}}}'
 
 

@@ -5,6 +5,9 @@ An *offer* is a task that the server has sent to this worker. It gets a slot in 
 - If the server started it with the offer, it runs as soon as a slot is free.
 - Otherwise its start is sent as `next` in the `finish` that frees the slot, and the server commits both together.
 - If there is no such `finish`, or the server does not support `next`, it is sent in a `start`.
+
+An offer of the first kind waits in the phase STARTED_AHEAD, and already has a lease. Any other is only a reservation.
+`node_starts_next` says whether the server supports `next`.
 """
 
 import math
@@ -44,6 +47,7 @@ class Offers:
         """Give each free slot to an offer, and queue the messages that start them."""
         slots = self._slots
         unsent_finishes = self._outgoing.next_finishes() if node_starts_next else ()
+        # A predecessor is a finished attempt whose unsent `finish` can carry the start of an offer.
         predecessors = (attempt for attempt in unsent_finishes if slots.can_hand_over(attempt))
         while (offer := slots.next_offer()) is not None:
             if offer.phase is Phase.STARTED_AHEAD:
@@ -53,7 +57,7 @@ class Offers:
             predecessor = next(predecessors, None)
             if predecessor is not None:
                 slots.hand_over(predecessor, self._begin_start(now))
-            elif slots.has_settled_slot or not node_starts_next:
+            elif slots.has_settled_slot or not node_starts_next:  # A settled slot is free by the server's count too.
                 self._outgoing.starts.append(self._begin_start(now))
             else:
                 return  # The server still counts each free slot as occupied, until it has committed a `finish`.
@@ -71,7 +75,8 @@ class Offers:
         if self.reserve is None or now < self.reserve.review_at:
             return
         waiting = self._slots.offers_without_slot()
-        if self.reserve.review(now, waiting[0].offered_at if waiting else None):
+        must_release = self.reserve.review(now, waiting_since=waiting[0].offered_at if waiting else None)
+        if must_release:
             self.release(waiting)
 
     def release(self, offers: Iterable[Attempt]) -> None:
@@ -95,6 +100,7 @@ class Offers:
         """Whether the server made this offer without knowing of a hold that may apply to it."""
         if not self._holding:
             return False
+        # An attempt leaves `slots` when its `finish` is acknowledged. From then on, the server applies the hold.
         self._holding = [attempt for attempt in self._holding if attempt.attempt_id in self._slots]
         return any(attempt.task["queue_id"] == offer.task["queue_id"] for attempt in self._holding)
 

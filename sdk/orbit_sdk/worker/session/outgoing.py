@@ -2,6 +2,10 @@
 
 `WorkerProtocol.frames` calls the `…_frames` methods. Each returns as many frames as the limits on unanswered requests
 allow, and leaves the rest queued.
+
+A *frame* is the JSON text of one message. `Requests.batch` removes from a queue what fits into one frame, and returns
+that frame. `node_inquires`, `node_starts_next` and the `with_…` arguments say which optional members the server
+supports. With `node_starts_next`, a `finish` also starts the attempt that takes over the slot.
 """
 
 from collections import deque
@@ -23,7 +27,7 @@ from orbit_sdk.worker.session.messages import (
 
 T = TypeVar("T")
 
-LOG_SECONDS = 1.0
+LOG_SECONDS = 1.0  # How often the log lines of running attempts are sent.
 LOGS_PER_FRAME = 2  # Two items of the maximum size fit into a frame, even when every character is escaped.
 
 
@@ -38,8 +42,8 @@ class Outgoing:
         self.releases: deque[Attempt] = deque()
         self.progress: deque[Attempt] = deque()  # Renewed early, because a renewal carries the progress.
         self.logs: dict[str, Attempt] = {}  # The attempts with unsent log lines, by id.
-        self.is_drain_due = False
-        self._next_logs_at = 0.0
+        self.is_drain_due = False  # Whether the message `drain` must be sent.
+        self._next_logs_at = 0.0  # When the next periodic round of log lines begins.
         self._due_logs: deque[str] = deque()  # The ids in `logs` whose lines are due.
 
     def start_frames(self) -> list[str]:
@@ -106,6 +110,7 @@ class Outgoing:
         frames = []
         due = self._take_due_logs()
         while self._requests.has_bytes_left_for("log"):
+            # `log_item` takes the lines out of the attempt, so it is called even if they are not sent.
             items = [log_item(attempt) for attempt in islice(due, LOGS_PER_FRAME)]
             if not items:
                 break

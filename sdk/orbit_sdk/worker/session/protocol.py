@@ -11,9 +11,12 @@ a reply), `LateWork` (attempts without a lease) and `Inquiries` (questions about
 - A handler runs only after the server has started its attempt. `start` and `finish` are idempotent, so both are resent
   after a reconnect. A worker with a slot for every offer lets the server start retryable tasks with the offer.
 - A lease does not depend on a connection: an attempt can be renewed and finished over any connection.
-- After a LOST reply, the attempt is cancelled. If it has a result after all, that is sent as a late one.
+- If the server replies that a lease is LOST, the attempt is `lost` and its handler is cancelled. If the handler has a
+  result after all, that is sent as a *late* one. A report with the outcome LOST (a *loss report*) goes the other way:
+  it tells the server that a handler ended without a result.
 - The worker times each lease from when its `start` or `renew` was sent, so that it cancels a handler before another
-  worker gets the task. If that handler still returns a result, it is sent, and the server accepts or rejects it.
+  worker gets the task. The attempt is then `expired`. A result is still sent, and the server accepts or rejects it.
+- The event `left_to_its_lease` means that the worker reports nothing about an attempt, and lets its lease expire.
 """
 
 import enum
@@ -69,8 +72,8 @@ class WorkerProtocol:
         self.paused = False
         self.session_id: str | None = None
         self.node_id = ""
-        self._dialect = Dialect.CURRENT
-        self._accepted_loss_reports = False  # Whether the latest server did. It outlasts the connection.
+        self._dialect = Dialect.CURRENT  # Which fields `hello` has. Older servers refuse the newer ones.
+        self._accepted_loss_reports = False  # Whether the latest server accepted them. This outlasts the connection.
         self._greatest_offered_id = ""  # Attempt IDs grow, and offers arrive in their order.
 
         self.connection = Connection()
@@ -105,6 +108,7 @@ class WorkerProtocol:
         """
         if self.state is not State.DRAINED or self.slots.unreported:
             return False
+        # Late results and the renewals of handlers without a lease are all that remains to be sent.
         has_use_for_connection = self._late.are_results_accepted or bool(self._late.running)
         return self.idle or not has_use_for_connection
 
@@ -112,7 +116,7 @@ class WorkerProtocol:
 
     def connected(self, now: float) -> str:
         """Begin a connection, and return the `hello` to send on it."""
-        capacity = max(1, self._capacity())
+        capacity = max(1, self._capacity())  # `hello` needs at least 1. A `resize` to 0 follows if necessary.
         self.connection = Connection.opened(now, capacity)
         self.connection.follows_drain = self.state is State.DRAINED
         return self.profile.hello(capacity, self.session_id, self._dialect, may_start=not self.draining)
@@ -147,7 +151,7 @@ class WorkerProtocol:
             self._refuse_snoozes()
         frames = self._renewals.lease_frames(now)
         frames += self._heartbeat_frames(now)
-        if now < connection.retry_at:
+        if now < connection.retry_at:  # The worker is backing off after a failed request.
             return frames
         if self._requests.has_room:
             self.offers.fill_slots(now, node_starts_next=connection.starts_next)
@@ -227,7 +231,7 @@ class WorkerProtocol:
             kind = message["type"]
             if kind == "offer":
                 self._on_offer(message, now)
-            elif "re" in message:
+            elif "re" in message:  # `re` is the sequence number of the request that this message answers.
                 self._on_reply(kind, message, now)
             else:
                 self._on_notification(kind, message, now)
@@ -257,7 +261,9 @@ class WorkerProtocol:
         The attempt already has a lease, so it takes a free slot even during a drain.
         """
         is_first_in_queue = self.slots.free > 0 and self.slots.next_offer() is None
+        # A task of this worker may have just asked for a hold on the queue, which the server did not know yet.
         is_held = self.offers.is_held(attempt)
+        # Without a reserve, the server starts an offer only if the worker has announced a slot for it.
         runs_at_once = is_first_in_queue or self.offers.reserve is None
         if runs_at_once and not is_held:
             self.slots.add(attempt)
@@ -327,9 +333,11 @@ class WorkerProtocol:
         self._note_server_features(message)
         if self.profile.reconcilers:
             self._warn_if_node_is_too_old([name for name, _ in self.profile.reconcilers])
+        # Only the policy AGED allows a reserve. Under STRICT, its tasks could delay a more urgent one.
         if self.profile.keeps_reserve and self.connection.starts_next and self.slots.policy is Policy.AGED:
             self.offers.reserve = Reserve(self.profile.concurrency)
         self.connection.state = ConnectionState.OPEN
+        # The session's attempts, as the server sees them.
         server_attempts = {item["attempt_id"]: item for item in message["held"]}
         self._host.log_event(
             "connected",
@@ -349,7 +357,7 @@ class WorkerProtocol:
             node_starts_next=self.connection.starts_next,
         )
         resumption.resume(server_attempts, self._greatest_offered_id, now)
-        self._renewals.next_scan_at = now
+        self._renewals.next_scan_at = now  # Renew the leases at once.
         self._outgoing.is_drain_due = self.draining and not self.connection.follows_drain
 
     def _note_server_features(self, welcome: Mapping[str, Any]) -> None:
@@ -399,11 +407,12 @@ class WorkerProtocol:
         elif request.kind == "renew":
             for attempt in request.subjects:
                 attempt.renew_at = self.connection.retry_at
+                # If the attempt's `finish` was waiting for the progress in this renewal, it waits no longer.
                 finish_after_progress(attempt, self._outgoing)
         elif request.kind == "drain":
             self._outgoing.is_drain_due = True
         elif request.kind == "resize":
-            self.connection.announced_capacity = None
+            self.connection.announced_capacity = None  # This makes `_resize_frames` send it again.
         elif request.kind in ("inquire", "answer"):
             self.inquiries.on_request_failed(request)
 
@@ -423,6 +432,7 @@ class WorkerProtocol:
         """Queue a handler's result. Without a `report`, the lease is left to expire."""
         self.slots.handler_ended(attempt)
         has_given_up_lease = attempt.lost or (attempt.expired and report is None)
+        # `reports_its_end`: the server delays a retry, or the next task of a sequence, until this handler has ended.
         if attempt.reports_its_end and has_given_up_lease:
             self.slots.remove(attempt)
             self.report_late(attempt, report)
@@ -466,7 +476,7 @@ class WorkerProtocol:
         """Free the slot of a stuck handler. When it ends, call `report_late` instead of `report`."""
         if not attempt.lost:
             self._control.lose_lease(attempt)
-            attempt.renew_at = 0.0  # If it is still renewed, operators see at once that it runs.
+            attempt.renew_at = 0.0  # If renewals continue, send one at once, so that operators see that it runs.
         self.slots.handler_ended(attempt)
 
     def progress(self, attempt: Attempt, progress: Progress) -> None:
@@ -486,6 +496,7 @@ class WorkerProtocol:
             attempt.has_reconciled_step = True
             if self.connection.is_established:
                 self._warn_if_node_is_too_old([f"the step {report.name!r}"])
+        # Only a step with `once=True` reports BEGUN. Its result is worth sending even after the lease is lost.
         if report.event == "BEGUN":
             attempt.open_step = report.name
         elif report.event == "DONE" and report.name == attempt.open_step and self._late.are_results_accepted:

@@ -1,6 +1,9 @@
 """Decides when `WorkerProtocol` renews leases.
 
 Progress has no message of its own. It is sent with a renewal, so an attempt with new progress is renewed early.
+
+Attempts in `late.running` have lost their lease, but their handlers still run. The server refuses their renewals, and
+only learns from them that the handlers have not ended.
 """
 
 from collections import deque
@@ -33,7 +36,8 @@ class Renewals:
         """Return the renewals that are due. A lease is renewed after a third of its length."""
         if now < self.next_scan_at:
             return []
-        # With many short attempts, a scan on every call would add its cost to every message.
+        # This is called for every batch of messages, and a scan visits every attempt. So there are only 15 scans per
+        # lease, which is five for each renewal.
         self.next_scan_at = now + self._leases.lease_seconds / 15
         renewable = (*self._slots.leased, *self._late.running)
         due = deque(attempt for attempt in renewable if attempt.renew_at <= now)
@@ -60,8 +64,8 @@ class Renewals:
     def _renew_frame(self, attempts: list[Attempt], now: float) -> str:
         """Return one `renew` for these attempts, and schedule their next renewals."""
         for attempt in attempts:
-            # An attempt that runs on without a lease is renewed at every scan, because only the reply to a renewal
-            # tells the worker that it must stop.
+            # A Celery task that is not safe to repeat (`is_awaited`) may run on after its lease is lost. It is renewed
+            # at every scan, because only the reply to a renewal tells the worker that the task must stop.
             is_polling = attempt.lost and attempt.is_awaited
             attempt.renew_at = now if is_polling else now + self._leases.lease_seconds / 3
         return self._requests.frame("renew", attempts, map(renewal_item, attempts), sent_at=now)

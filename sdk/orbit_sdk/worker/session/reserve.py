@@ -17,13 +17,17 @@ from orbit_sdk.limits import CAPACITY_MAX
 WINDOW_SECONDS = 0.2  # The finish rate is measured over this period, plus two refills.
 FINISHES_MIN = 4  # With fewer in that period, the next finish is too hard to predict.
 COVERED_SECONDS = 0.1  # The reserve lasts this long at that rate, plus one refill.
-# The whole reserve is released when a task has waited for either of these times:
-STALL_SECONDS_MAX = 0.07  # Plus one refill, if no task has finished meanwhile.
-WAIT_SECONDS_MAX = 0.2  # Plus two refills, although others have finished. That is twice the expected wait.
-REFILL_SECONDS_MAX = 0.2  # A slow database must not make a worker hoard tasks.
-REVIEW_SECONDS = 0.02
+# The whole reserve is released to the server if a task waits, and no task finishes, for this long plus one refill.
+STALL_SECONDS_MAX = 0.07
+# Even while tasks keep finishing, the reserve is released once a task has waited for this long plus two refills. That
+# is twice as long as the reserve is meant to last.
+WAIT_SECONDS_MAX = 0.2
+REFILL_SECONDS_MAX = 0.2  # The estimate is capped, so that a slow database does not make a worker hoard tasks.
+REVIEW_SECONDS = 0.02  # How often the size of a reserve that is not empty is computed again.
 SUSPENSION_SECONDS = 1.0  # How long the reserve stays empty after the offer of a limited task.
 TASKS_PER_SLOT_MAX = 6
+_AVERAGED_REFILLS = 16  # Each new refill has a weight of one in this many in the moving average.
+_GROWTH_MIN = 1.25  # The reserve grows only by more than this factor, and shrinks only to half or less.
 
 
 class Reserve:
@@ -44,7 +48,7 @@ class Reserve:
         """
         self._finished_at.append(now)
         latest_refill_seconds = min(2 * reply_seconds, REFILL_SECONDS_MAX)
-        self._refill_seconds += (latest_refill_seconds - self._refill_seconds) / 16
+        self._refill_seconds += (latest_refill_seconds - self._refill_seconds) / _AVERAGED_REFILLS
         self._review_if_empty(now)
 
     def task_offered(self, now: float, *, is_limited: bool) -> None:
@@ -93,5 +97,5 @@ class Reserve:
 
         Each change costs a message, and a smaller reserve makes the server revoke tasks.
         """
-        if wanted > self.size * 1.25 or wanted <= self.size // 2:
+        if wanted > self.size * _GROWTH_MIN or wanted <= self.size // 2:
             self.size = min(wanted, self._size_max)

@@ -2,6 +2,15 @@
 
 Any message may have been lost with the previous connection. So `welcome` lists the attempts that the server has for the
 session (its member `held`), and the worker compares that list with its own.
+
+The phase of an attempt says what may need resending:
+
+- OFFERED: it waits for a slot, and nothing was sent.
+- STARTING and RELEASING: its `start` or `release` is not acknowledged. To *release* is to return a task unrun.
+- RUNNING and REPORTING: it has a lease. In REPORTING, its `finish` is not acknowledged.
+
+`late` has the attempts and steps that have outlasted their leases. `node_starts_next` says that the server is recent
+enough to take back an attempt that it has started.
 """
 
 from collections.abc import Mapping
@@ -37,7 +46,8 @@ class Resumption:
         for queue in (outgoing.starts, outgoing.steps, outgoing.finishes, outgoing.releases):
             queue.clear()
         self._resend_late_work(now)
-        successors = {attempt.successor for attempt in self._slots}  # Their start is resent with a `finish`.
+        # A successor takes over the slot of a finished attempt. Its start is resent within that attempt's `finish`.
+        successors = {attempt.successor for attempt in self._slots}
         for attempt in list(self._slots):
             if attempt.phase is Phase.OFFERED:
                 if attempt.attempt_id not in server_attempts or self._is_draining:
@@ -51,6 +61,7 @@ class Resumption:
                 self._resend_reports(attempt, now)
         for attempt_id, item in server_attempts.items():
             if attempt_id not in self._slots:
+                # Attempt ids grow and offers arrive in their order, so a greater id cannot have arrived.
                 self._give_up_unknown_attempt(item, was_never_received=attempt_id > greatest_offered_id)
 
     def _resend_late_work(self, now: float) -> None:
@@ -78,6 +89,7 @@ class Resumption:
         """Release an attempt that only the server lists, unless its handler may have run."""
         attempt_id = item["attempt_id"]
         if item["state"] == "RESERVED":
+            # The task is unknown here, hence `{}`. A release needs only the id and the token.
             self._outgoing.releases.append(Attempt(attempt_id, item["fencing_token"], {}))
         elif was_never_received and self._node_starts_next:
             # Its started offer was lost with the connection. An expired lease would use one of the task's attempts.

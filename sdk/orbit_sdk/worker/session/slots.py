@@ -1,6 +1,9 @@
 """Tracks a worker's attempts and the slots that they occupy, and chooses which offer starts next.
 
 `WorkerProtocol` and its parts keep this table up to date. A *slot* is the room for one running handler.
+
+An attempt's phase goes from OFFERED through STARTING (its `start` is sent) and RUNNING to REPORTING (its `finish` is
+queued or sent). An offer that the server has already started waits as STARTED_AHEAD instead.
 """
 
 import heapq
@@ -30,19 +33,20 @@ class Slots:
     """
 
     def __init__(self, concurrency: int, max_starts: int | None = None) -> None:
-        self.max_starts = max_starts
+        self.max_starts = max_starts  # The limit from `--max-tasks`, if any.
         self.started = 0  # All handlers that were ever started.
         self.concurrency = concurrency
-        self.policy = Policy.AGED
+        self.policy = Policy.AGED  # The namespace's policy. Under AGED, offers start in the order of their arrival.
         self.starting = 0  # Attempts whose `start` is not acknowledged yet.
         self.running = 0  # Running handlers, including those that lost their lease.
         self.running_without_lease = 0
-        # Slots whose child process is still starting. They get no task, whose timeout would run while it waited.
+        # Slots whose child process is still starting. They get no task, because its timeout would run in the meantime.
         self.unready = 0
         self._attempts: dict[str, Attempt] = {}
         self._offers: list[_QueuedOffer] = []
         self._offer_count = 0
-        self._unsettled: set[Attempt] = set()  # Their `finish` is not acknowledged, and they have no successor.
+        # The attempts whose `finish` is not acknowledged, and whose slot was not handed over to a *successor*.
+        self._unsettled: set[Attempt] = set()
 
     @property
     def free(self) -> int:
@@ -131,6 +135,7 @@ class Slots:
 
     def can_hand_over(self, finishing: Attempt) -> bool:
         """Whether the commit of this attempt's `finish` leaves a settled slot for a successor."""
+        # Handing over removes one attempt from `_unsettled`, so this is `has_settled_slot` after that removal.
         return finishing in self._unsettled and self.free >= len(self._unsettled)
 
     def hand_over(self, finishing: Attempt, successor: Attempt) -> None:

@@ -2,6 +2,12 @@
 
 *Observers* are the code that reacts to an outcome, such as log handlers and signal receivers. Python cannot end a
 thread that blocks, so the worker works around it, and has its process replaced when too many do.
+
+Three event loops can block: the connection's, the one of all coroutine handlers (`intake.is_loop_blocked`), and
+`lasting_loop`, which async Django tasks share.
+
+An attempt *lingers* if its outcome is reported while its observers still run, and *hangs* if it has lingered for too
+long. A cancelled handler is *stuck* if it has not stopped within `stuck.GRACE_SECONDS` of its attempt's end.
 """
 
 import math
@@ -43,7 +49,7 @@ class BlockageMonitor:
         self._check_observers(now)
         if self._attempts or self._intake.is_loop_blocked:
             self._check_coroutine_loop(now)
-        if self._attempts.stuck.watching:
+        if self._attempts.stuck.watching:  # A cancelled handler has not ended yet.
             self._check_cancelled_handlers(now)
 
     def report_stall(self) -> None:
@@ -59,7 +65,7 @@ class BlockageMonitor:
     def _check_observers(self, now: float) -> None:
         """Report the outcomes whose observers take too long, and have the process replaced if too many hang."""
         self._attempts.report_known_outcomes(now, self._shutdown.drain_ends_at or math.inf)
-        self._intake.update_pause()
+        self._intake.update_pause()  # The worker takes no tasks while too many attempts linger.
         hanging = self._attempts.lingering.hanging(now)
         if hanging > self._protocol.profile.concurrency or (hanging and self._intake.is_loop_blocked):
             self._shutdown.replace_process(OBSERVERS_BLOCKED)
@@ -70,19 +76,19 @@ class BlockageMonitor:
         self._intake.set_loop_blocked(is_blocked)
         if is_blocked:
             for attempt in self._protocol.slots.unreported:
-                self._runners.withdraw(attempt)
+                self._runners.withdraw(attempt)  # If it is a coroutine that has not begun, it returns to its queue.
 
     def _check_cancelled_handlers(self, now: float) -> None:
         """Reuse the slots of handlers that do not stop, and drain when only a restart can help."""
         stuck_handlers = self._attempts.stuck
         for attempt in stuck_handlers.newly_stuck(now):
-            self._attempts.abandon(attempt)
+            self._attempts.abandon(attempt)  # Its slot is reused, although the handler still runs.
             self._log_event("stuck", handler=attempt.task["handler"], **attempt.task_ids, stuck=len(stuck_handlers))
             if self._attempts.run_in(attempt) is RunIn.COROUTINE and self._intake.is_loop_blocked:
                 # The loop cannot be replaced, because the program's clients and locks are bound to it.
                 self._shutdown.drain_for_restart("a coroutine blocks the event loop of all coroutine handlers")
         if stuck_handlers and lasting_loop.held_up_seconds() > stuck.GRACE_SECONDS:
             self._shutdown.drain_for_restart("a task blocks the event loop of other async Django tasks")
-        # One outage can make every running handler lose its lease. That alone must not stop the worker.
+        # One outage can leave a stuck handler in every slot, which must not stop the worker. It takes more than that.
         if len(stuck_handlers) > self._protocol.profile.concurrency:
             self._shutdown.replace_process(f"{len(stuck_handlers)} handlers did not stop after their attempts ended")

@@ -2,6 +2,9 @@
 
 A draining worker takes no new tasks, and waits for the running ones. *Recycling* is a drain without a time limit, after
 which a supervisor replaces the process.
+
+`Stopping` records the reasons to stop. Its `stop`, `drain` and `restart` return True only for the first reason that
+starts the drain timeout. `link.exit()` closes the connection, which ends the run. Times are values of `elapsed()`.
 """
 
 import asyncio
@@ -47,8 +50,8 @@ class Shutdown:
         self._recycling = recycling
         self._log_event = log_event
         self._loop = asyncio.get_running_loop()
-        self._interrupted: set[Attempt] = set()
-        self.drain_ends_at: float | None = None
+        self._interrupted: set[Attempt] = set()  # The attempts whose child processes `_end_drain` has killed.
+        self.drain_ends_at: float | None = None  # None until a drain with a time limit begins.
 
     # -- Draining
 
@@ -73,6 +76,7 @@ class Shutdown:
     async def wait_for_observers(self) -> None:
         """Wait for the observers of reported outcomes, such as signal receivers, until they hang or the drain ends."""
         lingering = self._attempts.lingering
+        # `lingering` has the attempts whose observers still run. Those that hang are not expected to end.
         while len(lingering) > lingering.hanging(elapsed()):
             has_drain_ended = elapsed() >= (self.drain_ends_at or math.inf)
             if has_drain_ended or StopReason.CRASHED in self._stopping.reasons:
@@ -137,7 +141,8 @@ class Shutdown:
         if self._recycling.stop_requested and not self._stopping.has_deadline:
             self.stop()
         self.check_limits()
-        if self._stopping.take_replacement_request(now, has_free_slots=self._protocol.slots.free > 0):
+        is_replacement_due = self._stopping.take_replacement_request(now, has_free_slots=self._protocol.slots.free > 0)
+        if is_replacement_due:
             self._recycling.request_replacement()
 
     def check_limits(self) -> None:

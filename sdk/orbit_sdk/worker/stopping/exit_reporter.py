@@ -1,6 +1,7 @@
 """A program that waits for its worker's process to end, then reports the attempts that ended with it.
 
-Its standard input has one line of JSON from `exit_reports`, and ends with the worker.
+`exit_reports.py` starts it, and writes one line of JSON to its standard input, with the messages to send. The worker
+keeps that pipe open, so the end of the input shows that the worker's process has ended.
 """
 
 import asyncio
@@ -16,7 +17,8 @@ from orbit_sdk.errors import OrbitError
 from orbit_sdk.worker.connecting.handshake import open_websocket
 from orbit_sdk.worker.running.system.reaper import kill_orphans
 
-REPORT_SECONDS = 5.0  # The command's exit waits for the reports, and its service manager soon kills it.
+# This is short, because the worker's command waits for the reports, and a service manager soon kills a slow command.
+REPORT_SECONDS = 5.0
 RETRY_SECONDS = 0.5
 CLOSE_SECONDS = 0.5
 
@@ -24,9 +26,11 @@ CLOSE_SECONDS = 0.5
 def main() -> None:
     instructions = json.loads(sys.stdin.readline())
     has_exited, _, _ = select.select([sys.stdin], [], [], instructions["lease_seconds"])
-    if not has_exited:  # The program has gone on without its worker, and the leases have expired.
+    if not has_exited:  # The worker's process lives on after its run, and by now the leases have expired.
         return
-    if instructions["orphans"] is not None:  # The reaper does this too, but it must be done before a retry can begin.
+    # Kill the subprocesses that tasks have left. Another program, the reaper, does this too, but they must be gone
+    # before the reports let a retry begin.
+    if instructions["orphans"] is not None:
         kill_orphans(*instructions["orphans"])
     failure = asyncio.run(_report(Credentials(**instructions["credentials"]), instructions["messages"]))
     if failure is not None:

@@ -1,6 +1,6 @@
 """Reports the attempts that outlast a drain, once this process has exited.
 
-Only that exit stops a handler's thread. After an earlier report, a retry could run alongside the handler.
+Only that exit stops a handler's thread. If the report came earlier, a retry could run alongside the handler.
 
 The worker starts the program `exit_reporter` (the *reporter*), which waits for that exit. A container or a service
 manager would kill the reporter along with the command that runs the worker. So that command does not exit, but replaces
@@ -30,7 +30,8 @@ from orbit_sdk.worker.running.system.orphans import reaper_arguments
 from orbit_sdk.worker.session.protocol import WorkerProtocol
 from orbit_sdk.worker.stopping.leftovers import EXIT_SECONDS, flush_stdout
 
-# After an upgrade in place, these programs are of a later release. They must keep their paths and their input.
+# If the package is upgraded while this process runs, these files are those of a later release. So every release must
+# keep their paths, and the format of their instructions.
 _REPORTER = Path(__file__).with_name("exit_reporter.py")
 _WAITER = Path(__file__).with_name("exit_waiter.py")
 
@@ -46,9 +47,9 @@ class ProcessExit:
     """Starts reporters, and makes the exit of this process wait for them. Its only instance is `process_exit`."""
 
     def __init__(self) -> None:
-        self.node: OwnNode | None = None
+        self.node: OwnNode | None = None  # Set by a command that has started its own server.
         self._reporters: list[subprocess.Popen[bytes]] = []
-        self._is_command = False
+        self._is_command = False  # Set by `as_command`. Another program's process must not be replaced.
 
     @property
     def awaits_reports(self) -> bool:
@@ -58,13 +59,14 @@ class ProcessExit:
     def report_afterwards(self, protocol: WorkerProtocol, credentials: Credentials) -> None:
         """Start a reporter for the attempts whose handlers still run. If that fails, their leases expire."""
         messages = protocol.messages_after_exit()
+        # A frozen program, as from PyInstaller, has no interpreter with which to start the reporter.
         if not messages or os.name != "posix" or getattr(sys, "frozen", False):
             return
         instructions = {
             "credentials": {"url": credentials.url, "token": credentials.token, "use_proxy": credentials.use_proxy},
             "messages": messages,
             "lease_seconds": protocol.leases.lease_seconds,
-            "orphans": reaper_arguments(),
+            "orphans": reaper_arguments(),  # How to recognize the subprocesses that tasks have started.
         }
         with errors_printed("starting the process that reports unfinished tasks"):
             self._reporters = [*self._running_reporters(), _start_reporter(json.dumps(instructions))]
@@ -102,6 +104,7 @@ class ProcessExit:
 
     def _wait_at_exit(self, status: int) -> None:
         """When the interpreter exits, run its exit handlers and become the waiter, without joining any thread."""
+        # Once started, the timer ends the process even if `leave` blocks.
         timer = ExitTimer(status, before_exit=lambda: self.exit_now(status))
 
         def leave() -> None:
@@ -140,13 +143,13 @@ def _start_reporter(instructions: str) -> subprocess.Popen[bytes]:
     """Start a reporter, and write its instructions to its standard input, which stays open until this process ends."""
     read_end, write_end = os.pipe()  # Only the end of this process closes `write_end`, which the reporter waits for.
     try:
-        with stop_signals_blocked():  # A service manager sends them to every process.
+        with stop_signals_blocked():  # A service manager sends SIGTERM to every process, and the reporter must live.
             reporter = subprocess.Popen(  # noqa: S603 (our own command)
                 [sys.executable, "-P", str(_REPORTER)],
                 env={**os.environ, "PYTHONPATH": os.pathsep.join(map(str, sys.path))},
                 stdin=read_end,
                 stdout=subprocess.DEVNULL,
-                start_new_session=True,  # The reaper spares other sessions.
+                start_new_session=True,  # The worker's subprocesses are killed at its exit, except in other sessions.
             )
     finally:
         os.close(read_end)

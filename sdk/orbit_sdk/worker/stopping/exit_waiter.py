@@ -1,6 +1,11 @@
-"""A program that takes over a command's process, waits for its reporters, and stops its server. See `exit_reports`.
+"""A program that takes over a command's process, waits for its reporters, and stops its server.
 
 It then exits with the command's status, or starts the command again. It imports only the standard library.
+
+A *reporter* is a process that tells Orbit about the attempts that a drain left unfinished. `exit_reports.py` starts the
+reporters, and then replaces the command with this program. The instructions have the `reporters`' PIDs, the exit
+`status`, the `command` to start again (or an empty list), and `node`: the PID of the command's own server and the
+descriptor of a socket to it, or None.
 """
 
 import json
@@ -25,9 +30,10 @@ def main(instructions: dict[str, Any]) -> None:
         _wait_or_kill(pid, REPORTER_SECONDS)
     if node_pid is not None:
         with suppress(OSError), socket.socket(fileno=channel) as to_node:  # The server may have died.
-            to_node.shutdown(socket.SHUT_WR)
+            to_node.shutdown(socket.SHUT_WR)  # This asks the server to stop.
         _wait_or_kill(node_pid, NODE_SECONDS)
     if instructions["command"]:
+        # The command blocked these signals before it became this program, and `execv` would keep them blocked.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM, signal.SIGINT, signal.SIGQUIT])
         os.execv(instructions["command"][0], instructions["command"])  # noqa: S606
     sys.exit(instructions["status"])

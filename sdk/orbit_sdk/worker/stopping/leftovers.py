@@ -20,13 +20,13 @@ JOIN_SECONDS_MIN = 1.0  # Idle pools need a moment to end.
 
 
 def abandon_leftovers(*, at: float, status: int) -> None:
-    """When the interpreter exits, let it wait for leftovers only until `at`, a value of `elapsed`.
+    """When the interpreter exits, let it wait for leftovers only until `at`, by the clock `elapsed()`.
 
     Child processes are then killed. If threads still remain, the exit handlers run and the process ends with `status`.
     """
     exiting = threading.Event()  # The interpreter is about to join its threads.
     joined = threading.Event()  # It has joined them all.
-    timer = ExitTimer(status)
+    timer = ExitTimer(status)  # Once started, it ends the process when its time is up.
 
     def abandon() -> None:
         exiting.wait()
@@ -34,7 +34,7 @@ def abandon_leftovers(*, at: float, status: int) -> None:
         time.sleep(max(JOIN_SECONDS_MIN, seconds_left))
         for child in multiprocessing.active_children():
             child.kill()
-        if not joined.wait(JOIN_SECONDS_MIN):  # The thread of a process pool ends with its processes.
+        if not joined.wait(JOIN_SECONDS_MIN):  # The thread that manages a process pool ends soon after its processes.
             timer.start(EXIT_SECONDS)
             run_atexit_handlers()  # They send buffered spans and error reports, and can block.
             flush_stdout()

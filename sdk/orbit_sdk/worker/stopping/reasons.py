@@ -1,4 +1,8 @@
-"""Records why a worker stops, and decides what follows from that. It does no I/O and reads no clock."""
+"""Records why a worker stops, and decides what follows from that. It does no I/O and reads no clock.
+
+To *drain* is to take no new tasks and wait for the running ones. To *recycle* a process is to drain it so that its
+supervisor replaces it. The *handover* is the moment from which the replacement may start alongside it.
+"""
 
 import enum
 import math
@@ -26,7 +30,7 @@ class Stopping:
     def __init__(self, *, key_holding_seconds: float) -> None:
         self.reasons: frozenset[StopReason] = frozenset()  # Immutable, because handlers' threads read it.
         self.error: BaseException | None = None  # What the run raises when it ends.
-        self._key_holding_seconds = key_holding_seconds
+        self._key_holding_seconds = key_holding_seconds  # How long into a drain a task with a resource key runs on.
         self._keeps_resource_keys_until = math.inf
         self._handover_at = math.inf  # When a process that is being recycled asks for its replacement.
 
@@ -66,7 +70,7 @@ class Stopping:
         return not has_resource_key or now >= self._keeps_resource_keys_until
 
     def take_replacement_request(self, now: float, *, has_free_slots: bool) -> bool:
-        """Whether to ask the supervisor for another process. Recycling asks once, and a restart keeps asking."""
+        """Whether to ask the supervisor for another process. For recycling, only one call returns True."""
         # While every slot is busy, a replacement would only exceed the concurrency.
         is_handover_due = now >= self._handover_at and has_free_slots
         is_due = is_handover_due or StopReason.RESTART_NEEDED in self.reasons

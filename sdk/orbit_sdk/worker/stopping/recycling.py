@@ -19,7 +19,7 @@ class Recycling:
     max_memory_mib: int | None
     request_replacement: Callable[[], None]
     stop_requested: bool = False  # Set by a signal handler, and polled by the worker's event loop.
-    _measure_at: float = 0.0
+    _measure_at: float = 0.0  # The earliest time for the next exact measurement.
 
     def reached_limit(self, started: int, child_pids: Callable[[], Iterable[int]]) -> str | None:
         """Describe the limit that is reached after `started` attempts, if any.
@@ -31,13 +31,13 @@ class Recycling:
         if self.max_memory_mib is None or not started:
             return None
         children = list(child_pids())
-        used_mib = resident_kib(children) // 1024
+        used_mib = resident_kib(children) // 1024  # The sum for this process and its children.
         if children and used_mib >= self.max_memory_mib:
             # That sum counts a shared page once for each process. The exact measurement is slow, so it is made rarely.
             if time.monotonic() < self._measure_at:
                 return None
             self._measure_at = time.monotonic() + MEASURE_SECONDS
-            used_mib = proportional_kib(children) // 1024
+            used_mib = proportional_kib(children) // 1024  # This divides each shared page among its processes.
         if used_mib >= self.max_memory_mib:
             return f"it uses {used_mib} MiB, and --max-memory is {self.max_memory_mib}"
         return None

@@ -18,9 +18,10 @@ from orbit_sdk.worker.worker import Worker
 
 _log = logging.getLogger("orbit_sdk.worker")
 POLL_SECONDS = 0.25
-UPDATE_SECONDS = 2.0
+UPDATE_SECONDS = 2.0  # between two runs of `Burst.updates`
 PATIENCE_SECONDS = 60.0  # The longest wait for errors to end, and for due work other than tasks.
-QUIET_ROUNDS = 2  # The second finds what the chores of the first have enqueued, or another relay has sent.
+# A second round finds the tasks that the first round's chores have enqueued, or that another relay has sent.
+QUIET_ROUNDS = 2
 _NAME_VARIABLE = "_ORBIT_BURST_WORKER"
 
 
@@ -47,7 +48,7 @@ class Burst:
     updates: Sequence[Callable[[], object]] = ()
     is_done: bool = field(default=False, init=False)
     _update_at: float = field(default=0.0, init=False)
-    _worked_at: float = field(default_factory=time.monotonic, init=False)
+    _worked_at: float = field(default_factory=time.monotonic, init=False)  # When Orbit last answered TASKS or NOTHING.
 
     def run(self, stopping: threading.Event, *, drain: Callable[[], None]) -> None:
         """Poll until the work is done, and then call `drain`. This runs as a background job."""
@@ -80,7 +81,8 @@ class Burst:
     def _is_quiet(self) -> bool:
         # Orbit is asked first: if it says that no task runs, the outbox has everything that tasks have enqueued.
         has_work = self._has_work()
-        return not self.send(has_work) and not has_work
+        is_sending = self.send(has_work)
+        return not is_sending and not has_work
 
     def _has_work(self) -> bool:
         """Whether to keep waiting for Orbit. For anything but tasks, the wait lasts at most PATIENCE_SECONDS."""
@@ -96,9 +98,12 @@ class Burst:
         return not is_overdue
 
     def _ask(self) -> str:
-        """Ask Orbit what is due for this worker, and return its answer, such as TASKS, MAINTENANCE or NOTHING."""
+        """Ask Orbit what is due for this worker, and return its answer, such as TASKS, MAINTENANCE or NOTHING.
+
+        MAINTENANCE means that a task or a schedule is due, but the server has not queued it yet.
+        """
         handlers = [(handler.name, handler.version) for handler in self.worker.handlers]
-        handlers.append((FLOW_HANDLER, FLOW_VERSION))
+        handlers.append((FLOW_HANDLER, FLOW_VERSION))  # Every worker has this built-in handler for chains and groups.
         request = {
             "worker_name": self.worker.name,
             "queue_ids": self.worker.queue_ids,

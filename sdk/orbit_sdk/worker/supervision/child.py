@@ -2,7 +2,8 @@
 
 The link has two socket pairs. On the stream, the child sends `Notice` bytes, and drains when it reads the end. The
 system closes the socket of a killed supervisor, so that has the same effect. On the other pair, the child sends each
-`Beat` as a datagram. After an upgrade in place, an older supervisor starts new children without that pair.
+`Beat` as a datagram: a periodic sign that its event loop runs. A child must cope without that pair, because after an
+upgrade of the package, a supervisor of an older release may start it.
 """
 
 import enum
@@ -18,15 +19,15 @@ from orbit_sdk.worker.reporting.pulse import BEAT_SECONDS, Beat
 
 SOCKET_VARIABLE = "_ORBIT_SUPERVISOR_SOCKET"
 PULSE_VARIABLE = "_ORBIT_SUPERVISOR_PULSE"
-BEAT_FORMAT = struct.Struct("?Idd")  # The fields of `Beat`.
-SILENT_SECONDS_MIN = 10.0
-STARTUP_SECONDS = 600.0
+BEAT_FORMAT = struct.Struct("?Idd")  # is_connected, running, lease_seconds, timeout_seconds
+SILENT_SECONDS_MIN = 10.0  # However short the leases are, a child may send no beat for this long.
+STARTUP_SECONDS = 600.0  # How long a child may take until it sends CONFIGURED.
 
 
 class Notice(bytes, enum.Enum):
     """What a child tells its supervisor."""
 
-    CONFIGURED = b"c"  # Its worker starts. From now on, an exit status may come from a task.
+    CONFIGURED = b"c"  # Its worker starts. From now on, no exit status means a configuration error.
     REPLACE = b"r"  # It is draining, and its replacement need not wait for it.
     REFUSED = b"x"  # Orbit refused its worker, and would refuse a replacement too.
 
@@ -35,6 +36,7 @@ class Child:
     """One supervised worker process. Creating it starts the process, and raises OSError if that fails."""
 
     def __init__(self, command: Sequence[str], on_beat: Callable[[Beat], None]) -> None:
+        # The child's ends are always closed here. The supervisor's ends are closed only if the start fails.
         with ExitStack() as own_ends, ExitStack() as child_ends:
             descriptors: dict[str, int] = {}
 
@@ -86,6 +88,7 @@ class Child:
     @property
     def is_steady(self) -> bool:
         """Whether its worker is connected to a server, and neither exits nor waits to be replaced."""
+        # The beat's `is_connected` is about the server, and this object's is about the supervisor.
         is_working = self._beat is not None and self._beat.is_connected and not self.is_silent
         return is_working and self.is_connected and Notice.REPLACE not in self.notices
 

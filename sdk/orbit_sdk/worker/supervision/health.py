@@ -25,11 +25,16 @@ class Health:
     """Collects the reports of a command's *parts*, which are its worker and its outbox relay.
 
     A part counts as broken unless it keeps reporting.
+
+    The worker reports with *beats*, which its event loop sends periodically. The relay reports after each *round* of
+    sending the outbox.
     """
 
     def __init__(self) -> None:
         self._is_running = False
-        self._beat_at = self._connected_at = self._round_due_at = math.inf  # Infinite if there is no such part.
+        # The times of the last beat, of the last beat with a connection, and of the relay's next round. +inf means that
+        # there is no such part, so its check always passes. -inf means that the part has not succeeded yet.
+        self._beat_at = self._connected_at = self._round_due_at = math.inf
 
     @contextmanager
     def watching(self, *, worker: bool, relay: bool) -> Iterator[None]:
@@ -51,7 +56,7 @@ class Health:
             self._connected_at = self._beat_at
 
     def record_round(self, outcome: object, *, interval: float = 0.0) -> None:
-        """Record a round of the relay, which then pauses for up to `interval` seconds."""
+        """Record a round of the relay unless it failed. The relay then pauses for up to `interval` seconds."""
         if not isinstance(outcome, Exception):
             self._round_due_at = time.monotonic() + interval
 
@@ -88,7 +93,7 @@ def serving_health(address: str | None) -> Iterator[Health]:
         server = _Server(*parse_address(address), health)
     except OSError as error:
         raise ConfigError(f"--health-addr: cannot listen on {address}: {error}") from None
-    detach_on_fork(server.socket)
+    detach_on_fork(server.socket)  # A process that a task forks must not keep the port open.
     with server, in_background(server.serve_health_checks):
         yield health
 
@@ -107,7 +112,7 @@ class _Server(ThreadingTCPServer):
 
     allow_reuse_address = True
     daemon_threads = True
-    timeout = 0.2
+    timeout = 0.2  # How often `serve_health_checks` looks whether it must stop.
 
     def __init__(self, host: str, port: int, health: Health) -> None:
         self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET

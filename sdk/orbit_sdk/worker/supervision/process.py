@@ -1,4 +1,9 @@
-"""Runs a command's worker in this process, either as a supervisor's child or on its own."""
+"""Runs a command's worker in this process, either as a supervisor's child or on its own.
+
+A child has two sockets to its supervisor. On the *link* it sends notices, and the link's end tells it to drain. On the
+*pulse* it sends *beats*, which show that its event loop runs. WorkerStuck means that the worker has drained because
+handlers stayed blocked, which only a new process can fix.
+"""
 
 import os
 import signal
@@ -74,9 +79,10 @@ class SupervisedProcess:
             self._send(Notice.REFUSED)
             raise
         finally:
-            # Python removes handlers as it exits, and a signal would look like a crash.
+            # Python removes signal handlers as it exits. A signal would then kill the process, and look like a crash.
             handle_stop_signals(signal.SIG_IGN)
-            # A thread that a task left behind must not delay the replacement.
+            # A thread that a task left behind must not delay the replacement. The first call below stops waiting for
+            # such threads and processes, and the second ends this process if its exit hangs nevertheless.
             status = 0 if unfinished == 0 else 1
             abandon_leftovers(at=elapsed() + LEFTOVER_SECONDS, status=status)
             limit_exit_time(status=status, after=LEFTOVER_SECONDS)
@@ -84,14 +90,16 @@ class SupervisedProcess:
     def _request_stop(self) -> None:
         self._recycling.stop_requested = True
         if self._worker is not None:
-            self._worker._call_soon(Runtime.wake)
+            self._worker._call_soon(Runtime.wake)  # The event loop polls the flag, but rarely while it is idle.
 
     def _watch_supervisor(self) -> None:
         """Wait until the supervisor closes the link or dies, and then stop this process."""
         with suppress(ConnectionError):  # A killed supervisor may have left notices unread.
             self._link.recv(1)
         self._request_stop()
-        while self._worker is None:  # It may be waiting for Orbit to become reachable.
+        # Before `run`, nothing polls the flag, and the command may be waiting for Orbit to become reachable. So this
+        # process signals itself until it has exited or has a worker.
+        while self._worker is None:
             os.kill(os.getpid(), signal.SIGTERM)
             time.sleep(SIGNAL_AGAIN_SECONDS)
 
@@ -128,7 +136,7 @@ def run_unsupervised(worker: Worker, *, json: bool, is_done: Callable[[], bool] 
     that tasks have left running from delaying the exit.
     """
     unfinished: int | None = None
-    with stop_signals(worker.stop) as signals:
+    with stop_signals(worker.stop) as signals:  # `signals` lists the stop signals received so far.
         try:
             unfinished = worker.run(json=json, signals=False)
         except WorkerStuck as error:
@@ -140,6 +148,7 @@ def run_unsupervised(worker: Worker, *, json: bool, is_done: Callable[[], bool] 
                 # A command that stops without a signal before it is done has failed, as in a background job.
                 was_meant_to_stop = bool(signals) or is_done()
                 status = 0 if was_meant_to_stop and unfinished == 0 else 1
+                # The exit waits for the threads and processes that tasks have left only until the drain times out.
                 abandon_leftovers(at=worker._drain_ends_at, status=status)
     if unfinished or worker._left_stuck_handlers:
         # Python would wait forever for an executor's thread that such a handler uses.

@@ -24,6 +24,7 @@ def run_reloading(command: Sequence[str], folder: Path, environ: Mapping[str, st
     """
     code = 0
     environ = {**environ, _RELOADER_PID: str(os.getpid())}
+    # `signals` grows with each request to stop. As PID 1, this process must also collect the statuses of orphans.
     with stop_signals() as signals, collecting_zombies():
         while not signals:
             seen = fingerprint(folder)
@@ -31,7 +32,7 @@ def run_reloading(command: Sequence[str], folder: Path, environ: Mapping[str, st
             code = _wait(child, folder, seen, signals, is_service)
             has_changed = fingerprint(folder) != seen
             is_service = is_service and not has_changed
-            if is_service and code >= 0:
+            if is_service and code >= 0:  # A negative code means that a signal killed the child.
                 break
             if not signals:
                 if code < 0 and not has_changed:
@@ -47,7 +48,8 @@ def stop_with_reloader() -> None:
 
     The child has a session of its own, so it would otherwise outlive a killed parent, and run tasks with old code.
     """
-    pid = os.environ.pop(_RELOADER_PID, None)  # Our own children have another parent.
+    # The variable is removed, because this process's own children would inherit it, and they have another parent.
+    pid = os.environ.pop(_RELOADER_PID, None)
 
     def watch() -> None:
         while str(os.getppid()) == pid:
@@ -76,7 +78,8 @@ def _wait(child: subprocess.Popen[bytes], folder: Path, seen: int, signals: list
             if should_end or was_killed or is_service:
                 return code
         elif len(signals) > 1 or (should_end and not is_draining):
-            # A second request is repeated, because the child may take it for a duplicate.
+            # After a second request, the signal is sent at every poll, because the child ignores a signal that closely
+            # follows the first one.
             is_draining = True
             child.terminate()
 

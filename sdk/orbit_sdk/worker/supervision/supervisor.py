@@ -2,6 +2,10 @@
 
 The supervisor runs no task itself. It replaces a process that exits, asks to be replaced, or goes *silent*: its event
 loop sends no more beats. `child.py` is the supervisor's side of the link to a process, and `process.py` the other side.
+
+A process is *steady* if it is connected to a server and needs no attention. It is *overdue*, and is killed, if it hangs
+during its startup, or is still silent after all its tasks have timed out. It sends the notices CONFIGURED (its worker
+starts), REPLACE (it drains, and another may start) and REFUSED (Orbit has refused its worker).
 """
 
 import os
@@ -58,8 +62,8 @@ class _Position:
 
     current: Child | None = None
     predecessors: list[Child] = field(default_factory=list)
-    start_at: float = 0.0
-    restart_seconds: float = RESTART_SECONDS_MIN
+    start_at: float = 0.0  # When to start a process, if `current` is None.
+    restart_seconds: float = RESTART_SECONDS_MIN  # The delay after the next failure. It doubles each time.
 
     @property
     def is_steady(self) -> bool:
@@ -78,7 +82,7 @@ class Supervisor:
     _is_draining: bool = False
     _positions: list[_Position] = field(default_factory=list)
     _failure: OrbitError | None = None
-    _waker: socket.socket | None = None
+    _waker: socket.socket | None = None  # `drain` shuts it down, which makes `woken` readable and ends a wait.
 
     def run(self) -> None:
         """Run until SIGTERM, SIGINT or `drain`, then drain every process. A second request kills them.
@@ -215,7 +219,7 @@ class Supervisor:
         deadline = time.monotonic() + self.worker.drain_timeout  # A silent child cannot enforce this itself.
         while running := [child for child in children if child.poll() is None]:
             for child in running:
-                if len(signals) > 1:
+                if len(signals) > 1:  # A second signal has asked to stop at once.
                     child.kill()
                 elif child.is_overdue or (child.is_silent and time.monotonic() >= deadline):
                     self._kill_silent(child)

@@ -1,6 +1,7 @@
 """Declares what steps, children and atomic work need to know about the attempt that calls them.
 
-They use these protocols in place of `handling/context.py`, which imports them.
+They use these protocols instead of the classes in `handling/context.py`. That module imports them, so importing it
+would make a cycle.
 """
 
 import logging

@@ -6,6 +6,9 @@ exception instead of running the step. If it ends the attempt after all, as afte
 
 A recorded exception is rebuilt from JSON, and may lack some of its data. A task *diverges* if it fails on such an
 exception although an earlier attempt handled the original. `Steps` has one `CaughtExceptions` for each attempt.
+
+A *branch* is a thread or an asyncio task that the task's code has started. A *commit* is a future that resolves when
+Orbit has stored a record.
 """
 
 import re
@@ -29,13 +32,13 @@ class _StepException:
     record_name: str
     error: Exception
     outer_step: str | None  # the step whose function called this one
-    # The other asyncio tasks that run the same function. They continue without having seen the exception.
+    # The other asyncio tasks that run the same function. If one of them continues, it has not caught this exception.
     siblings: Collection[object] = field(default_factory=sibling_tasks)
     is_recorded: bool = False
-    commit: Future[None] | None = None  # if this attempt recorded it
+    commit: Future[None] | None = None  # None unless this attempt wrote the record.
     may_diverge: bool = False  # It was rebuilt in part, and the task has not continued after it yet.
-    led_to_other_work: bool = False  # other than sleeping and trying the step again
-    led_to_sleep: bool = False  # before any other work
+    led_to_other_work: bool = False  # The task has since done something other than sleep or try the step again.
+    led_to_sleep: bool = False  # The task has since slept, before any other work.
 
     def is_seen_by_current_branch(self) -> bool:
         return not self.siblings or current_task() not in self.siblings
@@ -54,12 +57,17 @@ class CaughtExceptions:
         self._done = done
         self._write = write
         self._raised: list[_StepException] = []
-        self._numbers: Counter[str] = Counter()  # of the latest exception, by step
+        # For each step, the number in the name of its latest exception's record.
+        self._numbers: Counter[str] = Counter()
         self._failures_in_a_row: list[_StepException] = []  # since a step last succeeded
         self._lock = threading.Lock()
 
     def recorded(self, step: str, *, outer_step: str | None, in_branch: Callable[[], bool]) -> Exception | None:
-        """Return the exception that this call of the step raised in an earlier attempt, unless it was released."""
+        """Return the exception that this call of the step raised in an earlier attempt, unless it was released.
+
+        Each call consumes that record, so the next call of the step gets the next one. `in_branch` returns whether the
+        caller runs in a branch.
+        """
         with self._lock:
             while (name := self._next_name(step)) in self._done:
                 self._numbers[step] += 1
@@ -67,7 +75,8 @@ class CaughtExceptions:
                     continue
                 record = step_codec.decode_exception(self._done[name])
                 error = rebuilt(record)
-                # The exception of a branch may have been recorded only because another branch continued.
+                # A branch's exception may have been recorded only because another branch continued. The task may never
+                # have handled it, so failing on it is no divergence. `is_faithful`: the rebuilding has lost nothing.
                 may_diverge = not is_faithful(error, record) and not in_branch()
                 self._add(_StepException(step, name, error, outer_step, is_recorded=True, may_diverge=may_diverge))
                 return error
@@ -127,7 +136,7 @@ class CaughtExceptions:
         with self._lock:
             cause_ids = _chain(error, "__cause__")
             handled_ids = _chain(error, "__context__")
-            # A loop has used up its tries. If its last try succeeded, the task failed for another reason.
+            # These steps were tried in a loop, and no step has succeeded since. So the loop has used up its tries.
             abandoned_steps = _retried_steps(self._failures_in_a_row)
 
             def led_to_error(raised: _StepException) -> bool:

@@ -66,8 +66,9 @@ def build_child(parent: Parent, handler: str | TaskDefinition, payload: Any, opt
         publisher = parent._require_publisher()
         args = _arguments(getattr(handler, "name", "a child"), payload, options)
         child = submission_of_child(handler, args, options.get("kwargs") or {}, publisher)
-        publisher.expect(handler)
+        publisher.expect(handler)  # A hook for publishers that run children themselves, as in tests.
         version = options.get("version") or child.handler_version
+        # Remember how to convert this child's result, for `with_restored_result`.
         parent._result_readers[child.handler, version] = partial(result_of_child, handler)
     overrides = _overridden_fields(child, options)
     return replace(child, **overrides, parent_task_id=parent.task.task_id, parent_fencing_token=parent.fencing_token)
@@ -86,7 +87,7 @@ def _overridden_fields(child: SubmitTask, options: ChildOptions) -> dict[str, An
     if "tags" in overrides:
         overrides["tags"] = (*child.tags, *checked_tags(overrides["tags"]))
     if "delay_ms" in overrides:
-        overrides["available_at"] = None
+        overrides["available_at"] = None  # The delay replaces a start time that the task itself has set.
     return overrides
 
 
@@ -100,13 +101,16 @@ def submission_of_child(
         raise TypeError(f"a child's handler must be {kinds}, not {type(task).__name__}")
     submission: SubmitTask = task.request(args, kwargs)
     if task.priority is not None:
+        # Releases before 1.6.0 left this priority out. The publisher tries that form after an idempotency conflict.
         publisher.declared_priorities.add((submission.handler, task.priority))
-    return replace(submission, priority=task.priority)  # The parent's priority comes before the App's defaults.
+    # A task without a priority of its own gets None, and so inherits the parent's instead of the App's default.
+    return replace(submission, priority=task.priority)
 
 
 @singledispatch
 def result_of_child(task: Any, result: Any) -> Any:
     """Give a child's result the types that its task declares. The Django integration registers its tasks here."""
+    # `_types` has an App task's annotations. `unwrapped` only removes the mark that says that a result has a type.
     return task._types.result(result) if hasattr(task, "_types") else unwrapped(result)
 
 

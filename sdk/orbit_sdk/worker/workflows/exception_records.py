@@ -13,7 +13,7 @@ from orbit_sdk.encoding.values import marked
 from orbit_sdk.worker.outcomes import clean_message
 
 VALUE_BYTES_MAX: Final = 4096
-_VALUE_LEVEL: Final = 12  # in a `step` message, with room for nested exception groups
+_VALUE_LEVEL: Final = 12  # How deeply a value is nested in a `step` message, with room for exception groups.
 _OS_ERROR_FIELDS: Final = ("errno", "strerror", "filename")  # `vars` does not list them
 _STAND_IN: Final = "_orbit_stand_in"  # marks a class that only has the name of a real exception class
 
@@ -25,7 +25,7 @@ class ExceptionRecord(TypedDict):
     message: str
     args: list[object]
     attributes: dict[str, object]
-    objects: dict[str, dict[str, int]]  # the other attributes, such as a response with its status code
+    objects: dict[str, dict[str, int]]  # The integer members of the other attributes, such as a response's status code.
     members: list["ExceptionRecord"]  # of an ExceptionGroup
     is_complete: bool  # whether every argument and attribute comes back unchanged
 
@@ -65,6 +65,7 @@ def rebuilt(record: ExceptionRecord) -> Exception:
             error = _instance(kinds[0], record)
             if len(kinds) == 1 and clean_message(error) == record["message"]:
                 return error
+            # Either `__str__` needs data that was not recorded, or several classes have this name.
             return _instance(_stand_in(kinds, record["message"]), record)
     return Exception(record["message"])
 
@@ -117,6 +118,7 @@ def _integers_of(value: object) -> dict[str, int]:
 def _fits(value: object) -> bool:
     """Whether the value is JSON, and small enough for a record."""
     try:
+        # `marked` tags the Decimals, so that they can be restored from JSON.
         return len(encode_text(marked(value), level=_VALUE_LEVEL).encode()) <= VALUE_BYTES_MAX
     except InvalidJson:
         return False

@@ -22,11 +22,13 @@ from orbit_sdk.encoding.values import unmarked
 from orbit_sdk.models.tasks import SubmitTask, Task
 
 _DAY_SECONDS: Final = 86_400
+# Matches an ISO time, a UUID, or a number that is long enough to be a Unix time.
 _GENERATED: Final = re.compile(
     r"(?P<instant>\d{4}-\d\d-\d\d[T ]\d\d:\d\d(?::\d\d(?:\.\d+)?)?)"
     r"|(?P<id>\b[0-9a-f]{8}(?:-?[0-9a-f]{4}){3}-?[0-9a-f]{12}\b)"
     r"|(?P<number>(?<![\d.])\d{10,19}(?:\.\d+)?(?!\d))"
 )
+# The modules at which `call_site` stops, because they call a handler or start its threads and asyncio tasks.
 _CALLERS_OF_HANDLERS: Final = ("orbit_sdk.worker.running.execution", "asyncio.events", "threading")
 
 
@@ -37,7 +39,7 @@ class Fingerprint:
     ordered: str  # of the children in the given order
     unordered: str  # of the same children in any order
     masked: str  # of the call site, and of the children without timestamps and UUIDs
-    since: int  # when the children were submitted, in seconds
+    since: int  # when the children were submitted, in seconds since the epoch
 
     @classmethod
     def of(cls, children: Sequence[SubmitTask], site: str, since: int) -> Self:
@@ -109,6 +111,7 @@ def _code_text(value: object) -> str:
 
 def _content(task: SubmitTask | Task) -> str:
     """Return the task's handler, versions and payload as text, which is equal for tasks that do the same work."""
+    # The round trip through JSON, without the tags of Decimals, gives a new payload the form of a stored one.
     payload = _with_sorted_keys(decode(encode_text(unmarked(task.payload))))
     return f"{task.handler} {task.handler_version} {task.payload_version} {encode_text(payload)}"
 
@@ -123,6 +126,7 @@ def _with_sorted_keys(value: Any) -> Any:
 
 def _masked(content: str, since: int) -> str:
     """Replace the values that a handler may generate again in each attempt: UUIDs, and times near the present."""
+    # A time counts as generated if it lies between a day before the submission and about a month from now.
     earliest, latest = since - _DAY_SECONDS, time.time() + 32 * _DAY_SECONDS
 
     def mask(match: re.Match[str]) -> str:

@@ -1,7 +1,10 @@
 """Remembers which children a gather has submitted, while it waits for queue capacity for the others.
 
 Each wait records a *part*: the children that were accepted since the last one. Later attempts skip those children, and
-so does a replay, whose own idempotency keys would run them again.
+so does a replay of the task. A replay has other idempotency keys, so it would otherwise run those children again.
+
+A *gather* is one call of `ctx.gather`, which submits child tasks and waits for them. A part's `order` is a digest of
+all the gather's children in their order. It is empty in a part that the server wrote when it created a replay.
 """
 
 from collections.abc import Mapping
@@ -11,7 +14,7 @@ from orbit_sdk.encoding.jsoncodec import encode_text
 from orbit_sdk.shared.gathers import GatherPart, packed, part_name
 from orbit_sdk.worker.workflows.step_limits import has_room
 
-_RECORD_BYTES = 200  # of a gather's record, without the ids
+_RECORD_BYTES = 200  # An allowance for the record of a whole gather, apart from its children's ids.
 
 
 class GatherParts:
@@ -61,6 +64,6 @@ def new_part(parent_id: str, order: str, task_ids: Mapping[int, str]) -> dict[st
 
 def fits_step_limits(part: Mapping[str, Any], done: Mapping[str, Any], children: int) -> bool:
     """Whether the task's step limits allow this part, and after it the record of the whole gather."""
-    placeholder_ids = ["0" * 32] * children
+    placeholder_ids = ["0" * 32] * children  # as long as real task ids
     gather_bytes = len(packed(placeholder_ids)) + _RECORD_BYTES
     return has_room(done, size=len(encode_text(part)) + gather_bytes, steps=3)  # the part, the gather and its outcomes

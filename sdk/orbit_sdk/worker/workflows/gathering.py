@@ -3,6 +3,10 @@
 The first attempt that reaches a gather submits the children, records their ids and suspends the task. A later attempt
 checks that it asks for the same children (see `fingerprints.py`), and reads their outcomes. If a queue is full,
 submitting takes several attempts (see `gather_parts.py`). `Steps.gather` calls this module.
+
+A `Work` is a generator that yields the commits and calls that it waits for. Its driver carries them out, in a thread or
+a coroutine, and sends back each result. The *journal* has the task's records, and `journal.done` their values by name.
+`waits.suspended` returns the exception that ends the attempt until a time, or until the children have ended.
 """
 
 from __future__ import annotations
@@ -30,7 +34,8 @@ from orbit_sdk.worker.workflows.step_limits import require_room
 from orbit_sdk.worker.workflows.waits import Waits
 from orbit_sdk.worker.workflows.work import Call, Work
 
-REPLAY_POLL = timedelta(seconds=30)  # a replay polls the children of its original: their end does not wake it
+# A replayed task waits for the children of its original. Their end wakes only that original, so the replay polls.
+REPLAY_POLL = timedelta(seconds=30)
 CAPACITY_POLL_MAX = timedelta(seconds=60)  # between two tries to submit children to a full queue
 
 
@@ -42,10 +47,10 @@ class Gather:
     children: Sequence[SubmitTask]
     site: str
     submit: Callable[[Sequence[int]], Sequence[str]]  # takes the positions of the children to submit
-    read_tasks: Callable[[Sequence[str]], Sequence[Task] | None]
-    read_outcomes: Callable[[Sequence[str]], Sequence[ChildOutcome] | None]
+    read_tasks: Callable[[Sequence[str]], Sequence[Task] | None]  # None if a task has been pruned
+    read_outcomes: Callable[[Sequence[str]], Sequence[ChildOutcome] | None]  # None if a child has not ended
     warn: Callable[[str], None]
-    strict: bool = False
+    strict: bool = False  # Whether it is an error if the children differ only in UUIDs or timestamps.
 
 
 class Gathers:
@@ -80,17 +85,18 @@ class Gathers:
         """
         unscoped = self._journal.done.get(step_codec.gather_name(self._counts[None] + 1))
         if step_codec.is_gather_without_fingerprint(unscoped):
-            step = None  # Records without a fingerprint were numbered across steps.
+            step = None  # Release 1.0.0 wrote that record, and it numbered all of a task's gathers in one series.
         self._counts[step] += 1
         return step_codec.gather_name(self._counts[step], step)
 
     def _submit_children(self, gather: Gather) -> Work:
         """Submit the children and record the gather. If a queue fills up, wait for capacity instead."""
         fingerprint = Fingerprint.of(gather.children, gather.site, int(time.time()))
+        # The parts are the children that earlier attempts submitted before a queue filled up.
         parts = GatherParts(gather.name, self._journal.done)
         if not parts.have_order(fingerprint.ordered):
             raise _children_changed(gather.name)
-        unchecked = parts.unchecked
+        unchecked = parts.unchecked  # The children in parts that have no fingerprint to compare.
         if unchecked:
             yield from _require_same_children(gather, unchecked)
         self._check_limits(gather, fingerprint)
@@ -103,6 +109,7 @@ class Gathers:
         except BacklogFull as full:
             accepted = {missing[index]: task_id for index, task_id in full.accepted.items()}
             yield from self._wait_for_capacity(gather, parts, fingerprint.ordered, accepted)
+            # The task could not wait, so it gets the error that the queue or the application is full.
             raise full.refusal from None
         task_ids.update(zip(missing, submitted, strict=True))
         children = [task_ids[position] for position in sorted(task_ids)]
@@ -119,7 +126,7 @@ class Gathers:
                 details = [{"field": field, "reason": reason}]
                 raise PayloadTooLarge(code="PAYLOAD_TOO_LARGE", status=413, message=message, details=details)
         count = len(gather.children)
-        placeholder_ids = ["0" * 32] * count
+        placeholder_ids = ["0" * 32] * count  # as long as real task ids
         record = GatherRecord(self._task_id, str(fingerprint), placeholder_ids).encode()
         what = f"the IDs of the {count} children of {gather.name!r}"
         require_room(self._journal.done, what, size=len(encode(record)))
@@ -137,6 +144,7 @@ class Gathers:
                 raise self._waits.suspended(until=self._now() + CAPACITY_POLL_MAX, children=True) from None
         elif parts.has_part_of(self._task_id):
             # Other tasks fill the queue, and their end does not wake this one.
+            # The pause grows by a second with each attempt.
             pause = min(timedelta(seconds=self._task.attempt), CAPACITY_POLL_MAX)
             raise self._waits.suspended(until=self._now() + pause) from None
 

@@ -2,6 +2,11 @@
 
 Orbit stores each record as a named step, and sends all of them to the worker when an attempt starts. `step_codec.py`
 defines their names and formats. `Steps` creates one `Journal` for each attempt.
+
+A `Work` is a generator that yields the commits and calls that it waits for. Its driver carries them out, in a thread or
+a coroutine, and sends back each result.
+
+A step's event is DONE when it has a result. A step with `once=True` reports BEGUN before it runs.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -19,7 +24,7 @@ T = TypeVar("T")
 
 STEP_CHANGED = "STEP_CHANGED"
 _LIMIT = "STEP_LIMIT"
-_RESULT_LEVEL = 4  # `step` is {"items": [{"result": …}]}
+_RESULT_LEVEL = 4  # How deeply a result is nested in the message `step`: {"items": [{"result": …}]}
 
 # Reports (name, event, JSON text): the result for DONE, and the declaration of a reconcile function for BEGUN.
 # The future resolves on commit, or raises the attempt's error.
@@ -51,7 +56,10 @@ class Journal:
                     raise
 
     def record_result(self, name: str, result: Any) -> Work:
-        """Record the return value of a step's function. One that looks like the record of a wait is marked first."""
+        """Record the return value of a step's function.
+
+        If the value looks like the record of a wait, a second record is written first, which says that it is a result.
+        """
         if step_codec.needs_result_marker(result) and not self._is_marked_as_result(name):
             yield from self.record(step_codec.result_marker_name(name), None)
         return (yield from self.record(name, result))
@@ -86,7 +94,7 @@ def kind_changed(name: str) -> Fail:
 
 
 def _encoded(name: str, result: object) -> str:
-    text = encode_text(marked(result), level=_RESULT_LEVEL)
+    text = encode_text(marked(result), level=_RESULT_LEVEL)  # `marked` tags Decimals, so that they can be restored.
     if len(text.encode()) > STEP_RESULTS_BYTES_MAX:  # would not even fit into a message
         raise Fail(_LIMIT, f"the result of step {name!r} has more than {STEP_RESULTS_BYTES_MAX} bytes")
     return text

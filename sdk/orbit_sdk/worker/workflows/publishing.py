@@ -118,6 +118,7 @@ class ChildPublisher:
                 for index, task_id in self._publish_batch(items[first : first + BATCH_ITEMS_MAX]):
                     task_ids[first + index] = task_id
         except (ApiError, BatchItemError) as error:
+            # These codes say that a queue or the application is full.
             if error.code in full_errors.BY_CODE:
                 raise BacklogFull(full_errors.as_api_error(error), task_ids) from error
             raise
@@ -143,11 +144,12 @@ class ChildPublisher:
             results = self.client.submit_tasks(items).items
         except InvalidRequest:  # too large for one batch, or one of them is invalid
             return None
+        # After a conflict, `publish` tries the forms that older releases sent.
         if any(result.error is not None and result.error.code == "IDEMPOTENCY_CONFLICT" for result in results):
             return None
         # An item with an unknown outcome may have been accepted, so it matters even after a capacity error.
         other_failures = [result for result in results if result.error and result.error.code not in full_errors.BY_CODE]
-        if other_failures and other_failures[0].to_repeat:
+        if other_failures and other_failures[0].to_repeat:  # Its outcome is unknown, or it was not attempted.
             raise OutcomeUnknown(str(other_failures[0].error))
         return results
 
@@ -200,7 +202,7 @@ class ChildPublisher:
         self.use(self._credentials)
 
 
-@without_retries()
+@without_retries()  # The client's own retries are off, because this loop replaces them.
 def _retry_until_known(request: Callable[[], T]) -> T:
     """Retry a request while its outcome is unknown, so that a server's restart does not fail the parent."""
     backoff: RetryBackoff | None = None
@@ -210,4 +212,4 @@ def _retry_until_known(request: Callable[[], T]) -> T:
         except OrbitError as error:
             # The period starts at the first failure, because a request that times out could use up all of it.
             backoff = backoff or RetryBackoff(RETRY_SECONDS)
-            time.sleep(backoff.delay_after(error))
+            time.sleep(backoff.delay_after(error))  # This raises the error if it is final, or the time is up.

@@ -1,7 +1,8 @@
 """Defines the answers of a reconcile function, and checks the options that declare one.
 
-A reconcile function finds out whether the work of an interrupted task or once step took effect. Users return `Done` or
-`NotDone` from it. `running/answering.py` calls it, and converts that to the `Answer` that the worker sends to Orbit.
+A reconcile function finds out whether the work of an interrupted task, or of a step with `once=True`, took effect. It
+returns `Done`, `NotDone` or None. `running/answering.py` calls it, and converts its return value to the `Answer` that
+the worker sends to Orbit.
 """
 
 import enum
@@ -14,6 +15,7 @@ from orbit_sdk.encoding.signatures import signature_of
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.worker.outcomes import Report
 
+# The default and the maximum of `reconcile_after`: how long after an interruption NotDone is believed.
 AFTER_MS_DEFAULT = 300_000
 AFTER_MS_MAX = 86_400_000
 

@@ -2,6 +2,12 @@
 
 Orbit stores a signal among the task's records. A wait returns it if it is there, and otherwise suspends the task. A
 timeout is recorded too. A task may wait again after a timeout, so each of its waits needs a name of its own.
+
+A wait has one of two kinds of name. The first wait for a single signal is named after that signal. A repeated wait, or
+one for several signals, has a numbered name, and its record lists the signals and the deadline.
+
+A `Work` is a generator that yields the commits and calls that it waits for. Its driver carries them out, in a thread or
+a coroutine, and sends back each result. `journal.done` has the values of the task's records by name.
 """
 
 from collections import Counter
@@ -31,7 +37,7 @@ class SignalWaits:
         self._journal = journal
         self._waits = waits
         self._now = now
-        self._numbers: Counter[tuple[frozenset[str], str | None]] = Counter()
+        self._numbers: Counter[tuple[frozenset[str], str | None]] = Counter()  # counts waits by signals and scope
         self._alternatives: set[str] = set()  # the signals of the pending waits for any of several
         self._has_timed_out: dict[frozenset[str], bool] = {}  # for the latest wait for these signals
 
@@ -43,6 +49,8 @@ class SignalWaits:
             raise DuplicateStep(" or ".join(signals), "a wait can be repeated only after it has timed out")
         self._has_timed_out[key] = False
         self._numbers[key, scope] += 1
+        # A wait inside a step that this attempt skips may have used the signal's name already. Its timeout must not
+        # count for this wait, which then gets a numbered name.
         first_timeout = self._journal.done.get(step_codec.timeout_name(signals[0]))
         if len(signals) == 1 and is_first and not step_codec.is_timeout_in_other_step(first_timeout, scope):
             return signals[0]

@@ -5,6 +5,9 @@ additional member. So the kind of a wait is stored as the UTC offset of its dead
 follows the id in `parent`. Records written by that release have the offset Z and no fingerprint.
 
 The server reads these formats too, in `tasks_app/domain/tasks/workflows/step_records.py`.
+
+A gather's *fingerprint* is a digest of its children. `digest` shortens names to a fixed length, and `packed` joins task
+ids into one compact string.
 """
 
 import re
@@ -29,11 +32,11 @@ class WaitKind(Enum):
     SIGNAL = auto()
 
 
-LAST_TRY: Final = "last"  # the record of a failed try that no other follows
+LAST_TRY: Final = "last"  # The value recorded for a step's failed try if the step is not tried again.
 _OFFSETS: Final = {WaitKind.SLEEP: "-00:00", WaitKind.SIGNAL: "-00:01"}
 _KINDS: Final = {offset: kind for kind, offset in _OFFSETS.items()}
 _DEADLINE: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(?P<offset>Z|-00:0[01])")
-_PARENT: Final = re.compile(r"[0-9a-f]{32}(?: \w+){0,4}")
+_PARENT: Final = re.compile(r"[0-9a-f]{32}(?: \w+){0,4}")  # a task id, and the four parts of a fingerprint
 
 
 class WrongFormat(ValueError):
@@ -44,7 +47,7 @@ class WrongFormat(ValueError):
 class Deadline:
     """The end of a sleep, or the timeout of a wait for a signal."""
 
-    kind: WaitKind | None  # None if the record does not say
+    kind: WaitKind | None  # None in a record of release 1.0.0, which does not say
     until: datetime
     text: str  # as stored
 

@@ -2,6 +2,9 @@
 
 A gather checks before it submits its children, and an atomic step before it commits. Otherwise Orbit could refuse the
 record of work that has already taken effect.
+
+`done` has the values of the task's records by name. Besides steps, these are waits, gathers (calls of `ctx.gather`),
+copies of the outcomes of a gather's children, and received signals.
 """
 
 from collections.abc import Mapping
@@ -19,6 +22,7 @@ def has_room(done: Mapping[str, Any], *, size: int, steps: int = 1) -> bool:
     done = dict(done)  # Another thread may record a step.
     gathers = [name for name, value in done.items() if step_codec.is_wait_record(value) and "children" in value]
     droppable = set(map(step_codec.outcomes_name, gathers))
+    # Neither those copies nor signals count against the limits.
     counted = [value for name, value in done.items() if name not in droppable and not name.startswith(SIGNAL_PREFIX)]
     used_bytes = sum(len(encode(marked(value))) for value in counted if value is not None)
     return len(counted) + steps <= STEPS_MAX and used_bytes + size <= STEP_RESULTS_BYTES_MAX

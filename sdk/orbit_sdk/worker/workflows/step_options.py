@@ -32,12 +32,12 @@ class StepOptions:
     The values are checked only when a step uses them, so that an error can name the step.
     """
 
-    once: bool
-    refused: object
-    atomic: object
-    reconcile: object
-    reconcile_after: object
-    retry: object = None
+    once: bool  # The step is not repeated if it is interrupted. The task becomes UNKNOWN instead.
+    refused: object  # The exception classes which show that such a step has had no effect.
+    atomic: object  # True or a database's alias, to run the step in a transaction.
+    reconcile: object  # The function that finds out whether an interrupted step took effect.
+    reconcile_after: object  # How long after the interruption its answer NotDone is believed.
+    retry: object = None  # The step's own retry policy.
 
     def declaration(self, name: str, args: Sequence[object], kwargs: Mapping[str, object]) -> str | None:
         """Return the JSON with which any worker can call the step's reconcile function, or None. Raises ConfigError."""
@@ -76,9 +76,12 @@ def take_options(
 ) -> StepOptions:
     """Return the step's options, and leave in `kwargs` what its function receives.
 
-    The keywords `atomic`, `reconcile` and `reconcile_after` can be meant for the step or for its function. Each is an
-    option if the function cannot receive it. So is an `atomic` that selects a database and that only `**kwargs` would
-    receive, unless the step has `once`. The other two are options whenever `reconcile` is a reconcile function.
+    The keywords `atomic`, `reconcile` and `reconcile_after` can be meant for the step or for its function:
+
+    - Each is an option if the function cannot receive it.
+    - `atomic` is also an option if it selects a database, only `**kwargs` would receive it, and `once` is not set.
+    - `reconcile` and `reconcile_after` are also options if the value of `reconcile` is a reconcile function.
+
     If a keyword looks like an option but is passed on as an argument, the task's log gets a warning.
     """
     atomic = _take_atomic(function, kwargs, once=once)
@@ -101,7 +104,7 @@ def _take_atomic(function: StepFunction, kwargs: dict[str, object], *, once: boo
     parameter = _parameter_for(function, "atomic")
     if parameter is None:
         return kwargs.pop("atomic")
-    # The function may depend on the keyword, so it receives it in an atomic step too.
+    # The function may depend on the keyword, so it stays in `kwargs` even if it counts as the option.
     is_option = parameter.kind is Parameter.VAR_KEYWORD and not once and _selects_database(kwargs["atomic"])
     return kwargs["atomic"] if is_option else False
 

@@ -1,6 +1,9 @@
 """Records the reconcile function of a once step with the step's arguments, so that any worker can call it.
 
 Running the task again up to the step would repeat the code before it, and could compute other arguments.
+
+A *once step* has `once=True`, and reports BEGUN to Orbit before it runs. If it is interrupted, its *reconcile function*
+finds out whether it took effect, and returns `Done` or `NotDone`.
 """
 
 import inspect
@@ -18,7 +21,7 @@ from orbit_sdk.limits import KIB
 from orbit_sdk.worker.workflows.reconciling import Done, NotDone, accepts, checked_after_ms
 
 _CALL_BYTES_MAX = 64 * KIB
-_CALL_LEVEL = 5  # `step` is {"items": [{"reconcile": {"call": …}}]}
+_CALL_LEVEL = 5  # How deeply the call is nested in the message `step`: {"items": [{"reconcile": {"call": …}}]}
 RULE = "a function at the top level of a module that imports Done or NotDone"
 
 
@@ -47,6 +50,7 @@ def recorded_call(call: Mapping[str, Any]) -> Callable[[], object]:
         raise ConfigError(f"on this worker, {path} is not {RULE}")
     bound = signature_of(function).bind(*call["args"], **call["kwargs"])
     annotations = annotations_of(function)
+    # The arguments were stored as JSON. `restored` converts each one according to its parameter's annotation.
     bound.arguments.update({name: restored(value, annotations[name]) for name, value in bound.arguments.items()})
     return partial(function, *bound.args, **bound.kwargs)
 
@@ -70,7 +74,7 @@ def is_reconcile_function(value: object) -> TypeGuard[Callable[..., object]]:
 
 def _path_of(function: Callable[..., object]) -> str | None:
     """Return "module:name" for the function. A lambda, a nested function or an instance's method has none."""
-    # A spawned process has the main program under both names.
+    # A process that `multiprocessing` has spawned calls the main program `__mp_main__`, but `__main__` works there too.
     module = "__main__" if function.__module__ == "__mp_main__" else function.__module__
     path = f"{module}:{getattr(function, '__qualname__', '')}"
     return path if _find(path) == function else None

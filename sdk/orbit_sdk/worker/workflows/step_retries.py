@@ -2,6 +2,10 @@
 
 Each failed try is recorded. The attempt then ends in a wait with that error, which Orbit treats as a retry that uses
 none of the task's attempts. The next attempt tries the step whenever it starts, so "Run now" needs no special case.
+
+A *try* is one call of a step's function, and an *attempt* one run of the whole task. The exception `Suspended` ends an
+attempt with a wait. A `Work` is a generator that yields the commits and calls that it waits for. Its driver carries
+them out, in a thread or a coroutine, and sends back each result.
 """
 
 import random
@@ -30,8 +34,8 @@ class StepRetry:
     ctx: Caller
     policy: RetryPolicy
     is_default: bool
-    retry_on: tuple[type[BaseException], ...] | None
-    may_run_at: Callable[[datetime], bool]
+    retry_on: tuple[type[BaseException], ...] | None  # None if the task does not name the exceptions to retry.
+    may_run_at: Callable[[datetime], bool]  # Whether the task can still run at that time.
 
     @property
     def tries_max(self) -> int:
@@ -41,7 +45,7 @@ class StepRetry:
 
     def applies_to(self, error: BaseException) -> bool:
         """Whether a task with this policy would be retried after the error."""
-        is_safe = self.policy.mode == RetryMode.SAFE
+        is_safe = self.policy.mode == RetryMode.SAFE  # The work is declared safe to repeat.
         if isinstance(error, Fail):
             return is_safe and error.retryable
         if isinstance(error, WaitTimeout):
@@ -91,10 +95,11 @@ class Tries:
         """Count a failed try. Raises Suspended if another one follows."""
         record_name, tries = self._current_try(step, retry.ctx.task.task_id)
         due_at = self._now() + retry.backoff(error, tries)
-        # `step_retry` must not multiply the tries of a step inside this one.
+        # If the error is the final one of a step inside this one, the default policy must not repeat all those tries.
         is_used_up = tries >= retry.tries_max or (retry.is_default and self.is_final(error))
         if is_used_up or not retry.applies_to(error) or not retry.may_run_at(due_at):
             self.final_errors.append(error)
+            # Mark the end of this series of tries, so that `_current_try` starts over if the step is called again.
             if tries > 1:
                 yield from self._journal.record_if_it_fits(record_name, step_codec.LAST_TRY)
             return

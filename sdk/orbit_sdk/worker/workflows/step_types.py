@@ -1,7 +1,8 @@
 """Lets a type checker compare the arguments of `ctx.step` with the parameters of the step's function.
 
-No keyword can follow `*args: P.args`, so the options precede it, in one overload for each number of positional
-arguments. The parameter `_` keeps a surplus argument from being taken for an option.
+The step's own options, such as `once`, are keywords, but typing allows no keyword after `*args: P.args`. So the options
+precede it, and the function's positional arguments (`a` to `d`) precede them, in one overload for each count. No value
+fits the parameter `_`, so a surplus positional argument is an error, and is not taken for `once`.
 """
 
 from collections.abc import Callable
@@ -15,7 +16,8 @@ B = TypeVar("B")
 C = TypeVar("C")
 D = TypeVar("D")
 
-# The callable makes mypy take A from the function first, so that a literal can be a TypedDict or a wider list.
+# Nobody passes the callable in this union. It only makes mypy infer A from the step's function before it looks at the
+# argument, so that a literal argument can match a TypedDict, or a list of a wider type.
 Arg: TypeAlias = A | Callable[[A], Never]
 Refused = type[BaseException] | tuple[type[BaseException], ...]
 Reconcile = Callable[..., object] | None

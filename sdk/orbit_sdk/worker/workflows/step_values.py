@@ -17,7 +17,8 @@ from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.worker.outcomes import Fail
 from orbit_sdk.worker.workflows.journal import STEP_CHANGED
 
-# Not the mark of a task's result: a step may return such a result as plain JSON, and must get it back unchanged.
+# A task's converted result has a similar mark, and this one must differ from it. A step may return such a result as
+# plain JSON, and must get it back unchanged.
 _MARK = "$orbit.value"
 
 
@@ -33,6 +34,7 @@ class StepValues:
         try:
             form = recorded_form(value)
             if form is not value and _is_converted(form):
+                # Raise unless the annotation restores the value. The last two arguments only word the message.
                 require_round_trip(value, form[_MARK], _return_annotation(self._function), "result", "->")
         except InvalidRequest as error:
             raise invalid_result(self.step, error.reason) from None
@@ -51,6 +53,7 @@ class StepValues:
 
 def recorded_form(value: object) -> Any:
     """Return the value as it is recorded, without checking that an annotation restores it. Raises InvalidRequest."""
+    # `stored` returns plain JSON itself, and wraps a converted value in the mark of a task's result.
     form = stored(value, "result")
     if form is not value and is_wrapped(form):
         return {_MARK: unwrapped(form)}

@@ -8,6 +8,11 @@ in a thread, `aperform` in a coroutine.
 - A *once step* has `once=True`. It is *open* from its report BEGUN until its report DONE or UNDONE. If the attempt ends
   while it is open, the task becomes UNKNOWN.
 - To *hand back* a task is to end its attempt between two steps, so that another worker continues it.
+- `Suspended` ends an attempt so that the task can wait. A *snooze* is such a wait that the task's code raises
+  itself, and a *backoff* is the wait before a failed step's next try.
+- A step's exception is recorded if the task catches it and continues, so that later attempts take the same path. To
+  *release* it is to cancel that record, so that the step runs again. A task has *diverged* if it fails on a recorded
+  exception that was rebuilt only in part.
 """
 
 from __future__ import annotations
@@ -88,7 +93,7 @@ class Steps:
         self._gathers = Gathers(task, self._journal, self._waits, now, numbers)
         self._signals = SignalWaits(self._journal, self._waits, now)
         self.tries = Tries(self._journal, now)
-        self.done = self._journal.done
+        self.done = self._journal.done  # the values of the task's records, by name
         self._report = report
         self.in_coroutine = in_coroutine
         self._numbers = numbers
@@ -101,7 +106,7 @@ class Steps:
         self._caught = CaughtExceptions(self.done, self._journal.send)
         self._should_hand_back = should_hand_back
         self._hand_back: Suspended | None = None  # what ends the attempt, once it is being handed back
-        self._snoozes: list[Snooze] = []  # those that have left a step
+        self._snoozes: list[Snooze] = []  # the snoozes that steps have raised
         self._handler_task: asyncio.Task[object] | None = None  # set while a coroutine handler runs
         self._handler_thread: int | None = None
         self._running: dict[str, str | None] = {}  # for each running step, the step that called it
@@ -191,6 +196,7 @@ class Steps:
             return refusal
         # A snooze comes first: the wait of another branch might wake its step too early, or never.
         snooze = prevailing_snooze([*self._snoozes, suspended])
+        # `refusal` is an error if the branches together wait for more signals than Orbit can watch.
         return snooze or self.tries.backoff or self._signals.refusal or suspended
 
     def _use_outside_once_step(self, name: str) -> None:
@@ -222,7 +228,7 @@ class Steps:
         if retry is not None and retry.is_default and self._is_inside_once_step():
             retry = None  # A task cannot wait while a step is open.
         if retry is not None:
-            refused = (*refused, Retry)
+            refused = (*refused, Retry)  # `Retry` says that a once step has had no effect, and may be tried again.
         if once or retry:
             self._use_outside_once_step(name)
         else:
@@ -233,7 +239,7 @@ class Steps:
         outer_step = self.current
         caught = self._caught.recorded(name, outer_step=outer_step, in_branch=self._is_in_branch)
         if caught is not None:
-            self._used_names.remove(name)
+            self._used_names.remove(name)  # A loop may try it again.
             caught.add_note(f"Step {name!r} raised this in an earlier attempt, and did not run again.")
             if retry is not None:
                 self.tries.final_errors.append(caught)
@@ -255,6 +261,7 @@ class Steps:
                     raise _exception_changed(inner_step, error) from error
                 yield from self._caught.release(error, outer_step=name)
                 if retry is not None and self.open_step_error is None:
+                    # This raises Suspended if the step gets another try.
                     yield from self.tries.failed(name, error, retry)
                 self._caught.step_ended(name, error, outer_step=outer_step)
                 self._used_names.remove(name)  # A loop may try it again.
@@ -410,14 +417,14 @@ class Steps:
         scope = None if step is None else f"call {self._calls[step]} of {step}"
         name = self._signals.next_name(signals, scope)
         self._use_outside_once_step(name)
-        self.use(step_codec.timeout_name(name))
+        self.use(step_codec.timeout_name(name))  # No step may take the name of this wait's second record.
         yield from self.move_on()
         return (yield from self._signals.wait(name, signals, scope, seconds))
 
     def gather(self, gather: Gather) -> Work:
         """Return the outcomes of the children, in order. See `Context.gather`."""
         self._use_outside_once_step(gather.name)
-        self.use(step_codec.outcomes_name(gather.name))
+        self.use(step_codec.outcomes_name(gather.name))  # No step may take the name of this gather's second record.
         yield from self.move_on()
         return (yield from self._gathers.run(gather))
 

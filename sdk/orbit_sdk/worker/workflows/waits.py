@@ -2,6 +2,9 @@
 
 A waiting task occupies no worker. Its attempt ends with the exception `Suspended`, which tells Orbit what to wait for,
 and a later attempt runs the task from its start. Deadlines are recorded, so that every attempt sees the same ones.
+
+A `Work` is a generator that yields the commits and calls that it waits for. Its driver carries them out, in a thread or
+a coroutine, and sends back each result. `journal.done` has the values of the task's records by name.
 """
 
 from __future__ import annotations
@@ -33,7 +36,8 @@ class Waits:
         self.woken_at = task.available_at
         self._journal = journal
         self._now = now
-        self._deadline_texts: dict[datetime, str] = {}  # a wait is reported as it was recorded
+        # A recorded deadline's text also encodes the kind of wait, in its UTC offset. So Orbit gets that same text.
+        self._deadline_texts: dict[datetime, str] = {}
 
     def sleep(self, name: str, seconds: float, pause: Callable[[float], object]) -> Work:
         """Suspend the task, or call `pause` if little time is left."""
@@ -71,7 +75,7 @@ class Waits:
             until = self._now() + timedelta(seconds=seconds)
             yield from self._journal.record(name, Deadline.of(kind, until).encode())
         deadline = self._journal.read(name, Deadline.decode)
-        if deadline.kind not in (None, kind):
+        if deadline.kind not in (None, kind):  # The records of release 1.0.0 have no kind.
             raise kind_changed(name)
         self._deadline_texts[deadline.until] = deadline.text
         return deadline.until

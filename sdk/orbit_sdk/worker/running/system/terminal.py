@@ -1,4 +1,4 @@
-"""Keeps the worker's terminal from stopping a child.
+"""Keeps the worker's terminal from stopping a child process that runs tasks.
 
 A child has its own process group, so it is a background job. The system stops such a group when one of its processes
 reads from the terminal or changes its modes, and no shell would continue it.
@@ -17,7 +17,8 @@ def leave_terminal() -> None:
     if os.isatty(0):
         with open(os.devnull, "rb") as null:
             os.dup2(null.fileno(), 0)
-    # Either measure alone can be undone: a shell clears the mask, and a password prompt sets its own handlers.
+    # These two signals stop a background job that uses the terminal. They are both ignored and blocked, because either
+    # measure alone can be undone: a shell unblocks signals, and a password prompt sets its own handlers.
     for number in (signal.SIGTTIN, signal.SIGTTOU):
         signal.signal(number, signal.SIG_IGN)
         signal.pthread_sigmask(signal.SIG_BLOCK, [number])

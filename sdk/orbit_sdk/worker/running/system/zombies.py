@@ -1,7 +1,11 @@
 """Collects the exit statuses of orphans that this process adopts as PID 1 or as a subreaper, as an init would.
 
-Waiting for any child would steal the statuses of the program's own, which `subprocess` then reports as 0. Linux gives
-orphans to the main thread, so only its children are collected, and only if they are not the program's own.
+A *subreaper* is a process that has asked Linux to make it the parent of its orphaned descendants. A *zombie* is a
+process that has exited, and whose status nobody has collected.
+
+Waiting for any child would steal the statuses of the children that the program itself has started, and `subprocess`
+would report those as 0. Linux gives orphans to the main thread, so only that thread's children are collected, and only
+if the program has not started them.
 """
 
 import os
@@ -28,10 +32,12 @@ class OwnChildren:
     """
 
     def __init__(self) -> None:
+        # An *owner* is the object, such as a `Popen`, through which the program waits for a child. The key is its `id`.
         self._owners: WeakValueDictionary[int, object] = WeakValueDictionary()
         self._record_instances(subprocess.Popen)
-        self._record_instances(child_handle_class())
-        self._earlier = _all_children()  # Any of them may have an owner.
+        self._record_instances(child_handle_class())  # the equivalent of `Popen` in `multiprocessing`
+        # These children were started before the recording began, so any of them may have an unrecorded owner.
+        self._earlier = _all_children()
 
     def pids(self) -> set[int]:
         """Return the children whose exit status the program may still ask for."""
@@ -41,7 +47,7 @@ class OwnChildren:
             owner = reference()
             if owner is None:
                 continue
-            attributes = vars(owner)  # Its constructor may not have set them yet.
+            attributes = vars(owner)  # The owner's constructor may not have set `pid` and `returncode` yet.
             if attributes.get("pid") and attributes.get("returncode") is None:
                 pids.add(attributes["pid"])
         return pids
@@ -67,7 +73,8 @@ def _all_children() -> set[int]:
     threads = Path("/proc/self/task")
     pids: set[int] = set()
     for thread in [*threads.iterdir(), threads / str(os.getpid())]:
-        with suppress(FileNotFoundError, ProcessLookupError):  # It has ended, and left its children to the main thread.
+        # A thread that ends leaves its children to the main thread, which is therefore read again at the end.
+        with suppress(FileNotFoundError, ProcessLookupError):
             pids.update(map(int, (thread / "children").read_text().split()))
     return pids
 
@@ -105,7 +112,7 @@ def _collect(children: Path, own: OwnChildren, ended: threading.Event) -> None:
             continue
         earlier = zombies
         zombies = {pid for pid in map(int, pids) if _is_zombie(pid)}
-        # Code that waits for a child has had a whole round to get its status.
+        # Only zombies that were seen twice are collected, so that other code has had time to wait for them first.
         for pid in (earlier & zombies) - own.pids():
             with suppress(ChildProcessError):
                 os.waitpid(pid, os.WNOHANG)

@@ -61,8 +61,8 @@ class HandlerControl:
         """
         self._slots.lease_lost(attempt)  # This forgets the attempt, but its handler still occupies a slot.
         handler = attempt.task.get("handler"), attempt.task.get("handler_version")
-        # While the handler runs, the server must not call a reconcile function for it, or start a task that waits for
-        # its end. So such an attempt goes into `late.running`, whose members are still renewed.
+        # While the handler runs, the server must not accept the answer NotDone from a reconcile function, or start a
+        # task that waits for this one. So such an attempt goes into `late.running`, whose members are still renewed.
         is_reconciled = attempt.has_reconciled_step or handler in self._get_profile().reconcilers
         if attempt.phase is Phase.RUNNING and (is_reconciled or attempt.reports_its_end):
             self._late.running.add(attempt)

@@ -1,7 +1,9 @@
 """Turns `Authorization: Bearer <token>` into a principal, or into 401 or 429.
 
-Only failures are counted, so a valid credential is never blocked. The count is kept in each node's memory: tokens have
-256 random bits, so it guards no secret; it keeps the log short and alerts a misconfigured client.
+A *principal* is a credential's identity and permissions.
+
+Only failures are counted, so a valid credential is never blocked. Tokens have 256 random bits and cannot be guessed, so
+the limit only has to keep the log short and alert a misconfigured client. A count in each server's memory is enough.
 """
 
 import functools
@@ -49,7 +51,10 @@ def authenticate(request: HttpRequest) -> Principal:
 
 
 def cached_principal(request: HttpRequest) -> Principal | None:
-    """The token's principal as of a few seconds ago; only for callers whose transaction reads the credential again."""
+    """Returns the token's principal if it was authenticated in the last few seconds, and otherwise None.
+
+    The credential may have been revoked since, so the caller's transaction must read it again.
+    """
     principal, until = _cache.get(credentials.token_digest(_token(request) or ""), (None, 0.0))
     return principal if time.monotonic() < until else None
 
@@ -82,9 +87,11 @@ class AuthFailures:
                 self._buckets.popitem(last=False)
         if is_within_limit:
             return None
+        # This is the time until the bucket allows one whole failure again, rounded up.
         return int((1 - left) / per_second * 1000) + 1
 
 
 @functools.cache
 def failures() -> AuthFailures:
+    """Returns this process's count of authentication failures."""
     return AuthFailures(per_minute=settings.ORBIT.auth_failures_per_minute, clock=time.monotonic)

@@ -2,7 +2,12 @@
 
 The checks run in a fixed order, and the first that fails decides the status:
 
-    route and method → 413 → 401 → missing action 403 → 415 → 400 → (in the view) object 404/403 → 409/429
+    1. the route (404) and the method (405)
+    2. the size of the body (413)
+    3. the credential (401), and its *actions*, which are its permissions (403)
+    4. the media type (415)
+    5. the IDs in the path, the query and the body (400)
+    6. in the view: the object (404, 403), and then conflicts and limits (409, 429)
 
 `@operation` declares what a method needs. A method without it cannot be called: access is denied by default.
 """
@@ -47,17 +52,17 @@ _NO_BODY: Final = parse_document("{}")
 class Endpoint(APIView):
     """Serves one path. Each method reads its input from the view, calls one domain function and responds.
 
-    `initial()` sets the attributes below, except `resolved`, which `views/references.py` sets. `views/task_views.py`
-    explains why they replace `request.data` and serializers.
+    `initial()` sets the attributes below, except `resolved`, which `@accepts_reference` sets. They replace
+    `request.data` and serializers, which would rewrite the numbers in a payload and accept unknown fields.
     """
 
     http: HttpRequest
     operation: operation
-    principal: Principal
+    principal: Principal  # the caller's credential: its namespace, actions and queue scope
     query: Query
     document: JsonNode  # an absent optional body is an empty object
     resolved: Mapping[str, str] | None = None  # the reference in the path and its task's ID, for the response
-    _principal_is_cached = False
+    _principal_is_cached = False  # True while this request has not read the credential from the database
 
     @property
     def allowed_methods(self) -> list[str]:
@@ -83,6 +88,7 @@ class Endpoint(APIView):
         if length > bytes_max:  # the body has not been read; a node also enforces this limit on the connection
             detail = {"field": "", "reason": "the body exceeds the size limit", "bytes_max": bytes_max}
             raise errors.PayloadTooLarge(f"the body is larger than {bytes_max} bytes", details=[detail])
+        # A method that reads the credential again in its own transaction can start with a cached one.
         cached = cached_principal(http) if declared.reads_credential else None
         # A cached principal that lacks an action is read again, because the action may have been granted since.
         if cached is not None and all(map(cached.may, declared.actions)):
@@ -132,9 +138,11 @@ class Endpoint(APIView):
         read: Callable[[int, Any], tuple[Sequence[T], Any]],
         document: Callable[[T], Mapping[str, Any]],
     ) -> HttpResponse:
-        """Responds with one page of the list that `binding` describes (see `cursors.py`).
+        """Responds with one page of a list.
 
-        `read(limit, after)` returns the items and the position to continue from: None at the start and at the end.
+        `binding` identifies the list by its name, namespace and filters, and a cursor is valid only for the same
+        binding. `read(limit, after)` gets the position to continue from, which is None on the first page. It returns
+        the items and the next position, which is None on the last page. `document` serializes one item.
         """
         limit, cursor = self.query.page_limit(), self.query.text("cursor")
         found, last = read(limit, None if cursor is None else unsign_cursor(cursor, binding))
@@ -164,7 +172,8 @@ class Endpoint(APIView):
         is_refusal = isinstance(exc, errors.OrbitError) and not isinstance(exc, errors.Unavailable)
         if self._principal_is_cached and is_refusal:
             try:
-                self.authorize()  # 401 and 403 come before any other refusal
+                # The cached credential may have been revoked, and 401 and 403 take precedence over other refusals.
+                self.authorize()
             except Exception as error:
                 exc = error
         response = refuse(self.http, exc)

@@ -1,8 +1,8 @@
 """Exports the latest observation of the whole system to `/metrics`, from one row.
 
-Every node shows the same values of these series: take `max` over nodes, never `sum`. Everything else is counted by each
-node and summed. A scrape never counts tasks and never waits for an observation. While the database is unreachable these
-series are missing and `orbit_observation_readable` is 0.
+An *observation* is a snapshot of all queues that a periodic job stores in the database, so a scrape never counts tasks.
+Every server exports the same snapshot: take `max` over servers, never `sum`. Orbit's other metrics are counted by each
+server, and are summed. While the database is unreachable, it is missing and `orbit_observation_readable` is 0.
 """
 
 import platform
@@ -46,7 +46,7 @@ class ObservationCollector(Collector):
         try:
             found, is_readable = observation.latest(), True
         except Error as error:
-            telemetry.observation_unreadable(error)
+            telemetry.observation_unreadable(error)  # logs the error
             found, is_readable = None, False
         yield _unlabeled_gauge(
             "orbit_observation_readable",
@@ -75,6 +75,7 @@ def _gauges(found: Observation) -> Iterable[Metric]:
     starving = _gauge(
         "orbit_starving", "1 if the longest wait exceeds the starvation alert threshold", (*_QUEUE, "priority")
     )
+    # Here a tier is the backlog of one priority in one queue.
     for tier in found.tiers:
         labels = [tier.application, tier.namespace, tier.queue, str(tier.priority)]
         backlog.add_metric(labels, tier.waiting)
@@ -117,6 +118,7 @@ def _gauges(found: Observation) -> Iterable[Metric]:
         "Counter drift: queues compared with their tasks, applications with their queues",
         ("counter",),
     )
+    # A drift is the difference between a stored counter and a fresh count.
     for prefix, drifts in (("", found.drifts), ("application_", found.application_drifts)):
         drift.add_metric([f"{prefix}unfinished"], sum(off_by.unfinished for off_by in drifts))
         drift.add_metric([f"{prefix}running"], sum(off_by.running for off_by in drifts))

@@ -19,8 +19,10 @@ class RequestContextMiddleware:
 
     def __call__(self, request: HttpRequest) -> HttpResponse:
         with tracing.request(request.method or "", header_once(request, "traceparent")) as span:
-            if span is None:
+            if span is None:  # Tracing is off.
                 return self._in_context(request)
+            # This first call creates the request's context, so that it names the new span. A W3C `traceparent` is the
+            # version "00", the trace ID, the span ID and the flags.
             context = context_of(request, traceparent="-".join(("00", *tracing.ids_of(span))))
             response = self._in_context(request)
             route = request.resolver_match.route if request.resolver_match else "no such path"
@@ -42,7 +44,10 @@ class RequestContextMiddleware:
         return response
 
     def _respond(self, request: HttpRequest) -> HttpResponse:
-        """Calls the next handler. An API request needs an allowed host, in `Host` or else in `Orbit-Host`."""
+        """Calls the next handler. An API request needs an allowed host, in `Host` or else in `Orbit-Host`.
+
+        A proxy may replace `Host` with an internal name, so the SDK repeats the host of its URL in `Orbit-Host`.
+        """
         if is_api(request):
             try:
                 request.get_host()

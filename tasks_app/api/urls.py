@@ -96,6 +96,7 @@ urlpatterns = [
     path("v1/plans/<segment:plan_id>:trigger", plan_views.PlanTrigger.as_view()),
 ]
 
+# The project appends these after the URLs of all apps, so they match only what no view serves.
 unknown = [
     re_path(r"^v1/(?:workers|nodes)/connect$", unserved_socket),
     path("v1/events/connect", unserved_socket),

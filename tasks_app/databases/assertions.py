@@ -17,6 +17,7 @@ def require_supported_database(connection: BaseDatabaseWrapper, *, before_migrat
     `before_migration` leaves out the faults that `migrate` fixes.
     """
     try:
+        # Each engine's `upkeep` has its own checks.
         faults = backend_of(connection).upkeep.faults(before_migration=before_migration)
     except NotSupportedError as error:  # Django checks the version as it connects, and may need a newer one than Orbit.
         connection.close()
@@ -39,6 +40,7 @@ def first_row(connection: BaseDatabaseWrapper, sql: str) -> tuple[Any, ...]:
 
 
 def parse_version(text: str) -> tuple[int, ...]:
+    """Returns the first three numbers of a server's version string."""
     # "5.5.5-10.11.19-MariaDB": old MariaDB servers put a replication prefix ahead of their version.
     return tuple(int(number) for number in re.findall(r"\d+", text.removeprefix("5.5.5-"))[:3])
 

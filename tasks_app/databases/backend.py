@@ -1,6 +1,9 @@
 """The interface that each database engine's package implements (docs/internals/decisions/engines.md).
 
 Every method except `Upkeep.warnings` is abstract, so that an engine cannot silently inherit the behavior of another.
+
+A `Backend` is the connection itself. Its `Upkeep` has checks and maintenance, its `Channel` sends notifications between
+servers, and `Errors` classifies the driver's exceptions.
 """
 
 from abc import ABC, abstractmethod
@@ -96,11 +99,18 @@ class Upkeep(ABC):
 
     @abstractmethod
     def refresh_statistics(self, tables: Collection[str], rows_when_analyzed: dict[tuple[str, str], int]) -> None:
-        """Updates the planner's statistics. The caller keeps `rows_when_analyzed`, by (server, table), across calls."""
+        """Updates the planner's statistics of these tables.
+
+        `rows_when_analyzed` is the engine's memory between calls: the size of each (server, table) when it was last
+        analyzed. The caller only keeps it and passes it again.
+        """
 
     @abstractmethod
     def old_snapshots(self, before_us: int) -> dict[str, int]:
-        """Returns what has kept the server from removing old rows since `before_us` or longer, and since when."""
+        """Finds what has kept the server from removing dead rows since `before_us` or earlier.
+
+        Returns a description of each cause, such as a long transaction, with the time at which it began.
+        """
 
     @abstractmethod
     def size(self) -> Size:
@@ -121,7 +131,7 @@ class Channel(ABC):
     def listening(self, incarnation: str) -> AbstractContextManager[Subscription | None]:
         """Makes a connection the listener of the server with this incarnation, and closes it afterwards.
 
-        Yields the subscription, or None behind a pooler.
+        Yields the subscription, or None behind a connection pooler, through which listening does not work.
         """
 
     @abstractmethod
@@ -164,4 +174,5 @@ class Errors(ABC):
 
 
 def backend_of(connection: BaseDatabaseWrapper) -> Backend:
+    """Returns the connection with the type `Backend`, which each of Orbit's `DatabaseWrapper` classes implements."""
     return cast("Backend", connection)

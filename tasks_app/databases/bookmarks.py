@@ -15,11 +15,13 @@ from tasks_app.instants import US_PER_SECOND
 from tasks_app.shared.bookmarks import Bookmarks
 
 FULL_READ_RATIO: Final = 100  # A whole range is read again after this multiple of the time that it took.
+# A row is committed after the time that it records: usually within the first delay, always within the second.
 _USUAL_COMMIT_US: Final = US_PER_SECOND
 _LATEST_COMMIT_US: Final = int(TRANSACTION_SECONDS_MAX) * US_PER_SECOND
 
 FirstTime = Callable[[Tx, int], int | None]  # returns the time of the first live row from a given time on
 
+# `Bookmarks` uses this function to ask the database whether it has an old snapshot.
 bookmarks: Final = Bookmarks(lambda sql: Tx().rows(sql))
 
 
@@ -33,8 +35,10 @@ class _Place(NamedTuple):
 def start_time(name: Hashable, first_time: FirstTime) -> int | None:
     """Returns the time at which to start reading the range `name`, or None to read all of it.
 
-    Use it only for a range in which no transaction writes a time before its own start.
+    Use it only for a range in which no transaction writes a time before its own start. Such a row could land before
+    the bookmark, where reads would miss it.
     """
+    # This sends no query. It returns the stored bookmark, and keeps `_find` for later refreshes.
     place = bookmarks.place(name, partial(_find, first_time))
     return None if place is None else place.start_us
 
@@ -54,7 +58,7 @@ def _find(first_time: FirstTime, previous: _Place | None) -> _Place:
             first_us = first_time(tx, min(previous.start_us, latest_us) - _LATEST_COMMIT_US)
             full_read_at = previous.full_read_at
         else:
-            first_us = first_time(tx, 0)
+            first_us = first_time(tx, 0)  # from the start of the range
             full_read_at = began_at + FULL_READ_RATIO * (time.monotonic() - began_at)
     start_us = latest_us if first_us is None else min(first_us, latest_us)
     return _Place(start_us, full_read_at)

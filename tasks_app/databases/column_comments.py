@@ -43,6 +43,7 @@ class AlterColumnComments(Operation):
         self, app_label: str, schema_editor: BaseDatabaseSchemaEditor, from_state: ProjectState, to_state: ProjectState
     ) -> None:
         features = schema_editor.connection.features
+        # SQLite has no comments, and MySQL and MariaDB have them inline, as part of a column's definition.
         if not features.supports_comments or features.supports_comments_inline:
             return
         for model_name, comments in self.comments.items():
@@ -52,6 +53,7 @@ class AlterColumnComments(Operation):
                 with transaction.atomic(schema_editor.connection.alias):
                     _set_comments(schema_editor, options.db_table, fields)
             except OperationalError as error:
+                # These codes mean a conflict with another transaction, such as a lock timeout.
                 if error_code(error) not in ROLLED_BACK_CODES:
                     raise
                 logger.warning("%s is busy, so its columns keep their earlier comments", options.db_table)

@@ -1,4 +1,8 @@
-"""The columns that submissions and starts write with raw SQL, in order."""
+"""The columns that submissions and starts write with raw SQL, in order.
+
+Each tuple is the column list of an INSERT, so the code that builds its rows must give the values in the same order.
+`RECORD_COLUMNS` is for idempotency records.
+"""
 
 from typing import NamedTuple
 

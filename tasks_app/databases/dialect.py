@@ -1,4 +1,8 @@
-"""The places where the SQL of the database engines differs, and builders for statements that they share."""
+"""The places where the SQL of the database engines differs, and builders for statements that they share.
+
+Most members return a fragment of SQL for the caller to put into its statement. `key` is the name of a key column, or a
+list of such names.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping, Sequence, Sized
@@ -9,14 +13,14 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 Query = tuple[str, Sequence[Any]]  # a statement and its parameters
 Rows = Sequence[Sequence[Any]]
 
-# For an index that only PostgreSQL has, the one that serves its queries on the other engines.
+# Maps an index that only PostgreSQL has to the index that serves the same queries on the other engines.
 SUBSTITUTE_INDEXES: Final = {"task_in_state": "task_to_claim"}
 
 
 class Dialect(ABC):
     """The SQL of one engine. A transaction has it as `tx.dialect`."""
 
-    needs_bookmarks = False  # whether `bookmarks.py` applies
+    needs_bookmarks = False  # whether dead rows can pile up in an index, so that reads need bookmarks to skip them
     has_correlated_ranges = True  # whether a subquery seeks to `column > outer.value`, instead of filtering by it
 
     @property
@@ -139,7 +143,10 @@ class Dialect(ABC):
         return self.force_unique_index("PRIMARY")
 
     def for_each(self, select: str, names: Sequence[str], rows: Rows) -> Query:
-        """Runs a SELECT for each row of values. It has `{name}` once for each of the `names`, in that order."""
+        """Builds one query that runs `select` for each of the `rows` of values, and combines the results.
+
+        `select` must contain the placeholder `{name}` once for each of the `names`, in that order.
+        """
         select_for_row = select.format_map(dict.fromkeys(names, "%s"))
         sql = self.union_all([select_for_row] * len(rows)) if len(rows) > 1 else select_for_row
         return sql, [value for row in rows for value in row]
@@ -198,7 +205,11 @@ def placeholders(values: Sized) -> str:
 
 
 def assignments(changes: Mapping[str, str], *, old: str, new: str) -> str:
-    """Builds the SET list of `Dialect.on_conflict`. `old` and `new` are templates for a column's name."""
+    """Builds the SET list of `Dialect.on_conflict`.
+
+    `old` and `new` say how the engine refers to a column's stored and inserted value. In each, `{}` stands for the
+    column's name.
+    """
     return ", ".join(
         f"{name} = {value.format(old=old.format(name), new=new.format(name))}" for name, value in changes.items()
     )

@@ -20,6 +20,8 @@ def using_index(rows: QuerySet[M, Any], index: str | None) -> QuerySet[M, Any]:
     hinted = rows.all()
     query: Any = hinted.query
     alias = query.get_initial_alias()
+    # `alias_map` is Django's private record of the FROM clause. The replacement renders the hint after the table's
+    # name.
     query.alias_map[alias] = _HintedTable(query.alias_map[alias].table_name, alias, index)
     return hinted
 
@@ -30,6 +32,8 @@ def with_ids(model: type[M], ids: Iterable[Any]) -> QuerySet[M]:
 
 
 class _HintedTable(BaseTable):
+    """A table in a FROM clause, followed by the engine's index hint."""
+
     def __init__(self, table_name: str, alias: str, index: str) -> None:
         super().__init__(table_name, alias)
         self.index = index

@@ -17,7 +17,11 @@ PAUSE_SECONDS = 2.0
 
 
 def watch_login(report: Callable[[str], None]) -> None:
-    """Starts a thread that reports the first lasting refusal. It is idle until another thread is refused."""
+    """Starts a thread that calls `report` with the database's message when logins have been refused for a while.
+
+    The thread is idle until the signal `login_refused` says that another thread's login was refused. It ends after one
+    report.
+    """
     refused = threading.Event()
     login_refused.connect(lambda **_: refused.set(), weak=False)
 
@@ -32,7 +36,10 @@ def watch_login(report: Callable[[str], None]) -> None:
 
 
 def lasting_refusal() -> str | None:
-    """The database's message if it refuses every login for a while. None as soon as a login ends in any other way."""
+    """Tries to log in for `REFUSED_LOGIN_SECONDS_MAX`, and returns the database's message if every try is refused.
+
+    Returns None as soon as a login succeeds or fails for another reason.
+    """
     ends_at = time.monotonic() + REFUSED_LOGIN_SECONDS_MAX
     while (reason := _refusal()) and time.monotonic() < ends_at:
         time.sleep(PAUSE_SECONDS)

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 WAIT_SECONDS_MAX: Final = 1_800.0
-HOLD_SECONDS_MAX: Final = 86_400
-TABLE: Final = "orbit_migration_lock"
+HOLD_SECONDS_MAX: Final = 86_400  # how long MySQL lets the connection that has the lock stay idle
+TABLE: Final = "orbit_migration_lock"  # the table that MySQL and MariaDB use for the lock
 
 
 class MigrationLockTimeout(Exception):
@@ -19,7 +19,8 @@ class MigrationLockTimeout(Exception):
 def lock_tries(waiting: Callable[[], None]) -> Iterator[None]:
     """Yields once for each try to get the lock. The caller leaves the loop when it has the lock.
 
-    Calls `waiting` after the first failed try, and raises MigrationLockTimeout when the time is up.
+    Calls `waiting` after the first failed try, and raises MigrationLockTimeout when the time is up. It does not
+    sleep, so each of the caller's tries must wait for a moment.
     """
     deadline = time.monotonic() + WAIT_SECONDS_MAX
     yield

@@ -3,6 +3,9 @@
 After each operation, Django renders the changed model and the models related to it. Nearly all of Orbit's models are
 related, so that takes far longer than creating the tables. An operation on a single table needs only its own model and
 the keys that it refers to. Any other operation gets a complete, current set of models.
+
+To *render* a model is to build its class from the migration state. `state.apps` has those classes, and is a cached
+property.
 """
 
 import copy
@@ -17,7 +20,8 @@ from django.db.migrations.state import ProjectState
 
 # The models of libraries have few relations, so Django's way is cheaper for them.
 _OWN_APPS: Final = ("tasks_app", "workers_app", "lifecycle_app", "orbit_project")
-# The operations on a single table, each with the attribute that names its model. A subclass might do more.
+# The operations on a single table, each with the attribute that names its model. They are matched by exact type,
+# because a subclass might use other models too.
 _MODEL_ATTRIBUTES: Final[dict[type[Operation], str]] = {
     migrations.CreateModel: "name_lower",
     migrations.AlterModelOptions: "name_lower",
@@ -59,7 +63,8 @@ def _change_one_model(operation: Operation, app_label: str, state: ProjectState)
     """Replaces `operation.state_forwards`: applies the operation to the state, and renders only its model again."""
     model_name = getattr(operation, _model_attribute(operation))
     apps = state.apps
-    del state.apps  # Django renders nothing for a state that has no classes yet.
+    # Django renders nothing for a state that has no classes yet, so they are taken away while the operation runs.
+    del state.apps
     operation.state_forwards(app_label, state)
     state.apps = apps
     apps.unregister_model(app_label, model_name)

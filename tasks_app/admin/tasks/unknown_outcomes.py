@@ -2,6 +2,9 @@
 
 An *incident* is a group of UNKNOWN tasks with one cause, such as a lost worker. `domain/tasks/unknown/incidents.py`
 finds them.
+
+An attempt is *lost* if its lease expired, or if its worker reported that it was killed. Only a report gives a task a
+`loss_code` and a `loss_message`. An *open step* is a step that began and has no recorded outcome.
 """
 
 from collections.abc import Container, Sequence
@@ -52,7 +55,7 @@ class _LossText(NamedTuple):
 
 
 _LEASE_EXPIRED: Final = _LossText(_CAUSES[Cause.WORKER_LOST], _("Worker lost: %(worker)s"))
-_LOSSES: Final[dict[str | None, _LossText]] = {  # by the code that the worker reported
+_LOSSES: Final[dict[str | None, _LossText]] = {  # by `loss_code`
     "PROCESS_DIED": _LossText(_("The processes that ran these tasks died"), _("Process died: %(worker)s")),
     "DRAIN_EXPIRED": _LossText(
         _("A worker killed these tasks when its time to shut down ran out"), _("Killed at shutdown: %(worker)s")
@@ -61,15 +64,15 @@ _LOSSES: Final[dict[str | None, _LossText]] = {  # by the code that the worker r
 
 
 class _Group(NamedTuple):
-    """The tasks of one handler in an incident. `automatic` counts those that need no operator yet."""
+    """The tasks of one handler in an incident."""
 
     handler: str
     query: str  # selects the group in the task list
     error_codes: list[str]
     tasks: int
-    open_steps: int
-    automatic: int
-    still_running: int
+    open_steps: int  # tasks with an open step
+    automatic: int  # tasks that need no operator yet, because Orbit is asking workers about the outcome
+    still_running: int  # tasks whose worker reports that it still runs the attempt
 
 
 class UnknownOutcomePages(ResolveSelectionPage):
@@ -109,7 +112,8 @@ def _cards(request: HttpRequest, shown: Sequence[Incident]) -> list[dict[str, ob
     names = {name for incident in shown for name in incident.workers.values()}
     # A task can outlive its worker's session, so only the sessions that are still kept get a link.
     kept = {session_id for name in names for session_id in sessions_named(request, name)}
-    running = reporting_workers([task.task_id for incident in shown for task in incident.tasks])
+    # This maps the ID of each task whose last attempt is still running to its worker's name.
+    still_running = reporting_workers([task.task_id for incident in shown for task in incident.tasks])
     return [
         {
             "id": incident.incident_id,
@@ -121,7 +125,9 @@ def _cards(request: HttpRequest, shown: Sequence[Incident]) -> list[dict[str, ob
                 (name, session_id if session_id in kept else None) for session_id, name in incident.workers.items()
             ],
             "query": _query(incident),
-            "groups": [_group(incident, handler, tasks, running) for handler, tasks in incident.by_handler.items()],
+            "groups": [
+                _group(incident, handler, tasks, still_running) for handler, tasks in incident.by_handler.items()
+            ],
         }
         for incident in shown
     ]
@@ -146,6 +152,7 @@ def _group(incident: Incident, handler: str, tasks: Sequence[UnknownTask], runni
 
 
 def _query(incident: Incident, **filters: str) -> str:
+    """Returns the query string with which the task list shows the incident's tasks."""
     return urlencode({"attention": "UNKNOWN", "incident": incident.incident_id, **filters})
 
 
@@ -159,11 +166,13 @@ def list_details(rows: Sequence[Task]) -> dict[str, str]:
     if not unknown:
         return {}
     unexplained = [task.task_id for task in unknown if task.error_code is None]
+    # A task's count of attempts is also the number of its last attempt.
     lost = Attempt.objects.filter(task_id__in=unexplained, number=F("task__attempts"), state=AttemptState.LOST)
     details = {}
     for task_id, worker_name, error in lost.values_list("task_id", "worker_name", "error"):
         texts = _LOSSES.get(incidents.reported_loss(error).get("code"), _LEASE_EXPIRED)
         details[task_id] = str(texts.detail) % {"worker": worker_name}
+    # These workers report that they still run the attempt. That text replaces the one about the loss.
     for task_id, worker_name in reporting_workers([task.task_id for task in unknown]).items():
         details[task_id] = gettext("Still running: %(worker)s") % {"worker": worker_name}
     automatic = Task.objects.filter(~needs_person(database_now_us()), pk__in=[task.task_id for task in unknown])
@@ -171,11 +180,13 @@ def list_details(rows: Sequence[Task]) -> dict[str, str]:
 
 
 class IncidentFilter(NameFilter):
+    """Limits the task list to the incident whose ID is in the query string."""
+
     title = _("Incident")
     parameter_name = "incident"
 
     def has_output(self) -> bool:
-        return bool(self.value())  # Links set this filter.
+        return bool(self.value())  # Only links set this filter, so it is hidden while it has no value.
 
     def condition(self, request: HttpRequest, name: str) -> Q:
         # The handler applies before the limit, so that every group of a large incident can be listed.
@@ -189,5 +200,6 @@ class IncidentFilter(NameFilter):
         task_ids = list(islice(matching, FILTERED_TASKS_MAX))
         if next(matching, None) is not None:
             note = gettext("Only the oldest %(count)d tasks of the incident are included. Resolve them to see more.")
+            # The task list shows these notes to the operator.
             scan_of(request).notes.append(note % {"count": FILTERED_TASKS_MAX})
         return Q(pk__in=task_ids)

@@ -1,6 +1,8 @@
 """Serves two reports: the backlog of each queue, and each application's share of the work.
 
 A `Tier` is the backlog of one priority in one queue. The second page also shows retention and the database's health.
+
+A tier is *starving* if its oldest task has waited longer than `starvation_alert_ms`.
 """
 
 from typing import Final
@@ -18,6 +20,7 @@ from tasks_app.domain.reports import attention, fairness
 from tasks_app.domain.upkeep import checks, retention
 from tasks_app.observability import telemetry
 
+# The label of each kind of data that has a retention period, by the kind's name.
 _RETAINED: Final = {
     "tasks": _("Finished tasks"),
     "succeeded": _("Tasks that succeeded"),
@@ -64,7 +67,7 @@ class BacklogPage(OrbitModelAdmin):
     def backlog_view(self, request: HttpRequest) -> HttpResponse:
         """Shows the due tasks of each queue and priority. The queue with the longest wait comes first."""
         self.authorize(request)
-        lines = attention.backlog(application_ids(request))
+        lines = attention.backlog(application_ids(request))  # (queue, its tiers) for each queue with due tasks
         lines.sort(key=lambda line: -max(tier.oldest_seconds for tier in line[1]))
         tiers = [tier for _queue, of_queue in lines for tier in of_queue]
         longest = max(tiers, key=lambda tier: tier.oldest_seconds, default=None)
@@ -75,6 +78,7 @@ class BacklogPage(OrbitModelAdmin):
             "longest_queue": longest.name if longest else "",
             "starving": sum(tier.is_starving for tier in tiers),
             "starving_after": short_duration(settings.ORBIT.starvation_alert_ms),
+            # The dashboard's "stranded" tile finds the queues whose due tasks have no worker. Its result is cached.
             "without_worker": tile_result("stranded", request).names,
         }
         return self.render(request, "backlog.html", _("Backlog"), opts=None, **context)
@@ -90,15 +94,19 @@ class FairnessPage(OrbitModelAdmin):
         """Shows each application's share of the work, and the health of the database."""
         self.authorize(request)
         shares = fairness.shares(application_ids(request))
+        # Cleanup covers the whole database, so its state is shown only to an operator who can see every application.
         shows_cleanup = covers_every_tenant(application_ids(request))
         context = {
             "shows_cleanup": shows_cleanup,
             "shares": [
-                (share, wait_text(share.hour.waited_ms(50)), wait_text(share.hour.waited_ms(95))) for share in shares
+                # The median and the 95th percentile of the waits in the last hour.
+                (share, wait_text(share.hour.waited_ms(50)), wait_text(share.hour.waited_ms(95)))
+                for share in shares
             ],
-            "check": checks.last_run(),
+            "check": checks.last_run(),  # of the command `orbit_check`
             "database_retries": telemetry.database_retries(),
             "retention": _retention_rows(shows_cleanup=shows_cleanup),
         }
+        # A project user opens this site from a Django project's own admin, and comes to this page for its retention.
         title = _("Data retention") if hasattr(request.user, "is_project_user") else _("Share per application")
         return self.render(request, "fairness.html", title, opts=None, **context)

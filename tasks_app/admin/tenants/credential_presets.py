@@ -1,4 +1,7 @@
-"""Describes what a credential can do, and the common combinations that the form offers as presets."""
+"""Describes what a credential can do, and the common combinations that the form offers as presets.
+
+An *action* is one permission of a credential, such as `tasks:submit`.
+"""
 
 from collections.abc import Collection
 from dataclasses import dataclass
@@ -11,8 +14,8 @@ from tasks_app.admin.forms.actions import StrOrPromise
 from tasks_app.domain.tenants import project_credentials
 from tasks_app.states import Action
 
-CLIENT: Final = "client"
-CUSTOM: Final = "custom"
+CLIENT: Final = "client"  # the preset that the form selects at first
+CUSTOM: Final = "custom"  # the choice of no preset
 
 DESCRIPTIONS: Final[dict[str, StrOrPromise]] = {
     Action.TASKS_SUBMIT: _("Submit tasks"),
@@ -61,7 +64,7 @@ PRESETS: Final = {
     "full": Preset(
         _("Full access"),
         _("Everything a worker can do. Also manages queues, and replays and resolves tasks."),
-        project_credentials.ACTIONS,
+        project_credentials.ACTIONS,  # the actions that a Django project's own credential has
     ),
     "read-only": Preset(
         _("Read-only"),
@@ -72,6 +75,7 @@ PRESETS: Final = {
 
 
 def choices() -> list[tuple[str, str]]:
+    """Returns the form's choices: each preset and "Custom", labeled with a name and a description."""
     presets = [(value, preset.name, preset.description) for value, preset in PRESETS.items()]
     return fields.described([*presets, (CUSTOM, _("Custom"), _("Choose individual permissions."))])
 

@@ -1,4 +1,11 @@
-"""The admin pages of credentials: create, rotate and revoke them."""
+"""The admin pages of credentials: create, rotate and revoke them.
+
+`@….add(name, title, explanation, …)` registers a function as an action: a button with a confirmation form. `applies_to`
+says whether an object offers the action. `seen` describes the object as text, and the action is refused if that text
+changed while the form was open. A credential's own `actions` are something else: its permissions in the API.
+
+A *derived* credential has a token that a Django project computes from its SECRET_KEY, so it cannot be rotated here.
+"""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -49,6 +56,7 @@ class CredentialForm(ActionForm):
     """Creates a credential in the namespace `self.target`. The cleaned `actions` are those of the chosen preset."""
 
     advanced = ("queues", "expires_in_days")
+    # The domain's errors about `queue_scope` are shown at the field `queues`.
     domain_fields = {"queue_scope": "queues"}  # noqa: RUF012
 
     name = fields.Text(
@@ -59,11 +67,12 @@ class CredentialForm(ActionForm):
     )
     preset = fields.Radios(label=_("Access"), required=False, choices=presets.choices, initial=presets.CLIENT)
     actions = fields.Checkboxes(label=_("Permissions"), required=False, choices=presets.action_choices)
-    queues = fields.Checkboxes(required=False)
+    queues = fields.Checkboxes(required=False)  # `prepare` replaces it with one that offers the namespace's queues
     expires_in_days = _days(_("Leave empty for a credential that is valid until you revoke it."))
 
     def prepare(self) -> None:
-        self.initial["key"] = new_id(database_now_us())  # becomes the credential's id
+        # `key` is a hidden field of every `ActionForm`. Here it becomes the credential's ID.
+        self.initial["key"] = new_id(database_now_us())
         if self.target is not None:
             self.fields["queues"] = fields.queues_of(self.target.namespace_id)
 
@@ -76,11 +85,11 @@ class CredentialForm(ActionForm):
 
 
 class AddCredentialForm(CreateForm, CredentialForm):
-    """The same, with a choice of namespace. The queues are typed by name, because they depend on that choice."""
+    """Creates a credential in a chosen namespace. The queues are typed by name, as they depend on that choice."""
 
     field_order = ("namespace",)
 
-    namespace = fields.Select()
+    namespace = fields.Select()  # `prepare` replaces it with one that offers the operator's namespaces
     queues = forms.CharField(  # type: ignore[assignment]
         label=_("Queues"),
         required=False,
@@ -104,6 +113,8 @@ class AddCredentialForm(CreateForm, CredentialForm):
 
 
 class RevokeForm(ReasonForm):
+    """Asks for a reason, and shows a caution if a Django project depends on the credential."""
+
     def prepare(self) -> None:
         super().prepare()
         if project_credentials.is_in_use_by_project(self.target):
@@ -127,8 +138,9 @@ class RotateForm(ActionForm):
 
 def _shown_once(message: StrOrPromise, name: str, issued: IssuedCredential) -> Outcome:
     """Returns an outcome with the new token and its credentials file, which only this response shows."""
-    file = file_members(*scope_of(issued.credential_id), issued)
-    return Outcome(message % {"name": name}, issued.token, file)
+    namespace, queue_ids_by_name = scope_of(issued.credential_id)
+    credentials_file = file_members(namespace, queue_ids_by_name, issued)
+    return Outcome(message % {"name": name}, secret=issued.token, document=credentials_file)
 
 
 def _seen(credential: Credential) -> str:
@@ -158,7 +170,7 @@ def _create_in(operator: Operator, namespace: Namespace, data: FormData) -> Outc
         key=data["key"],
         name=data["name"],
         actions=data["actions"],
-        queue_ids=data["queues"] or None,
+        queue_ids=data["queues"] or None,  # None stands for all queues, including future ones.
         expires_in_seconds=None if days is None else days * DAY_SECONDS,
     )
     return _shown_once(_("The credential “%(name)s” was created."), data["name"], issued)
@@ -167,6 +179,7 @@ def _create_in(operator: Operator, namespace: Namespace, data: FormData) -> Outc
 @CREATE_ACTIONS.add("add", _("Create credential"), _CREATE_EFFECT, form=AddCredentialForm)
 def _create(operator: Operator, _target: None, data: FormData) -> Outcome:
     outcome = _create_in(operator, data["namespace"], data)
+    # During the first setup, the next page is the list of remaining steps. Later it is the new credential.
     return replace(outcome, address=getting_started.next_page(operator, Credential, data["key"]))
 
 
@@ -197,7 +210,7 @@ def _revoke(operator: Operator, credential: Credential, data: FormData) -> Outco
 
 
 def _status_of(credential: Credential) -> tuple[str, StrOrPromise]:
-    """The tone and the text of its badge."""
+    """Returns the color class and the text of the credential's status badge."""
     if credential.revoked_at is not None:
         return "danger", _("Revoked")
     if credential.expires_at is not None and from_datetime(credential.expires_at) <= process_now_us():
@@ -233,6 +246,7 @@ class CredentialAdmin(CreatingAdmin):
         return format_html('<span class="orbit-badge orbit-badge-{}">{}</span>', *_status_of(credential))
 
     def panel(self, target: Credential, operator: Operator) -> dict[str, Any]:
+        """Returns the context of `panel_template`, the summary on the object's page."""
         scope = Queue.objects.filter(credentialqueue__credential_id=target.credential_id).order_by("name")
         return {
             "status": self.status(target),

@@ -1,4 +1,7 @@
-"""Builds the table of task functions for `handlers.py`: the counts and run times of each over a period."""
+"""Builds the table of task functions for `handlers.py`: the counts and run times of each over a period.
+
+A `Function` has the figures of one handler in one namespace, for all its versions together.
+"""
 
 from collections.abc import Callable
 from typing import Final, NamedTuple
@@ -41,7 +44,9 @@ COLUMNS: Final = {
     "p50": Column(_("Run time p50"), lambda function: function.p50_ms),
     "p95": Column(_("Run time p95"), lambda function: function.p95_ms),
 }
+# The periods by name. The imported `PERIODS` has their labels.
 _PERIODS: Final = {period.name: period for period in throughput.PERIODS}
+# The value of the task list's filter `made` for each period, by the period's length in seconds.
 _CREATED_WITHIN: Final = {seconds: name for name, seconds in CREATED_WITHIN_SECONDS.items()}
 
 
@@ -55,6 +60,7 @@ def context(request: HttpRequest) -> dict[str, object]:
     found = [function for function in report.functions if search.casefold() in function.name.casefold()]
     if only_paused:
         found = [function for function in found if function.is_paused]
+    # Sorting is stable, so this order by name also breaks the ties of the second sort.
     found.sort(key=lambda function: (function.name, function.handler_ref))
     if sort in COLUMNS:
         found.sort(key=lambda function: COLUMNS[sort].value(function) or 0, reverse=True)
@@ -73,6 +79,7 @@ def context(request: HttpRequest) -> dict[str, object]:
 
 
 def tasks_address(namespace_id: str, name: str) -> str:
+    """Returns the URL of the task list, filtered to one task function."""
     query = {"namespace__namespace_id__exact": namespace_id, "handler_name": name}
     return f"{reverse('admin:tasks_app_task_changelist')}?{urlencode(query)}"
 
@@ -95,4 +102,5 @@ def _cells(function: Function, period: throughput.Period) -> list[Cell]:
 def _run_time(ms: int | None) -> str:
     if ms is None:
         return NO_VALUE
+    # Run times come from a histogram, which cannot tell apart the times beyond its last bucket.
     return f"> {short_duration(ms)}" if ms >= RUN_BUCKETS_MS[-1] else short_duration(ms)

@@ -1,4 +1,8 @@
-"""The admin pages of fairness keys: the list of keys with their own settings or a hold, and a page for any key."""
+"""The admin pages of fairness keys: the list of keys with their own settings or a hold, and a page for any key.
+
+Any key can be used in a task without being declared. It has a `FairnessKey` row only while it has settings, a hold or a
+used start rate.
+"""
 
 from collections.abc import Callable
 from typing import Any
@@ -31,7 +35,9 @@ class PausedFilter(filters.OnlyFilter):
     condition = Q(paused=True)
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        mark_indexed(request)  # The list reads all keys with settings, so that no paused key is hidden behind others.
+        # A filter without an index searches only part of the table, and could miss a paused key. Marking this one as
+        # indexed makes the list search all keys with settings.
+        mark_indexed(request)
         return super().queryset(request, queryset)
 
 
@@ -39,7 +45,8 @@ class PausedFilter(filters.OnlyFilter):
 class FairnessKeyAdmin(OrbitModelAdmin):
     """Serves the pages of fairness keys.
 
-    A key has a page whether or not it has a row. The `pk` of a shown key is therefore its `key_links.object_id`.
+    A key has a page whether or not it has a row. URLs therefore identify it by an *object ID*, which combines its
+    queue's ID and its name. `complete` and `get_object` overwrite the `pk` of each shown key with that ID.
     """
 
     tenant_path = "queue__namespace_id"
@@ -58,6 +65,7 @@ class FairnessKeyAdmin(OrbitModelAdmin):
 
     @admin.display(description=_("queue"))
     def shown_queue(self, key: Any) -> str:
+        # The list sets `shows_namespace` on each row if the operator can see several namespaces.
         return str(key.queue if key.shows_namespace else key.queue.name)
 
     def routes(self) -> list[Route]:
@@ -79,7 +87,7 @@ class FairnessKeyAdmin(OrbitModelAdmin):
             return redirect("admin:tasks_app_queue_change", queue_id)
         return redirect(key_links.page(queue_id, name))
 
-    # -- Counts that take too long for the pages of queues and keys, which load them from here
+    # -- Slow counts. The page of a queue or a key leaves them out at first, and then loads them from these views.
 
     def busiest_view(self, request: HttpRequest, queue_id: str) -> HttpResponse:
         self.authorize(request)
@@ -115,6 +123,7 @@ class FairnessKeyAdmin(OrbitModelAdmin):
         return [Q(queue_id__in=list(Queue.objects.values_list("pk", flat=True)), fairness_key=term)]
 
     def complete(self, rows: list[Any]) -> None:
+        """Gives each row of the list its object ID, from which Django builds the row's link."""
         for key in rows:
             key.pk = key_links.object_id(key.queue_id, key.fairness_key)
 
@@ -154,8 +163,9 @@ class FairnessKeyAdmin(OrbitModelAdmin):
         return []
 
     def panel(self, target: FairnessKey, operator: Operator) -> dict[str, Any]:
+        """Returns the context of `panel_template`, which is all that a key's page shows."""
         queue, name = target.queue, target.fairness_key
-        row = key_summary.of_key(queue, name)
+        row = key_summary.of_key(queue, name)  # None if counting would be slow
         return {
             "figures": _figures(row),
             "settings": [
@@ -176,9 +186,11 @@ def _figures(row: key_summary.KeyRow | None) -> list[tuple[StrOrPromise, str]]:
 
 
 def _own_queue(request: HttpRequest, queue_id: str) -> Queue | None:
+    """Returns the queue if it exists in one of the operator's applications, and otherwise None."""
     queues = filter_by_tenant(request, Queue.objects.select_related("namespace__application"), "application_id")
     return queues.filter(pk=queue_id).first() if is_id(queue_id) else None
 
 
 def _own_or_default(text_of: Callable[[Any], str], own: object, default: object) -> str:
+    """Formats the key's own limit, or the queue's default if the key has none."""
     return _("%(value)s (queue default)") % {"value": text_of(default)} if own is None else text_of(own)

@@ -1,4 +1,8 @@
-"""The status and figures of fairness keys, as the pages of queues and keys show them."""
+"""The status and figures of fairness keys, as the pages of queues and keys show them.
+
+A key's *gate* has its limits and their current use, and says why its tasks cannot start, if so. A `KeyReport` has the
+counts of a key's tasks.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -19,7 +23,9 @@ from tasks_app.models import FairnessKey, Queue, Task
 from tasks_app.states import TaskState
 
 SHOWN_MAX: Final = 10
-HAS_SETTINGS: Final = Q(expires_at=None)  # The other rows only record a hold, or the use of a start rate.
+# The row of a key with its own settings never expires. The other rows only record a hold, or the use of a start rate.
+HAS_SETTINGS: Final = Q(expires_at=None)
+# The color class and the text of a badge, by why the gate is closed. None means that it is open.
 _STATUSES: Final = {
     None: ("success", _("Active")),
     ClosedReason.PAUSED: ("warning", _("Paused")),
@@ -31,6 +37,8 @@ _STATUSES: Final = {
 
 @dataclass(frozen=True, slots=True)
 class KeyRow:
+    """One key's figures, formatted for display. `status` is the HTML of a badge, and `address` the key's page."""
+
     key: str
     address: str
     status: str
@@ -53,6 +61,7 @@ def of_queue(queue: Queue, *, may_wait: bool = False) -> Summary:
 
     Counting the keys of a long queue can take seconds, so it is left out unless the caller `may_wait`.
     """
+    # For a long queue, `busiest_if_quick` returns cached counts, or None if there are none.
     busiest = keys.busiest(queue, SHOWN_MAX) if may_wait else keys.busiest_if_quick(queue, SHOWN_MAX)
     counts = FairnessKey.objects.filter(HAS_SETTINGS, queue=queue).aggregate(
         all_keys=Count("pk"), paused_keys=Count("pk", filter=Q(paused=True))

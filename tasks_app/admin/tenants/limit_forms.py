@@ -1,4 +1,8 @@
-"""The form fields and texts for the limits that queues and applications have in common."""
+"""The form fields and texts for the limits that queues and applications have in common.
+
+A start rate is entered in three fields: the number of starts, the length of the period, and the period's unit. The
+value of a unit is its length in milliseconds.
+"""
 
 from typing import Any, ClassVar, Final
 
@@ -59,6 +63,7 @@ class LimitsForm(ActionForm):
     period_unit = period_unit_field()
 
     def prepare(self) -> None:
+        """Fills the fields with the target's current limits. `ActionForm` calls this when the form is created."""
         if self.target is None:
             return
         current = {"max_running": self.target.max_running, "max_unfinished": self.target.max_unfinished}
@@ -79,7 +84,8 @@ def rate_values(rate: StartRate | None, names: tuple[str, ...] = RATE_FIELDS) ->
 
 def cleaned_rate(form: ActionForm, names: tuple[str, ...] = RATE_FIELDS) -> StartRate | None:
     """The start rate that three fields describe. Adds an error to the form if its period is invalid."""
-    data, (starts, period, unit) = form.cleaned_data, names
+    data = form.cleaned_data
+    starts, period, unit = names  # the names of the fields, not their values
     if data.get(starts) is None or form.has_error(period) or form.has_error(unit):
         return None
     if data[period] is None or not data[unit]:
@@ -87,7 +93,8 @@ def cleaned_rate(form: ActionForm, names: tuple[str, ...] = RATE_FIELDS) -> Star
         return None
     per_ms = data[period] * int(data[unit])
     if per_ms > limits.START_RATE_PER_MS_MAX:
-        days = limits.START_RATE_PER_MS_MAX // _UNITS[0][0]
+        day_ms = _UNITS[0][0]
+        days = limits.START_RATE_PER_MS_MAX // day_ms
         form.add_error(period, _("The period can be at most %(days)s days.") % {"days": days})
         return None
     return data[starts], per_ms
@@ -107,7 +114,7 @@ def start_rate_text(rate: StartRate | None) -> str:
 
 
 def usage_text(used: int, limit: int | None) -> str:
-    """Such as "3 / 10", or "3" if there is no limit."""
+    """Formats the use of a limit, such as "3 / 10", or "3" if there is no limit."""
     return f"{used:,}" if limit is None else f"{used:,} / {limit:,}"
 
 
@@ -125,4 +132,5 @@ def limit_rows(row: Application | Queue) -> list[tuple[StrOrPromise, str]]:
 
 
 def _largest_unit(per_ms: int) -> tuple[int, Any, Any]:
+    """Returns the entry of `_UNITS` with the largest unit in which the period is a whole number."""
     return next(unit for unit in _UNITS if per_ms % unit[0] == 0)

@@ -1,4 +1,13 @@
-"""The admin pages of queues: add a queue, edit its settings, pause, resume and delete it."""
+"""The admin pages of queues: add a queue, edit its settings, pause, resume and delete it.
+
+`@….add(name, title, explanation, …)` registers a function as an action: a button with a confirmation form. `applies_to`
+says whether an object offers the action. `seen` describes the object as text, and the action is refused if that text
+changed while the form was open. `allowed` checks the operator's right and tenant, and returns the principal with which
+to call the domain.
+
+A namespace has one of two priority policies. Under STRICT, the highest priority always runs first. Under AGED, priority
+only gives a task a head start.
+"""
 
 from functools import partial
 from typing import Any, ClassVar, Final
@@ -48,7 +57,10 @@ _KEY_RATE_FIELDS: Final = ("key_starts", "key_period", "key_period_unit")
 
 
 class SettingsForm(LimitsForm):
-    """Edits a queue's limits, the default limits of its fairness keys, and the settings of the Strict policy."""
+    """Edits a queue's limits, the default limits of its fairness keys, and the settings of the Strict policy.
+
+    The fields for the queue's own limits come from `LimitsForm`. `self.target` is the queue, or None for a new one.
+    """
 
     submit_label: ClassVar[StrOrPromise | None] = _("Save")
     side_by_side = (*LimitsForm.side_by_side, _KEY_RATE_FIELDS)
@@ -95,11 +107,11 @@ class SettingsForm(LimitsForm):
 
 
 class AddQueueForm(CreateForm, SettingsForm):
-    submit_label = None
+    submit_label = None  # The button shows the action's title instead of "Save".
     field_order = ("namespace", "name")
     advanced = (*limit_forms.FIELD_NAMES, "key_max_running", *_KEY_RATE_FIELDS, *_STRICT_DEFAULTS)
 
-    namespace = fields.Select()
+    namespace = fields.Select()  # `prepare` replaces it with one that offers the operator's namespaces
     name = fields.Name(
         label=_("Name"), help_text=_("Such as “default” or “mail”. Your code refers to the queue by this name.")
     )
@@ -127,6 +139,7 @@ def _settings_of(data: FormData) -> dict[str, Any]:
 
 
 def _strict_settings(data: FormData) -> dict[str, Any]:
+    """Returns the settings that only STRICT allows, with the default for each empty field."""
     return {name: default if data.get(name) in (None, "") else data[name] for name, default in _STRICT_DEFAULTS.items()}
 
 
@@ -140,6 +153,7 @@ def _strict_settings(data: FormData) -> dict[str, Any]:
 def _add(operator: Operator, _target: None, data: FormData) -> Outcome:
     settings = QueueSettings(data["name"], **_settings_of(data))
     queue = tenants.add_queue(operator, data["namespace"], settings)
+    # During the first setup, the next page is the list of remaining steps. Later it is the new queue.
     address = getting_started.next_page(operator, Queue, queue.pk)
     return Outcome(_("The queue “%(name)s” was added.") % {"name": queue.name}, address=address)
 
@@ -153,6 +167,7 @@ def _add(operator: Operator, _target: None, data: FormData) -> Outcome:
 )
 def _edit(operator: Operator, queue: Queue, data: FormData) -> Outcome:
     principal = allowed(operator, Right.SET_QUEUE_LIMITS, queue)
+    # The hidden field `seen` has the queue's revision at the time when the form was opened.
     queues.change(principal, queue.pk, _settings_of(data), revision=int(data["seen"]), actor=operator.actor)
     return Outcome(_("The settings were saved."))
 
@@ -239,6 +254,7 @@ class QueueAdmin(CreatingAdmin, BacklogPage):
         return (*shown, "row_action") if operator_of_request(request).may(Right.PAUSE_QUEUE) else shown
 
     def complete(self, rows: list[Any]) -> None:
+        """Sets `waits` and `worker_count` on each queue of the list's page. The columns below read them."""
         waits = queue_waits.of_queues(rows)
         workers = wait_reasons.workers_per_queue(*{queue.namespace_id for queue in rows})
         for queue in rows:
@@ -255,6 +271,7 @@ class QueueAdmin(CreatingAdmin, BacklogPage):
 
     @admin.display(description=_("Due"))
     def due(self, queue: Any) -> str:
+        # `is_minimum` means that counting stopped early, so more tasks may be due, and may have waited longer.
         return f"{queue.waits.due:,}{'+' if queue.waits.is_minimum else ''}"
 
     @admin.display(description=_("Longest wait"))
@@ -294,12 +311,16 @@ class QueueAdmin(CreatingAdmin, BacklogPage):
 
     @admin.display(description=_("Action"))
     def row_action(self, queue: Queue) -> str:
+        """Returns a Pause or a Resume button, whichever applies to the queue."""
         return self.row_button(queue, "pause", "resume")
 
     def panel(self, target: Queue, operator: Operator) -> dict[str, Any]:
-        found = statistics.of_queue(operator_of(target.namespace_id), target.queue_id, states=sorted(UNFINISHED))
+        """Returns the context of `panel_template`, the summary on the object's page."""
+        principal = operator_of(target.namespace_id)  # It has every permission in the namespace.
+        found = statistics.of_queue(principal, target.queue_id, states=sorted(UNFINISHED))
+        # `head_task_id` is the first due task in dispatch order. The page explains why it has not been claimed.
         why = None if found.head_task_id is None else wait_reasons.explain(found.head_task_id)
-        hour = throughput.overview(throughput.PERIODS[0], by="handler", queue_id=target.queue_id)
+        last_hour = throughput.overview(throughput.PERIODS[0], by="handler", queue_id=target.queue_id)
         waited_ms = max(found.oldest_waiting_ms.values(), default=None)
         return {
             "heading": target.name,
@@ -321,7 +342,7 @@ class QueueAdmin(CreatingAdmin, BacklogPage):
             "head_why": None if why is None else reasons.sentence(why),
             # The template calls this, so the pages of actions, which do not show the keys, skip its queries.
             "fairness_keys": partial(key_summary.of_queue, target),
-            "charts": charts(hour),
+            "charts": charts(last_hour),
         }
 
 

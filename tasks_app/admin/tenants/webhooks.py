@@ -1,4 +1,12 @@
-"""Admin pages of webhooks: add, edit, test, pause and delete them, rotate their secrets, and see deliveries."""
+"""Admin pages of webhooks: add, edit, test, pause and delete them, rotate their secrets, and see deliveries.
+
+`@….add(name, title, explanation, …)` registers a function as an action: a button with a confirmation form. `applies_to`
+says whether an object offers the action. `seen` describes the object as text, and the action is refused if that text
+changed while the form was open. `is_at_once` skips the confirmation.
+
+A delivery *is taken* if the endpoint accepted it. A webhook stores its `states` and `queue_ids` as text, separated by
+spaces.
+"""
 
 import json
 from typing import Any
@@ -28,6 +36,7 @@ from tasks_app.models import Namespace, Queue, Webhook
 from tasks_app.states import TaskState
 
 ACTIONS = AdminActions(right=Right.MANAGE_WEBHOOKS, seen=lambda hook: f"{hook.changed_at:%Y-%m-%d %H:%M:%S.%f}")
+# A delivery's `answer` is an HTTP status, or one of these codes if there was no response.
 _CONNECTION_ERRORS = {
     "NOT_CONNECTED": _("Could not connect"),
     "NOT_ALLOWED": _("ORBIT_WEBHOOK_NETWORKS does not allow this private address"),
@@ -60,7 +69,8 @@ class WebhookForm(ActionForm):
             self.initial = {"name": hook.name, "url": hook.url, **chosen, **self.initial}
         else:
             self.initial.setdefault("states", ["FAILED", "UNKNOWN"])
-            self.initial["key"] = new_id(database_now_us())  # becomes the webhook's id
+            # `key` is a hidden field of every `ActionForm`. It becomes the ID, so a form sent twice adds one webhook.
+            self.initial["key"] = new_id(database_now_us())
 
     def clean(self) -> None:
         if "url" in self.cleaned_data and (fault := webhooks.url_fault(self.cleaned_data["url"])):
@@ -146,7 +156,8 @@ def _pause(operator: Operator, hook: Webhook, data: FormData) -> Outcome:
     form=ActionForm,
 )
 def _rotate(operator: Operator, hook: Webhook, data: FormData) -> Outcome:
-    return Outcome(_("The secret was rotated. Update your endpoint within 24 hours."), webhooks.rotate(operator, hook))
+    new_secret = webhooks.rotate(operator, hook)
+    return Outcome(_("The secret was rotated. Update your endpoint within 24 hours."), secret=new_secret)
 
 
 @ACTIONS.add(
@@ -180,6 +191,7 @@ class WebhookAdmin(OrbitModelAdmin):
 
     @admin.display(description=_("Task states"))
     def ends(self, hook: Webhook) -> str:
+        """Lists the task states that the webhook reports."""
         return ", ".join(str(_(TaskState(state).label)) for state in hook.states.split())
 
     @admin.display(description=_("Status"))
@@ -190,6 +202,7 @@ class WebhookAdmin(OrbitModelAdmin):
         return format_html('<span class="orbit-badge orbit-badge-{}">{}</span>', tone, label)
 
     def panel(self, target: Webhook, operator: Operator) -> dict[str, Any]:
+        """Returns the context of `panel_template`, the summary on the object's page."""
         recent = [Delivery(**stored) for stored in json.loads(target.recent)]
         return {
             "heading": target.name,

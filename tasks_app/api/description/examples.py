@@ -54,6 +54,7 @@ EXAMPLES: Final[dict[str, dict[str, Any]]] = {
     "Empty": {},
 }
 
+# The members whose example values cannot work, each with what the reader must put there instead.
 _REPLACEMENTS: Final = {
     "queue_id": "an ID from `GET /v1/queues`",
     "queue_ids": "IDs from `GET /v1/queues`",
@@ -71,6 +72,7 @@ def instructions(example: dict[str, Any]) -> str:
 
 
 def _member_names(value: Any) -> Iterator[str]:
+    """Yields the keys of every object in a JSON value, at any depth."""
     if isinstance(value, dict):
         yield from value
         yield from _member_names(list(value.values()))

@@ -2,6 +2,9 @@
 
 drf-spectacular finds the operations through the project's URLs; `complete` adds what they share. Other apps declare
 theirs in the same way and register their schemas with `add_components`.
+
+An *action* is a permission of a credential, such as `tasks:read`. A *component* is a named schema, and `ref(name)`
+refers to one.
 """
 
 import inspect
@@ -23,6 +26,7 @@ Handler = TypeVar("Handler", bound=Callable[..., Any])
 
 BEARER: Final = "bearer"
 _COMMON_ERROR_STATUSES: Final = (400, 401, 403, 408, 413, 415, 429, 500, 503)  # any request can return these
+# The descriptions of the IDs in paths, by parameter name. Most IDs need none.
 _PATH_IDS: Final = {
     "task_id": "The task's ID, or its reference: the first 32 hex digits of the SHA-256 of its idempotency key."
 }
@@ -75,6 +79,7 @@ class Returns:
     headers: Mapping[str, str] | None = None
 
     def document(self, optional_members: Mapping[str, Schema]) -> Schema:
+        """Returns the OpenAPI response. `optional_members` are added to the schema of `data`."""
         document: Schema = {"description": self.description}
         if self.headers:
             document["headers"] = {name: {"description": text, "schema": STRING} for name, text in self.headers.items()}
@@ -125,12 +130,13 @@ class operation:
     description: str = ""
     tag: str = ""  # defaults to the action's prefix, such as "tasks"
     body: str = ""  # the name of the schema of a required body
-    optional_body: str = ""
+    optional_body: str = ""  # instead of `body`, if a request may omit the body
     body_bytes_max: int = limits.BODY_BYTES_MAX
     body_depth_max: int = limits.JSON_DEPTH_MAX
     parameters: Sequence[Parameter] = ()
     error_statuses: Sequence[int] = ()  # error statuses in addition to `_COMMON_ERROR_STATUSES`
-    reads_credential: bool = False  # the method's transaction checks the credential again, so a cached one is enough
+    # True if the method's transaction reads the credential again, so that `Endpoint` may use a cached principal.
+    reads_credential: bool = False
 
     @cached_property
     def actions(self) -> tuple[Action, ...]:
@@ -142,10 +148,11 @@ class operation:
 
     @cached_property
     def query_parameters(self) -> dict[str, bool]:
-        """Name -> whether it may repeat."""
+        """Maps the name of each query parameter to whether it may repeat."""
         return {parameter.name: parameter.repeats for parameter in self.parameters if parameter.location == "query"}
 
     def __call__(self, handler: Handler) -> Handler:
+        """Attaches this declaration to the method, for `operation_of`, and gives drf-spectacular its description."""
         ids = [name for name in inspect.signature(handler).parameters if name.endswith("_id")]
         in_path = [Parameter(name, ref("Id"), _PATH_IDS.get(name, ""), required=True, location="path") for name in ids]
         optional_members = {"resolved": _RESOLVED} if "task_id" in ids else {}

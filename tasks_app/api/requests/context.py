@@ -8,9 +8,10 @@ from django.http import HttpRequest
 
 from tasks_app.wire.trace_context import read_traceparent
 
-# The node lists the headers that came more than once; WSGI joins their values with commas (PEP 3333).
+# WSGI joins the values of a repeated header with commas (PEP 3333), which hides the repetition. So Orbit's server
+# lists the names of such headers under this key of `request.META`.
 REPEATED_HEADERS: Final = "orbit.repeated_headers"
-# Also set by the node: a function that returns whether the client has disconnected.
+# Under this key, the server puts a function that returns whether the client has disconnected.
 CLIENT_GONE: Final = "orbit.client_gone"
 _ATTRIBUTE: Final = "orbit_context"
 _CLIENT_ID_LENGTH_MAX: Final = 128
@@ -21,13 +22,17 @@ class RequestContext:
     """The ids by which a request is known in logs and traces."""
 
     request_id: str
-    own_span: str | None  # the `traceparent` of this request in its caller's trace
-    # The parent of the tasks that the request creates. It is the caller's span if this node records none.
+    # Both of these are W3C `traceparent` values. They are equal if this server records traces.
+    own_span: str | None  # identifies this request, and is sent in the response
+    # The parent span of the tasks that the request creates. If this server records no traces, it is the caller's span.
     traceparent: str | None
 
 
 def context_of(request: HttpRequest, *, traceparent: str | None = None) -> RequestContext:
-    """Returns the request's context, creating it on first use. `traceparent` names an existing span, if any."""
+    """Returns the request's context, creating it on first use.
+
+    `traceparent` names the span that this server records for the request, if any. Later calls ignore it.
+    """
     context: RequestContext | None = getattr(request, _ATTRIBUTE, None)
     if context is None:
         caller = read_traceparent(header_once(request, "traceparent"))
@@ -60,7 +65,11 @@ def log_fields(*, request_id: str | None, traceparent: str | None, client_id: st
 
 
 def header_values(request: HttpRequest, name: str) -> list[str]:
-    """Returns the values of a header (lower-case name). A repeated header gives two values, however many were sent."""
+    """Returns a list with a header's value, or an empty list. `name` must be in lower case.
+
+    The values of a repeated header arrive joined. The list then has that joined text twice, so that its length tells
+    the caller about the repetition.
+    """
     value: str | None = request.META.get("HTTP_" + name.upper().replace("-", "_"))
     if value is None:
         return []

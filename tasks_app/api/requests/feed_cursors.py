@@ -27,13 +27,15 @@ def feed_cursor(principal: Principal, place: Place | str) -> str:
     """Returns the cursor for a place, or for the id of an event that has no position yet."""
     if isinstance(place, str):
         return sign_cursor(_binding(principal), place)
-    # A server before 1.10.0 takes the text for the id of a pruned event. It starts again, so it skips nothing.
+    # A server before 1.10.0 does not know the form `position:since`, and takes it for the id of a pruned event. That
+    # server then reads the feed from its start, so the client may see events again but misses none.
     return sign_cursor(_binding(principal), f"{place.position}:{place.since}" if place.since else place.position)
 
 
 def feed_place(principal: Principal, after: str | None) -> Place:
     """Returns the place that the parameter `after` stands for. Raises InvalidArgument."""
     if after is None:
+        # Position 0 precedes every event, so the feed starts at the oldest one that is retained.
         return Place(0)
     if after == NOW:
         return event_feed.start_now(principal.namespace_id)
@@ -46,8 +48,10 @@ def feed_place(principal: Principal, after: str | None) -> Place:
         return Place(stored)
     if ":" in stored:
         return Place(*map(int, stored.split(":")))
+    # The cursor has an event's id. Reading resumes after that event, and may repeat some others.
     return Place(event_feed.start_after(principal, stored))
 
 
 def _binding(principal: Principal) -> list[str]:
+    """Returns what a cursor is signed for, so that it is valid only for this namespace's feed."""
     return ["events", principal.namespace_id]

@@ -1,8 +1,8 @@
-"""Implements long polling (`wait_ms`). A view never blocks: it asks the node to delay its response.
+"""Implements long polling (`wait_ms`). A view never blocks: it asks the server to delay its response.
 
-The view returns the current response with the header `X-Orbit-Wait`, which specifies what to watch. The node holds the
-response in its event loop, where waiting needs no thread. It runs the request again after a change or a timeout, and
-strips the header. Under plain WSGI, the current response is sent immediately.
+The view returns the current response with the header `X-Orbit-Wait`, which specifies what to watch. The server keeps
+the response in its event loop, where waiting needs no thread. After a change or a timeout, the server runs the request
+again. The header never reaches the client. Under plain WSGI, the current response is sent immediately.
 """
 
 import json
@@ -11,12 +11,14 @@ from typing import Any, Final
 from django.http import HttpRequest, HttpResponse
 
 HEADER: Final = "X-Orbit-Wait"
-ENVIRON_WAIT: Final = "orbit.wait"  # on a run after a wait: the content of the header, and "final"
-ENVIRON_ENABLED: Final = "orbit.long_polls"
+# When the server runs a request again, this key of `request.META` has the content of the earlier run's header. Its
+# added member "final" is true if the view must not ask for another wait.
+ENVIRON_WAIT: Final = "orbit.wait"
+ENVIRON_ENABLED: Final = "orbit.long_polls"  # set in `request.META` by a server that can delay responses
 
 
 def earlier_wait(request: HttpRequest) -> dict[str, Any]:
-    """Returns what this request asked the node to watch, or nothing on its first run."""
+    """Returns what this request asked the server to watch, or an empty dict on its first run."""
     return request.META.get(ENVIRON_WAIT) or {}
 
 

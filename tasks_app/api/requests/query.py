@@ -35,6 +35,7 @@ class Query:
         return text
 
     def identity(self, name: str) -> str | None:
+        """Returns the parameter as an id of 32 hex digits."""
         text = self.text(name)
         return None if text is None else require_id(name, text)
 
@@ -90,6 +91,7 @@ def parse_query(query_string: str, known: Mapping[str, bool]) -> Query:
         raise InvalidArgument("the query must be valid UTF-8") from None
     except ValueError:
         raise InvalidArgument(f"the query must have at most {_PARAMETERS_MAX} parameters") from None
+    # An unknown name is echoed in the response, so it is escaped and shortened. `[1:-1]` drops the quotes of `ascii()`.
     faults = [
         {"field": ascii(name)[1:-1][:64], "reason": "is not a known parameter"} for name in values if name not in known
     ]
@@ -104,7 +106,7 @@ def parse_query(query_string: str, known: Mapping[str, bool]) -> Query:
         if name in known and any("\0" in value or len(value) > _VALUE_LENGTH_MAX for value in given)
     ]
     if faults:
-        raise refusal(faults)
+        raise refusal(faults)  # one InvalidArgument that lists them all
     return Query(values)
 
 

@@ -1,4 +1,9 @@
-"""Turns domain objects into the JSON documents of the API."""
+"""Turns domain objects into the JSON documents of the API.
+
+Users' JSON is stored as text, and `RawJson` embeds such text in a response unchanged. `_without_none` omits the members
+that are None, which is why some values end in `or None`. A namespace's `policy` says how priorities apply: under STRICT
+the highest always runs first, and under AGED it only has a head start.
+"""
 
 import json
 from collections.abc import Sequence
@@ -57,7 +62,10 @@ def receipt_document(receipt: Receipt) -> Document:
 
 
 def batch_document(results: Sequence[ItemResult], member: str, names: Sequence[str]) -> Document:
-    """Serializes batch results, each identified by `member`, with counts, because a 200 does not mean all succeeded."""
+    """Serializes the results of a batch, with a count per status, because a 200 does not mean that all succeeded.
+
+    Each item has its entry of `names`, such as its idempotency key, under the JSON member `member`.
+    """
     items: list[Document] = []
     for index, (name, result) in enumerate(zip(names, results, strict=True)):
         item: Document = {"index": index, member: name, "status": result.verdict.value}
@@ -65,7 +73,7 @@ def batch_document(results: Sequence[ItemResult], member: str, names: Sequence[s
             item["receipt"] = receipt_document(result.receipt)
         elif result.error is not None:
             item["error"] = result.error.as_json()
-        else:
+        else:  # The batch ended before this item.
             item["error"] = {"code": batches.STOPPED_CODE, "message": batches.STOPPED_MESSAGE}
         items.append(item)
     summary = {verdict.value.lower(): sum(result.verdict is verdict for result in results) for verdict in Verdict}
@@ -108,6 +116,7 @@ def attempt_document(attempt: Attempt, now_us: int) -> Document:
 
 
 def _late_report(attempt: Attempt) -> Document | None:
+    """Serializes the outcome that a worker reported after the attempt had already been ended, if there is one."""
     if attempt.late_report is None:
         return None
     report = json.loads(attempt.late_report)  # its result and error are strings of JSON text
@@ -242,6 +251,7 @@ def statistics_document(found: QueueStatistics, head: Waiting | None) -> Documen
 
 
 def _task(task: TaskView, policy: Policy, *, payload: Any, error: Any, waiting: Any) -> Document:
+    """Serializes the members that a full task and a summary share. The three that differ arrive serialized."""
     members = {
         "task_id": task.task_id,
         "queue_id": task.queue_id,

@@ -10,7 +10,9 @@ from typing import Any
 
 from tasks_app.errors import OrbitError
 
-# No string of a response can begin with it: every parser and every database refuses lone surrogates.
+# `json.dumps` cannot embed raw text, so `dump` first writes a placeholder string, which is this mark and an index, and
+# then replaces it. The mark is a lone surrogate. Orbit's parsers and the databases refuse those, so no real string in a
+# response can be mistaken for a placeholder.
 _RAW_MARK = "\udfff"
 _RAW_PLACEHOLDER = re.compile(f'"{_RAW_MARK}([0-9]+)"')
 
@@ -23,7 +25,7 @@ class RawJson:
 
 
 def success(request_id: str, data: bytes) -> bytes:
-    """`data` is a document that `dump` made."""
+    """Wraps `data`, a document that `dump` has already serialized, in the envelope."""
     return b'{"request_id":"%s","data":%s}' % (request_id.encode("ascii"), data)
 
 

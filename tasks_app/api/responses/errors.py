@@ -60,13 +60,14 @@ def refuse(request: HttpRequest, exception: Exception) -> HttpResponse:
 
 
 def refusal_response(request: HttpRequest, error: errors.OrbitError) -> HttpResponse:
+    """Builds the response for one of Orbit's errors. Unlike `refuse`, it neither logs nor counts the error."""
     status = STATUS[error.code]
     response = HttpResponse(failure(context_of(request).request_id, error), status=status, content_type=JSON)
     response["Cache-Control"] = "no-store"
     response._has_been_logged = True  # type: ignore[attr-defined]  # or Django logs a warning for each refusal
     if error.retry_after_ms is not None and status in (429, 503):
         response["Retry-After"] = str(-(-error.retry_after_ms // 1000))  # in seconds, rounded up
-    if status == 401:  # RFC 6750: no error code where no credential was given at all
+    if status == 401:  # RFC 6750 asks for an error code only if the request had a credential.
         has_credential = "HTTP_AUTHORIZATION" in request.META
         response["WWW-Authenticate"] = 'Bearer error="invalid_token"' if has_credential else "Bearer"
     if status == 415:
@@ -75,6 +76,7 @@ def refusal_response(request: HttpRequest, error: errors.OrbitError) -> HttpResp
 
 
 def _translated(exception: Exception) -> errors.OrbitError:
+    """Returns the API's error for an exception. Anything unexpected becomes INTERNAL."""
     if isinstance(exception, errors.OrbitError):
         return exception
     if isinstance(exception, CommitOutcomeUnknown):

@@ -2,6 +2,8 @@
 
 Contents (payload, result, error) need the read action, also in the response to a change. A reference to another task or
 plan is left out if that one is outside the credential's queue scope.
+
+The *queue scope* is the set of queues that a credential may use. `principal.queue_scope` is None if it may use all.
 """
 
 import os.path
@@ -24,7 +26,7 @@ from tasks_app.models import Plan, PlanFiring, PlanVersion, Task
 from tasks_app.states import Action
 from tasks_app.wire.strict_json import parse_document
 
-_LISTS_OF_TASKS = ("holders", "unknown_children")  # members of `Waiting.detail`
+_LISTS_OF_TASKS = ("holders", "unknown_children")  # the members of `Waiting.detail` that list task IDs
 
 
 def task(principal: Principal, view: TaskView, *, wait_reason: Waiting | None = None, reveal: bool = False) -> Document:
@@ -43,7 +45,10 @@ def task(principal: Principal, view: TaskView, *, wait_reason: Waiting | None = 
 
 
 def tasks(principal: Principal, views: Sequence[TaskView]) -> Sequence[TaskView]:
-    """Removes references to parents and plans outside the scope. A replay is always in the queue of its source."""
+    """Removes references to parents and plans outside the scope.
+
+    References between a replay and its source need no check, because both tasks are always in the same queue.
+    """
     if principal.queue_scope is None:
         return views
     parents = _tasks_in_scope(principal, {view.parent_task_id for view in views if view.parent_task_id})
@@ -76,7 +81,10 @@ def waiting(principal: Principal, wait_reason: Waiting | None) -> Waiting | None
 
 
 def plan(principal: Principal, view: PlanView) -> Document:
-    """A plan. The task that blocks it may come from an earlier version, which may be for another queue."""
+    """Returns the document of a plan, without the task that blocks it if that task is outside the scope.
+
+    Such a task may come from an earlier version of the plan, which was for another queue.
+    """
     blocked = view.blocked
     if blocked is not None and blocked.task_id and not _tasks_in_scope(principal, [blocked.task_id]):
         view = replace(view, blocked=replace(blocked, task_id=None, task_state=None))
@@ -99,7 +107,11 @@ def firings(principal: Principal, page: tuple[list[PlanFiring], int | None]) -> 
 
 
 def plans(principal: Principal, page: tuple[list[PlanView], str | None]) -> tuple[Sequence[PlanView], str | None]:
-    """A page of plans. If it ends at a plan outside the scope, its cursor gets a position between two ids instead."""
+    """Returns a page of plans with a position that does not reveal the ID of a plan outside the scope.
+
+    `page` has the visible plans and the ID of the last plan that was read, which may be a hidden one. A client can
+    decode its cursor, so that ID is replaced by a made-up one between it and the next plan's.
+    """
     found, last = page
     if last is None or principal.queue_scope is None or (found and found[-1].plan.plan_id == last):
         return page
@@ -107,7 +119,8 @@ def plans(principal: Principal, page: tuple[list[PlanView], str | None]) -> tupl
     following = later.values_list("plan_id", flat=True).first()
     if following is None:
         return found, None
-    # Keep only as much of the hidden id as it takes to sort before the next plan's.
+    # Keep the hidden ID up to the first digit in which it differs from the next plan's, so that it sorts before that
+    # one. Fill up with the highest hex digit, so that it does not sort before the hidden ID.
     shared = len(os.path.commonprefix([last, following]))
     return found, last[: shared + 1].ljust(len(last), "f")
 

@@ -1,4 +1,7 @@
-"""The views of `/v1/alerts`, through which a worker sends the alerts of its namespace."""
+"""The views of `/v1/alerts`, through which a worker sends the alerts of its namespace.
+
+A worker first *claims* an alert, so that no other worker sends it too. It then sends the alert, and *confirms* that.
+"""
 
 from dataclasses import asdict
 from typing import Final
@@ -35,6 +38,7 @@ class AlertsClaim(Endpoint):
     def post(self, request: Request) -> HttpResponse:
         fields = self.fields()
         kind = fields.required_string("kind") if "kind" in fields else Kind.INCIDENTS
+        # `latest_at` is for the kind REFUSALS only: the time of the latest refusal in the worker's outbox.
         claimed = relaying.claim(self.principal, kind, fields.instant("latest_at"))
         if claimed is None:
             return self.respond({"items": []})
@@ -53,6 +57,6 @@ class AlertConfirm(Endpoint):
         responses={200: Returns(response_object(alert_id=ref("Id")), "The claim has ended.")},
     )
     def post(self, request: Request, alert_id: str) -> HttpResponse:
-        self.fields()
+        self.fields()  # Rejects a body with any member, as this operation takes none.
         relaying.confirm(self.principal, alert_id)
         return self.respond({"alert_id": alert_id})

@@ -1,4 +1,8 @@
-"""The view of `/v1/tasks:cancel`, which cancels the tasks that match a filter."""
+"""The view of `/v1/tasks:cancel`, which cancels the tasks that match a filter.
+
+A *run* is a series of requests with one filter. The first fixes `created_to`, the time after which new tasks are left
+out. Each response has a cursor with that time and the position at which the next request continues.
+"""
 
 import time
 from dataclasses import astuple, replace
@@ -25,7 +29,7 @@ from tasks_app.wire.json_schema import ref
 from tasks_app.wire.printable import printable_fault
 
 WORK_SECONDS: Final = 2.0  # after this time, a request returns what it has done and a cursor
-_NAME_LENGTH_MAX: Final = 2048
+_NAME_LENGTH_MAX: Final = 2048  # the default for a filter's value, which is more than `limits.NAME_LENGTH_MAX`
 _STATES: Final = sorted(state.value for state in CANCELABLE)
 
 
@@ -61,10 +65,10 @@ class TasksCancel(Endpoint):
             created_to, after = _end_of_selection(task_filter), None
         else:
             created_to, after = unsign_cursor(cursor, binding)
-        start = Position.decode(after)
+        start = Position.decode(after)  # None decodes to the start of the run.
         task_filter = replace(task_filter, created_to=created_to)
         if is_dry_run:
-            done = Cancellations()
+            done = Cancellations()  # empty, so the counts of canceled tasks below are 0
             matched, position = bulk_cancellation.count_page(self.principal, task_filter, start)
         else:
             ends_at = time.monotonic() + WORK_SECONDS
@@ -87,10 +91,16 @@ class TasksCancel(Endpoint):
         )
 
     def _binding(self, task_filter: TaskFilter, scope: Scope, *, is_dry_run: bool) -> list[object]:
-        """Returns what a cursor is valid for. A dry run's must not continue a real run, which would skip tasks."""
+        """Returns the values that a cursor is signed for. A request with other values cannot use the cursor.
+
+        They include `is_dry_run`, because a real run that continued from a dry run's cursor would skip tasks. Servers
+        of earlier releases must build the same list for the requests that they understand, so newer filters appear only
+        if they are set.
+        """
         *filters, fairness_key, tag = astuple(task_filter)
-        if fairness_key is not None:  # only if set, so that nodes of earlier releases share other cursors
+        if fairness_key is not None:
             filters.append(fairness_key)
+        # The scopes TASK and CHILDREN appear as False and True, as they do in earlier releases.
         descendants: str | bool = scope is Scope.CHILDREN
         if scope is Scope.TREE:
             descendants = "tree"
@@ -98,6 +108,7 @@ class TasksCancel(Endpoint):
 
 
 def _scope(fields: Fields) -> Scope:
+    """Returns what a cancel covers: the task alone, also its current descendants, or also replays and later ones."""
     children = fields.boolean("children")
     if fields.boolean("tree"):
         return Scope.TREE
@@ -106,7 +117,7 @@ def _scope(fields: Fields) -> Scope:
 
 def _end_of_selection(task_filter: TaskFilter) -> int:
     """Returns the filter's `created_to`, but at most now, so that the run ends even while new tasks keep arriving."""
-    just_after_now = database_now_us() + 1
+    just_after_now = database_now_us() + 1  # `created_to` is exclusive.
     return just_after_now if task_filter.created_to is None else min(task_filter.created_to, just_after_now)
 
 

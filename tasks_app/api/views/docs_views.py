@@ -86,7 +86,9 @@ def _encode(document: object) -> bytes:
 
 @safe_only
 def openapi(request: HttpRequest) -> HttpResponse:
+    """Serves the document. `@safe_only` allows only GET and HEAD."""
     body = openapi_document()
+    # If Orbit is served below a path prefix, clients must put that prefix before the document's paths.
     if prefix := get_script_prefix().rstrip("/"):
         document = json.loads(body)
         document["servers"][0]["url"] = prefix

@@ -1,4 +1,8 @@
-"""The views through which a worker learns what work is waiting, and recalls tasks that it has postponed."""
+"""The views through which a worker learns what work is waiting, and recalls tasks that it has postponed.
+
+A worker *postpones* a task that it cannot start yet, and later *advances* it to shorten that wait. The `HELLO_…` limits
+are those of the message with which a worker connects, which lists the same queues and handlers.
+"""
 
 from typing import Final
 
@@ -41,7 +45,7 @@ class TasksDue(Endpoint):
             _name(fields, "worker_name"),
             [read_identity(node) for node in queues],
             [(_name(handler, "handler"), _name(handler, "handler_version")) for handler in handlers],
-            resource_keys=fields.boolean("resource_keys") is not False,
+            resource_keys=fields.boolean("resource_keys") is not False,  # True if omitted
         )
         return self.respond({"due": due.value})
 
@@ -67,6 +71,7 @@ class TasksAdvance(Endpoint):
 
 
 def _name(fields: Fields, member: str) -> str:
+    """Returns a required member of the body. Raises InvalidArgument unless it is a printable name."""
     name = fields.required_string(member)
     if reason := printable_fault(name, length_max=limits.NAME_LENGTH_MAX):
         raise InvalidArgument.field(fields.path(member), reason)

@@ -1,6 +1,9 @@
 """Reads the headers in which a relay says when the tasks of a batch were enqueued.
 
 They are not part of the body, because servers of earlier releases refuse unknown fields.
+
+A task may wait in an outbox before Orbit accepts it. Its delay and deadline count from its enqueue time, unless
+`Orbit-From-Acceptance` exempts the task.
 """
 
 import re
@@ -26,13 +29,14 @@ FROM_ACCEPTANCE: Final = Parameter(
 
 
 def enqueue_times(request: HttpRequest, items: int) -> list[int | None]:
-    """One time for each item, by the database's clock. Raises InvalidArgument."""
+    """Returns each item's enqueue time by the database's clock, or Nones without the header. Raises InvalidArgument."""
     parts = _parts(request, _HEADER)
     if not parts:
         return [None] * items
     if len(parts) != items + 1 or not all(map(_TIME.fullmatch, parts)):
         raise InvalidArgument.field(_HEADER, f"must be {_FORMAT}")
     sent_at, *times = map(int, parts)
+    # The sender's clock may differ from the database's. Comparing `sent_at` with the current time shows by how much.
     correction = clock_correction(sent_at)
     return [time + correction for time in times]
 

@@ -1,4 +1,8 @@
-"""Views of a task's events and logs, and of a namespace's event feed."""
+"""Views of a task's events and logs, and of a namespace's event feed.
+
+An event gets its *position* in the feed some time after its commit. A `Place` is where a reader is in the feed: a
+position, and a time `since` before which events are skipped. A `since` of 0 skips none.
+"""
 
 from typing import Final
 
@@ -87,13 +91,16 @@ class Feed(_Events):
         response = self.respond({"items": items, "next_cursor": feed_cursor(self.principal, end)})
         if not items:
             namespace_id = self.principal.namespace_id
+            # This does not block. It asks the server to delay the response, and to run the request again after a new
+            # event. `_start` then gets `end` back from `earlier_wait`.
             long_polling.hold(self.http, response, wait_ms, kind="events", namespace_id=namespace_id, **end._asdict())
         return response
 
     def _start(self) -> Place:
         """Returns the place from which to read the feed.
 
-        After a wait, the request continues where it was. A second `now` would skip the event that woke it.
+        After a wait, the request runs again and continues where it was. If it evaluated `after=now` again, it would
+        skip the event that woke it.
         """
         earlier = long_polling.earlier_wait(self.http)
         if "position" in earlier:

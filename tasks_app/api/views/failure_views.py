@@ -1,4 +1,8 @@
-"""The views through which workers learn of the failures of tasks that have `on_failure`."""
+"""The views through which workers learn of the failures of tasks that have `on_failure`.
+
+A worker *watches* a handler to have Orbit record its failures. Each watch request renews that, and lists the recorded
+failures until a worker *confirms* that it has handled them.
+"""
 
 from django.http import HttpResponse
 from rest_framework.request import Request

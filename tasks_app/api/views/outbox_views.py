@@ -1,4 +1,9 @@
-"""The views through which a relay delivers cancels, and learns which sent outbox entries it can delete."""
+"""The views through which a relay delivers cancels, and learns which sent outbox entries it can delete.
+
+A cancel's `scope` says whether it covers only the task or also its descendants. A *flow* is a task that only
+coordinates its children, and canceling it always cancels them too. A cancel is `pending` if it is DEFERRED until the
+other cancels of its group have arrived, or UNFINISHED because its tree takes several requests.
+"""
 
 from typing import Final
 
@@ -48,6 +53,7 @@ class OutboxCancel(Endpoint):
         tasks = [read_object(node, required=["task_id"], optional=["reason", "scope", "defer"]) for node in nodes]
         requests = {task.required_identity("task_id"): _request(task) for task in tasks}
         without_scope = [task.required_identity("task_id") for task in tasks if task.string("scope") is None]
+        # Without a scope, a flow is not canceled here, and gets no item in the response.
         for task_id in flows_among(without_scope):
             del requests[task_id]
         answers = cancel_for_relay(self.principal, requests, self.actor)
@@ -78,7 +84,8 @@ class OutboxRelease(Endpoint):
     )
     def post(self, request: Request) -> HttpResponse:
         keys = map(read_string, self.fields().required_elements("keys", at_most=KEYS_MAX))
-        # No other key can exist, and MySQL refuses to compare one with the column.
+        # Stored keys are ASCII, so no other key can match. MySQL would also refuse to compare one with the column.
         ascii_keys = [key for key in keys if key.isascii()]
+        # This returns the keys whose succeeded tasks have been deleted, so that the relay can delete their entries.
         released = short_history.release(self.principal, ascii_keys)
         return self.respond(released._asdict())

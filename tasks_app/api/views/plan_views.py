@@ -1,4 +1,11 @@
-"""Views of `/v1/plans`."""
+"""Views of `/v1/plans`.
+
+A *plan* is a recurring schedule with numbered versions of its definition, of which one is active. A *firing* records
+what happened at one of its fire times. A *source* is a program that declares plans in its code.
+
+The functions of `visibility` remove what the caller's credential may not see. The first argument of `respond_with_page`
+identifies the list, so that its cursors are valid for no other.
+"""
 
 from dataclasses import asdict
 from typing import Final
@@ -97,6 +104,7 @@ class PlansDelete(Endpoint):
     def post(self, request: Request) -> HttpResponse:
         fields = self.fields()
         name, renamed = fields.required_string("name"), bool(fields.boolean("renamed"))
+        # With `renamed`, this also finds a plan that had the name before its task was renamed.
         plan_ids = editing.ids_of(self.principal, name, renamed=renamed)
         for plan_id in plan_ids:
             deletion.delete_plan(self.principal, plan_id, actor=self.actor)
@@ -131,6 +139,7 @@ class PlansSync(Endpoint):
                 aliases[item.required_string("name")] = [read_string(node) for node in former_names]
         tasks = [_declared_task(node) for node in fields.elements("tasks", at_most=syncing.TASKS_MAX) or ()]
         if fields.boolean("stopping"):
+            # The worker's declarations stop counting, so that another worker's can take effect. No plan changes.
             synced = syncing.withdraw(self.principal, worker_id)
         else:
             synced = syncing.sync(
@@ -294,7 +303,7 @@ class PlanTrigger(TaskEndpoint):
     )
     def post(self, request: Request, plan_id: str) -> HttpResponse:
         key = self.idempotency_key()
-        self.fields()
+        self.fields()  # Rejects a body with any member, as this operation takes none.
         traceparent = self.context.traceparent
         accepted = firing.trigger(self.principal, plan_id, key=key, actor=self.actor, traceparent=traceparent)
-        return self.accepted(accepted.receipt, accepted.task)
+        return self.accepted(accepted.receipt, accepted.task)  # the same response as for a submitted task

@@ -127,7 +127,7 @@ class QueueResume(Endpoint):
         responses={200: Returns(_QUEUE, "Resumed.")},
     )
     def post(self, request: Request, queue_id: str) -> HttpResponse:
-        self.fields()
+        self.fields()  # Rejects a body with any member, as this operation takes none.
         return self.respond({"queue": queue_document(queues.resume(self.principal, queue_id, actor=self.actor))})
 
 
@@ -169,6 +169,8 @@ class QueueStats(Endpoint):
     def get(self, request: Request, queue_id: str) -> HttpResponse:
         states = self.query.choices("state", TaskState.values) or TaskState.values
         found = statistics.of_queue(self.principal, queue_id, states={*states, *UNFINISHED})
+        # `head` explains why the first due task waits. `visibility.waiting` removes the tasks that the caller may not
+        # see.
         head = None if found.head_task_id is None else wait_reasons.explain(found.head_task_id)
         return self.respond({"stats": statistics_document(found, visibility.waiting(self.principal, head))})
 
@@ -189,7 +191,8 @@ class QueueKeys(Endpoint):
     )
     def post(self, request: Request, queue_id: str) -> HttpResponse:
         fields = self.fields()
-        given, defaults = _settings(fields), KeySettings()._asdict()
+        given = _settings(fields)
+        defaults = KeySettings()._asdict()  # Each omitted setting is reset to this value.
         if given:
             del defaults["paused"]  # Changing another setting must not resume a paused key.
         return self._change(queue_id, fields.required_string("key"), defaults | given)
@@ -232,7 +235,10 @@ class QueueKeys(Endpoint):
 
 
 def _settings(fields: Fields) -> dict[str, Any]:
-    """The settings of a queue or a key that were sent. Checks their structure; the domain checks their values."""
+    """Returns the settings of a queue or a key that the body has. Only their structure is checked here.
+
+    An omitted setting is absent from the result, while a null one is None, which removes the limit.
+    """
     settings: dict[str, Any] = {}
     for name in ("max_unfinished", "max_running", "key_max_running", "default_priority"):
         if name in fields:

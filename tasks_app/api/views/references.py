@@ -31,12 +31,15 @@ def accepts_reference(method: Callable[[View, Request, str], HttpResponse]) -> C
     def with_reference(view: View, request: Request, task_id: str) -> HttpResponse:
         try:
             return method(view, request, task_id)
-        except (NotFound, IdempotencyConflict):  # The record of a repeated signal or replay has the task's own ID.
+        except (NotFound, IdempotencyConflict):
+            # A repeated signal or replay that names the task by its reference causes a conflict instead of NotFound,
+            # because the idempotency record of the first request has the task's own ID.
             if request.headers.get("User-Agent") == _SDK_WITHOUT_REFERENCES:
                 raise
             found = references.resolve(view.principal.namespace_id, task_id)
             if found is None:
                 raise
+        # `Endpoint` adds this to the response, so that the client can tell which task was found.
         view.resolved = {"reference": task_id, "task_id": found}
         return method(view, request, found)
 

@@ -1,4 +1,8 @@
-"""Views that replay and dismiss dead letters."""
+"""Views that replay and dismiss dead letters.
+
+A *dead letter* is a FAILED task that nobody has dealt with. To *replay* a task is to create a new one from it. To
+*dismiss* it is to remove it from the dead letters without that.
+"""
 
 from typing import Final
 
@@ -48,11 +52,11 @@ class TaskReplay(TaskEndpoint):
             key=key,
             priority=fields.integer("priority"),
             delay_ms=fields.integer("delay_ms"),
-            steps=fields.boolean("steps") is not False,
+            steps=fields.boolean("steps") is not False,  # True if omitted
             actor=self.actor,
             traceparent=self.context.traceparent,
         )
-        return self.accepted(receipt, None)
+        return self.accepted(receipt, task=None)  # This reads the new task, and responds as for a submission.
 
 
 class TasksReplay(TaskEndpoint):
@@ -73,6 +77,7 @@ class TasksReplay(TaskEndpoint):
     )
     def post(self, request: Request) -> HttpResponse:
         key, criteria = self.idempotency_key(), _selection(self.fields())
+        # `is_over()` becomes true when the request's time is up or its client has disconnected.
         with self.batch_budget() as is_over:
             items = replays.replay_many(self.principal, criteria, key=key, is_over=is_over, actor=self.actor)
         sources = [item.source_task_id for item in items]

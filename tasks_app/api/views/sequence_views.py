@@ -1,4 +1,7 @@
-"""The view that lists halted sequences."""
+"""The view that lists halted sequences.
+
+A sequence is *halted* while its head has failed and has been neither replayed nor dismissed.
+"""
 
 from typing import Final
 
@@ -34,6 +37,7 @@ class HaltedSequences(Endpoint):
         responses={200: Returns(page(_HALTED_SEQUENCE), "A page of sequences.")},
     )
     def get(self, request: Request) -> HttpResponse:
+        # `_read` returns finished documents, so `dict` stands in for the function that serializes an item.
         return self.respond_with_page(["halted sequences", self.principal.namespace_id], self._read, dict)
 
     def _read(self, limit: int, after: halts.Position | None) -> tuple[list[Document], halts.Position | None]:
@@ -42,6 +46,7 @@ class HaltedSequences(Endpoint):
         found, last = halts.page(halted, limit=limit, after=after)
         tasks = visibility.tasks(principal, reads.summaries([halt.head_id for halt in found]))
         heads = {task.task_id: task_summary(task, principal.policy) for task in tasks}
+        # A head that was deleted between the two reads has no summary, so its sequence is left out.
         return [_document(halt, heads[halt.head_id]) for halt in found if halt.head_id in heads], last
 
 

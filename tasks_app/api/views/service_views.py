@@ -1,4 +1,8 @@
-"""Views of probes and metrics. A node answers `/healthz`, and `/readyz` while it drains, before they are reached."""
+"""Views of the health probes and of `/metrics`.
+
+Orbit's server answers two probes itself, without calling these views: `/healthz` always, and `/readyz` while it shuts
+down. `@safe_only` allows only GET and HEAD. A `Node` is the row of one server, and its *roles* are what it serves.
+"""
 
 import hmac
 from typing import Any
@@ -27,7 +31,7 @@ def ready(request: HttpRequest) -> HttpResponse:
 
     `?verbose` lists every check, and `?roles` the roles of all running nodes.
     """
-    found = readiness.findings()
+    found = readiness.findings()  # maps each check's name to its problem, or to None if it passed
     reasons = [f"{name}: {problem}" for name, problem in found.items() if problem is not None]
     document: dict[str, Any] = {"status": "unavailable", "reasons": reasons} if reasons else {"status": "ok"}
     if "verbose" in request.GET:

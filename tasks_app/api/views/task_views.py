@@ -102,12 +102,16 @@ class TaskEndpoint(Endpoint):
         *,
         from_acceptance: bool = False,
     ) -> Submission:
-        """Combines a validated task with its idempotency key, its digest and the request's actor and trace."""
-        content = digest(submit, self.principal.policy)
+        """Combines a validated task with its idempotency key, its digest and the request's actor and trace.
+
+        `enqueued_at` is when the task entered an outbox. Its delay and deadline count from then, unless
+        `from_acceptance` is set.
+        """
+        content_digest = digest(submit, self.principal.policy)
         return Submission(
             key,
             submit,
-            content,
+            content_digest,
             actor=self.actor,
             traceparent=traceparent or self.context.traceparent,
             enqueued_at=enqueued_at,
@@ -149,6 +153,7 @@ class Tasks(TaskEndpoint):
     )
     def post(self, request: Request) -> HttpResponse:
         key, submit = self.idempotency_key(), read_task(self.document)
+        # Concurrent submissions with the same credential share one transaction.
         accepted = accept_batched(self.principal, self.submission(key, submit))
         return self.accepted(accepted.receipt, accepted.task)
 
@@ -192,13 +197,14 @@ class Tasks(TaskEndpoint):
     )
     def get(self, request: Request) -> HttpResponse:
         filters = _filter(self.query)
-        # What a cursor is valid for; see `requests/cursors.py`.
+        # A cursor is signed for these values, so it is valid only with the same filters. Newer filters appear only if
+        # they are set, so that servers of earlier releases build the same list and accept the same cursors.
         binding = [
             filters.parent_task_id or "tasks", self.principal.namespace_id, filters.queue_id,
             [state.value for state in filters.states], filters.handler, filters.priority, filters.resource_key,
             filters.created_from, filters.created_to, filters.dead, *tag_binding(filters.tag),
         ]  # fmt: skip
-        if filters.fairness_key is not None:  # only if set, so that nodes of earlier releases share other cursors
+        if filters.fairness_key is not None:
             binding.append(filters.fairness_key)
         if filters.in_sequence is not None:
             if filters.parent_task_id is not None:
@@ -250,8 +256,8 @@ class TaskBatch(TaskEndpoint):
         exempt = indexes_from_acceptance(self.http, len(items))
         with self.batch_budget() as is_over:
             submissions = [
-                self.submission(*item, traces[index], times[index], from_acceptance=index in exempt)
-                for index, item in enumerate(items)
+                self.submission(key, submit, traces[index], times[index], from_acceptance=index in exempt)
+                for index, (key, submit) in enumerate(items)
             ]
             results = batches.accept_all(self.principal, submissions, is_over=is_over)
             if self._principal_is_cached:
@@ -266,10 +272,12 @@ class TaskBatch(TaskEndpoint):
         if batches.Verdict.ACCEPTED in verdicts or is_over():
             return
         if batches.Verdict.UNKNOWN in verdicts:
+            # That item's task may have been created, so 401 or 403 would wrongly say that nothing happened. Only the
+            # database is checked: in an outage, this query fails and the response is 503.
             with reading() as tx:
-                tx.row("SELECT 1")  # This fails in an outage. A task may exist, so 401 or 403 would be wrong.
+                tx.row("SELECT 1")
         else:
-            self.authorize()
+            self.authorize()  # reads the credential again, and raises if it is no longer valid
 
 
 class Task(Endpoint):
@@ -312,6 +320,8 @@ class Task(Endpoint):
         response = self.respond_with_etag({"task": document})
         if seen is None:  # Use the revision that the task had when the request first ran, before any wait.
             seen = long_polling.earlier_wait(self.http).get("baseline", task.revision)
+        # If the client has seen this revision, ask the server to delay the response. `hold` does not block: the server
+        # runs the request again after a change, and `earlier_wait` then returns `watched`.
         if task.revision <= seen:
             watched = {"task_id": task_id, "revision": task.revision, "baseline": seen}
             long_polling.hold(self.http, response, wait_ms, kind="task", **watched)
@@ -379,10 +389,11 @@ class TaskCancel(TaskEndpoint):
         fields = self.fields()
         scope = Scope.CHILDREN if fields.boolean("children") else Scope.TASK
         revision, reason = revision_of(fields), reason_of(fields)
-        canceled = trees.cancel_task(self.principal, task_id, Cancel(self.actor, reason, scope, revision))
+        descendants_canceled = trees.cancel_task(self.principal, task_id, Cancel(self.actor, reason, scope, revision))
+        # A flow is a task that only coordinates its children. They are canceled with it, whatever the scope.
         if scope is Scope.TASK and not children.is_flow(self.principal.namespace_id, task_id):
             return self.respond_with_task(task_id)
-        return self.respond_with_task(task_id, children_canceled=canceled)
+        return self.respond_with_task(task_id, children_canceled=descendants_canceled)
 
 
 class TaskSignal(TaskEndpoint):

@@ -1,4 +1,7 @@
-"""Views that count a task's children, and cancel a task with all its descendants."""
+"""Views that count a task's children, and cancel a task with all its descendants.
+
+`@accepts_reference` lets the path name a task by its reference instead of its ID.
+"""
 
 from django.http import HttpResponse
 from rest_framework.request import Request

@@ -47,7 +47,8 @@ class UnknownTasks(Endpoint):
 
         def read(limit: int, after: str | None) -> tuple[list[UnknownTask], str | None]:
             if queue_id is not None:
-                queues.get(principal, queue_id)
+                queues.get(principal, queue_id)  # only to raise if the queue is unknown or outside the scope
+            # The empty string sorts before every task ID, so it starts the first page.
             matching = (
                 task
                 for task in incidents.unknown_tasks(principal.namespace_id, after=after or "", tag=tag)
@@ -56,10 +57,11 @@ class UnknownTasks(Endpoint):
                 and handler in (None, task.handler)
                 and incident_id in (None, task.incident_id)
             )
-            found = list(islice(matching, limit + 1))
+            found = list(islice(matching, limit + 1))  # One extra task shows whether there is another page.
             last_id = found[limit - 1].task_id if len(found) > limit else None
             return found[:limit], last_id
 
+        # A cursor is signed for these values, so it is valid only with the same filters.
         binding = ["unknown", principal.namespace_id, incident_id, queue_id, handler, *tag_binding(tag)]
         return self.respond_with_page(binding, read, _document)
 
@@ -99,6 +101,7 @@ class TasksReconcile(Endpoint):
 
 
 def _revisions(fields: Fields) -> dict[str, int]:
+    """Returns the revision that the caller last saw of each task, by task ID and in the order of the request."""
     revisions: dict[str, int] = {}
     for node in fields.required_elements("tasks", at_least=1, at_most=bulk_reconciliation.REQUEST_TASKS_MAX):
         task = read_object(node, required=("task_id", "revision"))

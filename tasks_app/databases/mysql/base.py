@@ -65,6 +65,7 @@ class CursorWrapper(mysql_base.CursorWrapper):
         return self._execute(query, args)
 
     def _execute(self, query: Any, args: Any) -> Any:
+        """Sends the pending SET statements and the query in one packet, and skips the results of the former."""
         preamble = self._connection.take_preamble()
         packet = "; ".join([*preamble, query]) if preamble else query
         self._call(self.cursor.execute, *with_plain_values(packet, args))
@@ -112,7 +113,8 @@ class CursorWrapper(mysql_base.CursorWrapper):
 class DatabaseWrapper(PingingWrapper, mysql_base.DatabaseWrapper, Backend):
     dialect = MySQLDialect()
     sends_batches = True
-    has_result_sets = True
+    has_result_sets = True  # Each statement of a batch has its own result.
+    # These attributes describe the session, so they move with it when it goes to the pool or comes from there.
     session_attributes = ("_used_at", "_lock_wait")
     SchemaEditorClass = DatabaseSchemaEditor
     _begin_pending = False  # a transaction has begun, and has sent no statement yet
@@ -137,6 +139,7 @@ class DatabaseWrapper(PingingWrapper, mysql_base.DatabaseWrapper, Backend):
         return MySQLUpkeep(self)
 
     def writing(self, seconds: float) -> AbstractContextManager[None]:
+        """Notes the lock timeout for the next transaction. `take_preamble` sends it if the session has another one."""
         self._lock_wait_wanted = time_limits.lock_seconds(seconds, default=ROW_LOCK_SECONDS)
         return nullcontext()
 
@@ -145,6 +148,7 @@ class DatabaseWrapper(PingingWrapper, mysql_base.DatabaseWrapper, Backend):
         return None
 
     def transaction_end_sql(self) -> None:
+        """Returns None, because InnoDB's locking reads wait for uncommitted inserts anyway."""
         return None
 
     @contextmanager
@@ -166,7 +170,7 @@ class DatabaseWrapper(PingingWrapper, mysql_base.DatabaseWrapper, Backend):
     def take_preamble(self) -> list[str]:
         """Returns the pending SET statements, and counts them as sent. The caller must send them ahead of its own."""
         preamble = []
-        # The driver knows the server's flag from the last response.
+        # `self.autocommit` is what Django wants. The driver knows the server's actual setting from its last response.
         if bool(self.connection.get_autocommit()) != self.autocommit:
             preamble.append(f"SET autocommit = {int(self.autocommit)}")
         if self._begin_pending:
@@ -188,7 +192,7 @@ class DatabaseWrapper(PingingWrapper, mysql_base.DatabaseWrapper, Backend):
             super()._rollback()  # type: ignore[misc]
 
     def _never_began(self) -> bool:
-        """Whether the ending transaction had no statement, and so never reached the server."""
+        """Returns whether the ending transaction had no statement, so never reached the server. Clears the flag."""
         pending, self._begin_pending = self._begin_pending, False
         return pending
 

@@ -23,11 +23,11 @@ def setting_faults(connection: BaseDatabaseWrapper) -> list[str]:
     version_text, time_zone, sql_mode, flush = first_row(connection, sql)
     faults: list[str] = []
     is_mariadb = "mariadb" in version_text.lower()
-    least = MARIADB_VERSION_MIN if is_mariadb else MYSQL_VERSION_MIN
-    if parse_version(version_text) < least:
+    minimum = MARIADB_VERSION_MIN if is_mariadb else MYSQL_VERSION_MIN
+    if parse_version(version_text) < minimum:
         name = "MariaDB" if is_mariadb else "MySQL"
         faults.append(
-            f"{name} {dotted(least)} or newer is required, found {version_text}: older versions lack SKIP "
+            f"{name} {dotted(minimum)} or newer is required, found {version_text}: older versions lack SKIP "
             "LOCKED or do not enforce CHECK constraints"
         )
     if isolation.upper() != "READ-COMMITTED":
@@ -36,6 +36,7 @@ def setting_faults(connection: BaseDatabaseWrapper) -> list[str]:
         faults.append(f"the session's time_zone must be +00:00, but is {time_zone}")
     if "STRICT_TRANS_TABLES" not in sql_mode and "STRICT_ALL_TABLES" not in sql_mode:
         faults.append(f"sql_mode must be strict, but is {sql_mode or 'empty'}")
+    # Only the value 1 makes InnoDB flush its log to disk at every commit.
     if int(flush) != 1 and not settings.ORBIT.accept_relaxed_durability:
         faults.append(
             f"innodb_flush_log_at_trx_commit is {flush}: the server may lose commits that it has confirmed. "
@@ -85,7 +86,7 @@ def _character_set_faults(connection: BaseDatabaseWrapper) -> list[str]:
             f"the database's character set is {character_set}, which cannot store all Unicode text. Run: "
             f"ALTER DATABASE {quoted(database)} CHARACTER SET utf8mb4"
         )
-    changes: dict[str, list[str]] = {}
+    changes: dict[str, list[str]] = {}  # by table, the clauses for the operator to run; nothing is altered here
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT table_name, column_name, column_type, is_nullable, column_comment FROM information_schema.columns"

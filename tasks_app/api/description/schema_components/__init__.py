@@ -1,7 +1,7 @@
 """JSON Schemas of the API's objects (2020-12, the dialect of OpenAPI 3.1).
 
-Responses are written by hand (`documents.py`), and tests check them against these schemas. The schema of a request
-also decides which members `Endpoint.fields` requires and allows.
+The schemas of responses only describe them: `responses/documents.py` builds them, and tests compare the two. The schema
+of a request is also used at run time, when `Endpoint.fields` checks a body for missing and unknown members.
 """
 
 from typing import Final

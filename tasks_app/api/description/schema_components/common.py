@@ -1,4 +1,8 @@
-"""Schemas of errors, and of the values that several resources use."""
+"""Schemas of errors, and of the values that several resources use.
+
+The first argument of `request_object` lists the *required* members, and that of `response_object` the *optional* ones.
+`ref(name)` refers to a schema by its name in this package.
+"""
 
 from collections.abc import Mapping
 from typing import Final
@@ -23,6 +27,7 @@ ANY: Final[Schema] = {"description": "Any JSON value. Numbers are preserved exac
 # Explicit, because client generators turn a bare "object" into a type without members.
 OBJECT: Final[Schema] = {"type": "object", "additionalProperties": True}
 STATE: Final[Schema] = one_of(TaskState.values)
+# An idempotency key: printable ASCII without spaces.
 KEY: Final[Schema] = text(1, limits.REQUEST_HEADER_KEY_LENGTH_MAX, pattern="^[!-~]+$")
 PRIORITY: Final[Schema] = integer(limits.STRICT_PRIORITY_MIN, limits.STRICT_PRIORITY_MAX)
 COUNT: Final[Schema] = {**INTEGER, "minimum": 0}
@@ -33,6 +38,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
     "Empty": request_object(),
     "ApiError": response_object(
         ["retry_after_ms", "details"],
+        # The keys of `STATUS` are the error codes. BATCH_STOPPED has no HTTP status, as only a batch's item has it.
         code=one_of([*STATUS, "BATCH_STOPPED"]),
         message=STRING,
         retry_after_ms=COUNT,

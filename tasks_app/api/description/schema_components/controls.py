@@ -1,4 +1,11 @@
-"""Schemas for canceling, running, signaling and reconciling tasks."""
+"""Schemas for canceling, running, signaling and reconciling tasks.
+
+The first argument of `request_object` lists the *required* members, and that of `response_object` the *optional* ones.
+`ref(name)` refers to a schema by its name in this package.
+
+A "Request" acts on one task, a "Selection" on many, and a "Result" answers a selection. A *flow* is a task that only
+coordinates its children, such as a chain or a group.
+"""
 
 from collections.abc import Mapping
 from typing import Final

@@ -1,4 +1,10 @@
-"""Schemas of plans, their versions and their firings."""
+"""Schemas of plans, their versions and their firings.
+
+A *plan* is a recurring schedule. A *firing* records what happened at one of its fire times.
+
+The first argument of `request_object` lists the *required* members, and that of `response_object` the *optional* ones.
+`ref(name)` refers to a schema by its name in this package.
+"""
 
 from collections.abc import Mapping
 from typing import Final
@@ -26,13 +32,14 @@ from tasks_app.wire.json_schema import (
     text,
 )
 
-# A plan's schedule sets the start time, and its tasks have no parent.
+# A plan's task has the members of a submitted task, except those in `TASK_MEMBERS_UNKNOWN`. For example, the schedule
+# sets its start time, and it has no parent.
 _PLAN_TASK: Final = {name: schema for name, schema in TASK_REQUEST.items() if name not in TASK_MEMBERS_UNKNOWN}
 _PAYLOAD_HIDDEN: Final = described(BOOLEAN, "If the credential lacks `plans:read`, `definition.task.payload` is null.")
 _CRON: Final = request_object(
     ["cron", "timezone"],
     cron=text(
-        6,
+        len("@daily"),  # the shortest expression
         limits.CRON_LENGTH_MAX,
         description="A five-field cron expression or a shortcut such as @daily, evaluated in the plan's time zone.",
     ),

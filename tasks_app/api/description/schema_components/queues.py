@@ -1,4 +1,8 @@
-"""Schemas of queues, their fairness keys and their statistics."""
+"""Schemas of queues, their fairness keys and their statistics.
+
+The first argument of `request_object` lists the *required* members, and that of `response_object` the *optional* ones.
+`ref(name)` refers to a schema by its name in this package.
+"""
 
 from collections.abc import Mapping
 from typing import Final
@@ -51,7 +55,8 @@ _KEY_SETTINGS: Final[Mapping[str, Schema]] = {
 }
 
 SCHEMAS: Final[Mapping[str, Schema]] = {
-    # Inline, generators would give `Queue.key_start_rate` and `QueueKey.start_rate` the same class name.
+    # This schema needs a name of its own. If it were inline, client generators would name their classes for
+    # `Queue.key_start_rate` and `QueueKey.start_rate` alike.
     "StartRate": _START_RATE,
     "QueueRequest": request_object(["name"], name=ref("Name"), **_QUEUE_SETTINGS),
     "QueueChange": request_object(["revision"], revision=ref("Revision"), **_QUEUE_SETTINGS),
@@ -82,6 +87,7 @@ SCHEMAS: Final[Mapping[str, Schema]] = {
     ),
 }
 
+# This is apart from `SCHEMAS` only because the published document lists it later, after the plans.
 STATISTICS: Final[Mapping[str, Schema]] = {
     "QueueStatistics": response_object(
         counts=described(

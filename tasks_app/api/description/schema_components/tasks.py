@@ -1,4 +1,8 @@
-"""Schemas of tasks, batches, replays and a task's history."""
+"""Schemas of tasks, batches, replays and a task's history.
+
+The first argument of `request_object` lists the *required* members, and that of `response_object` the *optional* ones.
+`ref(name)` refers to a schema by its name in this package.
+"""
 
 from collections.abc import Mapping
 from typing import Final
@@ -34,7 +38,7 @@ from tasks_app.wire.json_schema import (
 )
 
 _BACKOFF: Final[Schema] = integer(0, limits.RETRY_BACKOFF_MS_MAX)
-_HORIZON: Final = limits.HORIZON_MS_MAX
+_HORIZON: Final = limits.HORIZON_MS_MAX  # how far ahead a task may be due or expire
 
 TASK_REQUEST: Final[Mapping[str, Schema]] = {
     "queue_id": ref("Id"),
@@ -151,6 +155,7 @@ _TASK_RESPONSE: Final[Mapping[str, Schema]] = {
         BOOLEAN, "If the credential lacks `tasks:read`, `payload` is null, and `result` and `error` are omitted."
     ),
 }
+# The members of `_TASK_RESPONSE` that a response may omit.
 _OPTIONAL_OF_TASK: Final = (
     "priority losses deadline_at attempt_timeout_ms resource_key fairness_key finished_at result error cancel_requested"
     " replayed_from replayed_as superseded_by plan_id parent_task_id yields waiting progress contents_hidden unique_key"
@@ -158,6 +163,7 @@ _OPTIONAL_OF_TASK: Final = (
 ).split()
 _NOT_IN_SUMMARY: Final = ("payload", "waiting", "progress", "contents_hidden")
 
+# The members that explain why a task has not started. The statistics of a queue use them too.
 WAITING: Final[Mapping[str, Schema]] = {
     "reason": one_of(reason.value for reason in Reason),
     "detail": described(

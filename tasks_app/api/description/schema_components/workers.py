@@ -1,4 +1,8 @@
-"""Schemas of the requests with which workers check for due tasks, prune an outbox and claim alerts."""
+"""Schemas of the requests with which workers check for due tasks, prune an outbox and claim alerts.
+
+The first argument of `request_object` lists the required members. The `HELLO_…` limits are those of the message with
+which a worker connects, which lists the same queues and handlers.
+"""
 
 from collections.abc import Mapping
 from typing import Final

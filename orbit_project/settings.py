@@ -85,7 +85,8 @@ APPEND_SLASH = False  # an API path with a wrong trailing slash gets 404, not a 
 TEMPLATES = [
     {
         "BACKEND": "django.template.backends.django.DjangoTemplates",
-        # APP_DIRS finds the installed folder. Listed twice, a template that extends its own name would apply twice.
+        # In an installed package, APP_DIRS already finds the templates. If their folder were listed twice, a template
+        # that extends its own name would apply twice.
         "DIRS": [BASE_DIR / "templates"] if IS_CHECKOUT else [],
         "APP_DIRS": True,
         "OPTIONS": {
@@ -109,9 +110,9 @@ CACHES = {
 DATABASES = {"default": database_settings(ORBIT.database_url, base=DATA_DIR)}
 SILENCED_SYSTEM_CHECKS = [
     "fields.W163",  # SQLite keeps no comments on columns and tables; the server databases do
-    "models.W046",
+    "models.W046",  # the same, for tables
     "security.W004",  # the proxy terminates TLS, redirects to HTTPS and sets HSTS
-    "security.W008",
+    "security.W008",  # the same, for the redirect
 ]
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 
@@ -138,11 +139,12 @@ SPECTACULAR_SETTINGS = {
     "SWAGGER_UI_FAVICON_HREF": "SIDECAR",
     "REDOC_DIST": "SIDECAR",
 }
-# The larger body limit. The smaller limit of most paths is enforced as the body streams in.
+# Django gets the limit of batch requests, which is the largest. The server enforces the smaller limit of other paths as
+# the body streams in.
 DATA_UPLOAD_MAX_MEMORY_SIZE = limits.BATCH_BODY_BYTES_MAX
 
 # -- Page security
-COOKIE_PREFIX = "orbit_node_"  # see operators_site/cookies.py
+COOKIE_PREFIX = "orbit_node_"  # keeps the cookies apart from those of another Django site on the same host
 SESSION_COOKIE_NAME = f"{COOKIE_PREFIX}sessionid"
 CSRF_COOKIE_NAME = f"{COOKIE_PREFIX}csrftoken"
 LANGUAGE_COOKIE_NAME = f"{COOKIE_PREFIX}django_language"

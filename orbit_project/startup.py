@@ -1,7 +1,7 @@
 """Runs a management command from the command line.
 
-No garbage is collected while it loads. Modules and classes last as long as the process. Frozen, they are skipped by
-every collection, including those at exit.
+Garbage collection is off while Django loads, because the modules and classes that it creates last as long as the
+process. They are then frozen (`gc.freeze`), so that every later collection skips them, including those at exit.
 """
 
 import gc
@@ -15,6 +15,8 @@ GC_THRESHOLD = 10_000  # With the default, migrations spend much of their time i
 
 
 class CommandLine(ManagementUtility):
+    """Django's command runner, with less garbage collection, and database errors as one line without a traceback."""
+
     def execute(self) -> None:
         gc.disable()
         super().execute()

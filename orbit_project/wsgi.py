@@ -21,7 +21,7 @@ from orbit_project.serving.maintenance import COUNTING_STOP_SECONDS, counting  #
 @cache
 def _store_counts() -> None:
     """Starts storing counters at the first request. A thread started earlier would not survive the server's fork."""
-    loop = counting()
+    loop = counting()  # periodically writes this process's throughput counters to the database
     loop.start()
     atexit.register(loop.stop, wait_seconds=COUNTING_STOP_SECONDS)
 
@@ -34,15 +34,16 @@ def application(environ: dict[str, Any], start_response: Callable[..., Any]) -> 
         "x-forwarded-proto": environ.get("HTTP_X_FORWARDED_PROTO", ""),
         "x-forwarded-prefix": environ.get("HTTP_X_FORWARDED_PREFIX", ""),
     }
-    found = caller(
+    # The headers count only if the peer is a trusted proxy.
+    client = caller(
         environ.get("REMOTE_ADDR", ""),
         headers.items(),
         scheme=environ.get("wsgi.url_scheme", "http"),
         trusted_proxies=settings.ORBIT.trusted_proxies,
     )
     forwarded = {
-        "REMOTE_ADDR": found.address,
-        "wsgi.url_scheme": found.scheme,
-        "SCRIPT_NAME": environ.get("SCRIPT_NAME") or found.prefix,
+        "REMOTE_ADDR": client.address,
+        "wsgi.url_scheme": client.scheme,
+        "SCRIPT_NAME": environ.get("SCRIPT_NAME") or client.prefix,
     }
     return _django({**environ, **forwarded}, start_response)

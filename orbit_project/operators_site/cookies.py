@@ -1,6 +1,9 @@
 """Keeps Orbit's cookies apart from those of another site on its host.
 
-Only names can do that. A browser ignores the port, and sends the other site's `sessionid` to every path.
+Only distinct names can separate them, because a browser ignores the port and sends the other site's `sessionid` to
+every path. The names that a client uses depend on how it reaches the server. A direct visitor uses those in the
+settings (`orbit_node_sessionid`), and a visitor behind a proxy's path prefix uses `orbit_sessionid`. A Django project
+that forwards its users' admin requests, with the header `logins.HEADER`, uses Django's own (`sessionid`).
 """
 
 from collections.abc import Callable
@@ -16,8 +19,8 @@ from django.http import HttpRequest, HttpResponse
 
 from tasks_app.shared import logins
 
-# Under a path prefix the names differ again, because a browser also sends the cookies of a direct visit there.
-_PROXIED_NAMES: Final = "orbit_"
+# A browser sends the cookies of a direct visit to paths under a proxy's prefix too, so those paths need other names.
+_PROXIED_NAME_PREFIX: Final = "orbit_"
 
 
 def with_own_cookies(request: HttpRequest, respond: Callable[[HttpRequest], HttpResponse], prefix: str) -> HttpResponse:
@@ -29,17 +32,17 @@ def with_own_cookies(request: HttpRequest, respond: Callable[[HttpRequest], Http
     if not (is_forwarded or prefix):
         return respond(request)
     # A project that forwards requests uses Django's names, and renames the cookies for the browser itself.
-    own_prefix = settings.COOKIE_PREFIX
-    client_prefix = "" if is_forwarded else _PROXIED_NAMES
+    own_name_prefix = settings.COOKIE_PREFIX
+    client_name_prefix = "" if is_forwarded else _PROXIED_NAME_PREFIX
     request.COOKIES = {
-        own_prefix + name.removeprefix(client_prefix): value
+        own_name_prefix + name.removeprefix(client_name_prefix): value
         for name, value in request.COOKIES.items()
-        if name.startswith(client_prefix)
+        if name.startswith(client_name_prefix)
     }
     response = respond(request)
     cookies, response.cookies = response.cookies, SimpleCookie()
     for name, cookie in cookies.items():
-        cookie.set(client_prefix + name.removeprefix(own_prefix), cookie.value, cookie.coded_value)
+        cookie.set(client_name_prefix + name.removeprefix(own_name_prefix), cookie.value, cookie.coded_value)
         cookie["path"] = quote(prefix) + cookie["path"]
         response.cookies[cookie.key] = cookie
     return response

@@ -1,4 +1,8 @@
-"""The name, navigation and theme of the admin site. Orbit serves all of the site's static files itself."""
+"""The name, navigation and theme of the admin site. Orbit serves all of the site's static files itself.
+
+The menu has two audiences. *Accounts* are users of this server. *Project users* log in to a Django project, which
+forwards their admin requests. Their menu leaves out the features that the project does not use.
+"""
 
 from collections.abc import Callable
 from typing import Any
@@ -23,7 +27,8 @@ def _for_accounts(request: HttpRequest) -> bool:
 
 def _if_used(feature: str) -> Callable[[HttpRequest], bool]:
     """Hides an item from the users of a project that does not use the feature."""
-    # The settings import this module before the models can be loaded.
+    # This function returns the names of the features in use. It is imported late, because the settings import this
+    # module before the models can be loaded.
     finder = "orbit_project.operators_site.used_features.used_features"
     return lambda request: _for_accounts(request) or feature in import_string(finder)(request)
 
@@ -55,6 +60,7 @@ def _item(
 
 def _selected_link(request: HttpRequest) -> str | None:
     """Returns the most specific menu link that matches the request. The theme would select every matching link."""
+    # Every menu item asks for the result, so it is cached in the request.
     if "orbit.menu_link" not in request.META:
         links = [item["link"](request) for group in _MENU for item in group["items"] if "active" in item]
         matching = [link for link in links if _matches(request, link)]
@@ -64,8 +70,10 @@ def _selected_link(request: HttpRequest) -> str | None:
 
 
 def _matches(request: HttpRequest, link: str) -> bool:
+    """Whether the request is for the link's path or one below it, and has all of the link's filters."""
     path, _separator, query = link.partition("?")
-    filters = [(name, value) for name, value in parse_qsl(query) if not name.startswith("_")]  # not the sort order
+    # A parameter that begins with an underscore sets the sort order, so it is not a filter.
+    filters = [(name, value) for name, value in parse_qsl(query) if not name.startswith("_")]
     return request.path.startswith(path) and all(request.GET.get(name) == value for name, value in filters)
 
 
@@ -82,7 +90,7 @@ _OVERVIEW = [
     {"title": _("Dashboard"), "icon": "dashboard", "link": reverse_lazy("admin:index")},
     _page(_("Tasks"), "task", "tasks_app.task"),
     _item(_("Task functions"), "function", "admin:tasks_app_functions", "tasks_app.view_handler"),
-    _page(_("Running tasks"), "play_circle", "tasks_app.task", query="?question=held"),
+    _page(_("Running tasks"), "play_circle", "tasks_app.task", query="?question=held"),  # running or reserved
     _item(_("Unknown outcomes"), "help", "admin:tasks_app_unknown", "tasks_app.view_task", badge=_UNKNOWN_BADGE),
     _item(_("Dead letters"), "error", "admin:tasks_app_dead_letters", "tasks_app.view_task", badge=_DEAD_BADGE),
 ]
@@ -122,6 +130,7 @@ _HISTORY = [
     _page(_("Bulk operations"), "checklist", "tasks_app.bulkoperation", shown=_if_used("bulk operations")),
     _page(_("Attempts"), "directions_run", "tasks_app.attempt"),
     _page(_("Events"), "timeline", "tasks_app.event"),
+    # This is the page of "Share per application", under the title that project users see.
     _item(
         _("Data retention"),
         "auto_delete",

@@ -8,7 +8,8 @@ from django.http import HttpRequest
 def client_address(request: HttpRequest) -> str | None:
     """Returns the client's IP address, or None if it has none.
 
-    Clients without one share a count, because PostgreSQL's `inet` column refuses other text.
+    django-axes stores the address in an `inet` column on PostgreSQL, which refuses any other text. All clients without
+    an IP address therefore share one count of failed logins.
     """
     try:
         return str(ip_address(request.META.get("REMOTE_ADDR", "")))

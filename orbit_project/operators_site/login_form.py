@@ -1,6 +1,7 @@
 """The login form of the admin site: a password, and a one-time code for users who have a second factor.
 
-It is not among the site's pages because the theme imports it while creating the site that those pages register with.
+The theme imports this form while it creates the admin site. The form therefore cannot be in a module with admin pages,
+which need that site to exist.
 """
 
 from typing import Any
@@ -15,6 +16,8 @@ from tasks_app.domain.operators import second_factors
 
 
 class LoginForm(AuthenticationForm):
+    """Adds `code` to the inherited fields `username` and `password`."""
+
     code = forms.CharField(
         label=_("One-time code"),
         required=False,

@@ -1,7 +1,7 @@
 """Middleware that only pages need: sessions, languages, users and messages.
 
 An API request carries its credential in a header and needs none of them. Skipping them saves much of Django's overhead
-per request. Django's system checks accept the subclasses.
+per request. The admin's system checks require Django's own middleware classes, and accept these subclasses instead.
 """
 
 from collections.abc import Awaitable

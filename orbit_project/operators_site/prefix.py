@@ -1,7 +1,8 @@
 """Serves the site under a path prefix, such as `/orbit`.
 
 The prefix belongs to the request, because one node can serve direct visitors and several proxies at once. URLs must
-therefore come from `reverse()` or `static()` during the request, and may be kept only in Django's cache.
+therefore come from `reverse()` or `static()` during the request, and may be kept only in Django's cache, whose
+keys include the prefix (`cache_key`).
 """
 
 from collections.abc import Callable
@@ -32,12 +33,16 @@ class PrefixMiddleware:
 
     def __call__(self, request: HttpRequest) -> HttpResponse:
         prefix = request.META.get("SCRIPT_NAME", "").rstrip("/")
-        request.META["orbit.api_root"] = f"{prefix}/"  # a project's login applies another prefix, which has no API
+        # Pages that show the API's address use this. They cannot use the final script prefix: `ProjectLoginMiddleware`
+        # may replace it with the path of a Django project, which forwards only the admin site.
+        request.META["orbit.api_root"] = f"{prefix}/"
+        # `with_own_cookies` gets the response, and renames the cookies for proxied and forwarded requests.
         try:
             return self._respond_under(prefix, request) if prefix else with_own_cookies(request, self._get_response, "")
         finally:
             if request.META.get("SCRIPT_NAME"):
-                set_script_prefix("/")  # the thread outlives the request
+                # Django keeps the prefix per thread, and this thread will serve other requests.
+                set_script_prefix("/")
 
     def _respond_under(self, prefix: str, request: HttpRequest) -> HttpResponse:
         apply_prefix(request, prefix)
@@ -48,7 +53,7 @@ class PrefixMiddleware:
 
 
 def set_language(request: HttpRequest) -> HttpResponse:
-    """Wraps Django's view, which redirects to the host's root if the browser sends no `Referer`."""
+    """Wraps Django's view, which redirects to `/` if there is no `Referer`, and redirects to the prefix instead."""
     response = i18n.set_language(request)
     if response.get("Location") == "/":
         response["Location"] = quote(get_script_prefix())

@@ -1,6 +1,8 @@
 """Authenticates the admin requests that a trusted Django project forwards for its users.
 
-See docs/internals/decisions/project-logins.md.
+The project signs each request with a key from `ORBIT.login_keys`, and sends the signature in `logins.HEADER`. The
+header also carries the *login*: the user, and the project's origin, path prefix and time zone. The response tells the
+project in `logins.RESULT_HEADER` whether it was accepted. See docs/internals/decisions/project-logins.md.
 """
 
 from collections.abc import Callable
@@ -57,16 +59,20 @@ class ProjectLoginMiddleware:
 
 def _authenticate(request: HttpRequest) -> logins.Login:
     """Verifies the request's signature, and sets its user, path prefix and origin. Raises LoginRefused."""
-    applications = {login_key.key: login_key.application for login_key in settings.ORBIT.login_keys}
+    application_by_key = {login_key.key: login_key.application for login_key in settings.ORBIT.login_keys}
     query = request.META.get("QUERY_STRING", "")
     received = logins.Request(request.method or "", request.path_info, query, request.body)
-    login, key = logins.verify(request.headers[logins.HEADER], received, applications)
-    vars(request)["user"] = ProjectUser(project_users.admit(applications[key], login))
+    login, key = logins.verify(request.headers[logins.HEADER], received, application_by_key)
+    # This also applies the user's current role to their bulk operations.
+    operator = project_users.admit(application_by_key[key], login)
+    vars(request)["user"] = ProjectUser(operator)
     apply_prefix(request, login.prefix)
-    # Django's CSRF check compares this header with the node's own origin, which the browser never sees.
+    # Django's CSRF check compares the Origin header with the server's origin, but the browser sees only the project's.
+    # So a request from the project's origin gets the server's, and any other gets "null", which fails the check.
     own_origin = f"{request.scheme}://{request.get_host()}"
     request.META["HTTP_ORIGIN"] = own_origin if _comes_from(request, login.origin) else "null"
-    # Likewise, Django returns to the referring page only if it has the node's host, or none.
+    # Django redirects back to the referring page only if its URL has the server's host or no host, so the project's
+    # origin is removed.
     referer = request.headers.get("Referer", "")
     if referer.startswith(f"{login.origin}/"):
         request.META["HTTP_REFERER"] = referer.removeprefix(login.origin)
@@ -82,7 +88,10 @@ def _time_zone(login: logins.Login) -> tzinfo:
 
 
 def _comes_from(request: HttpRequest, origin: str) -> bool:
-    """Django's rule: the Origin header decides, and without one, HTTPS requires a matching Referer."""
+    """Whether the browser sent the request from `origin`.
+
+    As in Django's CSRF check, the Origin header decides. Without one, HTTPS requires a matching Referer.
+    """
     if "Origin" in request.headers:
         return request.headers["Origin"] == origin
     return origin.startswith("http://") or request.headers.get("Referer", "").startswith(f"{origin}/")

@@ -10,10 +10,12 @@ from tasks_app.models import BulkOperation, FairnessKey, Namespace, ResourceKey,
 
 
 def used_features(request: HttpRequest) -> set[str]:
+    """Returns the names of the features that the user's applications use. The result is cached briefly."""
     return cached_for_tenants("used features", _find, request)
 
 
 def _find(tenants: Tenants) -> set[str]:
+    """Runs one query, with a row for each namespace of the applications `tenants` and a column for each feature."""
     namespace = OuterRef("pk")
     checks = {
         "fairness keys": Exists(FairnessKey.objects.filter(queue__namespace_id=namespace)),

@@ -1,5 +1,6 @@
 """Asks in one statement which maintenance loops have work, so that idle loops need not query the database.
 
+A *loop* is one periodic job of `maintenance.py`, and is identified by its name. It skips its runs while it is idle.
 A loop still finds and checks its own rows. The queries here may therefore report too much, but never too little.
 """
 
@@ -32,9 +33,10 @@ class IdlePoll:
         self._steps = count()
 
     def step(self) -> None:
-        number = next(self._steps)
-        due = [loop for loop, period in self._periods.items() if number % period == 0]
-        poll(due, with_sequences=number % _SEQUENCES_PERIOD == 0)
+        """Runs one poll, which asks about the loops whose period has come round."""
+        poll_number = next(self._steps)
+        due = [loop for loop, period in self._periods.items() if poll_number % period == 0]
+        poll(due, with_sequences=poll_number % _SEQUENCES_PERIOD == 0)
 
 
 def poll(loops: Sequence[Loop], *, with_sequences: bool = True) -> None:
@@ -55,7 +57,7 @@ def idle_loops(among: Collection[str] | None = None, *, with_sequences: bool = T
     with reading() as tx:
         asked = [(name, select) for name, select in _due_times(tx) if among is None or name in among]
         if recheck_expected.is_set():
-            asked.append(("resource keys", "SELECT 0"))
+            asked.append(("resource keys", "SELECT 0"))  # A time of 0 means that there is work now.
         elif with_sequences:
             asked.append(("resource keys", _earliest("orbit_sequence", "recheck_at")))
         names, selects = zip(*asked, strict=True)
@@ -68,6 +70,7 @@ def _due_times(tx: Tx) -> list[tuple[str, str]]:
     """Pairs a loop's name with a query for the time from which it has work. 0 means now, and NULL means never."""
     return [
         ("sweep", sweeps.next_sweep_sql(tx)),
+        # Any task that waits for a child counts as work.
         ("children", "SELECT 0 FROM orbit_wait WHERE child_id > '' ORDER BY child_id LIMIT 1"),
         ("resource keys", _earliest("orbit_resource_key", "recheck_at")),
         ("fairness keys", _earliest("orbit_fairness_key", "expires_at")),
@@ -80,6 +83,7 @@ def _due_times(tx: Tx) -> list[tuple[str, str]]:
             "SELECT MIN(COALESCE(run_at, step_at)) FROM orbit_bulk_operation WHERE run_at > 0 OR step_at > 0",
         ),
         ("older servers", older_servers.any_active_sql(tx)),
+        # An empty table means that the first observation is due now.
         ("observation", "SELECT COALESCE(MIN(due_at), 0) FROM orbit_observation"),
         ("alerts", next_alert_sql(tx)),
     ]

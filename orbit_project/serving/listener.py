@@ -2,7 +2,8 @@
 
 A notification tells the other servers that this one has committed events, so that they need not poll while idle. Every
 few seconds the listener *probes*: it sends itself an *echo*, provided that every live server has a listener. Each echo
-that arrives lets `PollPace` rely on notifications until the next one is due.
+that arrives lets `PollPace` rely on notifications until the next one is due. `PollPace` decides how often this
+server polls the database: `trust_for(seconds)` lets it poll less for that long, and `trust_for(0)` ends that.
 """
 
 import asyncio
@@ -29,7 +30,7 @@ from tasks_app.shared.notifications import Subscription
 from workers_app.poll_pace import PollPace
 
 PROBE_SECONDS: Final = 3.0
-TRUST_SECONDS: Final = PROBE_SECONDS + 1
+TRUST_SECONDS: Final = PROBE_SECONDS + 1  # until the next echo, which may be a little late
 RECONNECT_SECONDS: Final = 2.0
 STOP_SECONDS: Final = 0.2
 _ECHO: Final = "echo"
@@ -52,6 +53,7 @@ class Listener:
     """
 
     name = "listener"
+    # A graceful shutdown asks each part for these two. It has nothing to wait for here.
     is_drained = True
     attempts_running = 0
 
@@ -68,6 +70,7 @@ class Listener:
         # Any thread writes a byte to `_requester` to make the listener's thread send a notification.
         self._requests, self._requester = map(self._cleanup.enter_context, socket.socketpair())
         self._requester.setblocking(False)
+        # Until the listener stops, the announcements of this process's commits go through `_announce`.
         self._cleanup.enter_context(announcer.sending_with(self._announce))
         self._thread.start()
 
@@ -96,10 +99,10 @@ class Listener:
 
     def _run(self) -> None:
         """Listens until the server stops, and reconnects after each failure."""
-        borrow_for(LISTENER_KEY)
+        borrow_for(LISTENER_KEY)  # This thread's connection counts against its own share of the connection pool.
         channel = backend_of(connections[DATABASE]).channel
         while channel is not None and not self._stopping.is_set():
-            if first_start.holds_work():
+            if first_start.holds_work():  # The database has yet to get its first migration.
                 self._stopping.wait(RECONNECT_SECONDS)
                 continue
             try:
@@ -123,13 +126,14 @@ class Listener:
             while not self._stopping.is_set():
                 readable = [key for key, _events in selector.select(probe_at - time.monotonic())]
                 if requests in readable:
-                    self._requests.recv(4096)
+                    self._requests.recv(4096)  # One notification answers all requests so far.
                     channel.notify(self._incarnation)
                 if time.monotonic() >= probe_at:
                     probe_at = time.monotonic() + PROBE_SECONDS
-                    listeners = channel.echo_if_all_listen(_ECHO, silence_seconds=NODE_SILENCE_SECONDS_MAX)
-                    self._is_alone = listeners == 1
-                    if not listeners:
+                    # The count includes this listener. It is 0, and no echo is sent, if a live server has no listener.
+                    listener_count = channel.echo_if_all_listen(_ECHO, silence_seconds=NODE_SILENCE_SECONDS_MAX)
+                    self._is_alone = listener_count == 1
+                    if not listener_count:
                         self._in_loop(partial(self._pace.trust_for, 0))
                 self._deliver(set(subscription.receive()))
 

@@ -2,6 +2,10 @@
 
 Each has its own thread, so that a long retention run never delays a sweep. What happens to a row depends on the policy
 that is stored with it. The frequent loops run only while `idle_poll` finds work for them.
+
+`Loop(name, seconds, step)` calls `step` every `seconds`, and again at once if `step` returns True. Setting its `wake`
+event starts a run early. With `runs_at_stop`, a stopping loop calls `last_work`, or else `step`, once more. `load`
+tells a loop whether the server is overloaded.
 """
 
 import threading
@@ -38,12 +42,13 @@ from tasks_app.runtime.periodic import Loop
 from workers_app import sessions
 
 COUNTING_STOP_SECONDS = 1.0  # a shutdown waits no longer for the database to store the last counts
-FOLDING_STOP_SECONDS = 3.0
+FOLDING_STOP_SECONDS = 3.0  # the same for closing the count parts and writing the fairness keys' ranks
 
 
 def loops(load: Load = UNLOADED) -> list[Loop]:
     """Returns the loops of the maintenance role. A loop's step returns True if more work remains."""
-    parents = ParentWaker()
+    parents = ParentWaker()  # resumes the tasks that wait for their children
+    # The functions in the lambdas report what they did. After a full batch, or any fired plan, more may remain.
     jobs = [
         Loop("children", 1.0, parents.step, wake=parents.wakeup, load=load),
         Loop("sweep", 0.5, lambda: sweeps.sweep_due(load).more, load=load),
@@ -59,6 +64,7 @@ def loops(load: Load = UNLOADED) -> list[Loop]:
         Loop("statistics", 30.0, StatisticsRefresh().step, load=load),
         Loop("tags", 30.0, TagRowUpkeep().step, load=load),
         Loop("sessions", 60.0, lambda: sessions.prune() >= sessions.PRUNE_BATCH, load=load),
+        # Retention pauses between its batches, so with `paces_itself` the loop does not limit their number.
         Loop("retention", 120.0, Retention().step, load=load, paces_itself=True),
     ]
     return [*jobs, Loop("idle poll", idle_poll.POLL_SECONDS, idle_poll.IdlePoll(jobs).step, load=load)]
@@ -84,7 +90,10 @@ def folding(incarnation: str, load: Load = UNLOADED) -> Loop:
 
 
 def ranking(load: Load = UNLOADED) -> Loop:
-    """The loop that writes this process's deferred changes to fairness keys. It runs only when one wakes it."""
+    """Returns the loop that writes this process's deferred changes to fairness keys.
+
+    Its interval is infinite, so it runs only when such a change wakes it.
+    """
     writer, wakeup = RankWriter(), deferred.unwritten.wakeup
     return Loop("key ranks", inf, writer.step, wake=wakeup, load=load, runs_at_stop=True, last_work=writer.write)
 
@@ -132,4 +141,5 @@ def _deliver_webhooks() -> None:
 
 
 def _observe() -> None:
-    observation.observe_if_due()  # its return value does not mean that more work remains
+    # The result is dropped, because a loop would take True to mean that more work remains.
+    observation.observe_if_due()

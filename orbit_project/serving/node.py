@@ -1,10 +1,13 @@
 """Runs one Orbit node: the server and the parts of its roles, from startup to graceful shutdown.
 
+A *node* is one server process. Its *roles*, such as `api` and `workers`, say what it serves. Each role adds *parts*:
+components that start and stop with the node. `roles.py` builds them.
+
 On SIGTERM or SIGINT the node drains:
 1. `/readyz` and the admin site get 503. The parts are notified: workers receive `drain`, and no new claims start.
 2. Running attempts finish. The API is still served, because they may need it.
 3. New API requests get 503, long polls are answered, and requests in flight finish. The drain timeout covers 2 and 3.
-4. The parts stop. Sockets close with 1012, and one log line counts the work that did not finish.
+4. The parts stop. WebSockets close with 1012 (restart), and one log line counts the work that did not finish.
 5. Requests that are still being received get 503 and are closed. The process exits with status 0.
 A second signal skips to step 4.
 """
@@ -38,7 +41,7 @@ from workers_app.telemetry import measure_pools, register_pool
 FLUSH_SECONDS = 0.5  # time to send the last close frames and rejections
 POOL_CLOSE_SECONDS = 1.0
 DRAIN_POLL_SECONDS = 0.05
-SWITCH_SECONDS = 0.0005
+SWITCH_SECONDS = 0.0005  # how soon a thread must give up the GIL to one that waits
 GC_THRESHOLDS = (10_000, 10, 100)
 
 
@@ -74,15 +77,15 @@ class Node:
     parts: Sequence[Part]
     websocket_application: AsgiApplication
     websocket_paths: Mapping[bytes, int]
-    changed: Callable[[Sequence[Wait]], set[Key]]
-    application_of: Callable[[str], str | None]
-    relay: HintRelay
-    throttle: Throttle
+    changed: Callable[[Sequence[Wait]], set[Key]]  # finds the long polls whose task or feed has changed
+    application_of: Callable[[str], str | None]  # returns a token's application ID, or None if it is invalid
+    relay: HintRelay  # passes hints to subscribers in the event loop; unrelated to an outbox's relay
+    throttle: Throttle  # delays the work of callers that overload the node
     api_pool: BoundedPool | None = None  # given if a part shares it
 
     def __post_init__(self) -> None:
         load = self.throttle.load
-        SOCKETS.load = load
+        SOCKETS.load = load  # The event loop's selector reads fewer sockets at a time during an overload.
         self._api_pool = self.api_pool or new_api_pool(self.configuration, load)
         self._pages_pool = _pool("orbit-pages", PAGE_THREADS, billed_as=None, load=load)
         self._long_polls = LongPolls(self._api_pool, self.changed, self.relay.pace)
@@ -127,6 +130,7 @@ class Node:
                 started.append(part)
             _keep_the_loop_responsive()
             if isinstance(source, Receiver):
+                # The supervisor's exit counts as a stop signal.
                 self._server.take_from(source, on_gone=self._signalled)
             else:
                 self._server.listen(source)
@@ -148,7 +152,7 @@ class Node:
         """Performs steps 1 to 3 of the module's docstring, within `seconds`."""
         telemetry.drain_begins(seconds=seconds)
         self._server.is_draining = True
-        self._front.drain()
+        self._front.drain()  # Sends the rejections that were being delayed.
         for part in self.parts:
             part.begin_drain()
         end = time.monotonic() + seconds
@@ -191,6 +195,7 @@ def new_api_pool(configuration: Configuration, load: Load) -> BoundedPool:
 
 
 def _pool(name: str, threads: int, *, billed_as: Use | None, load: Load) -> BoundedPool:
+    """Creates a thread pool with metrics. With `billed_as`, the throttle charges callers for its processor time."""
     pool = BoundedPool(
         name, threads=threads, waiting_max=threads * API_WAITING_PER_THREAD, billed_as=billed_as, load=load
     )

@@ -1,4 +1,8 @@
-"""Builds a node from the settings: what each role (api, workers, nodes, maintenance, admin) adds to it."""
+"""Builds a node from the settings: what each role (api, workers, nodes, maintenance, admin) adds to it.
+
+A *node* is one server process, and a *part* is a component that starts and stops with it. The role `nodes` is about
+something else: it serves the storage nodes of `lifecycle_app`.
+"""
 
 import asyncio
 from collections.abc import Sequence
@@ -59,6 +63,7 @@ MAINTENANCE_STOP_SECONDS = 1.0
 class LoopsPart:
     """Periodic work, in threads of its own. It continues during a drain: leases and deadlines do not wait."""
 
+    # A drain (the graceful shutdown) asks each part for these two. It does not wait for loops.
     is_drained = True
     attempts_running = 0
 
@@ -92,11 +97,12 @@ def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
     """Builds the server that `settings.ORBIT` describes, with the parts and WebSocket paths of `roles`."""
     _keep_own_sources()
     configuration = settings.ORBIT
+    # The throttle records in `load` whether the server is overloaded, and the other components read it.
     load = Load()
     relay, throttle = HintRelay(), Throttle(load)
     consumers: dict[str, AsgiApplication] = {}  # of WebSockets, by path
     address = configuration.node_addr
-    hub = None
+    hub = None  # the part that serves the workers' connections
     if "workers" in roles:
         hub = WorkersHub(node_id=configuration.node_id, relay=relay, admit_claim=throttle.admit_claim, load=load)
     lifecycle = LifecyclePart(
@@ -108,15 +114,16 @@ def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
         load=load,
         count_workers=lambda: 0 if hub is None else hub.connection_count,
     )
-    metrics_loops = [counting(load)]
+    metrics_loops = [counting(load)]  # stores the throughput counters
     if settings.METRICS_ARE_SHARED:
-        metrics_loops.append(metrics.storing(load))
+        metrics_loops.append(metrics.storing(load))  # stores this process's resource usage
     # Parts stop in reverse order, so the last stored counts include the work of all other parts.
     parts: list[Part] = [LoopsPart("figures", metrics_loops, stop_seconds=COUNTING_STOP_SECONDS), lifecycle]
     if should_listen(configuration):
         parts.append(Listener(lifecycle.owner.incarnation, relay.pace))
     dialect = backend_of(connections[DATABASE]).dialect
     if not dialect.has_single_writer:
+        # These two loops maintain this server's count parts, and write its deferred changes to fairness keys.
         loop = folding(lifecycle.owner.incarnation, load)
         parts.append(LoopsPart(loop.name, [loop, ranking(load)], stop_seconds=FOLDING_STOP_SECONDS))
     if dialect.needs_bookmarks:
@@ -135,6 +142,7 @@ def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
     if "maintenance" in roles:
         parts.append(LoopsPart("maintenance", [*loops(load), *outbox_relay.loops(load)]))
 
+    # This ASGI application routes by path. For an unknown path, it takes the connect message and refuses the handshake.
     async def websocket_application(scope: dict[str, Any], receive: Any, send: Any) -> None:
         if scope["path"] in consumers:
             await consumers[scope["path"]](scope, receive, send)

@@ -14,8 +14,10 @@ HEAD_SECONDS = 10  # from the connection, or the first byte of a further request
 REQUEST_SECONDS = 30  # until the last byte of the body; a total, so sending slowly does not extend it
 KEEP_ALIVE_SECONDS = 75  # idle between two requests
 UNREAD_RESPONSE_SECONDS = 30  # a response that the client does not read
-LINGER_SECONDS = 2  # after a refusal: read and drop, so that the answer is not destroyed by a reset
-LINGER_BYTES = 2 * 1024 * KIB
+# After a refusal, incoming data is read and dropped for this long. Closing at once would send a TCP reset, and the
+# client could lose the response.
+LINGER_SECONDS = 2
+LINGER_BYTES = 2 * 1024 * KIB  # the most that is dropped in that time, before the connection is aborted
 HANDSHAKE_SECONDS = 5  # a WebSocket handshake, credential included
 TICK_SECONDS = 0.5  # how often these timeouts are checked
 
@@ -27,17 +29,18 @@ STREAM_FLUSH_SECONDS = 0.1  # how often the new part of a streamed response is p
 RESPONSE_BYTES_MAX = 2 * 1024 * 1024 * KIB
 
 # -- Work that waits
+# In these three, a turn is one iteration of the event loop.
 SOCKETS_PER_TURN = 16  # read per event loop iteration, before other events are handled
-OVERLOAD_SOCKETS_PER_TURN = 3
+OVERLOAD_SOCKETS_PER_TURN = 3  # replaces `SOCKETS_PER_TURN` while the server is overloaded
 ACCEPTS_PER_TURN = 8
-API_WAITING_PER_THREAD = 32
+API_WAITING_PER_THREAD = 32  # jobs that may wait in a pool's queue, for each of its threads
 PAGE_THREADS = 4  # for everything except the API: the admin site, readiness and metrics
 CALLERS_KNOWN_MAX = 10_000  # tokens whose application a node remembers
-CALLER_CACHE_SECONDS = 10  # until one that is in use is looked up again
-# per caller; the delay grows with the number of its delayed rejections
+CALLER_CACHE_SECONDS = 10  # until a token that is in use is looked up again
+# Rejections are delayed so that a flooding caller gets about this many a second, but none for more than the maximum.
 REFUSALS_PER_SECOND, REFUSAL_SECONDS_MAX = 10, 25
 LONG_POLLS_MAX = 1000
-SUBSCRIBERS_MAX = 256
+SUBSCRIBERS_MAX = 256  # WebSockets that receive the event feed
 THROTTLED_MAX = 256  # requests of one caller that wait for its share of the processor, and as many handshakes
 THROTTLED_BYTES_MAX = UPLOADS_BYTES_MAX // 8  # of their bodies
 

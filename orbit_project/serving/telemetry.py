@@ -1,6 +1,7 @@
 """Log events and metrics of the server.
 
-No query strings, headers, tokens or bodies: an address, a path, ids and numbers.
+They never contain query strings, headers, tokens or bodies. Of a request, they have only the address, the path, IDs and
+numbers. A *node* is one server process, and a *drain* is its graceful shutdown.
 """
 
 from collections.abc import Mapping, Sequence
@@ -58,6 +59,7 @@ def access(
         address=head.caller.address,
         **log_fields(
             request_id=response_headers.get("X-Request-Id"),
+            # A response that Django did not produce has no trace header, so one is derived from the request's.
             traceparent=response_headers.get("traceparent") or child_traceparent(head.header_once("traceparent")),
             client_id=head.header_once("x-request-id"),
         ),
@@ -82,13 +84,14 @@ def count_refusal(refusal: Refusal) -> None:
 
 
 def throttled(caller: str, kind: str, *, is_first: bool) -> None:
-    """`caller` is an application's id or an address. It is logged once for each overload."""
+    """Counts a delayed job of `caller`, an application's ID or an address. Only its first in an overload is logged."""
     THROTTLED.labels(kind=kind).inc()
     if is_first:
         _log.warning("throttling a caller that is overloading the node", caller=caller)
 
 
 def flooding(caller: str) -> None:
+    """Logs that a throttled caller has more work waiting than it may queue."""
     _log.warning(
         "a caller is flooding the node; limiting its frequent plans, due tasks and progress events", caller=caller
     )

@@ -93,6 +93,8 @@ from orbit_sdk.worker import (
     WorkerStuck,
 )
 
+# Some modules are imported late. This makes them come from the current release, even if an upgrade has replaced their
+# files by then.
 _keep_sources(__name__)
 
 __all__ = ["App", "Config", "Priority", "QueueConfig", "TaskHandle", "__version__", "chain", "chord", "group"]

@@ -1,5 +1,8 @@
 """Identifies the caller whose share of the threads a request uses: its application, or else its address.
 
+Each caller may use only a share of a thread pool, and its *pool key* (the application's ID or the address) names that
+share. A *tenant* is an application.
+
 The bearer token identifies the application before Django runs. An unknown token is looked up once, on the share of its
 address, however many requests carry it. Invalid tokens therefore use no tenant's share, and a tenant's first request
 does not wait behind another tenant's flood. A token in use is refreshed periodically in the background, so a revoked
@@ -30,6 +33,7 @@ class Callers:
         self._application_of = application_of
         # Maps a token's digest to its application and refresh time, least recently used first.
         self._cache: OrderedDict[bytes, tuple[str, float]] = OrderedDict()
+        # Maps the digest of each token that is being looked up to the callbacks that wait for the result.
         self._pending_lookups: dict[bytes, list[Callable[[str], None]]] = {}
 
     def identify(self, head: Head, callback: Callable[[str], None]) -> None:
@@ -47,9 +51,10 @@ class Callers:
             self._cache.move_to_end(digest)
             application, stale_at = self._cache[digest]
             if stale_at <= time.monotonic() and digest not in self._pending_lookups:
-                # Counted as the node's own work. Otherwise the holder of a stolen token could block the refresh by
-                # keeping the share of its address full.
-                with contextlib.suppress(PoolSaturated):  # the next request tries again
+                # With `key=None`, the lookup counts against no caller's share. Otherwise the holder of a stolen token
+                # could block the refresh by keeping the share of its address full. If the pool is full, the next
+                # request tries again.
+                with contextlib.suppress(PoolSaturated):
                     self._look_up(token, digest, address, key=None)
             callback(application)
         else:
@@ -58,11 +63,14 @@ class Callers:
             self._pending_lookups[digest].append(callback)
 
     def _look_up(self, token: str, digest: bytes, address: str, *, key: str | None) -> None:
+        """Starts the lookup of a token in the pool, on the share of `key`. Raises PoolSaturated."""
         future = asyncio.wrap_future(self._pool.submit(partial(self._application_of, token.strip()), key=key))
         self._pending_lookups[digest] = []
         future.add_done_callback(partial(self._on_lookup_done, digest, address))
 
     def _on_lookup_done(self, digest: bytes, address: str, future: asyncio.Future[str | None]) -> None:
+        """Caches the token's application, and calls the waiting callbacks with it, or else with `address`."""
+        # If the lookup has failed, the application that was cached before stays in use.
         application, _ = self._cache.pop(digest, (None, 0))
         if (error := future.exception()) is None:
             application = future.result()

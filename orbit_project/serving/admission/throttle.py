@@ -1,5 +1,9 @@
 """Throttles the callers that overload a node, so that other callers still get prompt responses.
 
+A *caller* is an application, which is also called a *tenant*, or the address of a client without a valid token. A *job*
+is one piece of its work, of some `Kind`. A *check* measures how late the event loop runs a timer. A *share* is a
+fraction of one processor, and is infinite while there is no limit. `Load` tells the rest of the server the result.
+
 Fair scheduling is not enough in one Python process, because a busy tenant's running work competes with all other work
 for the GIL. Its work therefore waits here, before it starts. Every caller has the same share of a processor:
 
@@ -32,12 +36,16 @@ from tasks_app.runtime.overload import Load, Use
 from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 
 CHECK_SECONDS: Final = 0.05
-LATE_SECONDS: Final = 0.01
+LATE_SECONDS: Final = 0.01  # a check is late if its timer is delayed by more than this
 VERY_LATE_SECONDS: Final = 0.04  # each multiple of this delay halves the share
-LATE_WINDOW_CHECKS: Final = 5  # an occasional stall is not an overload
+# An occasional stall is not an overload. A late check counts as one only if fewer than this many checks were on time
+# since the previous late one.
+LATE_WINDOW_CHECKS: Final = 5
 AVERAGE_SECONDS: Final = 2.5  # the time constant with which a caller's usage decays
 REST_SECONDS_MAX: Final = 2.5  # between two checks while no work arrives
-RETENTION_CHECKS: Final = 200  # counted in checks, not seconds, so that a node remembers its callers after a freeze
+# How long an idle account, or the mark of a flooding caller, is kept. It is counted in checks, not seconds, so that a
+# server remembers its callers after a freeze.
+RETENTION_CHECKS: Final = 200
 
 # Shares are processor time in pool threads. The event loop spends about as much again on the same work.
 HALF: Final = 0.5  # the largest share during an overload
@@ -47,7 +55,7 @@ SHARE_REGAINED: Final = 0.002  # with each check that is on time
 FLOOD_WAITING: Final = 64  # requests waiting here or for a thread; a busy client with a connection pool has fewer
 CREDIT_SECONDS: Final = 2.0  # a caller can save up this much time of its share, unless it is far over the share
 COST_SECONDS_MIN: Final = 0.001
-PAUSE_SECONDS_MAX: Final = 5.0
+PAUSE_SECONDS_MAX: Final = 5.0  # the longest that one job can delay its caller's next job
 
 Work = Callable[[], object]
 
@@ -73,7 +81,8 @@ class _Account:
     idle_checks: int = 0  # checks since its last job was admitted
     flooding_checks: int = 0  # it counts as flooding for this many more checks
     next_at: float = -math.inf  # when its next job may start
-    waiting: dict[Kind, dict[Work, int]] = field(default_factory=dict)  # with their bytes; the next kind first
+    # For each kind, the waiting jobs in order of arrival, each with its body's size. The kind that is next comes first.
+    waiting: dict[Kind, dict[Work, int]] = field(default_factory=dict)
     timer: asyncio.TimerHandle | None = None  # releases the next waiting job
     is_reported: bool = False  # whether its throttling was logged during this overload
 
@@ -84,11 +93,13 @@ class _Account:
     def spend(self, share: float, now: float, load: Load) -> None:
         """Charges one job's estimated cost, by moving `next_at` later.
 
-        It is charged in advance, because waiting for the real cost would let a flood in first.
+        The estimate is the average cost of the caller's recent jobs. It is charged in advance, because a flood of jobs
+        could start before the first real cost is known.
         """
         if self.caller in load.flooding:
             share -= SHARE_OF_REFUSALS
         cost = max(COST_SECONDS_MIN, self.seconds / max(1.0, min(self.admitted, self.done)))
+        # With its usage decaying, a caller that uses exactly its share has `share * AVERAGE_SECONDS` seconds.
         is_far_over_share = self.seconds >= 2 * share * AVERAGE_SECONDS
         credit = 0 if is_far_over_share else CREDIT_SECONDS
         self.next_at = max(self.next_at, now - credit) + min(cost / share, PAUSE_SECONDS_MAX)
@@ -113,8 +124,9 @@ class Throttle:
     def __init__(self, load: Load) -> None:
         self.load = load
         self.share = math.inf
+        # A caller has two accounts: `Use.RUNNING_TASKS` for its workers' claims, and `Use.REQUESTS` for all else.
         self._accounts: dict[tuple[Hashable, Use], _Account] = {}
-        self._checks_on_time = LATE_WINDOW_CHECKS
+        self._checks_on_time = LATE_WINDOW_CHECKS  # since the last late check; a server starts as calm
         self._work_arrived = asyncio.Event()
 
     def admit(
@@ -136,7 +148,7 @@ class Throttle:
             return None
         queue = account.waiting.setdefault(kind, {})
         if kind in (Kind.REQUEST, Kind.HANDSHAKE) and _is_full(queue):
-            if self.load.is_heavy:
+            if self.load.is_heavy:  # The share is below `HALF`.
                 if not account.flooding_checks:
                     telemetry.flooding(caller)
                 account.flooding_checks = RETENTION_CHECKS
@@ -205,7 +217,9 @@ class Throttle:
             share = min(self.share, HALF) * 0.5**halvings
         busy = {caller for (caller, _), account in self._accounts.items() if not account.is_within(equal_share)}
         quiet_tenants = tenants - busy
+        # A limit helps only if there is a quiet tenant to protect, and another caller to protect it from.
         throttling_helps = bool(quiet_tenants) and len(tenants | busy) > 1
+        # A share that has recovered to a whole processor limits nothing, so the throttling ends.
         self.share = max(share, equal_share) if throttling_helps and share < 1 else math.inf
         self._publish()
 

@@ -1,4 +1,8 @@
-"""Finds out, for all long polls together, which of the things that they wait for have changed."""
+"""Finds out, for all long polls together, which of the things that they wait for have changed.
+
+A `Wait` has the key `("task", task ID)` or `("events", namespace ID)`. Its `seen` is the task's revision, or the
+position in the namespace's event feed, that the request saw last. Keys of other kinds are ignored.
+"""
 
 from collections.abc import Sequence
 
@@ -14,12 +18,12 @@ def changed(waits: Sequence[Wait]) -> set[Key]:
     """Returns the keys of the waits whose revision or feed position has advanced. Runs in a thread; read-only."""
     # Of several waits for one key, the one that has seen the least decides.
     seen: dict[Key, int] = {}
-    since: dict[Key, int] = {}  # the time before which a feed's events are skipped
+    since: dict[Key, int] = {}  # the time before which a feed's events are skipped; 0 skips none
     for wait in waits:
         wait_since = wait.document.get("since", 0)
         since[wait.key] = min(wait_since, since.get(wait.key, wait_since))
         seen[wait.key] = min(wait.seen, seen.get(wait.key, wait.seen))
-    found = {
+    changed_keys = {
         (kind, subject)
         for (kind, subject), position in seen.items()
         if kind == "events" and event_feed.has_new_events(subject, after=position, since=since[kind, subject])
@@ -29,5 +33,5 @@ def changed(waits: Sequence[Wait]) -> set[Key]:
         tasks = with_ids(Task, task_ids[start : start + IDS_PER_QUERY])
         for task_id, revision in tasks.values_list("task_id", "revision"):
             if revision > seen["task", task_id]:
-                found.add(("task", task_id))
-    return found
+                changed_keys.add(("task", task_id))
+    return changed_keys

@@ -5,7 +5,8 @@ A view that wants to wait answers at once with what it has and the header `X-Orb
     {"kind": "task",   "task_id": "…",      "revision": 3,      "wait_ms": 12000}
     {"kind": "events", "namespace_id": "…", "position": 118,    "wait_ms": 12000, "since": 0}
 
-`revision` or `position` is what the view saw. The node holds the response until something changes, `wait_ms` have
+`revision` or `position` is what the view saw, and `since` is the time before which the reader skips events.
+The node holds the response until something changes, `wait_ms` have
 passed since the request arrived, or the node drains, and then runs the request again with the environ key `orbit.wait`:
 
     {…what the header said, "final": true | false}
@@ -32,6 +33,7 @@ from workers_app.poll_pace import PollPace
 
 POLL_SECONDS = 0.25
 QUIET_POLL_SECONDS = 1.0
+_FAILURE_SLOWDOWN = 5  # After a failed poll, the pause is this many times as long.
 
 Key = tuple[str, str]  # kind and the id it is about
 
@@ -43,7 +45,7 @@ class Wait:
     key: Key
     seen: int
     wait_ms: int
-    document: Mapping[str, Any]
+    document: Mapping[str, Any]  # the whole header
 
 
 def parse_wait(text: str) -> Wait:
@@ -58,7 +60,8 @@ class LongPolls:
     """The long polls waiting on this node, limited per caller. Use it only from the event loop.
 
     While any are waiting, `changed(waits)` runs in `pool` every 250 ms to detect changes made on other nodes.
-    On a quiet node, feeds are polled less often. Tasks are not, because a revision can grow without an event.
+    `pace` says whether the server is *quiet*: nothing has happened lately, and the database will announce the next
+    event. Feeds are then polled less often. Tasks are not, because a revision can grow without an event.
     """
 
     def __init__(
@@ -81,13 +84,14 @@ class LongPolls:
         """
         now = time.monotonic()
         until = arrived_at + min(wait.wait_ms, limits.WAIT_MS_MAX) / 1000
+        # `may_take` limits one caller to three times the places that stay free, so that others always find room.
         has_room = may_take(self._held[caller], server_limits.LONG_POLLS_MAX - self._held.total())
         if self._is_draining or not has_room or now >= until:
             return None
         woken = asyncio.Event()
         self._waiters.setdefault(wait.key, {})[woken] = wait
         self._held[caller] += 1
-        self._timer.hurry()
+        self._timer.hurry()  # Ends the poller's long pause on a quiet server.
         if self._poller is None or self._poller.done():
             self._poller = asyncio.create_task(self._poll())
         try:
@@ -104,7 +108,10 @@ class LongPolls:
         return self._is_draining
 
     def hint(self, hint: Hint) -> None:
-        """Handles a change on this node. The next poll finds a change between a view's read and `hold`."""
+        """Wakes the requests that wait for a change which this server has committed.
+
+        A change between a view's read and its call of `hold` wakes nobody here. The next poll finds such a change.
+        """
         if self._waiters and hint.kind in (HintKind.TASK_CHANGED, HintKind.WORK_ADDED):
             self._wake(("task", hint.task_id), ("events", hint.namespace_id))
 
@@ -135,6 +142,6 @@ class LongPolls:
             if has_failed != self._is_failing:
                 self._is_failing = has_failed
                 telemetry.change_detection_status(error)
-            await asyncio.sleep(POLL_SECONDS * (5 if self._is_failing else 1))
+            await asyncio.sleep(POLL_SECONDS * (_FAILURE_SLOWDOWN if self._is_failing else 1))
             if self._pace.is_quiet and not self.polled_ids("task"):
                 await self._timer.wait(POLL_SECONDS, quiet_seconds=QUIET_POLL_SECONDS - POLL_SECONDS)

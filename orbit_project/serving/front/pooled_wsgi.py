@@ -2,6 +2,9 @@
 
 Under ASGI Django opens a new database connection for every request. As WSGI in long-lived threads the same view answers
 three times as many requests, with one connection for each thread.
+
+An *exchange* is one request together with the means to answer it. Only the event loop may write to it, so a thread
+passes such calls to `in_loop`. `exchange.gone` becomes true when the client disconnects.
 """
 
 from __future__ import annotations
@@ -48,9 +51,10 @@ def run_wsgi(application: WSGIHandler, exchange: OrbitRequest, wait: Mapping[str
 def run_or_stream_wsgi(application: WSGIHandler, exchange: OrbitRequest, in_loop: InLoop) -> Response | None:
     """Like `run_wsgi`, but starts to send a response of unknown length, such as an export, while it is produced.
 
-    Returns None in that case, and the caller must end the stream. A proxy would not wait minutes for the first byte.
+    An export can take minutes, and a proxy would not wait that long for the first byte. For a streamed response, this
+    returns None, and the caller must end the stream.
     """
-    with _call_application(application, exchange, None) as (response, chunks):
+    with _call_application(application, exchange, wait=None) as (response, chunks):
         has_length = any(name.lower() == "content-length" for name, _ in response.headers)
         allows_chunks = exchange.head.http_version == "1.1" and exchange.head.method != "HEAD"
         if chunks.streaming and response.status == HTTPStatus.OK and allows_chunks and not has_length:
@@ -68,7 +72,7 @@ def _call_application(
     environ = _environ(exchange.head, exchange.body)
     environ[CLIENT_GONE] = lambda: exchange.gone
     environ[long_polling.ENVIRON_WAIT] = wait
-    started: list[Any] = []
+    started: list[Any] = []  # `start_response` stores the status and the headers here.
 
     def start_response(status: str, headers: list[tuple[str, str]], exc_info: Any = None) -> Any:
         started[:] = [status, headers]
@@ -99,7 +103,10 @@ def _stream(response: Response, chunks: Iterable[bytes], exchange: OrbitRequest,
 
 
 def _collect(chunks: Any, exchange: OrbitRequest) -> tuple[bytes, IO[bytes] | None, int]:
-    """The body as bytes, or as a file once it is long, so that a slow reader never holds a thread."""
+    """Reads the whole body, and returns `(body, None, size)`, or `(b"", file, size)` for a long one.
+
+    The event loop sends it afterwards, so that a slow reader never occupies a thread.
+    """
     parts: list[bytes] = []
     size = 0
     file: IO[bytes] | None = None
@@ -111,6 +118,7 @@ def _collect(chunks: Any, exchange: OrbitRequest) -> tuple[bytes, IO[bytes] | No
             raise ResponseTooLong
         if file is not None:
             file.write(chunk)
+        # A body that came as one chunk is in memory already, so a file is used only from the second chunk on.
         elif size > server_limits.RESPONSE_MEMORY_BYTES and parts:
             file = tempfile.TemporaryFile()  # noqa: SIM115  # closed by whoever sends it
             file.writelines([*parts, chunk])

@@ -1,7 +1,8 @@
 """Routes a complete HTTP request: answered by the server itself, or by Django in a thread, perhaps after a long poll.
 
 `sockets/http_channel.py` calls `HttpFront` in the event loop. An *exchange* is one request together with the means to
-answer it.
+answer it; `exchange.gone` means that its client has disconnected. During a *drain*, the graceful shutdown, the API
+stays open until `close_api`, because running tasks may need it.
 """
 
 from __future__ import annotations
@@ -54,7 +55,9 @@ class HttpFront:
 
     def __post_init__(self) -> None:
         self._django = get_wsgi_application()
+        # By key, the semaphore that limits the caller's concurrent reruns of long polls.
         self._reruns: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+        # By key, the rejections that wait to be sent.
         self._delayed: dict[str, dict[OrbitRequest, Response]] = {}
         self._is_api_open = True
 
@@ -71,6 +74,7 @@ class HttpFront:
             exchange.fail(error)
 
     def _route(self, exchange: OrbitRequest) -> None:
+        # `callers.identify` calls its callback with the key, at once or after it has looked up the request's token.
         head, path = exchange.head, exchange.head.path
         if (head.header("upgrade") or "").strip().lower() == "websocket":
             self.callers.identify(head, partial(self._upgrade, exchange))
@@ -88,7 +92,8 @@ class HttpFront:
         elif path.startswith(API_PREFIX):
             self.callers.identify(head, partial(self._call_api, exchange))
         else:
-            # These have dedicated threads, so that an API flood cannot block the admin site or the readiness check.
+            # These paths have their own pool, so that an API flood cannot block the admin site or the readiness check.
+            # Readiness and metrics each get a key of their own, and so a share that page requests cannot use up.
             key = path.decode() if path in (READY_PATH, METRICS_PATH) else head.caller.address
             self._start(exchange, key, self.pages_pool)
 
@@ -123,7 +128,7 @@ class HttpFront:
         except PoolSaturated:
             self._refuse_as_busy(exchange, key)
         else:
-            if cancel is not None:
+            if cancel is not None:  # The throttle has queued the work instead of running it.
                 exchange.on_gone(cancel)
 
     def _start(self, exchange: OrbitRequest, key: str, pool: BoundedPool) -> None:
@@ -151,9 +156,10 @@ class HttpFront:
             exchange.fail(error)
             return
         response = future.result()
-        if response is None:
+        if response is None:  # The thread has streamed the response.
             exchange.end_stream()
             return
+        # A view sets this header to ask that the request be run again after a change.
         header = response.pop_header(long_polling.HEADER)
         if header is None or exchange.gone:
             self._respond(exchange, key, response)
@@ -171,7 +177,7 @@ class HttpFront:
                 is_final = await self.long_polls.hold(
                     wait, caller=key, arrived_at=exchange.arrived_at, seconds_min=seconds_min
                 )
-                if is_final is None:
+                if is_final is None:  # The request cannot wait any longer, so the latest response is sent.
                     break
                 response = await self._rerun(exchange, key, {**wait.document, "final": is_final})
                 header = response.pop_header(long_polling.HEADER)

@@ -38,7 +38,7 @@ def caller(peer: str, headers: Headers, *, scheme: str, trusted_proxies: Sequenc
     if not _is_trusted(address, trusted_proxies):
         return Caller(str(address), scheme)
     lines = list(headers)
-    proxy_count = 0
+    proxy_count = 0  # the trusted proxies that have written an entry
     for entry in reversed(_entries(lines, "x-forwarded-for")):
         address = _parse(entry)
         proxy_count += 1
@@ -50,6 +50,7 @@ def caller(peer: str, headers: Headers, *, scheme: str, trusted_proxies: Sequenc
 
 def _forwarded_scheme(headers: Headers, proxy_count: int) -> str | None:
     """The scheme that the outermost trusted proxy reported. Proxies either replace the header or append to it."""
+    # Each trusted proxy wrote at most one of the last entries. The peer is a proxy even if `proxy_count` is 0.
     from_proxies = _entries(headers, "x-forwarded-proto")[-max(proxy_count, 1) :]
     scheme = from_proxies[0].lower() if from_proxies else None
     return scheme if scheme in ("http", "https") else None

@@ -22,16 +22,16 @@ class Head:
     query: str
     http_version: str
     headers: Sequence[tuple[str, str]]
-    caller: Caller
-    server: tuple[str, int]
+    caller: Caller  # the client's address, scheme and path prefix, as a trusted proxy may have reported them
+    server: tuple[str, int]  # the local host and port
 
     def header(self, name: str) -> str | None:
         """The first value of `name`, or None."""
-        return next((value for known, value in self.headers if known == name), None)
+        return next((value for header_name, value in self.headers if header_name == name), None)
 
     def header_once(self, name: str) -> str | None:
         """The value of a header that came exactly once, else None."""
-        values = [value for known, value in self.headers if known == name]
+        values = [value for header_name, value in self.headers if header_name == name]
         return values[0] if len(values) == 1 else None
 
 
@@ -50,8 +50,8 @@ class Response:
 
     def pop_header(self, name: str) -> str | None:
         """Remove a header that is spelled exactly so, and return its value."""
-        for index, (known, value) in enumerate(self.headers):
-            if known == name:
+        for index, (header_name, value) in enumerate(self.headers):
+            if header_name == name:
                 del self.headers[index]
                 return value
         return None
@@ -63,13 +63,19 @@ class Response:
 
 
 def read_head(request: Any, authority: bytes | None, trusted_proxies: Sequence[Network]) -> Head:
-    """The head of a Twisted request whose target is in origin form. Raises InvalidArgument if it is malformed."""
+    """Returns the head of a Twisted request. Raises InvalidArgument if it is malformed.
+
+    `request.uri` must be in *origin form*: only a path and a query. `authority` is the host and port that `origin_form`
+    has removed from it, if any, and replaces the Host header.
+    """
     raw_path, _, query = request.uri.partition(b"?")
     if not request.uri.isascii():
         raise InvalidArgument("the path or query contains non-ASCII bytes")
     path = unquote_to_bytes(raw_path)
     try:
-        path.decode()  # Django would keep other escapes as they are, and a name in a path would be stored as `%FF`
+        # This only checks for UTF-8. Django would leave invalid escapes undecoded, so a name in a path could be stored
+        # with a literal `%FF`.
+        path.decode()
     except UnicodeDecodeError:
         raise InvalidArgument("the percent-encoded bytes in the path are not valid UTF-8") from None
     headers = []

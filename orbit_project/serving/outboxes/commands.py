@@ -3,6 +3,10 @@
 `relay.py` calls it in each round. The rules are in `tasks_app.shared.outbox`, and this module supplies their calls to
 the domain. A *placeholder* is a task that cannot start. It takes the idempotency key of an entry that was canceled
 unsent, so that a late request with that entry is refused. The destination `""` is the project's main `TASKS` alias.
+
+An *erasure* is a row in the table of commands that asks for an entry's arguments to be erased once its task has ended.
+`too_old` recognizes the refusal of something that this server is too old to understand. That refusal is not permanent,
+because an upgrade ends it.
 """
 
 import hashlib
@@ -49,6 +53,7 @@ from tasks_app.wire.strict_json import parse_document
 
 _log = logging.getLogger("orbit_project.serving.outbox_commands")  # Operators may filter logs by this name.
 LONGEST_DELAY_SECONDS: Final = 60
+# Errors in the request itself, and then all errors that a retry would not fix.
 _INVALID: Final = (InvalidArgument, PayloadTooLarge, NotFound, AlreadyExists, FailedPrecondition)
 _PERMANENT: Final = (*_INVALID, PermissionDenied)
 
@@ -77,7 +82,7 @@ class Commands:
         first_command = f"SELECT 1 FROM {COMMAND_TABLE} WHERE {IS_DUE} ORDER BY next_attempt_at LIMIT 1"
         statement = f"SELECT * FROM ({first_command}) commands UNION ALL {erasures}"
         now = self._project.timestamp()
-        due = self._project.execute(statement, "", now, "", now)
+        due = self._project.execute(statement, "", now, "", now)  # Each half takes the destination and the time.
         if (1,) in due:
             _Delivery(self._project, self._principal()).deliver_round()
         if (None,) in due:
@@ -102,7 +107,11 @@ class Commands:
 
 
 class _Delivery(RoundDelivery[None]):
-    """Delivers one round of cancels and signals by calling the domain. The base classes describe each method."""
+    """Delivers one round of cancels and signals by calling the domain.
+
+    `RoundDelivery.deliver_round` has the rules, which the SDK's relay shares, and calls the methods here. It recognizes
+    errors by the class attributes, because the server and the SDK have different exception classes.
+    """
 
     key_conflict = IdempotencyConflict
     unacceptable = _INVALID
@@ -116,12 +125,14 @@ class _Delivery(RoundDelivery[None]):
         self._principal = principal
 
     def _submit_placeholders(self, requests: Mapping[str, str]) -> dict[str, str]:
+        """Submit a placeholder for each request, given by idempotency key. Return the accepted ones' IDs by key."""
         principal = self._principal
         queue_ids = queues_by_name(principal.namespace_id)
         try:
             submissions = [
                 submission_of(principal, queue_ids, key, _placeholder(request)) for key, request in requests.items()
             ]
+            # `accept_some` handles only as many submissions as fit into one transaction.
             outcomes = zip(requests, accept_some(principal, submissions), strict=False)
         except OrbitError as error:
             _log.debug("Placeholders are submitted one by one: %s", error.message)
@@ -129,6 +140,7 @@ class _Delivery(RoundDelivery[None]):
         return {key: outcome.receipt.task_id for key, outcome in outcomes if isinstance(outcome, Accepted)}
 
     def _cancel_together(self, requests: Mapping[str, CancelRequest]) -> dict[str, CancelAnswer]:
+        """Apply the cancels, given by task ID, in one call. Return an answer for each task that was handled."""
         try:
             return cancel_for_relay(self._principal, requests, SYSTEM)
         except OrbitError as error:
@@ -142,6 +154,7 @@ class _Delivery(RoundDelivery[None]):
         _log.error("The %s for the task %s was refused: %s: %s", command.action, command.reference, code, message)
 
     def _back_off(self, command: Command, error: OrbitError) -> None:
+        """Postpone a command after a temporary error."""
         delay = max(min(2**command.attempts, LONGEST_DELAY_SECONDS), (error.retry_after_ms or 0) / 1000)
         code, message = error.code, error.message
         if self.needs_upgrade(error):
@@ -153,12 +166,17 @@ class _Delivery(RoundDelivery[None]):
         return _accepted_id(self._project.submit_one(self._principal, key, _placeholder(request), any_form=False))
 
     def _holder(self, key: str, request: str) -> str | None:
+        """Return the ID of the task that has the key, or None if that task is a different call.
+
+        The key is known to be taken, so this submission creates no task.
+        """
         outcome = self._project.submit_one(self._principal, key, request, any_form=True)
         return None if isinstance(outcome, (*_INVALID, IdempotencyConflict)) else _accepted_id(outcome)
 
     def _find_task(self, reference: str) -> str:
-        is_id = reads.find(self._principal, reference)
-        task_id = reference if is_id else references.resolve(self._principal.namespace_id, reference)
+        """Return the ID of the task that `reference` names. It may be the task's reference or its ID."""
+        task_with_this_id = reads.find(self._principal, reference)
+        task_id = reference if task_with_this_id else references.resolve(self._principal.namespace_id, reference)
         if task_id is None:
             raise NotFound(NO_SUCH_TASK)
         return task_id
@@ -171,6 +189,7 @@ class _Delivery(RoundDelivery[None]):
             raise AlreadyExists(f"the signal {name!r} was already sent to this task with another payload") from None
 
     def _cancel(self, task_id: str, payload: str) -> None:
+        """Cancel a task. `payload` is the reason as JSON, or an object that asks to cancel the descendants too."""
         if is_tree(payload):
             cancel = Cancel(SYSTEM, reason_in(payload), Scope.TREE)
         else:

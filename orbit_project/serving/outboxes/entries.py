@@ -23,15 +23,19 @@ class Entry(NamedTuple):
     id: int
     key: str  # the idempotency key
     request: str  # the submission, as JSON
-    attempts: int
+    attempts: int  # at sending it
     created_at: datetime  # in UTC, but naive
     burst: str | None = None  # identifies its debounce group
     traceparent: str | None = None
-    fairness_hash: int = 0
+    fairness_hash: int = 0  # identifies its queue and fairness key
 
 
 class Database(Protocol):
-    """The project's database. `relay.Outbox` implements this."""
+    """The project's database. `relay.Outbox` implements this.
+
+    `entry_columns` are the fields of `Entry` that the table has. `timestamp` returns the time `seconds` from now as an
+    SQL parameter, and `by_index` returns the table's name with a hint to use the index `name`.
+    """
 
     @property
     def connection(self) -> BaseDatabaseWrapper: ...
@@ -49,12 +53,13 @@ class Database(Protocol):
 
 
 class EntryTable(Table[Entry]):
-    """The entries of the project's main `TASKS` alias, whose destination is `""`. `Table` describes each method."""
+    """The entries of the project's main `TASKS` alias, whose destination is `""`."""
 
     def __init__(self, database: Database) -> None:
         self._database = database
 
     def still_pending(self, ids: Sequence[int]) -> list[Entry]:
+        """Read those of the entries that are pending."""
         if not ids:
             return []
         names = self._database.entry_columns
@@ -65,6 +70,7 @@ class EntryTable(Table[Entry]):
         return [Entry(**dict(zip(names, row, strict=True))) for state, *row in rows if state == "PENDING"]
 
     def pending_by_key(self, after: int, limit: int) -> list[tuple[int, int, bool]]:
+        """Return the ID and fairness hash of pending entries with a hash above `after`, and whether each is due."""
         # If the index has all the columns of the query, MariaDB may scan all pending entries instead of seeking the
         # hash. To prevent that, this condition, which is always true, uses a column that is not in the index.
         must_seek = " AND LENGTH(task_id) >= 0" if self._database.connection.vendor == "mysql" else ""
@@ -77,16 +83,20 @@ class EntryTable(Table[Entry]):
         )
 
     def burst_entries(self, burst: str, limit: int) -> list[BurstEntry]:
+        """Read the entries of the debounce group `burst` that decide which of them is sent next."""
         return statements.burst_entries(self._database.connection, "", burst, limit)
 
     def behind_cancels(self, ids: Sequence[int]) -> list[tuple[int, bool]]:
+        """Return the IDs of those entries that wait for cancels, and for each, whether one of these is postponed."""
         statement = behind_cancels_statement(self._database.by_index("PRIMARY"), ids)
         return self._database.execute(statement, self._database.timestamp(), "")
 
     def update_pending(self, changes: Mapping[int, Changes]) -> None:
+        """Set columns, by entry ID, in those of the entries that are pending."""
         statements.update_pending(self._database.connection, changes)
 
     def update_untried(self, changes: Mapping[int, Changes]) -> None:
+        """Like `update_pending`, but skip the entries that a relay has already tried to send."""
         statements.update_pending(self._database.connection, changes, only_untried=True)
 
     def timestamp(self, *, seconds: float = 0.0) -> Timestamp:

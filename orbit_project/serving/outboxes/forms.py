@@ -1,7 +1,9 @@
 """Lists the different requests that can represent the same call of a Django task.
 
 A call's payload has an `id` only if it went through the outbox. Its priority level depends on the SDK's release and on
-whether the process knew the namespace's policy. A repeated key can therefore conflict with its own first use.
+whether the process knew the namespace's policy. The *level* is Orbit's priority, to which the SDK maps the
+call's Django priority. A call that is repeated with its idempotency key can therefore conflict with its own first
+request. The relay then tries each *form* that the first request may have had.
 `orbit_sdk.contrib.django.defining.submissions` lists the same forms for the SDK's relay.
 """
 
@@ -24,6 +26,7 @@ def equivalent_forms(request: str) -> list[str]:
     if not nodes["payload"].raw.startswith("{"):
         return []
     payload = {name: node.raw for name, node in nodes["payload"].members().items()}
+    # `typed` is optional. It lists the arguments that were converted for JSON.
     is_call = payload.keys() - {"typed"} == _PAYLOAD_MEMBERS
     if not is_call:
         return []
@@ -40,7 +43,10 @@ def equivalent_forms(request: str) -> list[str]:
 
 
 def same_call_of(conflict: OrbitError) -> Accepted | None:
-    """Return the task that holds the key, if it differs only in options, which a deploy can change."""
+    """Return the task that has the key, if the conflict says that it differs only in its options. Otherwise None.
+
+    A deploy can change a task's options, so such a task still counts as the same call.
+    """
     for detail in conflict.details:
         if "different_options" in detail:
             created_at = parse_rfc3339(detail["created_at"])

@@ -7,6 +7,9 @@ idempotency key prevents duplicates when it is sent again.
 Only the entries of the project's main `TASKS` alias are sent. The project may use any release of the SDK, so
 the relay detects which of the SDK's migrations its database has (`Schema`). The table's column `destination` is empty
 for the main alias, and `burst` identifies an entry's debounce group.
+
+`too_old` handles the entries that a server has refused because it is too old to understand them. Such a refusal is not
+permanent, because an upgrade ends it.
 """
 
 import enum
@@ -81,7 +84,8 @@ DUE_INDEX: Final = "orbit_outbox_due"  # from migration 0001
 URGENT_INDEX: Final = "orbit_outbox_urgent"  # from migration 0003
 BY_PRIORITY: Final = "priority DESC, next_attempt_at, id"
 BY_AGE: Final = "next_attempt_at, id"
-ORDERS: Final = (BY_PRIORITY, BY_PRIORITY, BY_PRIORITY, BY_AGE)  # of successive batches, so that no entry starves
+# The sort orders of successive batches. Every fourth batch takes the oldest entries, so that none starves.
+ORDERS: Final = (BY_PRIORITY, BY_PRIORITY, BY_PRIORITY, BY_AGE)
 # Errors that a retry would not fix. The entry becomes REFUSED.
 _PERMANENT: Final = (
     InvalidArgument,
@@ -109,6 +113,7 @@ def loops(load: Load = UNLOADED) -> list[Loop]:
 
 
 def loop_for(config: OutboxConfig, load: Load = UNLOADED) -> Loop:
+    # A Django process on this machine sends a datagram after it commits an entry, which starts a round at once.
     wake = WakeUp(address_of(config.database, base=_base_of(config)))
     name = f"outbox {config.namespace}"
     outbox = Outbox(config)
@@ -116,7 +121,10 @@ def loop_for(config: OutboxConfig, load: Load = UNLOADED) -> Loop:
 
 
 def _base_of(config: OutboxConfig) -> Path:
-    """Return the directory at which a relative SQLite path starts. Earlier releases always started at BASE_DIR."""
+    """Return the directory at which a relative SQLite path starts.
+
+    Earlier releases always started at BASE_DIR, so a database that exists there stays in use.
+    """
     base: Path = settings.BASE_DIR if (settings.BASE_DIR / config.database.name).is_file() else settings.DATA_DIR
     return base
 
@@ -139,11 +147,13 @@ class Outbox:
         self.entry_columns: list[str] = []  # the fields of `Entry` that the table had in the latest batch
         self._commands = Commands(self, self._principal)
         self._table = EntryTable(self)
-        self._rotation = KeyRotation(self._table)
-        self._bursts = Bursts(self._table, self._read_newer_task)
-        self._sequences = Sequences(self._table, lambda: self.connection)
+        self._rotation = KeyRotation(self._table)  # shares full batches among queues and fairness keys
+        self._bursts = Bursts(self._table, self._read_newer_task)  # picks each debounce group's entry to send
+        self._sequences = Sequences(self._table, lambda: self.connection)  # sends each sequence's entries in order
+        # This makes entries and commands pending again that an older relay has refused. `""` is the destination.
         self._reopener = too_old.Reopener(lambda: self.connection, "")
-        self._superseded = SupersededScan(self.execute, self._adapted)
+        self._superseded = SupersededScan(self.execute, self._adapted)  # finds old entries that debouncing replaced
+        # This deletes old sent entries. `release` tells it the keys whose succeeded tasks Orbit has deleted already.
         self._pruner = Pruner(self, lambda keys: short_history.release(self._principal(), keys), self._expire)
 
     def send(self, *, was_woken: bool = False) -> bool:
@@ -162,6 +172,7 @@ class Outbox:
     def export(self) -> Iterator[ExportedEntry]:
         """Yield the sent and pending entries, for a recovery."""
         try:
+            # A table without the column is from an old SDK, and gets the hash 0.
             hash_column = "fairness_hash" if self._has_index(KEY_INDEX) else "0"
             statement = (
                 f"SELECT id, {self.quoted('key')}, request, task_id, created_at, {hash_column}"
@@ -186,11 +197,13 @@ class Outbox:
             self._reopener.reopen()
         order = next(self._orders) if self._schema >= Schema.DESTINATIONS else BY_AGE
         entries = self._due(self._destination_filter, order)
+        # Each sequence's entries are replaced with its oldest ones, and entries that wait for cancels are left out.
         sendable = self._sequences.choose(entries) if self._schema is Schema.KEYS else entries
+        # Each debounce group's entries are replaced with the one that is next. Others may wait for its outcome.
         choice = self._bursts.choose(sendable)
         unsent = self._submit(choice.entries)
-        self._rotation.put_back(unsent)
-        self._submit(self._bursts.followers(choice))
+        self._rotation.put_back(unsent)  # Their fairness keys keep their turn.
+        self._submit(self._bursts.followers(choice))  # These are the entries that waited.
         had_commands = self._schema >= Schema.COMMANDS and self._commands.deliver_due()
         has_more_to_prune = self._prune_if_due()
         sent_all = len(choice.entries) == len(entries) < ENTRIES and not unsent and not choice.waiting
@@ -282,9 +295,9 @@ class Outbox:
 
     def sent(self, age: timedelta, after: SentEntry | None, limit: int) -> list[SentEntry]:
         """Return a page of the entries that were sent more than `age` ago, for the `Pruner`."""
-        rest, values = sent_query(self.timestamp(seconds=-age.total_seconds()), after, limit)
+        condition_and_order, values = sent_query(self.timestamp(seconds=-age.total_seconds()), after, limit)
         source = f"SELECT {', '.join(map(self.quoted, SentEntry._fields))} FROM {self.by_index(DUE_INDEX)}"
-        rows = self.execute(f"{source} WHERE TRUE {self._destination_filter} AND {rest}", *values)
+        rows = self.execute(f"{source} WHERE TRUE {self._destination_filter} AND {condition_and_order}", *values)
         return [SentEntry._make(row) for row in rows]
 
     def delete(self, ids: Sequence[int]) -> None:
@@ -306,7 +319,7 @@ class Outbox:
         # This converts the entries' times from this machine's clock to that of Orbit's database.
         correction = clock_correction(from_datetime(datetime.now(UTC)))
         for entry_id, key, request, attempts, created_at, _, traceparent, fairness_hash in entries:
-            if self._sequences.must_wait(entry_id):
+            if self._sequences.must_wait(entry_id):  # An earlier entry of its sequence stays pending.
                 continue
             enqueued_at = from_datetime(created_at.replace(tzinfo=UTC)) + correction
             try:
@@ -315,12 +328,14 @@ class Outbox:
                     submission,
                     traceparent=read_traceparent(traceparent),
                     enqueued_at=enqueued_at,
+                    # For entries of SDKs before 1.6, the delay and the deadline count from the acceptance.
                     from_acceptance=counts_from_acceptance(fairness_hash),
                 )
                 valid.append((entry_id, attempts, request, submission))
             except OrbitError as error:
                 changes[entry_id] = self._changes(entry_id, attempts, error)
         if valid:
+            # This handles only as many as fit into one transaction, so there may be fewer outcomes than submissions.
             outcomes = accept_some(principal, [submission for *_, submission in valid])
             for (entry_id, attempts, request, submission), outcome in zip(valid, outcomes, strict=False):
                 is_deleted = isinstance(outcome, NotFound) and any("deleted" in detail for detail in outcome.details)
@@ -328,8 +343,9 @@ class Outbox:
                     continue  # The queue was deleted during this round. The next round creates it again.
                 resolved = self._resolve_conflict(outcome, principal, queue_ids, submission.key, request)
                 changes[entry_id] = self._changes(entry_id, attempts, resolved)
+        # This updates the pending entries, and also those that an older relay has refused meanwhile.
         too_old.record_outcomes(self.connection, changes)
-        self._sequences.remove_sent(changes)
+        self._sequences.remove_sent(changes)  # Deletes the sent entries' places in their sequences.
         return [entry.id for entry in entries if entry.id not in changes]
 
     def submit_one(self, principal: Principal, key: str, request: str, *, any_form: bool) -> Outcome:
@@ -341,7 +357,10 @@ class Outbox:
     def _resolve_conflict(
         self, outcome: Outcome, principal: Principal, queue_ids: dict[str, str], key: str, request: str
     ) -> Outcome:
-        """Return `outcome`, or for a key conflict with another form of the same call (`forms.py`), that call's."""
+        """Return `outcome`, unless it is a key conflict with the same call in another form: then return that call's.
+
+        The same call can have several *forms* of request, because its payload and priority depend on how it was sent.
+        """
         if not isinstance(outcome, IdempotencyConflict):
             return outcome
         same_call = self._same_call(principal, queue_ids, key, request)
@@ -357,7 +376,7 @@ class Outbox:
             for outcome in accept_some(principal, [submission]):
                 if not isinstance(outcome, IdempotencyConflict | InvalidArgument):
                     return outcome
-                if (earlier := same_call_of(outcome)) is not None:
+                if (earlier := same_call_of(outcome)) is not None:  # It differs only in its options.
                     return earlier
         return None
 

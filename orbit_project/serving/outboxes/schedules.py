@@ -15,7 +15,8 @@ from tasks_app.wire.strict_json import parse_document
 def apply_change(principal: Principal, change: Change) -> None:
     """Create or replace the schedule if the change has a request, and delete the schedules that it lists.
 
-    This has the effect of the SDK's `ScheduleChange.send`. Raises OrbitError.
+    A *plan* is the server's record of a schedule. `change.request` is the task that it submits, and `change.times` says
+    when. This has the effect of the SDK's `ScheduleChange.send`. Raises OrbitError.
     """
     if change.request is not None:
         times = json.dumps(change.times, separators=(",", ":"))
@@ -23,5 +24,6 @@ def apply_change(principal: Principal, change: Change) -> None:
         text = f'{{"schedule":{times},"misfire":"FIRE_ONCE","overlap":"ALLOW","task":{task}}}'
         editing.set_by_name(principal, change.name, read_definition(parse_document(text)), actor=SYSTEM)
     for name in change.deleted:
+        # A change that only deletes also finds the plans that have since followed their task to a new name.
         for plan_id in editing.ids_of(principal, name, renamed=change.request is None):
             deletion.delete_plan(principal, plan_id, actor=SYSTEM)

@@ -1,4 +1,7 @@
-"""Wakes a node's outbox loop when a Django process on the same machine has committed an entry."""
+"""Wakes a node's outbox loop when a Django process on the same machine has committed an entry.
+
+The process sends a datagram to a local socket whose name is derived from the project's database.
+"""
 
 import os
 import threading
@@ -16,7 +19,10 @@ def address_of(database: DatabaseUrl, *, base: os.PathLike[str]) -> bytes:
 
 
 class WakeUp(threading.Event):
-    """The `wake` event of a `Loop`. A datagram also ends `wait()`. Setting the event stops the listening."""
+    """The event for which the outbox's `Loop` waits between rounds. A datagram also ends `wait()`.
+
+    The loop sets the event only to stop, so `wait()` then closes the socket.
+    """
 
     def __init__(self, address: bytes) -> None:
         super().__init__()
@@ -30,12 +36,13 @@ class WakeUp(threading.Event):
         Wake-ups are at least `GATHER_SECONDS` apart, so that entries in quick succession share a batch.
         """
         self.was_woken = False
-        if not self._listener.listen():
+        if not self._listener.listen():  # The socket's name is not available, as when another relay has it.
             return super().wait(timeout)
         deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
+        # Let the rest of `GATHER_SECONDS` pass since the last wake-up.
         super().wait(self._woken_at + GATHER_SECONDS - time.monotonic())
-        if self._listener.wait(deadline - time.monotonic(), self):
-            self._listener.clear()
+        if self._listener.wait(deadline - time.monotonic(), self):  # Setting this event ends the wait.
+            self._listener.clear()  # Discards further datagrams, because one round serves them all.
             self._woken_at = time.monotonic()
             self.was_woken = True
             return True

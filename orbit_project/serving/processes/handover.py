@@ -1,6 +1,6 @@
 """The channel between a supervisor and one of its processes, for accepted connections and heartbeats.
 
-The supervisor sends one byte with the descriptor of each connection. On every tick, and whenever it takes a connection,
+The supervisor sends one byte with the descriptor of each connection. Periodically, and whenever it takes a connection,
 the process reports how many connections it holds and how many it has taken. The first report means that the process is
 ready, and missing reports mean that it hangs. Connections that it has not taken when it exits go to another process.
 End of stream means that the other side has exited.
@@ -21,12 +21,13 @@ class Receiver:
     """The process's end of the channel."""
 
     channel: socket.socket
-    _unreported: int = 0
+    _unreported: int = 0  # connections taken since the last report
 
     def take(self, held: int) -> socket.socket | None:
         """Returns the next connection, or None if there is none. Raises EOFError if the supervisor has exited.
 
-        The connection is reported before it is read, because a partly read request cannot move to another process.
+        `held` is the number of connections that the process has so far. The new one is reported before it is read.
+        Otherwise, if the process then exited, the supervisor would hand a partly read request to another process.
         """
         try:
             read, descriptors, _, _ = socket.recv_fds(self.channel, len(_CONNECTION), 1)
@@ -57,6 +58,7 @@ class Sender:
     held: int = 0  # connections, as last reported
     is_ready: bool = False
     checks_since_report: int = 0
+    # The supervisor's copies of the connections that it has sent, until the process reports that it has taken them.
     untaken: deque[socket.socket] = field(default_factory=deque)
 
     @property
@@ -90,6 +92,7 @@ class Sender:
 
     def close(self) -> list[socket.socket]:
         """Closes the channel after the process has exited, and returns the connections that it did not take."""
-        self.read_reports()  # all of them: more do not fit into the channel
+        # One read gets all remaining reports, because the channel cannot buffer more than `_READ_BYTES` of them.
+        self.read_reports()
         self.channel.close()
         return list(self.untaken)

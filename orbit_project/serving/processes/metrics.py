@@ -18,13 +18,15 @@ def storing(load: Load = UNLOADED) -> Loop:
     """The loop that stores this process's resource usage where `/metrics` can read it."""
     read = ProcessCollector(registry=None).collect
     metrics = {family.name: _shared(family) for family in read()}
-    cpu_seconds = 0.0
+    cpu_seconds = 0.0  # as last stored
 
     def store() -> None:
         nonlocal cpu_seconds
         for family in read():
             metric, value = metrics[family.name], family.samples[0].value
-            if isinstance(metric, Counter):  # continue from the count of the process that this one replaces
+            # The only counter is the CPU time. Just its growth is added, so that the total continues from that of the
+            # process which this one replaces.
+            if isinstance(metric, Counter):
                 metric.inc(value - cpu_seconds)
                 cpu_seconds = value
             else:

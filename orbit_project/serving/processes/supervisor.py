@@ -3,6 +3,9 @@
 The supervisor accepts each connection and passes it to the process with the fewest connections. Each process acts as a
 complete node. A process that exits is restarted, and one that hangs is killed and restarted; meanwhile the others take
 new connections. SIGTERM is forwarded and each process drains itself. The processes also drain if the supervisor dies.
+
+A `Sender` is the supervisor's end of the channel to one process. Through it, the process regularly *reports* its number
+of connections. The first report means that the process is *ready*, and missing reports mean that it hangs.
 """
 
 import asyncio
@@ -25,9 +28,9 @@ from tasks_app.shared.stop_signals import on_stop_signal
 
 ACCEPTS_AT_ONCE = 64
 CHECK_SECONDS = 5.0
-# counted in checks, not seconds, so that suspending the machine does not get processes killed
+# A process's silence is counted in checks, not seconds, so that suspending the machine does not get it killed.
 MISSED_CHECKS_MAX = 12
-STABLE_RUN_SECONDS = 60.0
+STABLE_RUN_SECONDS = 60.0  # A process that has run this long is restarted without a delay.
 RESTART_SECONDS_MAX = 30.0
 
 
@@ -92,7 +95,7 @@ class Supervisor:
         status = await process.wait()
         asyncio.get_running_loop().remove_reader(sender.channel)
         del self._children[sender]
-        for connection in sender.close():
+        for connection in sender.close():  # the connections that the process never took
             self._dispatch(connection)
         mark_process_dead(number, metrics)
         return status, sender.is_ready
@@ -122,7 +125,7 @@ class Supervisor:
 
     def _reported(self, sender: Sender) -> None:
         """Reads a process's reports. A report also resumes accepting, because that process can take connections."""
-        if not sender.read_reports():
+        if not sender.read_reports():  # The process has exited.
             asyncio.get_running_loop().remove_reader(sender.channel)
         elif not self._is_accepting:
             self._accept_again()
@@ -145,9 +148,9 @@ class Supervisor:
             asyncio.get_running_loop().call_later(self._stop_seconds, self._signal_all, signal.SIGKILL)
         self._signal_all(signal.SIGTERM)
 
-    def _signal_all(self, number: signal.Signals) -> None:
+    def _signal_all(self, signal_number: signal.Signals) -> None:
         for process in self._children.values():
-            _signal(process, number)
+            _signal(process, signal_number)
 
     # -- Connections
 
@@ -173,6 +176,7 @@ class Supervisor:
                 break
         else:
             return
+        # After either `break`, accepting pauses until a process reports.
         self._is_accepting = False
         asyncio.get_running_loop().remove_reader(self._listener)
 
@@ -192,6 +196,6 @@ def restart_delay(previous: float, *, ran_seconds: float) -> float:
     return min(max(1.0, 2 * previous), RESTART_SECONDS_MAX)
 
 
-def _signal(process: Process, number: signal.Signals) -> None:
+def _signal(process: Process, signal_number: signal.Signals) -> None:
     with contextlib.suppress(ProcessLookupError):
-        process.send_signal(number)
+        process.send_signal(signal_number)

@@ -2,6 +2,9 @@
 
 Unlike in Daphne, HTTP goes to `front/router.py` instead of through ASGI, timeouts use the monotonic clock, connections
 are limited, shutdown does not wait for uploads, and clients cannot set Daphne's own headers.
+
+A *channel* is one HTTP connection, and an *exchange* is a complete request that has yet to be answered. An
+*application* is the ASGI application that serves one WebSocket, not a tenant.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ from tasks_app import limits
 
 APPLICATION_CLOSE_SECONDS = 10  # how long an application may keep running after its connection has closed
 CLOSE_RESTART = 1012
-DAPHNE_HEADER = b"daphne-root-path"
+DAPHNE_HEADER = b"daphne-root-path"  # Daphne would take the path prefix from it.
 
 AsgiApplication = Callable[[dict[str, Any], Callable[[], Awaitable[Any]], Callable[[Any], Awaitable[None]]], Any]
 
@@ -102,7 +105,9 @@ class OrbitServer(Server):
         websocket_application: AsgiApplication,
         message_bytes_max: Mapping[bytes, int],
     ) -> None:
+        # This raises if the installed libraries lack a private member through which the limits are applied.
         require_hooks()
+        # Daphne requires an endpoint, but never opens this one: `listen` or `take_from` supplies the connections.
         super().__init__(websocket_application, endpoints=["unused"], signal_handlers=False, server_name="")
         self.silence_seconds = configuration.silence_timeout_ms / 1000
         self.trusted_proxies = configuration.trusted_proxies
@@ -114,6 +119,7 @@ class OrbitServer(Server):
         self.uploads_bytes = 0  # of all request bodies in memory
         self.each_tick: list[Callable[[], None]] = []
         self._message_bytes_max = message_bytes_max
+        # This is lower than `CONNECTIONS_MAX` if there are too few file descriptors for these and the storage nodes.
         self._connections_max = connections_allowed(server_limits.CONNECTIONS_MAX, others=NODE_CONNECTIONS_MAX)
         self._applications: dict[OrbitWebSocket, asyncio.Task[None]] = {}
         self._port: Any = None
@@ -130,8 +136,9 @@ class OrbitServer(Server):
 
     def listen(self, listener: socket.socket) -> None:
         """Accept connections on a bound socket, which is taken over."""
-        with listener:  # the reactor works on a descriptor of its own
-            listener.setblocking(False)  # the flag is shared with that one
+        # The reactor duplicates the descriptor, so this one is closed. The duplicate shares the non-blocking flag.
+        with listener:
+            listener.setblocking(False)
             listener.listen(server_limits.LISTEN_BACKLOG)
             factory = OrbitFactory(self)
             self._port = OrbitPort._fromListeningDescriptor(reactor, listener.fileno(), listener.family, factory)
@@ -177,7 +184,7 @@ class OrbitServer(Server):
                 connection.transport.abortConnection()
             for task in self._applications.values():
                 task.cancel()
-            await asyncio.sleep(0)
+            await asyncio.sleep(0)  # Lets the canceled tasks run once.
             reactor.stop()
 
     def close_connections(self) -> None:
@@ -216,12 +223,13 @@ class OrbitServer(Server):
         protocol = self._ws_factory.buildProtocol(channel.getPeer())
         protocol.server, protocol.caller = self, request.head.caller
         protocol._raw_query_string = request.head.query.encode("ascii")
+        # The channel has consumed the request, so its bytes are rebuilt for the WebSocket protocol to parse.
         lines = [request.method + b" " + request.uri + b" HTTP/1.1"]
         for name, values in request.requestHeaders.getAllRawHeaders():
             if name.lower() != DAPHNE_HEADER:
                 lines.append(name + b": " + b",".join(values))
         handshake = b"\r\n".join(lines) + b"\r\n\r\n"
-        request.release_upload()
+        request.release_upload()  # Subtracts its body from `uploads_bytes`.
         self.exchanges.discard(request)
         transport = channel.detach_transport()
         self.websockets.add(protocol)

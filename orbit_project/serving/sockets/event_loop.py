@@ -22,15 +22,15 @@ class PromptConnection(tcp.Server):
     of which releases the GIL to another thread. Here the socket is watched only if something remains unsent.
     """
 
-    _flush_is_due = False
-    _is_watched = False
+    _flush_is_due = False  # A call of `flush` is scheduled.
+    _is_watched = False  # The reactor waits for the socket to become writable.
 
     def __init__(self, sock: Any, protocol: Any, client: Any, *more: Any) -> None:
         super().__init__(sock, protocol, client, *more)
         self.set_caller(client[0])
 
     def set_caller(self, caller: str) -> None:
-        """Assigns this socket to `caller` for round-robin scheduling. The initial caller is the peer's address."""
+        """Assigns this socket to `caller`, an application or an address. Callers take turns to be read."""
         if self.connected:
             SOCKETS.callers[self.fileno()] = caller
 
@@ -52,6 +52,7 @@ class PromptConnection(tcp.Server):
         """Sends the buffered data now. The reactor handles data that does not fit, and closing."""
         if self._flush_is_due:
             self._flush_is_due = False
+            # `doWrite` returns a value if the connection must close. The two buffers have what Twisted could not send.
             if self.connected and (self.doWrite() is not None or self.dataBuffer or self._tempDataBuffer):
                 self._is_watched = True
                 super().startWriting()

@@ -2,6 +2,9 @@
 
 One thread reads from all connections. Thousands of one caller's sockets can be ready at once, for example after another
 node fails. Without turns, every other caller would wait seconds for all of them to be read.
+
+A socket's *caller* is the application that last used it, or else its peer's address. An iteration of the event loop is
+*contended* if more sockets are ready than it may read.
 """
 
 import selectors
@@ -10,7 +13,8 @@ from collections import deque
 from orbit_project.serving.server_limits import OVERLOAD_SOCKETS_PER_TURN, SOCKETS_PER_TURN
 from tasks_app.runtime.overload import UNLOADED
 
-Ready = tuple[selectors.SelectorKey, int]
+Ready = tuple[selectors.SelectorKey, int]  # a socket, and the events for which it is ready
+_READY_PER_EXTRA_SOCKET = 64
 
 
 class FairSelector(selectors.DefaultSelector):
@@ -20,16 +24,16 @@ class FairSelector(selectors.DefaultSelector):
         super().__init__()
         self.load = UNLOADED  # the node sets its own: the event loop exists before the node does
         self.callers: dict[int, str] = {}  # by descriptor; any other socket, such as the listener, is its own caller
-        self._iteration = 0
+        self._iteration = 0  # counts the contended iterations
         self._served_in: dict[int, int] = {}  # descriptor -> the last contended iteration that selected it
         self._waiting: list[str | int] = []  # callers that had sockets ready in that iteration, the next one first
 
     def select(self, timeout: float | None = None) -> list[Ready]:
         ready = super().select(timeout)
         if self.load.is_heavy:
-            # Small batches send responses sooner, but with hundreds of sockets, selecting would take longer than
-            # reading.
-            count = OVERLOAD_SOCKETS_PER_TURN + len(ready) // 64
+            # During an overload, small batches send responses sooner. But with hundreds of ready sockets, selecting
+            # would take longer than reading, so the batch grows with their number.
+            count = OVERLOAD_SOCKETS_PER_TURN + len(ready) // _READY_PER_EXTRA_SOCKET
         else:
             count = SOCKETS_PER_TURN
         if len(ready) > count:

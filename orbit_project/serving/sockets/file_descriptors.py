@@ -7,7 +7,7 @@ listeners need in total, each listener gets a proportional share.
 import resource
 
 DESCRIPTORS_RESERVED = 256  # for databases, logs, listening sockets: never given to connections
-SHARE_MIN = 16
+SHARE_MIN = 16  # A listening socket gets at least this many connections.
 
 
 def connections_allowed(wanted: int, *, others: int = 0) -> int:

@@ -3,6 +3,10 @@
 Daphne buffers the whole body before the application runs, and waits for slow clients indefinitely. This module limits
 the size of a body as it streams in, the total time for headers and body, the time that a response may stay unread, and
 the memory used by all bodies together.
+
+A *channel* is one connection, and a request is also called an *exchange* once it is complete. Methods in camelCase
+override Twisted's, and Twisted calls them. A *spooled* body is sent from a temporary file. If the response is
+*streamed*, a thread is still appending to that file.
 """
 
 from __future__ import annotations
@@ -49,6 +53,7 @@ class OrbitRequest(http.Request):
         self._body_bytes = 0  # taken from the server's budget for uploads
         self._gone_callbacks: list[Callable[[], object]] = []
         self._response_headers: dict[str, str] = {}  # for the ids in the log
+        # The spooled body, and whether it is still being streamed.
         self._file: IO[bytes] | None = None
         self._is_file_growing = False
 
@@ -58,6 +63,7 @@ class OrbitRequest(http.Request):
         """Does nothing, because Django parses the cookies."""
 
     def gotLength(self, length: int | None) -> None:
+        """Sets the body limit for the path, and refuses a larger declared length. Called after the headers."""
         target, _ = origin_form(self.channel._path)
         path = unquote_to_bytes(target.split(b"?", 1)[0])
         self._body_bytes_max = limits.BATCH_BODY_BYTES_MAX if path == BATCH_PATH else limits.BODY_BYTES_MAX
@@ -91,7 +97,7 @@ class OrbitRequest(http.Request):
             self.respond(refusal)
         else:
             self.server.exchanges.add(self)
-            self.server.front(self)
+            self.server.front(self)  # Routes the request. `respond`, `refuse` or `fail` is called now or later.
 
     def drop_body(self) -> None:
         self.body, self.content = b"", BytesIO()
@@ -134,7 +140,7 @@ class OrbitRequest(http.Request):
                 response.file.close()
             return
         if response.close or self.server.is_draining:
-            self.channel.persistent = 0
+            self.channel.persistent = 0  # Twisted closes the connection after this response.
         # Write the head directly, because Twisted would inspect each of its sixty parts several times.
         self.code, self.startedWriting = response.status, 1
         self.channel.write(self._head_of(response))
@@ -222,15 +228,16 @@ class OrbitChannel(http.HTTPChannel):
 
     def __init__(self) -> None:
         super().__init__()
-        self.is_refused = False
-        self.is_write_paused = False
-        self.is_processing = False
+        self.is_refused = False  # The connection is closing, and further input is discarded.
+        self.is_write_paused = False  # The client is not reading, so the transport's buffer is full.
+        self.is_processing = False  # A complete request awaits the end of its response.
+        # `waiting_since` is when the connection last became idle, and `_request_at` is when its request began.
         self.waiting_since = self._request_at = time.monotonic()
-        self._head_begun = False
+        self._head_begun = False  # Some bytes of the current request have arrived.
         self._seconds_allowed = server_limits.HEAD_SECONDS  # the limit that a 408 response reports
         self._deadline: float | None = self._request_at + server_limits.HEAD_SECONDS
         self._paused_at = 0.0
-        self._lingered_bytes = 0
+        self._lingered_bytes = 0  # discarded since the refusal
 
     # -- Connection lifecycle
 

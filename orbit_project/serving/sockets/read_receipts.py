@@ -11,21 +11,22 @@ from collections.abc import Callable
 
 from tasks_app import limits
 
-FIRST_PONG_SECONDS = 2.0
+FIRST_PONG_SECONDS = 2.0  # Without a first pong in this time, the peer is assumed not to answer pings.
 
 
 class ReadReceipts:
     """The sent and the read bytes of one connection. `send_ping` sends a ping with the given payload."""
 
     def __init__(self, send_ping: Callable[[bytes], None]) -> None:
-        self.sent_bytes = 0
+        self.sent_bytes = 0  # The connection adds each write to this.
         self._send_ping = send_ping
-        self._pinged_bytes = 0
-        self._read_bytes = 0
+        self._pinged_bytes = 0  # `sent_bytes` at the latest ping
+        self._read_bytes = 0  # `sent_bytes` at the latest ping that the peer has answered
         self._has_pong = False
         self._is_counting = True  # False for a peer that is gone, or that does not answer pings.
         self._changed = asyncio.Event()
-        self._waiting_since: float | None = None  # Reset whenever the peer has read something.
+        # When `wait_for_reader` began to wait. It returns to None whenever the peer has read something.
+        self._waiting_since: float | None = None
 
     def is_stalled(self, now: float) -> bool:
         """Whether bulk data has waited for too long without the peer reading anything."""
@@ -34,6 +35,7 @@ class ReadReceipts:
     async def wait_for_reader(self) -> None:
         """Waits until less than `UNREAD_BYTES_MAX` are on their way to the peer. Call it before sending bulk data."""
         while self._is_counting:
+            # Pinging after half the limit lets the pong arrive before the sender has to wait.
             is_first_ping = self._pinged_bytes == 0
             if is_first_ping or self.sent_bytes - self._pinged_bytes >= limits.UNREAD_BYTES_MAX // 2:
                 self.ping()

@@ -8,6 +8,9 @@
 - `send` waits while the client does not read, and a connection with 4 MiB or 5 s of unsent data is aborted.
 - The scope's `wait_for_reader` lets an application hold back bulk data (see `read_receipts.py`).
 - Reading stops while the application has not taken the frames that arrived: 64 of them, or 2 MiB.
+
+The *application* is the ASGI application that serves a connection. Methods in camelCase override those of Daphne and
+Autobahn, or are called by Twisted's transport.
 """
 
 from __future__ import annotations
@@ -32,6 +35,8 @@ CLOSE_NO_CODE, CLOSE_NOT_TEXT, CLOSE_INTERNAL, CLOSE_SILENT = 1005, 1007, 1011, 
 INBOX_FRAMES_MAX = limits.INBOUND_FRAMES_IN_FLIGHT_MAX
 INBOX_BYTES_MAX = 2 * limits.FRAME_BYTES_MAX  # 64 of the longest frames would be 64 MiB for each connection
 CLOSE_HANDSHAKE_SECONDS = 2
+_CLOSE_NORMAL = 1000
+_CLOSE_REASON_BYTES_MAX = 123  # A close frame has at most 125 bytes, two of which are the code.
 
 
 class Inbox(asyncio.Queue[dict[str, Any]]):
@@ -63,7 +68,11 @@ def _length_of(message: dict[str, Any]) -> int:
 
 
 class OrbitWebSocket(WebSocketProtocol):
-    """One WebSocket connection, from the handshake on."""
+    """One WebSocket connection, from the handshake on. `OrbitServer.upgrade` sets its `server` and `caller`.
+
+    Two things show that a peer does not read. Data is *unsent* while the transport's buffer is full. Data is *unread*
+    until a pong confirms it, which `receipts` tracks.
+    """
 
     server: OrbitServer
     application_queue: Inbox | None = None  # from the end of a valid handshake on
@@ -72,8 +81,8 @@ class OrbitWebSocket(WebSocketProtocol):
         super().__init__()
         self.last_activity_at = self.last_ping_at = time.monotonic()
         self.is_reading_paused = False
-        self._unsent_since: float | None = None
-        self._unsent_bytes = 0
+        self._unsent_since: float | None = None  # when the transport's buffer became full
+        self._unsent_bytes = 0  # written since then
         self._writable = asyncio.Event()
         self._writable.set()
         self.is_disconnected = False
@@ -105,7 +114,7 @@ class OrbitWebSocket(WebSocketProtocol):
     def onOpen(self) -> None:
         super().onOpen()
         self.last_activity_at = self.last_ping_at = time.monotonic()
-        self.transport.registerProducer(self, True)
+        self.transport.registerProducer(self, True)  # True means that the transport may pause and resume it.
 
     def connectionLost(self, reason: Any = None) -> None:
         self.is_disconnected = True
@@ -123,6 +132,7 @@ class OrbitWebSocket(WebSocketProtocol):
         """Ping, and disconnect a peer that is silent or does not read. Replaces Daphne's wall-clock checks."""
         if self.state != self.STATE_OPEN:
             return
+        # While this side does not read, it sees no pongs or frames, so it cannot call the peer stalled or silent.
         is_blocked = self._unsent_since is not None and now - self._unsent_since > limits.UNSENT_SECONDS_MAX
         if is_blocked or (self.receipts.is_stalled(now) and not self.is_reading_paused):
             self._abort("the peer has not read its data for too long")
@@ -227,7 +237,8 @@ class OrbitWebSocket(WebSocketProtocol):
             self._refuse_handshake(refusals.of_handshake(code, reason))
             self.server.protocol_disconnected(self)
         else:
-            self.sendCloseFrame(code=code or 1000, reasonUtf8=(reason or "").encode()[:123] or None)
+            reason_bytes = (reason or "").encode()[:_CLOSE_REASON_BYTES_MAX]
+            self.sendCloseFrame(code=code or _CLOSE_NORMAL, reasonUtf8=reason_bytes or None)
 
     def handle_exception(self, exception: BaseException) -> None:
         if self.state == self.STATE_CONNECTING:
@@ -242,7 +253,7 @@ class OrbitWebSocketFactory(WebSocketFactory):
     def __init__(self, server: OrbitServer) -> None:
         super().__init__(server, server="")
         self.setProtocolOptions(
-            versions=[13],
+            versions=[13],  # only RFC 6455, and none of its drafts
             webStatus=False,
             utf8validateIncoming=False,  # decoded once, in onMessage
             failByDrop=False,  # a close code instead of a bare reset

@@ -1,4 +1,8 @@
-"""Serves the WebSocket of one subscriber."""
+"""Serves the WebSocket of one subscriber: a client to which the server pushes a namespace's event feed.
+
+Its `Subscription` has what it asked for and how far it has read. It may also ask for the *depths* (backlogs) of some
+queues. `Subscribers` schedules the reads and the waits of all subscribers.
+"""
 
 import asyncio
 import math
@@ -59,6 +63,7 @@ class EventConsumer(AsyncWebsocketConsumer):
         await self.close(code.value, reason)
 
     async def _subscribe(self) -> Subscription:
+        """Checks the handshake, and creates the `Subscription` in a thread, because that authenticates the token."""
         if handshakes.has_foreign_origin(self.scope):
             reason = "WebSocket connections from this origin are not allowed: omit the Origin header"
             raise errors.PermissionDenied(reason)
@@ -73,6 +78,7 @@ class EventConsumer(AsyncWebsocketConsumer):
 
         A page is read only after the previous one was sent, so a slow subscriber ties up no thread and no backlog.
         """
+        # These are the monotonic times at which each is due next. 0 means at once, and infinity means never.
         heartbeat_at = 0.0
         depths_at = 0.0 if subscription.queue_ids else math.inf
         while not self._subscribers.is_draining:
@@ -89,7 +95,7 @@ class EventConsumer(AsyncWebsocketConsumer):
             if now >= heartbeat_at:
                 heartbeat_at = _next_tick(now, HEARTBEAT_SECONDS)
                 await self.send(subscription.heartbeat())
-            if not subscription.is_behind:
+            if not subscription.is_behind:  # The last page was not full, so it has reached the feed's end.
                 await self._subscribers.wait(subscription, until=min(heartbeat_at, depths_at))
 
 

@@ -2,6 +2,9 @@
 
 A subscriber's *place* is its position in the feed, with the time `since` before which it skips entries. It is *behind*
 until it has read a page that was not full.
+
+The feed has two kinds of *entries*, which are unrelated to an outbox's: the events of tasks, and the statuses of
+operation intents. A `since` of 0 skips none.
 """
 
 from collections.abc import Hashable, Sequence
@@ -14,7 +17,7 @@ from tasks_app.domain.tenants.credentials import authenticate_again
 from tasks_app.errors import PermissionDenied, Unauthenticated
 from tasks_app.limits import PAGE_LIMIT_MAX
 
-Outcomes = dict[Subscription, list[str] | Exception]
+Outcomes = dict[Subscription, list[str] | Exception]  # each subscriber's messages, or the error that ends it
 
 
 def read(group: Sequence[Subscription]) -> Outcomes:
@@ -22,6 +25,7 @@ def read(group: Sequence[Subscription]) -> Outcomes:
 
     It checks the credentials again, as each request for the feed would.
     """
+    # A credential that is no longer valid is missing from the result, and `authorize` raises for None.
     principals = authenticate_again({subscription.principal.credential_id for subscription in group})
     outcomes: Outcomes = {}
     for subscription in group:
@@ -33,7 +37,7 @@ def read(group: Sequence[Subscription]) -> Outcomes:
     if allowed:
         page = _page_for(allowed)
         for subscription in allowed:
-            outcomes[subscription] = subscription.advance(page)
+            outcomes[subscription] = subscription.advance(page)  # Moves its place, and returns its messages.
     return outcomes
 
 
@@ -51,11 +55,11 @@ def group_key(subscription: Subscription) -> Hashable:
 
 def _page_for(group: Sequence[Subscription]) -> Page:
     """Reads from the earliest place in the group, in all queues that any of its members may see."""
-    first = group[0]
+    first = group[0]  # All members have the same namespace, and want the same kinds of entries.
     after = min(subscription.place.position for subscription in group)
     since = min(subscription.place.since for subscription in group)
     scopes = [subscription.principal.queue_scope for subscription in group]
-    sees_all_queues = None in scopes
+    sees_all_queues = None in scopes  # A scope is a set of queues, or None for all.
     scope = None if sees_all_queues else frozenset[str]().union(*filter(None, scopes))
     reader = replace(first.principal, queue_scope=scope)
     if first.with_operations:
@@ -65,4 +69,4 @@ def _page_for(group: Sequence[Subscription]) -> Page:
         return Page(reader, entries, end)
     if first.with_events:
         return Page(reader, *event_feed.read_feed(reader, after=after, limit=PAGE_LIMIT_MAX, since=since))
-    return Page(reader, (), after)
+    return Page(reader, entries=(), end=after)  # The group wants neither kind of entry.

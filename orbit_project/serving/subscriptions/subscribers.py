@@ -1,4 +1,8 @@
-"""Limits a node's subscribers, schedules their reads and wakes them. Use it only from the event loop."""
+"""Limits a node's subscribers, schedules their reads and wakes them. Use it only from the event loop.
+
+A *subscriber* is a WebSocket client that receives a namespace's feed: the events of tasks, the statuses of operation
+intents, or both. Subscribers who can share one read of the feed form a *group*. A *drain* is the graceful shutdown.
+"""
 
 import asyncio
 import math
@@ -32,6 +36,7 @@ class Subscribers:
     """A part of the node. Subscribers wait as long polls do, so nothing is polled while there are none."""
 
     name = "subscribers"
+    # A drain asks each part of the server for these two. It does not wait for subscribers.
     is_drained = True
     attempts_running = 0
 
@@ -42,7 +47,8 @@ class Subscribers:
         self._throttle = throttle
         self._waits = LongPolls(pool, _changed, relay.pace)
         self._counts: Counter[str] = Counter()  # by application
-        self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        # By application, the lock that lets only one of its groups read at a time.
+        self._read_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         # For each group key, the read that has not begun yet: its subscribers so far, and its task.
         self._next_reads: dict[Hashable, tuple[list[Subscription], asyncio.Task[shared_reads.Outcomes]]] = {}
 
@@ -62,6 +68,7 @@ class Subscribers:
         application_id, limit = subscription.principal.application_id, server_limits.SUBSCRIBERS_MAX
         if self.is_draining:
             raise Unavailable(DRAINING)
+        # `may_take` limits one application to three times the places that stay free.
         if not may_take(self._counts[application_id], limit - self._counts.total()):
             await asyncio.sleep(REFUSAL_SECONDS)  # Otherwise a rejected client would reconnect immediately.
             raise Unavailable(f"the application has its share of this node's {limit} subscribers; try another node")
@@ -87,7 +94,8 @@ class Subscribers:
 
     async def _read_group(self, key: Hashable, application_id: str) -> shared_reads.Outcomes:
         """Runs a read in a thread. An application's groups take turns, which leaves threads for its requests."""
-        async with self._turns.setdefault(application_id, asyncio.Lock()):
+        async with self._read_locks.setdefault(application_id, asyncio.Lock()):
+            # The throttle sets the event at once, or later if the application is overloading the server.
             admitted = asyncio.Event()
             self._throttle.admit(application_id, Kind.LONG_POLL, admitted.set, is_tenant=True)
             await admitted.wait()
@@ -112,7 +120,7 @@ class Subscribers:
 
 def _changed(waits: Sequence[Wait]) -> set[Key]:
     """Returns the keys of the waits that have new task events, or new statuses of operations if they want those."""
-    found = changed(waits)
+    found = changed(waits)  # the keys with new task events; it ignores the kind `_NO_EVENTS`
     for_operations: dict[Key, list[Wait]] = defaultdict(list)
     for wait in waits:
         if wait.document["operations"] and wait.key not in found:
@@ -120,6 +128,8 @@ def _changed(waits: Sequence[Wait]) -> set[Key]:
     for (kind, namespace_id), key_waits in for_operations.items():
         seen = min(wait.seen for wait in key_waits)
         since = min(wait.document["since"] for wait in key_waits)
+        # A new status has no position in the feed until a read assigns one. Once it has, `changed` detects it, except
+        # for the kind `_NO_EVENTS`.
         if status_feed.has_unsequenced(namespace_id, since) or (
             kind == _NO_EVENTS and status_feed.has_changes_after(namespace_id, seen)
         ):

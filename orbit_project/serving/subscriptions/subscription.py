@@ -1,4 +1,10 @@
-"""Parses a subscriber's request, and selects its messages from the pages of the feed."""
+"""Parses a subscriber's request, and selects its messages from the pages of the feed.
+
+A *subscriber* is a WebSocket client that receives a namespace's feed. The feed's *entries* are the events of tasks
+(`Event`) and the statuses of operation intents (`Notification`). A subscriber's *place* is its position in the feed,
+with the time `since` before which it skips entries. A *cursor* is a place as the client sees it. A queue's *depth* is
+its backlog.
+"""
 
 import time
 from collections.abc import Sequence
@@ -22,7 +28,8 @@ from tasks_app.limits import PAGE_LIMIT_MAX
 from tasks_app.models import Event
 from tasks_app.states import Action
 
-_REPEATABLE: Final = {"after": False, "events": False, "operations": False, "depth": True}  # by query parameter
+# The allowed query parameters, and whether each may be repeated.
+_REPEATABLE: Final = {"after": False, "events": False, "operations": False, "depth": True}
 
 
 class Page:
@@ -35,6 +42,7 @@ class Page:
         self._messages: dict[Place, str] = {}
 
     def message(self, entry: Event | Notification, since: int) -> str:
+        """Returns the entry's message. Its cursor includes `since`, so subscribers share it only if theirs is equal."""
         assert entry.position is not None
         place = Place(entry.position, since)
         if place not in self._messages:
@@ -49,7 +57,7 @@ class Subscription:
         """Authenticates and parses the request. Raises Unauthenticated, PermissionDenied or InvalidArgument."""
         self.principal = authenticate(token)
         query = parse_query(query_string, _REPEATABLE)
-        self.with_events = query.flag("events") is not False
+        self.with_events = query.flag("events") is not False  # An omitted flag is None.
         self.with_operations = bool(query.flag("operations"))
         self.queue_ids = query.identities("depth", count_max=DEPTH_QUEUES_MAX)
         self._require_permissions()
@@ -63,11 +71,15 @@ class Subscription:
         else:
             self.place = feed_place(self.principal, query.text("after"))
         self.is_behind = True  # The feed may have more entries already, so it reads again without waiting.
+        # Whether the next `advance` also reports depths. The WebSocket's consumer sets this before each read.
         self.are_depths_due = bool(self.queue_ids)
-        self._sent_depths: dict[str, str] = {}
+        self._sent_depths: dict[str, str] = {}  # the latest message, by queue ID
 
     def authorize(self, principal: Principal | None) -> None:
-        """Takes over the current state of the credential. Raises Unauthenticated or PermissionDenied."""
+        """Replaces the principal with a freshly read one, which is None if the credential is no longer valid.
+
+        Raises Unauthenticated or PermissionDenied.
+        """
         if principal is None:
             raise Unauthenticated()
         self.principal = principal
@@ -116,7 +128,10 @@ def _entry_message(entry: Event | Notification, cursor: str) -> str:
 
 @lru_cache(maxsize=1024)
 def _depth_message(queue_id: str, period: float) -> str:
-    """Counts a queue's backlog once in each `period`, for all of its subscribers."""
+    """Returns the message with a queue's backlog.
+
+    `period` is only part of the cache key, so that all subscribers share one count in each period.
+    """
     backlog, oldest_waiting_ms = statistics.depth(queue_id)
     return _message(
         MessageType.QUEUE_DEPTH,

@@ -73,12 +73,14 @@ class App:
             raise ConfigError(f"App takes a Config, such as App(Config(default_queue=…)), not {config!r}")
         self.config = config or Config()
         self.config.check()
+        # The keys have the form "name@version".
         self.tasks: dict[str, AppTask[Any, Any]] = {}
         self._client = client
-        self._has_given_client = client is not None
+        self._has_given_client = client is not None  # whether `_client` came from the caller
         self._uses_project = False  # whether `_client` has the credentials of a Django project
+        # The module that creates the App is part of the name under which the App owns its schedules.
         self._module_name = sys._getframe(1).f_globals.get("__name__", "")
-        self._locks: dict[int, threading.Lock] = {}
+        self._locks: dict[int, threading.Lock] = {}  # by process ID
 
     @property
     def _lock(self) -> threading.Lock:
@@ -88,6 +90,7 @@ class App:
     @property
     def credentials(self) -> Credentials:
         """The credentials from the configuration or, by default, the environment. Raises ConfigError."""
+        # `in_memory.orbit` is the client of the test helper `orbit_in_memory`, and otherwise None.
         return (in_memory.orbit or self._own_client()).credentials
 
     @property
@@ -100,6 +103,10 @@ class App:
         return self._own_client()
 
     def _own_client(self) -> OrbitClient:
+        """Return the client that was passed in, or build one on first use.
+
+        Without credentials in the code or the environment, `Credentials.from_env` uses those of a Django project.
+        """
         with self._lock:
             if self._client is None:
                 self._uses_project = not self._has_own_credentials
@@ -220,8 +227,9 @@ class App:
             handle, name, version = sending.find(self, result_id)
             versions = {task.version: task for task in self.tasks.values() if name in task.names}
             if version in versions:
+                # This makes `get` convert the result to the types in the task's return annotation.
                 handle._restore = versions[version]._restored_result
-            if versions or name == FLOW_HANDLER:
+            if versions or name == FLOW_HANDLER:  # A flow (chain, group or chord) is a task with this name.
                 return handle
         raise NotFound(code="NOT_FOUND", status=404, message=f"this app has no task with the id {result_id!r}")
 
@@ -230,9 +238,10 @@ class App:
         return await sending.in_thread(self, lambda: self.get_result(result_id))
 
     def _submit(self, key: str | None, task: SubmitTask) -> TaskHandle[Any]:
+        """Submit directly, without the outbox, and retry while the outcome is unknown. `key` is the idempotency key."""
         key = new_direct_key() if key is None else key
         client, seconds = self.client, self.config.submit_seconds
-        look_up_queue(client, task.queue, seconds=seconds)
+        look_up_queue(client, task.queue, seconds=seconds)  # Caches the queue's ID, which the submission needs.
         return TaskHandle(self, client.submit_task_until_known(key, task, deadline=seconds))
 
     @property
@@ -248,9 +257,11 @@ class App:
         return [self._ensure_queue(name) for name in self.queue_names]
 
     def _ensure_queue(self, name: str) -> Queue:
+        """Create the queue. If it exists and is in the configuration, apply the configured settings to it."""
         client, wanted = self.client, self.config.queues.get(name, QueueConfig())
         weight, priority = wanted.weight, wanted.default_priority
         try:
+            # The default weight is not sent, because an AGED namespace has no weights.
             return client.create_queue(name, weight=None if weight == 1 else weight, default_priority=priority)
         except AlreadyExists as exists:
             queue = client.get_queue(str(exists.detail("queue_id")))
@@ -289,6 +300,7 @@ class App:
             late_results=self.config.late_results,
         )
         self.register(worker.handlers)
+        # In the background, the worker declares the App's schedules to Orbit, and submits its `on_settled` tasks.
         source = app_source(self, self._module_name)
         schedules = ScheduleSync(self.credentials, source, lambda: app_schedules(self), declared_tasks(self))
         worker.background += [schedules.run, SettledAppTasks(self).run]

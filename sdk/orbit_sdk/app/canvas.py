@@ -4,6 +4,7 @@
     chord(group(price.s(line) for line in lines), total.s()).delay()
 
 A flow is submitted as one task (`orbit.flow`) that any worker of the queue can run. Its parts run as child tasks.
+A *part* is a `Signature` or a nested `Flow`, and the method `part` returns its JSON.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from orbit_sdk.worker.reporting.masking.scopes import masking_errors
 if TYPE_CHECKING:
     from orbit_sdk.app.tasks import AppTask
 
-PriorityOf = Callable[["AppTask[Any, Any]"], int | None]
+PriorityOf = Callable[["AppTask[Any, Any]"], int | None]  # returns the priority of a part with this task
 
 
 def _default_priority(task: AppTask[Any, Any]) -> int | None:
@@ -54,6 +55,7 @@ class Signature:
     def part(self, priority_of: PriorityOf = _default_priority, *, inherits_key: bool = False) -> dict[str, Any]:
         """Return this call as JSON, for the payload of its flow. With `inherits_key`, it names no fairness key."""
         task = self.task
+        # This submission is never sent. It only turns the options, some of which are functions, into values.
         submission = self._options(inherits_key).apply(
             SubmitTask(task.queue, task.name, None), self.args, self.kwargs, task._parameters
         )
@@ -62,9 +64,10 @@ class Signature:
             "handler_version": task.version,
             # Finding the id of a queue may take a request, so with the outbox the flow's worker does it.
             "queue": task.queue if task.app.config.outbox else task.app.credentials.queue_id(task.queue),
+            # `stored` converts a value that JSON cannot express, and `marked` makes Decimals arrive as Decimals.
             "args": marked([stored(value, "args") for value in self.args]),
             "kwargs": marked({name: stored(value, name) for name, value in self.kwargs.items()}),
-            "immutable": self.immutable or None,
+            "immutable": self.immutable or None,  # Members that are None are left out.
             "priority": priority_of(task),
             "retry": None if task.retry is None else task.retry.as_json(),
             "attempt_timeout_ms": submission.attempt_timeout_ms,
@@ -84,7 +87,7 @@ class Signature:
 
     def _check_arguments(self, *, follows: bool, inherits_key: bool) -> None:
         """Raises TypeError unless the task takes its arguments, after the previous result if it `follows` a part."""
-        previous_result = [None] if follows and not self.immutable else []
+        previous_result = [None] if follows and not self.immutable else []  # None stands in for its value.
         if previous_result and callable(self.task.options.resource_key):
             raise ConfigError(
                 f"{self.task.name}: a resource_key function needs all arguments when the flow is submitted, "
@@ -109,9 +112,9 @@ class Signature:
 class Flow:
     """A workflow created by `chain`, `group` or `chord`."""
 
-    kind: str
+    kind: str  # "chain", "group" or "chord"
     parts: Sequence[Signature | Flow]
-    then: Signature | Flow | None = None
+    then: Signature | Flow | None = None  # in a chord, what receives the results of `parts`
 
     def part(self, priority_of: PriorityOf = _default_priority, *, inherits_key: bool = False) -> dict[str, Any]:
         """The flow as JSON. With `inherits_key`, its parts name no fairness key, and so get that of the flow's task."""
@@ -130,7 +133,8 @@ class Flow:
     def _check_length(self, *, has_deadline: bool) -> None:
         """Raises InvalidRequest for a flow that would exceed a limit after some of its parts have run."""
         what, parts_max = self.kind, GROUP_PARTS_MAX
-        if self.kind == "chain":  # Each part takes a step, and its deadline another.
+        # A chain records one step for each part, and with a deadline two. A task can have `STEPS_MAX` steps.
+        if self.kind == "chain":
             what, parts_max = ("chain with expires_in", STEPS_MAX // 2) if has_deadline else ("chain", STEPS_MAX)
         if len(self.parts) > parts_max:
             raise FlowTooLarge("flow", f"a {what} can have at most {parts_max} parts, not {len(self.parts)}")
@@ -139,6 +143,7 @@ class Flow:
                 member._check_length(has_deadline=has_deadline)
 
     def _restored_result(self, result: Any) -> Any:
+        """Convert the flow's result to the types in the return annotations of the tasks that produced it."""
         if self.kind == "group":
             return [member._restored_result(item) for member, item in zip(self.parts, result, strict=True)]
         last = self.then or next(reversed(self.parts), None)
@@ -184,25 +189,27 @@ class Flow:
         priority_of = _default_priority if priority is None else lambda task: priority
         self._check_submissions(priority_of)
         self._look_up_queues()
-        whole = self.part(priority_of, inherits_key=inherits_key)
+        flow_json = self.part(priority_of, inherits_key=inherits_key)
         task = SubmitTask(
             first.queue,
             FLOW_HANDLER,
-            _payload(whole),
+            _payload(flow_json),
             FLOW_VERSION,
             priority=self._own_priority(priority_of),
             retry=RetryPolicy.safe(),
-            fairness_key=_common_fairness_key(whole),
+            fairness_key=_common_fairness_key(flow_json),
             sensitive=any(part_task.options.sensitive for part_task in self.tasks),
         )
         options = {"expires_in": expires_in, "fairness_key": fairness_key, "debounce": debounce}
         task = TaskOptions.of_call(options).apply(with_start_time(task, delay, run_after), (), {})
 
         def legacy_form() -> SubmitTask:
+            """Build what earlier releases sent for this flow. `send` tries it if the key has other content."""
             flow = unmarked(self.part(lambda part_task: part_task.priority, inherits_key=inherits_key))
             return replace(task, payload=shortened({"flow": flow}), priority=priority)
 
-        with masking_errors(whole, when=task.sensitive):
+        # If the flow is sensitive, its arguments are masked in the reports about an exception from this block.
+        with masking_errors(flow_json, when=task.sensitive):
             handle = send(first.app, key, task, legacy_form=legacy_form)
         handle._restore = self._restored_result
         return handle
@@ -244,6 +251,7 @@ class Flow:
 
 
 def _payload(flow: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the payload of the flow's task, in a shorter encoding if necessary. Raises FlowTooLarge."""
     payload = shortened({"flow": flow})
     if is_larger(payload, PAYLOAD_BYTES_MAX):
         rule = f"the arguments of all parts of a flow must be at most {PAYLOAD_BYTES_MAX} bytes together"
@@ -261,6 +269,7 @@ def _common_fairness_key(flow: Mapping[str, Any]) -> str | None:
 
 
 def _fairness_keys(part: Mapping[str, Any]) -> Iterator[str | None]:
+    """Yield the fairness key of each signature in a part's JSON. Only a signature has a `handler`."""
     if "handler" in part:
         yield part.get("fairness_key")
         return

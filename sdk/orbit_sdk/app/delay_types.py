@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Concatenate, Generic, Never, ParamSpec, TypeVar, overload
 
+# `A` to `D` are the types of the first positional arguments, and `P` has the remaining parameters. `F_co` is the task's
+# function, and `H_co` is its handle, or for `adelay` a coroutine that returns the handle.
 P = ParamSpec("P")
 A = TypeVar("A")
 B = TypeVar("B")

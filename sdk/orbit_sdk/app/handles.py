@@ -61,7 +61,10 @@ class TaskOutcomeUnknown(TaskNotSucceeded):
 
 
 class TaskHandle(Controls, Generic[R]):
-    """A reference to a submitted task, similar to Celery's `AsyncResult`."""
+    """A reference to a submitted task, similar to Celery's `AsyncResult`.
+
+    It inherits the methods that act on the task, such as `cancel`, from `Controls`.
+    """
 
     _restore: Callable[[Any], Any] | None = None  # gives the result the types that the task's annotation names
 
@@ -121,7 +124,9 @@ class TaskHandle(Controls, Generic[R]):
         """
         task = self._reader().wait(self.task_id, timeout)
         if task.state is TaskState.SUCCEEDED:
+            # A large flow (chain, group or chord) stores a short result, which is completed from its child tasks.
             result = full_result(task.result, lambda: self._client) if task.handler == FLOW_HANDLER else task.result
+            # Without `_restore`, `unwrapped` only removes the type marks, and leaves plain JSON.
             return cast(R, (self._restore or unwrapped)(result))
         if task.state is TaskState.CANCELED and task.superseded_by is not None:
             raise TaskSuperseded(task)
@@ -135,6 +140,7 @@ class TaskHandle(Controls, Generic[R]):
 
     async def aget(self, timeout: float | None = None) -> R:  # noqa: ASYNC109 (as in `get`)
         """The async form of `get`. It polls at least once a second, and occupies no thread between polls."""
+        # `get(0)` raises WaitTimeout while the task is unfinished, and `poll_task` then calls it again.
         return await poll_task(self.id, lambda: self._in_thread(lambda: self.get(0)), timeout)
 
     @property
@@ -145,6 +151,7 @@ class TaskHandle(Controls, Generic[R]):
         return TaskReader(self._client)
 
     def _control(self) -> Control:
+        """Return the object through which the methods of `Controls` reach the task."""
         return DirectControl(self._client, self.task_id)
 
 

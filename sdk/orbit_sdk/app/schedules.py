@@ -1,4 +1,8 @@
-"""Collects and changes the schedules of an App's tasks."""
+"""Collects and changes the schedules of an App's tasks.
+
+A *plan* is the server's record of one schedule. A task has one plan for a cron expression or an interval in its
+`schedule` option, and one for each named `Schedule`. A plan's *aliases* are the names that it may have had before.
+"""
 
 from __future__ import annotations
 
@@ -24,11 +28,12 @@ if TYPE_CHECKING:
 def app_schedules(app: App, timezone: str = "UTC") -> list[TaskPlan]:
     """The schedules of the app's tasks. `timezone` applies to tasks that do not set one."""
     scheduled = [task for task in app.tasks.values() if task.options.schedule]
-    versions = Counter(task.name for task in scheduled)
+    version_counts = Counter(task.name for task in scheduled)
     plans = []
     for task in scheduled:
-        # Without the version in its name, a plan and its pause survive a new version of the task.
-        name = task.name if versions[task.name] == 1 else f"{task.name}@{task.version}"
+        # The name has the version only if several versions are scheduled. Without it, a plan and its pause survive a
+        # new version of the task.
+        name = task.name if version_counts[task.name] == 1 else f"{task.name}@{task.version}"
         when, aliases = task.options.schedule, _plan_names(task)
         with task_name_in_errors(task.name):
             if isinstance(when, str | timedelta):
@@ -38,11 +43,13 @@ def app_schedules(app: App, timezone: str = "UTC") -> list[TaskPlan]:
 
 
 def declared_tasks(app: App) -> list[DeclaredTask]:
+    """Return each task's name, queue and aliases. Orbit updates the plans from `set_schedule` to match them."""
     return [DeclaredTask(task.name, task.queue, task.options.aliases or ()) for task in app.tasks.values()]
 
 
 def change_schedule(task: AppTask[Any, Any], name: str, schedule: Schedule | None) -> None:
     """Set the task's schedule `name`, or delete it for None."""
+    # Django is optional, so its settings are not imported.
     timezone = sys.modules["django.conf"].settings.TIME_ZONE if is_in_a_django_project() else None
     with task_name_in_errors(task.name):
         plan = None if schedule is None else plan_of(task, schedule, task.names, timezone or "UTC")
@@ -53,6 +60,7 @@ def change_schedule(task: AppTask[Any, Any], name: str, schedule: Schedule | Non
 
 
 def plan_of(task: AppTask[Any, Any], schedule: Schedule, task_names: Sequence[str], timezone: str) -> TaskPlan:
+    """Build the plan of a named schedule. `task_names` has the current name first, and `timezone` is the default."""
     return named_plan(schedule, task.request(schedule.args, schedule.kwargs), task.options, task_names, timezone)
 
 
@@ -66,7 +74,11 @@ def _plan_names(task: AppTask[Any, Any]) -> tuple[str, ...]:
 
 
 def app_source(app: App, module_name: str) -> str:
-    """The name under which an App that was created in this module owns its plans, such as `reports:app:default`."""
+    """The name under which an App that was created in this module owns its plans, such as `reports:app:default`.
+
+    It consists of the module, the variable that holds the App, and the default queue. A name that is too long loses its
+    beginning.
+    """
     if app.config.schedule_source is not None:
         return app.config.schedule_source
     members = getattr(sys.modules.get(module_name), "__dict__", {})

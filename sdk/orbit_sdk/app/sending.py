@@ -1,4 +1,8 @@
-"""Sends a task or a flow of an App, and finds it again: directly, or through the outbox of a Django project."""
+"""Sends a task or a flow of an App, and finds it again: directly, or through the outbox of a Django project.
+
+A *flow* is a chain, group or chord. A `key` is an idempotency key. A `Definition` has a task's former names and the
+options that the call set itself, so that a repeated call is recognized after a deploy has changed the other options.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 Submission = tuple[str | None, SubmitTask]  # with its idempotency key, if the caller chose one
-LegacyForm = Callable[[SubmitTask], SubmitTask]
+LegacyForm = Callable[[SubmitTask], SubmitTask]  # converts a submission to what earlier releases sent for the call
 
 
 class OutboxWriter(Protocol):
@@ -111,7 +115,8 @@ def send_many(
 ) -> list[TaskHandle[Any]]:
     """Like `send` for each submission, with few statements or requests."""
     if app.config.outbox:
-        for _, task in submissions[:1]:  # The others differ only in their arguments and keys, which are checked.
+        # Checking the first is enough. The others differ only in their arguments and keys, which are checked already.
+        for _, task in submissions[:1]:
             check_before_sending(app, task)
         return _registered_outbox().writer.write_many(app, submissions, legacy_form, definition)
 
@@ -121,6 +126,7 @@ def send_many(
         ).accepted
 
     items = [BatchItem(key or new_direct_key(), task) for key, task in submissions]
+    # This sends batches, and calls `submit_one` for each item that its batch did not accept.
     receipts = submit_many(app.client, items, submit_one, seconds=app.config.submit_seconds)
     return [TaskHandle(app, accepted) for accepted in receipts]
 
@@ -142,7 +148,8 @@ def policy_of_app(app: App) -> Policy | None:
     """The policy of the namespace that receives the App's tasks, if it is known without a request."""
     if app.config.outbox:
         return _registered_outbox().find_policy()
-    if in_memory.orbit is None and app._client is None and not app._has_own_credentials:
+    is_testing_in_memory = in_memory.orbit is not None
+    if not is_testing_in_memory and app._client is None and not app._has_own_credentials:
         # `manage.py check` may run without the environment variables that name the App's real server. The Django
         # project's credentials could then give the policy of the wrong namespace.
         return None

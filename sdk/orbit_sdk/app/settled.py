@@ -5,7 +5,8 @@ its position in the feed, so a worker saves it in Orbit periodically, as the pay
 starts there. The first one starts among the last events, and saves its position at once. Reading an event again is
 harmless.
 
-A saved position is a *checkpoint*. A *follower* is the task that `on_settled` names.
+A *cursor* is a position in the feed, and a saved cursor is a *checkpoint*. A task is *settled* when its unknown outcome
+is resolved, which the event RECONCILED reports. A *follower* is the task that `on_settled` names.
 """
 
 from __future__ import annotations
@@ -44,19 +45,20 @@ if TYPE_CHECKING:
     from orbit_sdk.app.app import App
 
 _log = logging.getLogger("orbit_sdk.settled")
-WAIT_MS = 1000
-FAILURE_SECONDS = 5.0
+WAIT_MS = 1000  # how long one request waits for new events
+FAILURE_SECONDS = 5.0  # the pause after a failed read
 EVENTS_PER_CHECKPOINT = 20_000
 # Without a checkpoint, a worker starts this many events before the end. A worker before 1.10.0 saved its first
 # checkpoint only after that many, so its successor must look back as far.
 LOOK_BACK_EVENTS = 20_000
-_CHECKPOINT_DELAY_MS = 86_400_000  # so that it is never queued
+_CHECKPOINT_DELAY_MS = 86_400_000  # A day, so that a checkpoint's task is canceled long before it could start.
 
 
 class SettledAppTasks:
     """Follows the event feed for one App. Raises ConfigError if an `on_settled` names no task."""
 
     def __init__(self, app: App) -> None:
+        # Maps the name or alias, and the version, of each task with `on_settled` to its follower.
         self._followers: dict[tuple[str, str], AppTask[Any, Any]] = {
             (name, task.version): _follower_of(task)
             for task in app.tasks.values()
@@ -69,8 +71,8 @@ class SettledAppTasks:
         self._checkpoint_handler = f"orbit.settled.{followed}"
         self._cursor: str | None = None
         self._unsaved_events = 0
-        self._saves_first_position = False
-        self._postponed = Postponed()
+        self._saves_first_position = False  # whether to save a checkpoint at once if there is none
+        self._postponed = Postponed()  # the followers whose submission failed, which are retried; false if empty
 
     def run(self, stopping: threading.Event) -> None:
         """Read events until `stopping` is set. A persistent failure is logged once, and retried."""
@@ -83,7 +85,7 @@ class SettledAppTasks:
         while self._followers and not stopping.wait(pause):
             try:
                 event_count = self.run_once(self._app.client, wait_ms=WAIT_MS)
-                pause = pause_after(event_count)
+                pause = pause_after(event_count)  # Lets events gather, so that a busy feed needs fewer requests.
                 last_failure = None
             except OrbitError as error:
                 if last_failure is not type(error):
@@ -101,6 +103,7 @@ class SettledAppTasks:
         for event in page.items:
             follow = partial(self.follow, client, event, client.submit_task)
             if event.type is EventType.RECONCILED:
+                # This calls `follow` now, and keeps it for a retry if it fails.
                 self._postponed.attempt(f"on_settled task of task {event.task_id}", follow)
         self._cursor = page.next_cursor
         self._unsaved_events += len(page.items)
@@ -116,6 +119,7 @@ class SettledAppTasks:
         """If the event settles a task of the App, `submit` its `on_settled` task with a key. Raises OrbitError."""
         settled = settled_task(client, event)
         follower = None if settled is None else self._followers.get((settled.handler, settled.handler_version))
+        # It is too late if the settled task's arguments, which the follower needs, have been erased.
         if settled is None or follower is None or is_too_late(client, event, settled):
             return
         try:
@@ -125,6 +129,8 @@ class SettledAppTasks:
                 _log.exception("The on_settled task %s of task %s is skipped.", follower.name, settled.task_id)
             return
         try:
+            # After a restore from a backup, the follower may have run in the lost time. The submission then carries a
+            # token, with which Orbit runs it only if that is safe.
             with inheriting(restore_token_of(settled)):
                 submit(follower_key(event), request)
         except IdempotencyConflict:
@@ -139,13 +145,17 @@ class SettledAppTasks:
             for task in self._app.tasks.values()
             if settled.handler in task.names and task.version == settled.handler_version
         )
+        # The first step restores tuples and enum members. The second marks the arguments that were converted for JSON,
+        # so that `readable_arguments` can convert them to the follower's annotated types.
         args, kwargs = original._restored_arguments(settled.payload["args"], settled.payload["kwargs"])
         args, kwargs = wrapped_arguments(args, kwargs, settled.payload.get("typed", ()))
+        # This adds `outcome`, and `result` if the follower takes it.
         kwargs = follower_kwargs(follower.function, args, kwargs, settled, takes_context=follower._takes_context)
         args, kwargs = follower._types.readable_arguments(args, kwargs)
         return follower.request(args, kwargs, sensitive=settled.sensitive or None)
 
     def _saved_cursor(self, client: OrbitClient) -> str | None:
+        """Return the cursor in the newest checkpoint, or None if there is none."""
         newest = next(client.list_tasks(handler=self._checkpoint_handler, page_size=1), None)
         return None if newest is None else str(client.get_task(newest.task_id).payload)
 
@@ -171,6 +181,7 @@ def signature_warnings(app: App) -> Iterator[str]:
 
 
 def _follower_of(task: AppTask[Any, Any]) -> AppTask[Any, Any]:
+    """Return the task that `on_settled` names. Of several versions with that name, the last registered one wins."""
     wanted = task.options.on_settled
     if isinstance(wanted, AppTask):
         return wanted

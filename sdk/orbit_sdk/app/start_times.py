@@ -1,4 +1,8 @@
-"""Checks when an App task or a flow should start. With the outbox, the caller would not see Orbit's refusal."""
+"""Checks and sets the time at which an App task or a flow should start.
+
+The server checks it too. But a task from an outbox reaches the server later, so its caller would not see the refusal.
+`HORIZON` is the furthest ahead that a task may start.
+"""
 
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -42,4 +46,4 @@ def _checked_run_after(run_after: object) -> datetime:
 
 
 class InvalidStartTime(ConfigError, TypeError):
-    """Also a TypeError, as for any other argument of the wrong type."""
+    """`delay` is not a duration. This is also a TypeError, as for any other argument of the wrong type."""

@@ -1,6 +1,7 @@
 """Tells a type checker what `App.task` returns. At run time, every task is a plain `AppTask`.
 
-`AppTask[P, R]` has the arguments of `delay` and the result of `get`. The subclasses describe direct calls that differ.
+`AppTask[P, R]` has the arguments of `delay` and the result of `get`. A direct call of the function differs if
+the function is async or takes a context, and the subclasses describe these cases.
 """
 
 # mypy: disable-error-code="empty-body, overload-overlap, override"
@@ -13,7 +14,7 @@ from orbit_sdk.app.tasks import AppTask
 P = ParamSpec("P")
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
-C = TypeVar("C")
+C = TypeVar("C")  # the type of the parameter that receives the context
 C_contra = TypeVar("C_contra", contravariant=True)
 
 

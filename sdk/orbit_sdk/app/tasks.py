@@ -1,4 +1,9 @@
-"""Wraps a function as a task that can be called, submitted and run by a worker."""
+"""Wraps a function as a task that can be called, submitted and run by a worker.
+
+A task's payload is `{"args": […], "kwargs": {…}}`. Its optional member `typed` lists the arguments that were converted
+for JSON. `marked` makes the Decimals in a value arrive as Decimals, and `unmarked` gives the form that earlier releases
+sent. A *handler* is the wrapper around the function that a worker calls with a context and a payload.
+"""
 
 from __future__ import annotations
 
@@ -87,6 +92,8 @@ class AppTask(Schedulable, Generic[P, R]):
         if takes_context and not (parameters and parameters[0].kind <= inspect.Parameter.POSITIONAL_OR_KEYWORD):
             raise ConfigError(f"task {self.name!r}: takes_context needs a first parameter for the context")
         self._takes_context = takes_context or (bool(parameters) and parameters[0].name == "ctx")
+        # `_signature` is the declared signature without the context. `_parameters` also allows for decorators and
+        # middleware that change the arguments. `_types` converts arguments and results according to the annotations.
         self._signature = signature.replace(parameters=parameters[1:]) if self._takes_context else signature
         self._parameters = parameters_of(function, takes_context=self._takes_context)
         self._types = CallTypes(function, takes_context=self._takes_context, decimals_are_json=True)
@@ -96,6 +103,7 @@ class AppTask(Schedulable, Generic[P, R]):
             # `delay(priority=…)` would be ambiguous: it could set the task's priority or the argument.
             raise ConfigError(f"{self.name}: a parameter cannot be called priority, which is an option of delay()")
         try:
+            # `other_names` are the other valid keywords, for the error message about an unknown option.
             self.options = TaskOptions.of(
                 options, other_names=("queue", "priority", "version", "name", "takes_context")
             )
@@ -167,6 +175,7 @@ class AppTask(Schedulable, Generic[P, R]):
         Raises TypeError if the function does not accept the arguments, ConfigError if an option is wrong,
         ApiError if Orbit rejects the task, and ConnectionLost if Orbit does not respond.
         """
+        # For a sensitive task, the arguments are masked in the reports about an exception from this block.
         with masking_errors([args, kwargs], when=bool(options.get("sensitive") or self.options.sensitive)):
             given_key = options.get("key")
             if given_key is not None and not callable(given_key):
@@ -177,6 +186,8 @@ class AppTask(Schedulable, Generic[P, R]):
             key = self._options_for_call(options).key_for(args, kwargs or {}, self._parameters)
             given = {"priority": priority, "queue": queue, **options}
             overridden = [name for name, value in given.items() if value is not None]
+            # After a key conflict, `send` uses `definition` and `legacy_form` to recognize the same call from before a
+            # deploy or an upgrade. `cleared_by` returns the options that this call turns off with None.
             definition = Definition(self.options.aliases or (), [*overridden, *cleared_by(options)])
             handle = send(
                 self.app,
@@ -264,6 +275,7 @@ class AppTask(Schedulable, Generic[P, R]):
         return self._options_for_call(options).apply(submission, args, kwargs or {}, self._parameters)
 
     def _options_for_call(self, given: Mapping[str, Any]) -> TaskOptions:
+        """Return the task's options, with those that the call sets replaced, and those that it turns off removed."""
         own = TaskOptions.of_call(given, other_names=("priority", "delay", "run_after", "queue"))
         return own.over(self.options).without(cleared_by(given))
 
@@ -284,6 +296,7 @@ class AppTask(Schedulable, Generic[P, R]):
         return {name: marked(member) for name, member in self._types.payload(list(args), kwargs or {}).items()}
 
     def _check_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        """Raise TypeError unless the function accepts the arguments. Where decorators change them, those decide."""
         if not self._parameters.differ_from_signature:
             self._signature.bind(*args, **kwargs)
         elif not self.app.config.middleware:  # Middleware may make a call fit the decorators.
@@ -298,6 +311,7 @@ class AppTask(Schedulable, Generic[P, R]):
         """Add the task to `handlers`, under each of its names. Raises ConfigError."""
         if self.options.process and "<locals>" in self.function.__qualname__:
             raise ConfigError(f"task {self.name!r}: process needs a function at the top level of a module")
+        # With the option `process`, a child process calls this to find the handler again.
         load = partial(_load_handler, self.function.__module__, self.name, self.version)
         execution.register(
             handlers,
@@ -314,13 +328,17 @@ class AppTask(Schedulable, Generic[P, R]):
         return self.options.load_reconcile(self.function, takes_context=self._takes_context)
 
     def _reconciler(self) -> execution.HandlerFunction | None:
+        """Wrap the reconcile function, if any, so that it gets the same arguments and middleware as the task."""
         if (reconcile := self.load_reconcile()) is None:
             return None
         middleware = execution.load_middleware(self.app.config.middleware, "Config.middleware")
         return execution.reconciler(reconcile, partial(self._attempt, middleware=middleware), self._stored_result)
 
     def handler(self) -> Callable[[Context, Any], Any]:
-        """The function wrapped as a worker handler. Raises ConfigError."""
+        """The function wrapped as a worker handler. Raises ConfigError.
+
+        The `…_or_wait` wrappers suspend the task while its database is down, instead of letting it fail.
+        """
         middleware = execution.load_middleware(self.app.config.middleware, "Config.middleware")
 
         async def run_coroutine(ctx: Context, payload: Any) -> Any:
@@ -334,7 +352,7 @@ class AppTask(Schedulable, Generic[P, R]):
         async def run_coroutine_or_wait(ctx: Context, payload: Any) -> Any:
             return await arun_or_wait(ctx, self.options, partial(run_coroutine, ctx, payload))
 
-        if database := self.options.atomic:
+        if database := self.options.atomic:  # True for the default database, or the alias of another.
             return lambda ctx, payload: run_atomic_task(
                 ctx, database, partial(run, ctx, payload), may_repeat=partial(may_repeat_atomic, ctx, self.options)
             )
@@ -355,8 +373,10 @@ class AppTask(Schedulable, Generic[P, R]):
             self._check_arguments(payload["args"], payload["kwargs"])
         except TypeError as error:
             raise Fail("INVALID_PAYLOAD", f"{self.name} does not accept these arguments: {error}") from None
+        # Convert the arguments that `typed` lists back to their annotated types.
         args, kwargs = self._types.arguments(*wrapped_arguments(payload["args"], payload["kwargs"], typed))
         args, kwargs = self._restored_arguments(args, kwargs)
+        # This stores the arguments in `ctx`, where middleware may change them, and enters the middleware.
         with execution.attempt(ctx, args, kwargs, options=self.options, middleware=middleware):
             context: list[Any] = [ctx] if self._takes_context else []
             yield partial(self.function, *context, *ctx.args, **ctx.kwargs)
@@ -367,9 +387,11 @@ class AppTask(Schedulable, Generic[P, R]):
         return annotations_of(self.function)
 
     def _stored_result(self, result: Any) -> Any:
+        """Convert the function's result to the JSON that Orbit stores."""
         return marked(self._types.stored_result(result))
 
     def _restored_result(self, result: Any) -> Any:
+        """Convert a stored result back to the type in the function's return annotation."""
         return restored(self._types.result(result), self._annotations["return"])
 
     def _restored_arguments(self, args: list[Any], kwargs: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:

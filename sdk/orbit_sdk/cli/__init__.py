@@ -1,4 +1,4 @@
-"""The command `orbit` (extra `cli`)."""
+"""The entry point of the command `orbit`, which needs the package's optional dependencies `cli`."""
 
 import io
 import sys
@@ -13,7 +13,10 @@ def main() -> None:
 
 
 def run_command(arguments: Sequence[str], project: Project | None = None) -> int:
-    """Run one command line and return its exit code, also if the extra is not installed."""
+    """Run one command line and return its exit code. Without the `cli` dependencies, say so and return 2.
+
+    `project` is given when the command runs for a Django project.
+    """
     try:
         from orbit_sdk.cli.root import run
     except ModuleNotFoundError as error:
@@ -22,5 +25,6 @@ def run_command(arguments: Sequence[str], project: Project | None = None) -> int
         print("orbit: this command requires the `cli` extra: pip install typer rich", file=sys.stderr)
         return 2
     if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(errors="backslashreplace")  # a legacy encoding lacks most characters
+        # A legacy encoding lacks most characters. Print those as escapes, instead of failing.
+        sys.stdout.reconfigure(errors="backslashreplace")
     return run(arguments, project)

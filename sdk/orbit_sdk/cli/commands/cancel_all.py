@@ -15,7 +15,8 @@ from orbit_sdk.errors import ConfigError, InvalidArgument, InvalidRequest, Orbit
 from orbit_sdk.models.cancellations import CancelResult
 from orbit_sdk.states import TaskState
 
-_REJECTED_AT_ONCE = (ConfigError, InvalidArgument, InvalidRequest)  # the first request would fail in the same way
+# A cancellation can take several requests. These errors would end the first one, so nothing has been canceled.
+_REJECTED_AT_ONCE = (ConfigError, InvalidArgument, InvalidRequest)
 
 
 def cancel_all(
@@ -52,7 +53,7 @@ def cancel_all(
         "priority": priority,
         "resource_key": resource_key,
         "fairness_key": fairness_key,
-        "tag": one_tag(tag),
+        "tag": one_tag(tag),  # Refuses a repeated --tag.
         "parent_task_id": None if parent is None else normalized_id(parent),
         "created_from": _time(created_from, "--created-from"),
         "created_to": _time(created_to, "--created-to"),
@@ -72,7 +73,8 @@ def cancel_all(
         if not confirm(f"Cancel {_tasks(counted.matched)}?", err=True):
             session.warn("nothing was canceled")
             raise Exit(ExitCode.REFUSED)
-        filters["created_to"] = counted.created_to  # tasks accepted during the prompt were not confirmed
+        # The user confirmed only the tasks that were counted, so leave out those accepted since.
+        filters["created_to"] = counted.created_to
     try:
         with session.spinner("canceling"):
             result = session.client.cancel_tasks(**filters, all_tasks=all_, children=children, tree=tree, reason=reason)

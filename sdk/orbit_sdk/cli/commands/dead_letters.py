@@ -1,4 +1,8 @@
-"""`orbit dlq …`: failed tasks that were neither replayed nor dismissed."""
+"""`orbit dlq …`: failed tasks that were neither replayed nor dismissed.
+
+`session` has the client and the output of the running command. `session.one_page` is a client whose lists end after one
+page, and `session.last_data` is the JSON of the latest response, which `--json` prints.
+"""
 
 import secrets
 from collections.abc import Sequence
@@ -16,7 +20,7 @@ from orbit_sdk.states import BatchStatus, TaskState
 
 app = Typer(help="List and replay dead letters (failed tasks).", no_args_is_help=True)
 
-REPLAY_BATCH_SIZE = 100  # tasks per request: each is a transaction of its own on the server
+REPLAY_BATCH_SIZE = 100  # tasks per request; the server replays each task in its own transaction
 
 
 @app.command("list")
@@ -54,7 +58,7 @@ def replay(
     if all_ and key is not None:
         raise BadParameter("--key requires --limit and cannot be used with --all")
     options: dict[str, Any] = {"states": state or None, "handler": handler, "tag": one_tag(tag), "priority": priority}
-    if limit is None:
+    if limit is None:  # --all
         items, data = _replay_all(queue, options)
     else:
         items = session.client.replay_tasks(_new_key() if key is None else key, queue, limit=limit, **options).items
@@ -71,21 +75,26 @@ def _new_key() -> str:
 
 
 def _replay_all(queue: str, options: dict[str, Any]) -> tuple[Sequence[BatchItemResult], Any]:
-    """Replay in batches until none is left, or until a batch makes no progress, as with a full queue."""
+    """Replay in batches until none is left, or until a batch makes no progress, as with a full queue.
+
+    Return each task's last result, and the same results with a summary as the JSON for `--json`.
+    """
     items: list[BatchItemResult] = []
-    raw: list[Any] = []
+    json_items: list[Any] = []
     hidden = session.json or not session.console.is_terminal
     with Progress(console=session.console, transient=True, disable=hidden) as progress:
         bar = progress.add_task("replaying", total=None)
         while True:
             result = session.client.replay_tasks(_new_key(), queue, limit=REPLAY_BATCH_SIZE, **options)
             # A refused task is selected again in the next batch; only its last result counts.
-            sources = {item.source_task_id for item in result.items}
-            items = [item for item in items if item.source_task_id not in sources] + list(result.items)
-            raw = [item for item in raw if item["source_task_id"] not in sources] + session.last_data["items"]
+            batch_task_ids = {item.source_task_id for item in result.items}
+            items = [item for item in items if item.source_task_id not in batch_task_ids] + list(result.items)
+            json_items = [
+                item for item in json_items if item["source_task_id"] not in batch_task_ids
+            ] + session.last_data["items"]
             accepted = len(result.with_status(BatchStatus.ACCEPTED))
             progress.update(bar, advance=accepted, description=f"replaying: {len(items)} seen")
             if len(result.items) < REPLAY_BATCH_SIZE or accepted == 0:
                 break
     summary = {status.lower(): sum(item.status is status for item in items) for status in BatchStatus}
-    return items, {"items": raw, "summary": summary}
+    return items, {"items": json_items, "summary": summary}

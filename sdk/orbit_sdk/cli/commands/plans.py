@@ -1,4 +1,9 @@
-"""`orbit plan …`: schedules."""
+"""`orbit plan …`: schedules.
+
+A *plan* is a schedule with numbered *versions* of its definition, one of which is active. Its *revision* is a token
+that detects concurrent changes. A *firing* is one occasion on which it was due. A plan's *source* is the program whose
+code declares it, if any. `session.one_page` is a client whose lists end after one page.
+"""
 
 from pathlib import Path
 from typing import Annotated, Any
@@ -17,6 +22,7 @@ app = Typer(help="Manage plans (schedules that submit tasks).", no_args_is_help=
 
 
 def _plan_id(id_or_name: str) -> str:
+    """Return the ID of the plan with this ID or name. An ID may be in upper case or end in a line break."""
     if is_id(normalized_id(id_or_name)):
         return normalized_id(id_or_name)
     for plan in session.client.list_plans(page_size=200):
@@ -54,6 +60,7 @@ def _show(plan: Plan) -> None:
 
 
 def _warn_about_steps(definition: dict[str, Any]) -> None:
+    """Warn about each misleading step (`*/N`) in the definition's cron expression."""
     for warning in step_warnings(definition["schedule"].get("cron") or ""):
         session.warn(warning)
 
@@ -106,8 +113,8 @@ def activate(
     revision: Annotated[str | None, Option(help="Expected revision (default: the current one).")] = None,
 ) -> None:
     """Activate a version."""
-    seen = revision or session.client.get_plan(plan_id).revision
-    _show(session.client.activate_plan(plan_id, version, seen))
+    expected_revision = revision or session.client.get_plan(plan_id).revision
+    _show(session.client.activate_plan(plan_id, version, expected_revision))
 
 
 @app.command()

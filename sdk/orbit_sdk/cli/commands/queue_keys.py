@@ -1,4 +1,7 @@
-"""`orbit queue keys`, `set-key`, `pause-key` and `resume-key`: the fairness keys of a queue."""
+"""`orbit queue keys`, `set-key`, `pause-key` and `resume-key`: the fairness keys of a queue.
+
+`queues.py` registers these functions as commands. `session.one_page` is a client whose lists end after one page.
+"""
 
 from typing import Annotated, Any
 
@@ -39,6 +42,7 @@ def set_key(
     ] = None,
 ) -> None:
     """Change the settings of a fairness key. Omitted ones stay unchanged."""
+    # An omitted option becomes UNSET, which keeps the setting. The value `none` becomes None, which removes it.
     given = {
         "weight": UNSET if weight is None else weight,
         "max_running": parse_count(max_running, "--max-running"),
@@ -66,6 +70,7 @@ def resume_key(queue: QueueName, key: KeyName) -> None:
 
 
 def hold_note(held: Queue | QueueKey) -> str:
+    """Return a note on the hold of a queue or key, to append to its state, or "" if it has none."""
     return "" if held.held_until is None else f" (held until {cell_text(held.held_until)})"
 
 
@@ -75,6 +80,7 @@ def _change(queue: str, key: str, **changes: Any) -> QueueKey:
 
 
 def _row(key: QueueKey, queue: Queue) -> tuple[object, ...]:
+    """Return the key's cells for `_HEADERS`. `queue` supplies the limits that the key does not set."""
     return (
         key.key,
         "yes" if key.paused else "no" + hold_note(key),

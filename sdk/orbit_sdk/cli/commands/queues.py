@@ -1,4 +1,8 @@
-"""`orbit status` and `orbit queue …`."""
+"""`orbit status` and `orbit queue …`.
+
+`session` has the client and the output of the running command. `session.one_page` is a client whose lists end after one
+page. The argument `data` is what `--json` prints instead of the text.
+"""
 
 import time
 from contextlib import suppress
@@ -62,10 +66,13 @@ def status(
 
 
 def _warn_of_halts() -> None:
-    """Warn if a sequence is halted. It has work left even if no task is unfinished, so the counts would mislead."""
+    """Warn if a sequence is halted, which means that it stopped at a task that did not succeed.
+
+    Such a sequence has work left even if no task is unfinished, so the counts would mislead.
+    """
     try:
         halt = next(iter(session.client.list_halted_sequences(page_size=1)), None)
-    except (NotFound, PermissionDenied):  # The server has no sequences yet, or the credential cannot read tasks.
+    except (NotFound, PermissionDenied):  # The server predates sequences, or the credential cannot read tasks.
         return
     if halt is not None:
         session.warn(f"the sequence {halt.sequence_key} is halted; `orbit sequence halted` lists all that are")
@@ -80,7 +87,8 @@ def _read_status(names: list[str] | None, by_priority: bool) -> Status:
 def _read_stats(queue: Queue, by_priority: bool) -> QueueStats:
     """Fetch a queue's statistics. Counting finished tasks is slow, so skip those that the output does not show.
 
-    The table shows only the FAILED ones. `--by-priority` shows none, so it asks for an unfinished state.
+    Of the finished tasks, the table shows only the FAILED ones. `--by-priority` shows none, so it names an unfinished
+    state, which makes the server count no finished tasks.
     """
     if not session.json:
         shown = TaskState.READY if by_priority else TaskState.FAILED
@@ -93,12 +101,13 @@ def _backlogs(found: Status) -> str:
     """One line for each queue, such as `email: P9=3 P5=12 P0=104`."""
     lines = []
     for queue, stats in found:
-        tiers = [f"P{priority}={count}" for priority, count in stats.backlog_by_priority.items() if count]
-        lines.append(f"{queue.name}: {' '.join(tiers) or 'empty'}")
+        backlogs = [f"P{priority}={count}" for priority, count in stats.backlog_by_priority.items() if count]
+        lines.append(f"{queue.name}: {' '.join(backlogs) or 'empty'}")
     return "\n".join(lines)
 
 
 def _row(queue: Queue, stats: QueueStats) -> tuple[object, ...]:
+    """Return the queue's cells for `STATUS_HEADERS`. The last says why the queue's next task has not started."""
     counts = stats.counts
     oldest = max(stats.oldest_waiting_ms_by_priority.values(), default=0)
     return (
@@ -182,7 +191,7 @@ def limits(
 
 
 def _given_limits(**options: str | None) -> dict[str, Any]:
-    """The client's arguments for the options that were given."""
+    """Parse the limit options into the client's arguments. Omitted ones are left out, and `none` becomes None."""
     given = {}
     for name, text in options.items():
         parse = parse_rate if name.endswith("_rate") else parse_count

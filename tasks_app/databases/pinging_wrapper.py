@@ -10,7 +10,7 @@ IDLE_SECONDS_BEFORE_PING = 3.0
 class PingingWrapper(PooledWrapper):
     """The base class of the PostgreSQL and MySQL backends, whose connections can break while they are idle."""
 
-    _used_at = 0.0
+    _used_at = 0.0  # when the connection was last used, in `time.monotonic()` seconds
 
     def get_autocommit(self) -> bool:
         """Returns the mode without a ping, so that a request that needs no database does not wait during an outage."""
@@ -22,6 +22,7 @@ class PingingWrapper(PooledWrapper):
         now = time.monotonic()
         if self.connection is not None and not self.in_atomic_block:
             needs_ping = now - self._used_at > IDLE_SECONDS_BEFORE_PING
+            # The engine's backend sets `is_lost` after a fatal error. Django's `is_usable` sends the ping.
             if self.is_lost or (needs_ping and not self.is_usable()):
                 self.close()
         self._used_at = now

@@ -16,16 +16,17 @@ def with_plain_values(query: str, args: Parameters) -> tuple[str, Parameters]:
     each_percent_is_a_placeholder = query.count("%") == query.count("%s") == len(args)
     if not each_percent_is_a_placeholder:
         return query, args
-    written: list[object] = []
-    left = []
+    substitutions: list[object] = []
+    for_driver = []
     for value in args:
-        if type(value) is int and value >= 0:  # After a minus sign, another one would begin a comment.
-            written.append(value)
+        # A negative number is left to the driver: after a minus in the query, it would form `--`, an SQL comment.
+        if type(value) is int and value >= 0:
+            substitutions.append(value)
         elif value is None:
-            written.append("NULL")
+            substitutions.append("NULL")
         elif type(value) is str and value.isascii() and value.encode().isalnum():
-            written.append(f"'{value}'")
+            substitutions.append(f"'{value}'")
         else:
-            written.append("%s")
-            left.append(value)
-    return query % tuple(written), left or None
+            substitutions.append("%s")
+            for_driver.append(value)
+    return query % tuple(substitutions), for_driver or None

@@ -4,7 +4,7 @@ One connection is reserved for lease renewals. Each of the others goes to the wa
 holds the fewest, and no key gets more than its share. `pooled_wrapper` borrows, opens and checks the connections.
 
 A *loan* is a thread's right to use one connection. A *session* here is an open database connection, not a worker's
-session. The *reserve* is the connection for renewals. `tasks_app/shares.py` defines a key's share.
+session. The *reserve* is the connection for renewals. A key's *share* is 75% of what the other keys leave.
 
 A server calls `shrink` periodically. While little happens, the pool is then *shrunken*: it lends one connection at a
 time, and closes the others. It grows again when requests *overlap* (find a connection in use) too often.
@@ -26,8 +26,9 @@ POOL_SETTING: Final = "ORBIT_POOL"  # the pool's key in an entry of DATABASES
 # The key of the thread that listens for notifications. It keeps its loan, so a shrunken pool does not wait for it.
 LISTENER_KEY: Final = "listener"
 SHRINK_SECONDS: Final = 5.0  # between two calls of `shrink`
-OVERLAPS_MAX: Final = 25  # in that time; the periodic jobs of an idle server cause fewer
-TURN_SECONDS_MAX: Final = 0.1  # A shrunken pool grows rather than make a thread wait longer.
+OVERLAPS_MAX: Final = 25  # between two calls of `shrink`; the periodic jobs of an idle server cause fewer
+# How long a thread waits for the one connection of a shrunken pool, before the pool grows.
+TURN_SECONDS_MAX: Final = 0.1
 
 
 class PoolTimeout(OperationalError):
@@ -73,8 +74,8 @@ class ConnectionPool:
         self._lock = threading.Lock()
         self._idle: list[Session] = []  # the most recently used last
         self._waiting: list[Loan] = []  # the oldest first
-        self._held: Counter[Hashable] = Counter()  # without the reserve
-        self._reserve: Loan | None = None
+        self._held: Counter[Hashable] = Counter()  # the number of loans by key, without the reserve
+        self._reserve: Loan | None = None  # the loan of the reserved connection, while it is lent
         self._is_shrunken = False
         self._overlaps = 0  # requests since the last `shrink` that found a connection in use
 
@@ -121,10 +122,11 @@ class ConnectionPool:
         Threads then take turns on it, so that periodic jobs that happen to coincide do not reopen the others.
         """
         with self._lock:
-            if not self._waiting:  # A thread that already waits would not make the pool grow again.
+            # A thread that is already waiting would not make the pool grow again, so the mode stays while one waits.
+            if not self._waiting:
                 self._is_shrunken = self._overlaps <= OVERLAPS_MAX
             self._overlaps = 0
-            kept = 0 if self._is_in_use() else 1
+            kept = 0 if self._is_in_use() else 1  # the idle connections to keep, so that one is open in all
             while self._is_shrunken and len(self._idle) > kept:
                 self._idle.pop(0).close()
 
@@ -156,6 +158,7 @@ class ConnectionPool:
         while self._waiting and self._may_lend():
             loan = min(self._waiting, key=lambda loan: self._held[loan.key])
             free = self.size - 1 - self._held.total()  # without the reserve
+            # Nothing is free, or even the key with the fewest loans has its full share.
             if not may_take(self._held[loan.key], free):
                 return
             self._held[loan.key] += 1
@@ -180,6 +183,7 @@ def pooling(size: int | None) -> Iterator[ConnectionPool | None]:
     unpooled = connections[DEFAULT_DB_ALIAS]
     unpooled.close()
     connections.settings[DEFAULT_DB_ALIAS][POOL_SETTING] = pool
+    # Django builds this thread a new wrapper at the next use, and that wrapper finds the pool in its settings.
     del connections[DEFAULT_DB_ALIAS]
     try:
         yield pool

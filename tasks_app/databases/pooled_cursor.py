@@ -18,7 +18,7 @@ class _Result(NamedTuple):
     """The rows and the cursor's attributes after one statement."""
 
     rows: Iterator[Row] = iter(())
-    rowcount: int = -1
+    rowcount: int = -1  # the DB-API's value before any statement
     description: Sequence[Sequence[object]] | None = None
     lastrowid: int | None = None
 
@@ -27,6 +27,8 @@ class PooledCursor:
     """A DB-API cursor that borrows a connection for each `execute`, and serves the results from memory.
 
     `no_rows` is the value by which Django recognizes the end of the driver's `fetchmany()`.
+
+    `borrow_cursor` lends a real cursor for one block. `has_result_sets` says whether that cursor supports `nextset()`.
     """
 
     def __init__(
@@ -49,7 +51,7 @@ class PooledCursor:
         return self._run(lambda cursor: cursor.executemany(sql, param_list))
 
     def _run(self, send: Callable[[CursorWrapper], object]) -> Self:
-        self.close()
+        self.close()  # discards the results of the previous statement
         with self._borrow_cursor() as cursor:
             send(cursor)
             results = deque([_read(cursor)])

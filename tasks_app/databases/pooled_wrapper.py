@@ -5,6 +5,9 @@ so threads cannot deadlock on the pool. Outside `pool.pooling()`, this class cha
 
 Uses of a connection nest: a statement may run in a transaction, inside `borrowed()`. The outermost use takes a loan
 from the pool (`pool.py`), and returns it when it ends.
+
+A *loan* is the right to use one of the pool's connections. A `Session` is an open connection of the driver, with the
+attributes that describe it, as it rests in the pool. The *reserve* is the connection kept for lease renewals.
 """
 
 import time
@@ -30,14 +33,15 @@ class PooledWrapper(BaseDatabaseWrapper):
 
     session_attributes: ClassVar[tuple[str, ...]] = ()  # describe the driver's connection, and move with it
     has_result_sets: ClassVar[bool] = False  # whether cursors support `nextset()`
-    is_lost = False  # if set, the connection is not used again
+    is_lost = False  # set by the engine's backend after a fatal error; the connection is then not used again
 
     def __init__(self, settings_dict: dict[str, Any], alias: str = DEFAULT_DB_ALIAS) -> None:
         super().__init__(settings_dict, alias)
-        self._lender: ConnectionPool | None = settings_dict.get(POOL_SETTING)
+        self._lender: ConnectionPool | None = settings_dict.get(POOL_SETTING)  # None without a pool
         self._loan: Loan | None = None
         self._uses = 0  # nested uses of the loan
         self._transaction_has_use = False  # whether one of those uses is an open transaction
+        # Set by `close` or a failed commit. Unlike `is_lost`, it outlasts the loan, until this thread has connected.
         self._must_reconnect = False
 
     @contextmanager
@@ -92,6 +96,7 @@ class PooledWrapper(BaseDatabaseWrapper):
         self._transaction_has_use = False
         try:
             super().set_autocommit(autocommit, force_begin_transaction_with_broken_autocommit)
+            # If a transaction has begun, it keeps the use until the next call. Otherwise the use ends below.
             self._transaction_has_use = not autocommit
         finally:
             if not self._transaction_has_use:
@@ -101,7 +106,8 @@ class PooledWrapper(BaseDatabaseWrapper):
         try:
             super().commit()
         except BaseException:
-            # By the time that the caller closes this connection, another thread could have borrowed it.
+            # The caller will close the connection, but the loan ends first, and another thread could borrow it. This
+            # flag keeps it out of the pool.
             self._must_reconnect = True
             raise
 
@@ -131,6 +137,7 @@ class PooledWrapper(BaseDatabaseWrapper):
     def _begin_use(self, *, may_use_reserve: bool = False) -> None:
         """Counts a use of the connection. The outermost use waits for a loan from the pool."""
         if self._lender is not None and not self._uses and not self.in_atomic_block:
+            # `borrower` is thread-local, and has the deadline of this thread's transactions. Wait at least a second.
             seconds = max(1.0, min(RESPONSE_TIMEOUT_SECONDS, borrower.deadline - time.monotonic()))
             loan = self._lender.acquire(seconds, may_use_reserve=may_use_reserve)
             try:

@@ -9,7 +9,8 @@ class StatisticsRefresh:
     """Refreshes the statistics of Orbit's tables each time `step` is called."""
 
     def __init__(self) -> None:
-        # By (server, table). A server that takes over after a failover needs its own ANALYZE.
+        # Each table's row count at its last ANALYZE, by (database server, table). Only MySQL's upkeep fills and reads
+        # it. A database server that takes over after a failover needs its own ANALYZE.
         self._rows_when_analyzed: dict[tuple[str, str], int] = {}
 
     def step(self) -> None:

@@ -24,8 +24,8 @@ assert NEXT_STATEMENT_SECONDS < RESPONSE_TIMEOUT_SECONDS, (
     "a lost transaction must have ended before its outcome is looked up"
 )
 
-# Each server reads only its own kind of comment. MySQL has one time-out for all sessions, whether they hold locks or
-# not, so an idle thread reconnects there.
+# Assignments for a SET statement. Only MySQL executes the text in `/*!80000 … */`, and only MariaDB that in `/*M! …
+# */`. MySQL has one timeout for all sessions, whether they hold locks or not, so an idle thread reconnects there.
 SESSION: Final = (
     f"net_write_timeout = {NEXT_STATEMENT_SECONDS} /*!80000 , wait_timeout = {NEXT_STATEMENT_SECONDS} */"
     f" /*M! , wait_timeout = {IDLE_SECONDS}, idle_transaction_timeout = {NEXT_STATEMENT_SECONDS} */"
@@ -33,7 +33,10 @@ SESSION: Final = (
 
 
 def lock_seconds(left: float, *, default: int) -> int:
-    """Returns the default lock timeout, or `left` if shorter. Rounds up to whole seconds, because 0 means no wait."""
+    """Returns the `default` lock timeout, or the seconds `left` until the caller's deadline if those are fewer.
+
+    The result is rounded up to at least one whole second, because the engines give 0 a special meaning.
+    """
     return max(1, min(default, math.ceil(left)))
 
 

@@ -38,7 +38,8 @@ T = TypeVar("T")
 DATABASE = "default"
 TRIES_MAX = 8
 BACKOFF_SECONDS_MIN, BACKOFF_SECONDS_MAX = 0.005, 0.5
-# Requests that could share the next transaction wait at least this long for a running one (`runtime/patience.py`).
+# Requests that could share the next transaction wait at least this long for a running one to end, before they start
+# their own (`runtime/patience.py`).
 BATCH_WAIT_SECONDS = 0.025
 TRANSACTION_SECONDS_MAX = 30.0  # no lock wait or retry goes beyond this time, because callers and threads are blocked
 assert time_limits.NEXT_STATEMENT_SECONDS + time_limits.ROW_LOCK_SECONDS < TRANSACTION_SECONDS_MAX, (
@@ -206,7 +207,10 @@ preconditions: list[Callable[[], None]] = []
 
 @contextmanager
 def transaction_deadline(moment: float) -> Iterator[None]:
-    """Sets a deadline (in `time.monotonic()` seconds) for the waits and retries of this thread's transactions."""
+    """Sets a deadline (in `time.monotonic()` seconds) for the waits and retries of this thread's transactions.
+
+    `borrower` is the connection pool's thread-local state, so the deadline also limits waits for a connection.
+    """
     before = borrower.deadline
     borrower.deadline = min(moment, before)
     try:
@@ -238,12 +242,13 @@ def run_transaction(
     backend = backend_of(connection)
     ends_at = time.monotonic() + min(seconds_left(), within_seconds)
     for try_number in range(1, TRIES_MAX + 1):
-        committing = False
-        end_sql = None
+        committing = False  # whether an error can only have come from COMMIT
+        end_sql = None  # SQL with which another connection can wait for this transaction's end, if the engine needs it
         tx: Tx | None = None
         try:
             for require in preconditions:
                 require()
+            # `writing` limits the lock waits to the remaining time.
             with backend.writing(ends_at - time.monotonic()), transaction.atomic(using=DATABASE, durable=True):
                 tx = Tx()
                 with tx.driver_cursor():
@@ -261,6 +266,7 @@ def run_transaction(
                 restart.prepare()
         except (OperationalError, InterfaceError) as error:
             code = error_code(error)
+            # `ENGINES` has each engine's interpreter of errors. "Busy" means a locked SQLite database.
             if code in ROLLED_BACK_CODES or any(engine.is_busy(error) for engine in ENGINES):
                 telemetry.database_retried(code)
                 if try_number == TRIES_MAX or time.monotonic() >= ends_at:
@@ -302,6 +308,7 @@ def run_verified_transaction(
         results.append(fn(tx))
         return results[-1]
 
+    # `results` has one item per try. The last one belongs to the try whose COMMIT is in doubt.
     return run_transaction(run, on_unknown=lambda: on_unknown_commit(results[-1]), within_seconds=within_seconds)
 
 

@@ -11,11 +11,11 @@ from typing import Any, Final
 
 from tasks_app.databases.transactions import Tx
 
-PROBES: Final = 3
+PROBES: Final = 3  # the number of round trips that `calibrate` measures
 
 
 class WorkClock:
-    """A monotonic clock that stands still for one round trip during each statement."""
+    """A clock that subtracts one network round trip from the elapsed time for each statement that it has counted."""
 
     def __init__(self) -> None:
         self._round_trip_seconds = 0.0

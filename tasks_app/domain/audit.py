@@ -39,7 +39,10 @@ def entry(
     revision_after: int | None = None,
     data: dict[str, Any] | None = None,
 ) -> tuple[Any, ...]:
-    """The values of one entry, for a statement of the caller's. `data` says what changed; no payloads, no secrets."""
+    """Returns one row in the order of `AUDIT_COLUMNS`, for a caller that inserts it itself.
+
+    `data` says what changed. It must contain no payloads and no secrets.
+    """
     return (
         ids.new_id(tx.now_us), namespace_id, actor.kind.value, actor.name, action, object_type, object_id,
         actor.request_id, reason, revision_before, revision_after,

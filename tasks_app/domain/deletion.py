@@ -1,6 +1,9 @@
 """Deletes plans and queues. Their rows stay, because history refers to them (docs/internals/decisions/deleting.md).
 
 Both lock the namespace first, as does every change to the queue that a plan submits to.
+
+A plan's `source` is the program that declares it in code, if any. The plan is `removed` once that program no longer
+declares it, which differs from being deleted. `authorize` reads the principal again inside the transaction.
 """
 
 from collections.abc import Iterator
@@ -32,6 +35,7 @@ def delete_plan(principal: Principal, plan_id: str, *, actor: Actor, reason: str
         plan, _ = plans.find(caller, plan_id)
         if plan.deleted_at is not None:
             return
+        # The first read took no lock, because a locking `find` raises NotFound for a deleted plan.
         plan, _ = plans.find(caller, plan_id, lock=True)
         if plan.source is not None and not plan.removed and sources.is_running(tx, plan.namespace_id, plan.source):
             message = (
@@ -55,6 +59,7 @@ def delete_queue(principal: Principal, queue_id: str, *, actor: Actor, reason: s
         if queue.deleted_at is not None:
             return queue
         objections = list(_plans_in_the_way(caller, queue))
+        # This locks the queue and adds the servers' count parts to its row, so the next read has the exact counts.
         count_parts.close(tx, [queue_id])
         queue = queues.get(caller, queue_id, lock=True)
         objections += _tasks_in_the_way(queue)
@@ -71,13 +76,14 @@ def delete_queue(principal: Principal, queue_id: str, *, actor: Actor, reason: s
 def _plans_in_the_way(caller: Principal, queue: Queue) -> Iterator[FailedPrecondition]:
     """Yields objections to deleting the queue if plans submit to it.
 
-    A paused plan counts, because it can be resumed. The sync that brings back a removed one checks its queue.
+    A paused plan counts, because it can be resumed. A removed plan does not: if its code declares it again, its queue
+    is checked then.
     """
     in_use = Plan.objects.filter(namespace_id=queue.namespace_id, deleted_at=None, removed=False)
     active = PlanVersion.objects.filter(plan__in=in_use, version=F("plan__active_version"))
     submitting = []
     for plan_id, name, raw in active.values_list("plan_id", "plan__name", "definition"):
-        definition = plans.read_stored(raw)
+        definition = plans.read_stored(raw)  # None if it cannot be parsed
         if definition is not None and definition.task.queue_id == queue.queue_id:
             submitting.append((plan_id, name))
     if submitting:

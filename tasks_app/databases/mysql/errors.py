@@ -47,8 +47,9 @@ WRITES_REFUSED_CODES: Final = frozenset(
 # The connection is not used again. Before COMMIT, nothing took effect; in response to COMMIT, the outcome is unknown.
 LOST_CODES: Final = _DISCONNECTED_CODES | WRITES_REFUSED_CODES
 
-# Anchored, so that a row's value cannot pass for the name: MariaDB and MySQL quote the duplicate value before it.
-# The messages are English on every server, because each session sets lc_messages.
+# Finds a constraint's name in a message. The pattern is anchored, because the servers quote the duplicate value before
+# the name, and that value could imitate one. The messages are English on every server, because each session sets
+# lc_messages.
 _VIOLATED_CONSTRAINT = re.compile(
     r"for key '(?:\w+\.)?(\w+)'$"  # 1062, with the table's name on MySQL
     r"|^CONSTRAINT `(\w+)` failed"  # 4025, MariaDB
@@ -64,12 +65,14 @@ class MySQLErrors(Errors):
         return error.args[0] if error.args and isinstance(error.args[0], int) else None
 
     def is_busy(self, error: Exception) -> bool:
+        """Returns False: "busy" means that the whole database is locked, which happens only on SQLite."""
         return False
 
     def is_lost(self, error: Exception) -> bool:
         return self.code(error) in LOST_CODES
 
     def constraint(self, error: Exception) -> str | None:
+        """Returns the name of the violated constraint, which only the error's message contains."""
         if not self.code(error):
             return None
         match = _VIOLATED_CONSTRAINT.search(str(error.args[-1]))

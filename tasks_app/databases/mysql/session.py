@@ -1,6 +1,6 @@
 """Session variables that protect every MySQL or MariaDB connection from the server's defaults and `init_connect`.
 
-None of them needs a privilege. `checks` checks the settings that a session cannot change.
+None of them needs a privilege. The module `checks` verifies the settings that a session cannot change.
 """
 
 from typing import Final
@@ -9,8 +9,8 @@ _NO_LIMIT: Final = 2**64 - 1  # DEFAULT would mean the server's global value
 
 _COMMON: Final = (
     "lc_messages = 'en_US'",  # only the text of an error names the violated constraint
-    # With a global autocommit=0, MySQL reports autocommit as on until the session changes it. The back end relies on
-    # that report, and statements outside a transaction would never be committed.
+    # With a global autocommit=0, MySQL wrongly reports autocommit as on until the session changes it. The backend
+    # relies on that report, so without this assignment, statements outside a transaction would never be committed.
     "autocommit = 1",
     "default_storage_engine = InnoDB",
     "completion_type = 'NO_CHAIN'",  # otherwise COMMIT opens a transaction or disconnects
@@ -33,5 +33,5 @@ _MARIADB: Final = (
 )
 _MYSQL: Final = ("max_execution_time = 0",)
 
-# For a SET statement. Each server reads only its own kind of comment.
+# For a SET statement. Only MariaDB executes the text in `/*M! … */`, and only MySQL that in `/*!80000 … */`.
 ASSIGNMENTS: Final = f"{', '.join(_COMMON)} /*M! , {', '.join(_MARIADB)} */ /*!80000 , {', '.join(_MYSQL)} */"

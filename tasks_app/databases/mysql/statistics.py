@@ -14,7 +14,11 @@ _MYSQL_ANALYZES_WITHOUT_BLOCKING: Final = (8, 0, 24)
 
 
 def refresh(server: Any, tables: Collection[str], rows_when_analyzed: dict[tuple[str, str], int]) -> None:
-    """Updates the planner's statistics of `tables`. `server` is Django's connection."""
+    """Updates the planner's statistics of `tables`. `server` is Django's connection.
+
+    `rows_when_analyzed` has each table's size at its last ANALYZE, by (server ID, table). This function updates it, and
+    the caller keeps it between calls. Before MySQL 8.0.24, ANALYZE can block queries, so nothing is done there.
+    """
     with server.cursor() as cursor:
         if server.mysql_is_mariadb:
             for table in tables:

@@ -19,6 +19,10 @@ BUSY_CODES: Final = (1205, 1213)  # the wait timed out; or several waiters were 
 
 class MySQLUpkeep(Upkeep):
     def faults(self, *, before_migration: bool) -> list[str]:
+        """Returns a message for each setting or table that would break a guarantee.
+
+        `before_migration` leaves out the tables, because `migrate` converts them.
+        """
         faults = checks.setting_faults(self.connection)
         if not before_migration and (tables := tables_without_innodb(self.connection)):
             faults.append(
@@ -32,10 +36,12 @@ class MySQLUpkeep(Upkeep):
         return f"{version}, READ COMMITTED, UTC, strict, durable"
 
     def probe(self, run: Callable[[str], Rows]) -> None:
+        """Raises a database error if the server is unreachable or refuses writes. `run` executes one statement."""
         self._close_outdated_session(run)
         try:
-            # This matches no row, but is refused whenever a submit would be. START TRANSACTION READ WRITE is not: it
-            # overrides a read-only session, and never reaches the storage engine.
+            # This UPDATE matches no row, but the server refuses it whenever it would refuse a new task. START
+            # TRANSACTION READ WRITE would be no such test: it overrides a read-only session, and never reaches the
+            # storage engine.
             run("UPDATE orbit_application SET running = running WHERE application_id = ''")
         except ProgrammingError as error:
             if error.args[0] != NO_SUCH_TABLE:
@@ -54,15 +60,19 @@ class MySQLUpkeep(Upkeep):
 
     @contextmanager
     def migration_lock(self, waiting: Callable[[], None]) -> Iterator[None]:
-        """Locks a row on a connection of its own, because `GET_LOCK` does not exist on Galera."""
+        """Lets one process migrate at a time. Calls `waiting` once if another process has the lock.
+
+        It locks a row on a connection of its own, because `GET_LOCK` does not exist on Galera clusters.
+        """
         with closing(self.connection.copy()) as holder:
             with holder.cursor() as cursor:
                 cursor.execute(f"CREATE TABLE IF NOT EXISTS {TABLE} (id INT PRIMARY KEY) ENGINE=InnoDB")
-                # It idles in its transaction while the other connection migrates.
+                # The holder idles in its transaction while the other connection migrates, so it must not time out. Only
+                # MariaDB executes the text in `/*M! … */`.
                 cursor.execute(f"SET wait_timeout = {HOLD_SECONDS_MAX} /*M! , idle_transaction_timeout = 0 */")
                 # A try fails after a second, so that `waiting` is called soon and its caller can decide not to wait.
                 cursor.execute("SET innodb_lock_wait_timeout = 1")
-                for _ in lock_tries(waiting):
+                for _ in lock_tries(waiting):  # raises MigrationLockTimeout when the time is up
                     cursor.execute("START TRANSACTION")
                     try:
                         # Inserting waits for the holder just as locking does; the row itself need never be committed.

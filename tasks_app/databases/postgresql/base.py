@@ -58,12 +58,14 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
     SchemaEditorClass = DatabaseSchemaEditor
     ops_class = DatabaseOperations
     dialect = PostgreSQLDialect()
-    sends_batches = not drivers.IS_PSYCOPG2
+    sends_batches = not drivers.IS_PSYCOPG2  # whether each statement of a packet gives a result of its own
     has_result_sets = not drivers.IS_PSYCOPG2
-    session_attributes = ("_used_at", "_session_settings")
-    _session_settings: session.Settings | None = None
-    _lock_wait = ROW_LOCK_SECONDS
-    _transaction_lock = ""  # locks a random number until the current transaction ends
+    session_attributes = ("_used_at", "_session_settings")  # These move with a connection through the pool.
+    _session_settings: session.Settings | None = None  # what the session already has; None behind a pooler
+    _lock_wait = ROW_LOCK_SECONDS  # the lock timeout for the next preamble
+    # The SQL call with which the current transaction has taken an advisory lock on a random number. Another
+    # connection can repeat the call to wait for the transaction's end. It is empty before the first transaction.
+    _transaction_lock = ""
 
     @property
     def upkeep(self) -> PostgreSQLUpkeep:
@@ -75,14 +77,14 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
 
     def get_connection_params(self) -> dict[str, Any]:
         params = super().get_connection_params()
-        del params["read_timeout"]
+        del params["read_timeout"]  # The driver does not know this option. `round_trip` enforces it.
         return params
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> drivers.Connection:
         self.is_lost = False
         connection = super().get_new_connection(conn_params)
         connection.autocommit = True
-        drivers.return_bytes(connection)
+        drivers.return_bytes(connection)  # makes binary columns arrive as bytes, not as memoryviews
         return connection
 
     def init_connection_state(self) -> None:
@@ -96,7 +98,8 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
 
         A standby lacks the session's settings and the latest commits. Pgpool-II chooses one per connection.
         """
-        # The last question rules out a promotion between the first two.
+        # Each question returns a row if its answer is yes. Asking the first again rules out a standby that was promoted
+        # between the first two.
         questions = (session.READS_FROM_STANDBY, session.WRITES_TO_PRIMARY, session.READS_FROM_STANDBY)
         if all(self._send(question) for question in questions):
             self.close()
@@ -109,13 +112,16 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
         """Applies the usual settings to the session, if the connection is direct."""
         info = self.connection.info
         statement = session.session_settings(announced_pid=info.backend_pid, server_version=info.server_version)
-        is_direct = self._send(statement)
+        is_direct = self._send(statement)  # Behind a pooler, the statement sets nothing and returns no row.
         if is_direct:
             self._session_settings = session.USUAL
 
     @contextmanager
     def without_session_settings(self) -> Iterator[None]:
-        """Lifts the time limits for a statement that cannot bring settings. After an error, preambles supply them."""
+        """Lifts the session's time limits for a statement, such as VACUUM, that cannot be sent with a preamble.
+
+        If the block raises, the session's settings are not restored. Later statements then get them in their preambles.
+        """
         if self._session_settings is not None:
             self._session_settings = None
             self._send("RESET ALL")
@@ -141,6 +147,7 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
 
     @contextmanager
     def writing(self, seconds: float) -> Iterator[None]:
+        """Limits the lock waits of the block's transaction to `seconds`, or to the default if that is shorter."""
         self._lock_wait = time_limits.lock_seconds(seconds, default=ROW_LOCK_SECONDS)
         try:
             yield
@@ -148,15 +155,17 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
             self._lock_wait = ROW_LOCK_SECONDS
 
     def transaction_end_sql(self) -> str:
-        """Returns SQL that waits for the current transaction's advisory lock, and then for its replication.
+        """Returns SQL with which another connection waits until the current transaction has ended and is replicated.
 
-        A wait for a standby that is canceled or terminated leaves the commit visible but unreplicated. Locking any row
-        writes to the log, so the waiter's own COMMIT returns only once the standby has both.
+        The first statement waits for the transaction's advisory lock. That is not enough: if a commit's wait for a
+        standby is interrupted, the commit is visible but not replicated. So the second statement locks an arbitrary
+        row, which writes to the log. The waiter's own COMMIT then returns only once the standby has both commits.
         """
         return f"SELECT {self._transaction_lock}; SELECT FROM django_migrations LIMIT 1 FOR KEY SHARE"
 
     @contextmanager
     def long_statements(self) -> Iterator[None]:
+        """Raises the read timeout for the block. `preamble` notices that, and lifts the server's time limits too."""
         default = self.settings_dict["OPTIONS"]
         self.settings_dict["OPTIONS"] = {**default, "read_timeout": time_limits.STATEMENT_SECONDS_MAX}
         try:
@@ -167,12 +176,13 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
     def preamble(self, *, is_standalone_read: bool) -> list[str]:
         """The statements that the caller must send ahead of its own, in the same packet."""
         if drivers.transaction_status(self.connection) != drivers.IDLE:
-            return []
+            return []  # The transaction's first statement has carried the preamble.
         options = self.settings_dict["OPTIONS"]
         is_long = options["read_timeout"] > time_limits.RESPONSE_TIMEOUT_SECONDS
         needed = session.Settings(options.get("assume_role"), self._lock_wait, is_long)
         if is_standalone_read and needed == self._session_settings:
             return []
+        # This is one SELECT that sets what the session lacks, so the lock below can be added as another column.
         settings = session.local_settings(needed, self._session_settings, self.connection.info.server_version)
         if self.autocommit:
             return [session.STANDALONE, settings]
@@ -181,7 +191,10 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
 
     @contextmanager
     def round_trip(self, *, commits: bool = False) -> Iterator[None]:
-        """Wraps one request: limits its time, notes a lost connection, and raises transient errors as operational."""
+        """Wraps one request: limits its time, notes a lost connection, and raises transient errors as operational.
+
+        `commits` says that the request commits a transaction. Any warning from the server then counts as an error.
+        """
         connection = self.connection
         collector = drivers.collected_warnings(connection) if commits else nullcontext(list[str]())
         try:
@@ -194,7 +207,8 @@ class DatabaseWrapper(PingingWrapper, postgresql_base.DatabaseWrapper, Backend):
             elif state not in errors.ROLLED_BACK_STATES:
                 raise
             raise OperationalError(*error.args) from error
-        # The warning about a canceled wait for a standby has no SQLSTATE of its own, and its text is translated.
+        # The server warns if a commit's wait for a standby was canceled. That warning has no SQLSTATE of its own and
+        # its text is translated, so every warning is taken for it.
         if warnings:
             raise OperationalError(f"the commit may not be replicated: {warnings[0].strip()}")
 

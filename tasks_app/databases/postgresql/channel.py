@@ -1,4 +1,8 @@
-"""The channel on which processes announce new events. A database has one Orbit schema, so it needs one channel."""
+"""The channel on which processes announce new events. A database has one Orbit schema, so it needs one channel.
+
+Each server has one *listener*, a connection that has run LISTEN. An *echo* is a notification that a listener sends to
+itself, to prove that notifications arrive. `round_trip` limits a request's time and notes a lost connection.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +32,7 @@ class PostgreSQLChannel(Channel):
         self._connection = connection
 
     def notify(self, payload: str) -> None:
+        """Notifies all listeners. Does nothing unless this thread has an open connection outside a transaction."""
         connection = self._connection
         if notifications.is_idle(connection.connection):
             with connection.wrap_database_errors, connection.round_trip():
@@ -35,13 +40,15 @@ class PostgreSQLChannel(Channel):
 
     @contextmanager
     def listening(self, incarnation: str) -> Iterator[notifications.Subscription | None]:
+        """Makes a connection this server's listener for the block. Yields None behind a pooler."""
         connection = self._connection
         with connection.borrowed(), connection.wrap_database_errors:
             try:
                 with connection.round_trip():
                     subscription = notifications.subscribe(connection.connection, CHANNEL)
                 if subscription is not None:
-                    connection.assume_role_for_session()  # `_count` sends no preamble.
+                    # `_count` bypasses Django's cursor, which would set the configured role for each statement.
+                    connection.assume_role_for_session()
                     name = SESSION_NAME + incarnation
                     self._count(f"LISTEN \"{name}\"; SELECT set_config('application_name', %s, false)", name)
                 yield subscription
@@ -49,7 +56,14 @@ class PostgreSQLChannel(Channel):
                 connection.close()  # Otherwise the pool would lend a session that listens.
 
     def echo_if_all_listen(self, payload: str, *, silence_seconds: int) -> int:
-        sql = (  # PostgreSQL merges a transaction's equal notifications.
+        """Sends `payload` to this connection's own channel, and returns the number of all listeners.
+
+        If a live server has no listener, it sends nothing and returns 0. A server is live unless it has stopped, or has
+        had no heartbeat for `silence_seconds`.
+        """
+        # The query notifies once per listener, so that its row count is their number. Only one echo arrives, because
+        # PostgreSQL merges a transaction's equal notifications.
+        sql = (
             "WITH listeners AS (SELECT application_name FROM pg_stat_activity"
             " WHERE datname = current_database() AND starts_with(application_name, %s))"
             " SELECT pg_notify(current_setting('application_name'), %s) FROM listeners"

@@ -1,4 +1,4 @@
-"""Finds what a transaction cannot set for itself: version, encoding, durability and privileges.
+"""Checks the properties of a PostgreSQL database that Orbit cannot set: version, encoding, durability, privileges.
 
 Each message includes the statement that fixes the fault.
 """
@@ -27,7 +27,9 @@ _SERVER: Final = f"""
         {IS_DURABLE}, current_setting('standard_conforming_strings')::bool,
         current_setting('DateStyle'), (SELECT reset_val FROM pg_settings WHERE name = 'search_path')
 """
-# The logins that can read every table, except in Orbit's schema.
+# Selects the other logins that can read every table outside Orbit's schema, but not all tables inside it. Such a login
+# probably makes backups. System tables, the outbox and the tables of extensions (deptype 'e') do not count. The
+# relkinds are 'r' for a table, 'p' for a partitioned table and 'S' for a sequence.
 _BACKUP_ROLES: Final = f"""
     SELECT string_agg(quote_ident(rolname), ', ' ORDER BY rolname) FROM pg_roles AS r
     WHERE rolcanlogin AND rolname <> session_user AND has_database_privilege(r.oid, current_database(), 'CONNECT')
@@ -52,9 +54,9 @@ class Server:
     """The row of the query `_SERVER`: what the checks need to know about the server and the login."""
 
     database: str  # The three names are quoted for SQL.
-    role: str
-    login: str
-    version: int
+    role: str  # whose privileges apply; it differs from the login with the option `assume_role`
+    login: str  # the user that connected
+    version: int  # the major version
     encoding: str
     is_durable: bool
     has_standard_strings: bool
@@ -135,8 +137,9 @@ def _setting_faults(server: Server) -> list[str]:
             " (ORBIT_ACCEPT_RELAXED_DURABILITY=1 accepts that)."
             " Run: ALTER SYSTEM SET fsync = on; SELECT pg_reload_conf()"
         )
-    # A transaction cannot set these two for itself. The first applies when its statements are parsed, which is before
-    # its settings take effect. The second applies when the driver reads the rows, which is after they have ended.
+    # A transaction cannot set the next two settings for itself. `standard_conforming_strings` applies when its
+    # statements are parsed, before its own settings take effect. `DateStyle` applies when the driver reads the rows,
+    # after its own settings have expired.
     if not server.has_standard_strings:
         found.append(
             f"standard_conforming_strings is off. Run: {server.set_default('standard_conforming_strings = on')}"
@@ -174,12 +177,13 @@ def _schema_faults(connection: BaseDatabaseWrapper, server: Server) -> list[str]
         " has_schema_privilege(id, 'CREATE'), NOT EXISTS (SELECT FROM pg_class WHERE relnamespace = id)"
         f" FROM to_regnamespace('{SCHEMA}') AS id",
     )
-    if may_use is None:
+    if may_use is None:  # The schema does not exist.
         problem, statement = "create the schema", f"CREATE SCHEMA {SCHEMA} AUTHORIZATION {server.role}"
         is_allowed = may_create
     else:
         problem, statement = "use the schema", f"GRANT USAGE, CREATE ON SCHEMA {SCHEMA} TO {server.role}"
-        is_allowed = may_use and (may_create_tables or not is_empty)  # Another role may be the one that migrates.
+        # If the tables exist, another role may be the one that migrates, so this one need not create any.
+        is_allowed = may_use and (may_create_tables or not is_empty)
     if is_allowed:
         return []
     return [f"{server.role} may not {problem} {SCHEMA}. Connect to {server.database} as its owner. Run: {statement}"]
@@ -208,6 +212,7 @@ def _sharing_faults(connection: BaseDatabaseWrapper) -> list[str]:
     with connection.cursor() as cursor:
         cursor.execute(f"SELECT DISTINCT app FROM {SCHEMA}.django_migrations")
         migrated = {app for (app,) in cursor.fetchall()}
+    # The schema is Orbit's if Orbit has migrated it, or has so far migrated only other apps that it installs.
     if "tasks_app" in migrated or migrated <= apps.app_configs.keys():
         return []
     return [f"the schema {SCHEMA} holds the tables of another Django project. Give Orbit another database"]

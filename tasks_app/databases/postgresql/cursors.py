@@ -1,4 +1,8 @@
-"""The cursor of the PostgreSQL backend, which sends a transaction's settings along with its first statement."""
+"""The cursor of the PostgreSQL backend, which sends a transaction's settings along with its first statement.
+
+Those settings, with BEGIN if needed, are the *preamble*. A *packet* is several statements, joined by semicolons and
+sent at once. A statement is *standalone* if it runs outside a transaction.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +19,7 @@ if TYPE_CHECKING:
     from tasks_app.databases.postgresql.base import DatabaseWrapper
 
 _FLAGS: Final = re.IGNORECASE | re.DOTALL
+# Matches a packet that has only SELECTs, none of which locks rows.
 _PLAIN_READ: Final = re.compile(r"[\s(]*SELECT\b(?!.*(\bFOR\s+(UPDATE|NO|KEY|SHARE)\b|;(?![\s(]*SELECT\b)))", _FLAGS)
 _WRITE: Final = re.compile(r"\s*(INSERT|UPDATE|DELETE|MERGE|WITH)\b", _FLAGS)
 # These cannot run in a transaction, so they get no settings and must qualify their names.
@@ -41,7 +46,7 @@ class CursorWrapper:
 
     def execute(self, query: str, args: Parameters = None) -> None:
         """Executes a statement. Retries a plain read outside a transaction if its connection was lost."""
-        query, args = with_plain_values(query, args)
+        query, args = with_plain_values(query, args)  # writes simple values into the SQL, which is faster
         args = _searchable(query, args)
         try:
             return self._execute(query, args)
@@ -59,9 +64,10 @@ class CursorWrapper:
                 self.cursor.execute(query, args)
             return
         preamble = self._connection.preamble(is_standalone_read=is_standalone and bool(_PLAIN_READ.match(query)))
+        # `round_trip` limits the time. A standalone write commits, so it is also checked for replication warnings.
         with self._connection.round_trip(commits=is_standalone and _WRITE.match(query) is not None):
             self.cursor.execute("; ".join([*preamble, query]), args)
-        for _ in preamble:
+        for _ in preamble:  # Skip the preamble's results, so that the caller reads those of its own query.
             self.nextset()
 
     def executemany(self, query: str, rows: Iterable[Parameters]) -> None:

@@ -9,13 +9,13 @@ from django.db.backends.postgresql.base import DatabaseWrapper
 # The two drivers share no types, and only one of them is installed.
 Connection: TypeAlias = Any
 Cursor: TypeAlias = Any
-driver: Final[Any] = vars(DatabaseWrapper)["Database"]
+driver: Final[Any] = vars(DatabaseWrapper)["Database"]  # the module `psycopg` or `psycopg2`
 
 IS_PSYCOPG2: Final[bool] = driver.__name__ == "psycopg2"
 
 # libpq's transaction statuses.
-IDLE: Final = 0
-FAILED: Final = 3
+IDLE: Final = 0  # outside a transaction
+FAILED: Final = 3  # in a transaction in which a statement has failed
 
 
 def transaction_status(connection: Connection) -> int:

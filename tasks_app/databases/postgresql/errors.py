@@ -34,21 +34,27 @@ class PostgreSQLErrors(Errors):
         return sqlstate(error)
 
     def is_busy(self, error: Exception) -> bool:
+        """Returns False: "busy" means that the whole database is locked, which happens only on SQLite."""
         return False
 
     def is_lost(self, error: Exception) -> bool:
         if state := sqlstate(error):
             return ends_connection(state)
         # libpq's own errors, such as a refused or broken connection, have no SQLSTATE.
+        # The attribute `diag` shows that the cause came from a PostgreSQL driver, and not from another engine.
         return isinstance(error, OperationalError) and hasattr(error.__cause__, "diag")
 
     def constraint(self, error: Exception) -> str | None:
+        """Returns the name of the violated constraint, in the form that all engines share.
+
+        That is "PRIMARY" for a primary key, and the column's name for a column that was declared unique.
+        """
         name = _diagnostic(error, "constraint_name")
         if name is None or sqlstate(error) not in (_UNIQUE_VIOLATION, _CHECK_VIOLATION):
             return None
         if name.endswith("_pkey"):
             return "PRIMARY"
-        # PostgreSQL or Django names the constraint of a column that was declared unique.
+        # A unique column's constraint is named `<table>_<column>_key` by PostgreSQL, or `…_<hash>_uniq` by Django.
         table = re.escape(_diagnostic(error, "table_name") or "")
         column = re.fullmatch(rf"{table}_(\w+?)_(?:key|[0-9a-f]{{8}}_uniq)", name)
         return column[1] if column else name

@@ -19,14 +19,16 @@ POLL_SECONDS: Final = 0.2
 
 @contextmanager
 def migration_lock(connection: BaseDatabaseWrapper, waiting: Callable[[], None]) -> Iterator[None]:
+    """Holds the lock for the block. Calls `waiting` once if another process has it."""
     with closing(connection.copy()) as holder:
         holder.set_autocommit(False)
         with holder.cursor() as cursor:
-            for _ in lock_tries(waiting):
+            for _ in lock_tries(waiting):  # raises MigrationLockTimeout when the time is up
                 cursor.execute("SELECT pg_try_advisory_xact_lock(%s)", [KEY])
                 if cursor.fetchone()[0]:
                     break
                 holder.rollback()  # Behind a pooler, the process that migrates may need this server connection.
                 time.sleep(POLL_SECONDS)
+            # The holder idles in its transaction while the other connection migrates.
             cursor.execute("SET LOCAL idle_in_transaction_session_timeout = 0")
         yield

@@ -12,11 +12,13 @@ from django.db.models import Field, Model
 
 from tasks_app.databases.postgresql import schema_indexes
 
-# While a schema change waits for a table, every query of that table waits behind it. The limit is longer than the
-# default `deadlock_timeout`, after which autovacuum gives way, and shorter than a node's lock timeout.
+# While a schema change waits for a table, every query of that table waits behind it, so the wait is limited. The limit
+# is longer than the default `deadlock_timeout`, after which autovacuum gives up its lock. It is shorter than the lock
+# timeout of Orbit's servers, so that their queries do not fail.
 LOCK_TIMEOUT_MS: Final = 1_500
 
-# Claims step over dead rows. By default, vacuum waits for a fifth of the table, which is mostly finished tasks.
+# Dead rows slow claims down. By default, vacuum runs only once a fifth of a table has changed, which is rare in a table
+# of mostly finished tasks. These settings make it run after a fixed number of changed rows.
 _AUTOVACUUM: Final = (
     "autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = {0},"
     " autovacuum_analyze_scale_factor = 0, autovacuum_analyze_threshold = {0}"
@@ -36,13 +38,16 @@ class DatabaseSchemaEditor(postgresql_schema.DatabaseSchemaEditor):
         table = model._meta.db_table
         if table in _CHANGED_ROWS_MAX:
             self.execute(f"ALTER TABLE {table} SET ({_AUTOVACUUM.format(_CHANGED_ROWS_MAX[table])})")
-        if table in schema_indexes.ADDITIONAL:
+        if table in schema_indexes.ADDITIONAL:  # a further statement that only PostgreSQL needs
             self.execute(schema_indexes.ADDITIONAL[table])
 
     def alter_field(
         self, model: type[Model], old_field: "Field[Any, Any]", new_field: "Field[Any, Any]", strict: bool = False
     ) -> None:
-        """Changes a comment by itself. Django also sets the type again, which fails for a generated column's input."""
+        """Alters a field. If only its comment has changed, it sets just the comment.
+
+        Django would also set the type again, which fails for a column that a generated column is computed from.
+        """
         if self._field_should_be_altered(old_field, new_field, ignore={"db_comment"}):  # type: ignore[attr-defined]
             super().alter_field(model, old_field, new_field, strict)
         elif old_field.db_comment != new_field.db_comment:
@@ -50,6 +55,7 @@ class DatabaseSchemaEditor(postgresql_schema.DatabaseSchemaEditor):
             self.execute(f"COMMENT ON COLUMN {column} IS %s", [new_field.db_comment])
 
     def _create_index_sql(self, model: type[Model], *, name: str | None = None, **options: object) -> Statement:
+        """Makes the index partial if `CONDITIONS` has a WHERE clause for it."""
         if name in schema_indexes.CONDITIONS:
             options["condition"] = schema_indexes.CONDITIONS[name]
         statement: Statement = super()._create_index_sql(model, name=name, **options)  # type: ignore[misc]
@@ -60,6 +66,7 @@ class DatabaseSchemaEditor(postgresql_schema.DatabaseSchemaEditor):
     ) -> str | None:
         if name in schema_indexes.CONDITIONS:
             options["condition"] = schema_indexes.CONDITIONS[name]
+        # False sorts first, so this moves the index's preferred column, if it has one, to the front.
         ordered = sorted(fields, key=lambda field: field.column != schema_indexes.FIRST_COLUMNS.get(name))
         clause: str | None = super()._unique_sql(model, ordered, name, **options)  # type: ignore[misc]
         return clause

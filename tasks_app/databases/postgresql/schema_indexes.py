@@ -21,7 +21,8 @@ _ON_REQUEST: Final = {
     **tag_index.CONDITIONS,
 }
 
-# The WHERE clause of each partial index. None may test the state alone, or updates by id would read that whole index.
+# The WHERE clause of each partial index. No clause may test the state alone: an update by ID tests the state too, so
+# the planner could serve it by reading that whole index.
 CONDITIONS: Final = {
     **_ON_REQUEST,
     # These two are wide, so they leave out finished tasks (docs/internals/decisions/index-size.md).
@@ -43,13 +44,15 @@ CONDITIONS: Final = {
 }
 
 # For `ORDER BY id LIMIT n`, the planner may prefer the primary key to these indexes, and read the whole table if the
-# matches are at its other end. Their hint adds a test that the index's condition implies, so only other plans pay.
+# matches are at its other end. So `hint` adds the test `<condition below> OR <something that seems expensive>`. The
+# planner drops that test if it uses the index, whose own condition implies it. Every other plan seems costly.
 _IN_ID_ORDER: Final = {
     "task_in_namespace": CONDITIONS["task_in_namespace"],
     "task_needing_attention": CONDITIONS["task_needing_attention"],
     "event_position_unique": "position IS NOT NULL OR position IS NULL",  # The latter rows are in `event_unsequenced`.
 }
-# The costly part of that test. The series is empty, but the planner assumes that it has 1,000 rows.
+# This is always true and cheap, because `revision` is positive and the series is therefore empty. The planner assumes
+# that the series has 1,000 rows.
 _SEEMS_EXPENSIVE: Final = "(SELECT COUNT(*) FROM generate_series(revision, 0)) >= 0"
 
 # The column that is moved to the front of each of these unique indexes. Before PostgreSQL 17, `IN (…)` on a later
@@ -66,9 +69,11 @@ UNINDEXED_REFERENCES: Final = {("orbit_resource_key", "namespace_id")}
 
 # The statement that follows the creation of a table.
 ADDITIONAL: Final = {
-    # After sampling one large family, the planner would look for any parent's children in the primary key.
+    # If ANALYZE samples mostly the children of one parent, the planner expects every parent to have that many, and
+    # scans the primary key for them. -0.5 fixes the estimate at two children per parent.
     "orbit_child": "ALTER TABLE orbit_child ALTER parent_id SET (n_distinct = -0.5)",
-    # The feed needs the oldest events without a position, and only other engines order equal entries by age.
+    # The feed needs the oldest events without a position. Other engines order equal index entries by primary key, and
+    # so by age. PostgreSQL needs an index for that.
     "orbit_event": (
         "CREATE INDEX event_unsequenced ON orbit_event (namespace_id, event_id)"
         " WHERE position IS NULL AND namespace_id IS NOT NULL"
@@ -77,7 +82,10 @@ ADDITIONAL: Final = {
 
 
 def hint(index: str) -> str:
-    """The SQL after a table's name that selects the index. The planner reduces the join to its conditions."""
+    """Returns the SQL to put after a table's name so that the planner chooses this index, or "" if none is needed.
+
+    It joins a single empty row, only to have an ON clause. The planner reduces the join to its conditions.
+    """
     conditions = [_ON_REQUEST[index]] if index in _ON_REQUEST else []
     if index in _IN_ID_ORDER:
         conditions.append(f"({_IN_ID_ORDER[index]} OR {_SEEMS_EXPENSIVE})")

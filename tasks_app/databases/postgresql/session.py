@@ -2,6 +2,9 @@
 
 Behind PgBouncer, consecutive transactions use different sessions, which the project's own queries use too, so each
 transaction sets them for itself. A direct connection owns its session and sets them once.
+
+A *packet* is several statements that are sent at once. Its *preamble* is the two statements that the backend puts
+first: `BEGIN` or `STANDALONE` (outside a transaction), and the result of `local_settings`.
 """
 
 import re
@@ -19,9 +22,10 @@ STANDALONE: Final = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
 READS_FROM_STANDBY: Final = "SELECT 1 WHERE current_setting('in_hot_standby', true) = 'on'"
 WRITES_TO_PRIMARY: Final = "SELECT 1 WHERE NOT pg_is_in_recovery(); SELECT 1 WHERE NOT pg_is_in_recovery()"
 
-_FIRST_WITH_TRANSACTION_TIMEOUT: Final = 170_000
-# Every other level flushes the commit, and the operator chose it for their standbys. It is never set for a session,
-# which would then ignore the operator's later changes.
+_FIRST_WITH_TRANSACTION_TIMEOUT: Final = 170_000  # PostgreSQL 17, as `server_version_num`
+# Turns `synchronous_commit` on if it is off. Any other level is kept: it flushes the commit too, and the operator chose
+# it for their standbys. This is set per transaction, because a session's own value would hide the operator's later
+# changes.
 DURABLE_COMMIT: Final = (
     "set_config('synchronous_commit', COALESCE(NULLIF(current_setting('synchronous_commit'), 'off'), 'on'), true)"
 )
@@ -32,7 +36,7 @@ class Settings(NamedTuple):
 
     role: str | None = None
     lock_seconds: int = ROW_LOCK_SECONDS
-    is_long: bool = False
+    is_long: bool = False  # lifts the time limits, for commands that read or change whole tables
 
 
 USUAL: Final = Settings()
@@ -57,14 +61,15 @@ def local_settings(settings: Settings, of_session: Settings | None, server_versi
 
 def _values(settings: Settings, server_version: int) -> dict[str, str]:
     role, lock_seconds, is_long = settings
-    client_silence = "0" if is_long else f"{NEXT_STATEMENT_SECONDS}s"
+    client_silence = "0" if is_long else f"{NEXT_STATEMENT_SECONDS}s"  # "0" turns a timeout off.
     values = {
         "search_path": SCHEMA,  # With `public`, Django would find the project's `django_migrations`.
         "timezone": "UTC",
         "jit": "off",
         "client_min_messages": "warning",  # Only a warning tells that a commit was not replicated.
         "lock_timeout": f"{lock_seconds}s",
-        # The server does not notice that its client has left until the statement ends.
+        # The server does not notice that its client has left until the statement ends. So it cancels a statement one
+        # second before the client would give up.
         "statement_timeout": "0" if is_long else f"{RESPONSE_TIMEOUT_SECONDS - 1}s",
         "idle_in_transaction_session_timeout": client_silence,
         "tcp_user_timeout": client_silence,  # No other timeout interrupts a server that is blocked sending rows.
@@ -87,5 +92,6 @@ def without_preamble(packet: str) -> str:
 
 
 def _literal(text: str) -> str:
+    """Quotes text for SQL. It also escapes `%`, which marks a parameter, and `;`, which separates statements."""
     escaped = re.sub(r"['\\%;]", lambda found: f"\\x{ord(found[0]):02x}", text)
     return f"E'{escaped}'"

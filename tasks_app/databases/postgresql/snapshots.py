@@ -1,8 +1,10 @@
 """Finds what keeps vacuum from removing the old row versions that every claim has to step over.
 
 Without a privilege, PostgreSQL shows each session's horizon (the oldest transaction id that it needs), but not when
-another user's transaction began. Standbys and replication slots have no such time at all. These are dated by the audit
-log, whose rows have both a time and a transaction id.
+another user's transaction began. Standbys and replication slots have no such time at all. Their age is estimated from
+the audit log, whose rows have both a time and a transaction id (`xmin`).
+
+A *holder* is a session, prepared transaction or replication slot that has a horizon.
 """
 
 from bisect import bisect_left
@@ -16,8 +18,9 @@ from tasks_app.instants import US_PER_SECOND
 
 DATED_SECONDS_MAX: Final = 7 * 86_400  # transaction ids wrap around, so much older ones cannot be compared
 
-# A writer in any database is the horizon of every later snapshot, so only the writer is reported. A snapshot matters
-# in this database, or in a standby's session, which has no database. Vacuum ignores the snapshots of other vacuums.
+# Selects (name, horizon, start time or NULL) of each holder. An open writer in any database becomes the horizon of
+# every later snapshot, so readers with a writer's horizon are left out. A reader matters only in this database, or as a
+# standby's session, which has no database. Vacuums are left out, because they do not hold each other back.
 _HOLDERS: Final = """
     WITH sessions AS (
         SELECT *, concat_ws(', ', 'pid ' || pid, NULLIF(application_name, ''), usename) AS name FROM pg_stat_activity
@@ -34,6 +37,7 @@ _HOLDERS: Final = """
         UNION ALL SELECT * FROM readers WHERE horizon IS NOT NULL AND horizon NOT IN (SELECT horizon FROM writers)
     ) holders
 """
+# Whether the last audit entry in a range of IDs was written by a transaction that is no older than a horizon.
 _LAST_ENTRY_IS_NEWER: Final = (
     "SELECT age(xmin) <= age(%s::xid) FROM orbit_audit_entry WHERE audit_id >= %s AND audit_id < %s"
     " ORDER BY audit_id DESC LIMIT 1"
@@ -62,6 +66,8 @@ def _date(cursor: CursorWrapper, horizon: str, before_us: int) -> int | None:
     """
     seconds = range(before_us - DATED_SECONDS_MAX * US_PER_SECOND, before_us + 1, US_PER_SECOND)
 
+    # If an entry before `at_us` is newer than the horizon, the horizon existed by then. `id_floor` turns a time into
+    # the smallest ID of that time.
     def existed_at(at_us: int) -> bool:
         cursor.execute(_LAST_ENTRY_IS_NEWER, [horizon, id_floor(seconds.start), id_floor(at_us)])
         row = cursor.fetchone()

@@ -10,6 +10,7 @@ PLANNER_SETTINGS: Final = {f"enable_{method}": "off" for method in ("seqscan", "
 
 SMALL_TABLE_PAGES: Final = 8  # tables are first analyzed at twice this size
 
+# Selects the tables that this role owns and that have doubled. `relpages` is the size at the last ANALYZE or VACUUM.
 _DOUBLED_TABLES: Final = """
     SELECT relname FROM pg_class
     WHERE relnamespace = current_schema()::regnamespace AND relkind = 'r' AND pg_has_role(relowner, 'USAGE')

@@ -14,7 +14,8 @@ from tasks_app.databases.postgresql.errors import NO_SUCH_TABLE, PERMISSION_DENI
 from tasks_app.databases.postgresql.migration_lock import migration_lock
 from tasks_app.databases.postgresql.session import SCHEMA
 
-# The outbox is in one of the project's schemas. Its size can be read without a privilege.
+# Selects the total bytes, and the outbox's part of them. The outbox is in one of the Django project's schemas, but
+# reading its size needs no privilege.
 _SIZE: Final = """
     SELECT SUM(pg_total_relation_size(oid))::bigint,
         (SUM(pg_total_relation_size(oid)) FILTER (WHERE relname ~ '^orbit_outbox_'))::bigint
@@ -24,6 +25,7 @@ _SIZE: Final = """
 
 class PostgreSQLUpkeep(Upkeep):
     def faults(self, *, before_migration: bool) -> list[str]:
+        """Returns a message for each fault. `migrate` fixes none of them, so `before_migration` makes no difference."""
         return checks.faults(self.connection)
 
     def warnings(self) -> list[str]:
@@ -35,7 +37,10 @@ class PostgreSQLUpkeep(Upkeep):
         return f"PostgreSQL {version}, schema {SCHEMA}, READ COMMITTED, UTF8, {'durable' if durable else 'fsync off'}"
 
     def probe(self, run: Callable[[str], object]) -> None:
-        """Runs an UPDATE that matches no row, but is refused whenever a submit would be."""
+        """Raises a database error if the server is unreachable or refuses writes. `run` executes one statement.
+
+        The UPDATE matches no row, but the server refuses it whenever it would refuse a new task.
+        """
         try:
             run("UPDATE orbit_application SET running = running WHERE application_id = ''")
         except ProgrammingError as error:
@@ -57,16 +62,18 @@ class PostgreSQLUpkeep(Upkeep):
                     raise
                 self.connection.close()  # Django leaves a migration's transaction open if a deferred statement fails.
                 with closing(self.connection.copy()) as other:
-                    grants = checks.migration_grants(other)
+                    grants = checks.migration_grants(other)  # the SQL that would give this role the missing privileges
                 raise CommandError(
                     f"{str(error).splitlines()[0]}. Migrate as the owner of the tables, or have an administrator hand"
                     f" them over. Run: {grants}"
                 ) from error
 
     def refresh_statistics(self, tables: Collection[str], rows_when_analyzed: dict[tuple[str, str], int]) -> None:
+        """Analyzes the tables that have doubled. Only MySQL needs the arguments: PostgreSQL's catalog has both."""
         statistics.analyze_doubled(self.connection)
 
     def old_snapshots(self, before_us: int) -> dict[str, int]:
+        """Returns what has kept vacuum from removing rows since `before_us` or longer, and since when."""
         return snapshots.held_since(self.connection, before_us)
 
     def size(self) -> Size:

@@ -1,4 +1,8 @@
-"""The SQLite back end: Django's own with an adjustable lock time-out."""
+"""The SQLite backend: Django's own, with an adjustable lock timeout and one writing thread at a time.
+
+In a server, threads share a pool of connections. A wrapper has a connection only inside a transaction, a statement or a
+`borrowed()` block.
+"""
 
 import threading
 import time
@@ -18,7 +22,8 @@ from tasks_app.databases.sqlite.upkeep import SQLiteUpkeep
 from tasks_app.databases.time_limits import SQLITE_LOCK_SECONDS, lock_seconds
 
 # SQLite allows one writer and makes the others poll, so this lock serializes the threads of this process. It is
-# reentrant, so that a nested transaction is rejected by `durable` instead of deadlocking.
+# reentrant, so that a nested transaction reaches Django's `atomic(durable=True)`, which rejects it, instead of
+# deadlocking here.
 _writer = threading.RLock()
 
 
@@ -35,8 +40,8 @@ class DatabaseFeatures(sqlite_features.DatabaseFeatures):
 class DatabaseWrapper(PooledWrapper, sqlite_base.DatabaseWrapper, Backend):
     features_class = DatabaseFeatures
     dialect = SQLiteDialect()
-    sends_batches = False
-    session_attributes = ("_lock_wait", "transaction_mode")
+    sends_batches = False  # The driver executes one statement at a time.
+    session_attributes = ("_lock_wait", "transaction_mode")  # These move with a connection through the pool.
     _lock_wait = SQLITE_LOCK_SECONDS  # the value currently set on the connection
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
@@ -50,11 +55,14 @@ class DatabaseWrapper(PooledWrapper, sqlite_base.DatabaseWrapper, Backend):
 
     @contextmanager
     def writing(self, seconds: float) -> Iterator[None]:
+        """Makes this thread the only writer during the block, and limits its lock waits to about `seconds`."""
         ends_at = time.monotonic() + seconds
         if not _writer.acquire(timeout=max(1.0, seconds)):
             raise OperationalError("database is locked by another thread of this process")
         try:
-            with self.borrowed(may_use_reserve=True):  # Renewals wait for this writer, so it must not wait for readers.
+            # The pool reserves a connection for lease renewals. They wait for this writer anyway, so it may use that
+            # connection rather than wait for readers to return theirs.
+            with self.borrowed(may_use_reserve=True):
                 self._wait_for_locks(ends_at - time.monotonic())
                 yield
         finally:
@@ -62,12 +70,15 @@ class DatabaseWrapper(PooledWrapper, sqlite_base.DatabaseWrapper, Backend):
 
     @property
     def channel(self) -> None:
+        """None, because SQLite has no notifications."""
         return None
 
     def transaction_end_sql(self) -> None:
+        """Returns no SQL to wait for a transaction's end, because the next writer waits for it anyway."""
         return None
 
     def long_statements(self) -> AbstractContextManager[None]:
+        """Does nothing, because SQLite has no statement timeout to raise."""
         return nullcontext()
 
     def _wait_for_locks(self, seconds: float) -> None:

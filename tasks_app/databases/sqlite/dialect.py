@@ -1,4 +1,8 @@
-"""The SQL of SQLite."""
+"""The SQL of SQLite, for the places where the engines differ. Transactions use it as `tx.dialect`.
+
+In a signature, `key` names the column or columns that identify a row. A `Query` is a statement and its parameters.
+Several methods return nothing or their argument unchanged, because they work around problems of other engines.
+"""
 
 from collections.abc import Collection, Mapping, Sequence
 
@@ -10,11 +14,11 @@ _ARMS_MAX = 500  # of one UNION: SQLITE_MAX_COMPOUND_SELECT
 
 
 class SQLiteDialect(Dialect):
-    now_us_sql = None
+    now_us_sql = None  # The process's clock is the database's.
     has_single_writer = True
-    has_loose_index_scan = False
-    seeks_among_nulls = False
-    ordered_join = "CROSS JOIN"
+    has_loose_index_scan = False  # GROUP BY reads every index entry, not one per group.
+    seeks_among_nulls = False  # A read of a unique index's NULL entries cannot start at a primary key.
+    ordered_join = "CROSS JOIN"  # SQLite reads the left table of this join first.
     digest_type = "BLOB"
 
     def for_update(self, *, skip_locked: bool = False) -> str:
@@ -28,10 +32,12 @@ class SQLiteDialect(Dialect):
         return insert_statement(table, columns, rows, verb="REPLACE INTO")
 
     def on_conflict(self, table: str, key: Sequence[str], changes: Mapping[str, str]) -> str:
+        # In the expressions of `changes`, `{old}` becomes the stored value and `{new}` the inserted one.
         changed = assignments(changes, old="{}", new="excluded.{}")
         return f"ON CONFLICT ({', '.join(key)}) DO UPDATE SET {changed}"
 
     def force_index(self, name: str) -> str:
+        # An index that only PostgreSQL has is replaced by the one that serves its queries here.
         return f" INDEXED BY {SUBSTITUTE_INDEXES.get(name, name)}"
 
     def force_unique_index(self, name: str) -> str:
@@ -53,6 +59,7 @@ class SQLiteDialect(Dialect):
         return f"{column} IS NULL ORDER BY rowid DESC"
 
     def key_locks(self, keys: Collection[str]) -> list[Query]:
+        """Returns no locks: with one writer, no other transaction can have an uncommitted insert of a key."""
         return []
 
     def with_current_subqueries(self, locking_read: Query) -> list[Query]:
@@ -74,6 +81,7 @@ class SQLiteDialect(Dialect):
         return f"CHAR({code})"
 
     def exact_text_type(self, column: str, connection: BaseDatabaseWrapper, *, ascii_only: bool = False) -> str:
+        """Returns the type `column` unchanged, because SQLite compares text byte for byte by default."""
         return column
 
     def long_text_type(self, connection: BaseDatabaseWrapper) -> str:

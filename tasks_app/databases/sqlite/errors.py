@@ -14,6 +14,8 @@ _FAILED_CHECK = re.compile(r"CHECK constraint failed: (\w+)")
 
 
 class SQLiteErrors(Errors):
+    """Classifies errors for `run_transaction`. It uses no error codes, and a connection to a file is never lost."""
+
     rolled_back_codes = ()
     writes_refused_codes = ()
 
@@ -33,7 +35,10 @@ class SQLiteErrors(Errors):
 
 @cache
 def _unique_by_columns() -> dict[str, str]:
-    """Maps SQLite's messages to unique constraints: it names the columns, not the constraint."""
+    """Maps the message of each possible unique violation to the constraint's name, which the message lacks.
+
+    As on the other engines, a primary key is called "PRIMARY", and a unique column's constraint has the column's name.
+    """
     found: dict[str, str] = {}
     for model in apps.get_models():
         table, fields = model._meta.db_table, model._meta.local_fields

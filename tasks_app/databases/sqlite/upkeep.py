@@ -37,6 +37,7 @@ class SQLiteUpkeep(Upkeep):
         return f"SQLite {version}, WAL, synchronous"
 
     def probe(self, run: Callable[[str], Rows]) -> None:
+        """Checks that the file opens. It avoids `run`, whose transaction would wait for the write lock."""
         first_row(self.connection, "SELECT 1")
 
     @contextmanager
@@ -46,7 +47,7 @@ class SQLiteUpkeep(Upkeep):
             yield
             return
         with open(f"{self.connection.settings_dict['NAME']}.migrating", "w") as file:
-            for _ in lock_tries(waiting):
+            for _ in lock_tries(waiting):  # calls `waiting` after the first failure, and raises when the time is up
                 try:
                     fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
                     break

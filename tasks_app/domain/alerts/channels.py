@@ -5,6 +5,13 @@ each problem, and a token bucket that limits its rate: the bucket is full again 
 
 A sender claims an alert, sends it and confirms it. Without a confirmation, the claim ends after `CLAIM_SECONDS`, and
 the next one describes the problems as they are then. So an outage loses no alert and leaves no backlog of stale ones.
+
+A *claim* here is the exclusive right to send one alert, not the claim of a task. A problem consists of *items*, such as
+tasks, and has the time at which each arose. Besides `refilled_at`, the row has these columns:
+
+`sent` maps each problem's key to its last alert (`_Sent`), as JSON. `claimed` is what `sent` becomes once the claim
+`claim_id` is confirmed. No claim is possible before `next_at`. That column changes with every write, so it also shows
+whether another process has written since the row was read.
 """
 
 import hashlib
@@ -49,33 +56,38 @@ class Claim:
 class _Sent(NamedTuple):
     """The last alert about a problem: the time of the newest item that it covered, and when it was claimed."""
 
-    newest_item_at: int = 0
-    at: int = 0
+    newest_item_at: int = 0  # 0 if no alert has covered any item
+    at: int = 0  # 0 if there was no alert
 
 
 def claim(channel: Channel, find: Callable[[], Sequence[Problem]]) -> Claim | None:
-    """Claims the next alert. It covers one problem, or all that are due if they would exceed the rate limit."""
+    """Claims the next alert, or returns None if none is due or allowed. `find` searches for the current problems.
+
+    The alert covers one problem. If an alert for each would exceed the rate limit, it covers all that are due.
+    """
     row, now_us = _row_of(channel), database_now_us()
     refilled_at = max(now_us, from_datetime(row.refilled_at))
-    allowed = BUCKET_ALERTS + (now_us - refilled_at) // (channel.refill_seconds * US_PER_SECOND)
-    if from_datetime(row.next_at) > now_us or allowed < 1:
+    # The quotient is zero or negative: it is the number of alerts that the bucket has yet to regain.
+    alerts_left = BUCKET_ALERTS + (now_us - refilled_at) // (channel.refill_seconds * US_PER_SECOND)
+    if from_datetime(row.next_at) > now_us or alerts_left < 1:
         return None
     began = time.monotonic()
     problems = find()
-    seconds = time.monotonic() - began
+    search_seconds = time.monotonic() - began
+    # A problem may be reported again only if its last alert was before this time.
     repeat_before = now_us - channel.repeat_seconds * US_PER_SECOND
     sent = _still_relevant(row.sent, problems, repeat_before)
     due = [problem for problem in problems if _is_due(problem, sent.get(problem.key, _Sent()), now_us, repeat_before)]
     if not due:
-        pause = PAUSE_RATIO * seconds if seconds > SLOW_SEARCH_SECONDS else 0
+        pause = PAUSE_RATIO * search_seconds if search_seconds > SLOW_SEARCH_SECONDS else 0
         if pause or json.dumps(sent) != row.sent:
             _update(row, pause, sent=json.dumps(sent))
         return None
-    covered = due if len(due) > allowed else [_next_problem(row, due)]
-    found = Claim(ids.new_id(now_us), covered)
-    claimed = json.dumps(sent | {problem.key: _Sent(max(problem.times), now_us) for problem in found.problems})
-    is_ours = _update(row, CLAIM_SECONDS, claim_id=found.claim_id, claimed=claimed, refilled_at=refilled_at)
-    return found if is_ours else None
+    covered = due if len(due) > alerts_left else [_next_problem(row, due)]
+    new_claim = Claim(ids.new_id(now_us), covered)
+    claimed = json.dumps(sent | {problem.key: _Sent(max(problem.times), now_us) for problem in new_claim.problems})
+    is_ours = _update(row, CLAIM_SECONDS, claim_id=new_claim.claim_id, claimed=claimed, refilled_at=refilled_at)
+    return new_claim if is_ours else None
 
 
 def _next_problem(row: AlertChannel, due: Sequence[Problem]) -> Problem:
@@ -97,6 +109,7 @@ def confirm(channel: Channel, claim_id: str) -> None:
 
     def write(tx: Tx) -> None:
         ours = AlertChannel.objects.filter(pk=channel.channel_id, claim_id=claim_id)
+        # The alert costs one token, which delays the time at which the bucket is full.
         if row := ours.first():
             refilled_at = from_datetime(row.refilled_at) + channel.refill_seconds * US_PER_SECOND
             ours.update(sent=row.claimed, claim_id=None, claimed=None, next_at=tx.now_us, refilled_at=refilled_at)
@@ -105,16 +118,25 @@ def confirm(channel: Channel, claim_id: str) -> None:
 
 
 def namespaces_alerted(kind: Kind) -> set[str]:
+    """Returns the namespaces that still have a record of a sent alert of this kind."""
     rows = AlertChannel.objects.filter(kind=kind).exclude(sent=_NOTHING_SENT)
     return set(rows.values_list("namespace_id", flat=True))
 
 
 def _row_of(channel: Channel) -> AlertChannel:
+    """Returns the channel's row, which it creates on first use."""
     rows = AlertChannel.objects.filter(pk=channel.channel_id)
     if row := rows.first():
         return row
     never = to_datetime(0)
-    new = AlertChannel(channel.channel_id, channel.namespace_id, channel.kind.value, never, never, _NOTHING_SENT)
+    new = AlertChannel(
+        channel_id=channel.channel_id,
+        namespace_id=channel.namespace_id,
+        kind=channel.kind.value,
+        next_at=never,
+        refilled_at=never,
+        sent=_NOTHING_SENT,
+    )
     run_idempotent_transaction(lambda tx: AlertChannel.objects.bulk_create([new], ignore_conflicts=True))
     return rows.get()
 
@@ -133,7 +155,10 @@ def _still_relevant(stored: str, problems: Sequence[Problem], repeat_before: int
 
 
 def _is_due(problem: Problem, sent: _Sent, now_us: int, repeat_before: int) -> bool:
-    """Whether the problem has a new item that has waited for others, and its last alert is old enough."""
+    """Whether the problem has an unreported item that is at least `gather_us` old, and its last alert is old enough.
+
+    The wait of `gather_us` lets related items arrive, so that one alert covers them all.
+    """
     has_news = any(sent.newest_item_at < at <= now_us - problem.gather_us for at in problem.times)
     return has_news and sent.at <= repeat_before
 

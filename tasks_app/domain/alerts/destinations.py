@@ -23,10 +23,11 @@ Send = Callable[[Summary], None]
 
 
 class NotSent(Exception):
-    """The message is the reason, and contains no secret."""
+    """A destination did not accept an alert. The message gives the reason, and contains no secret."""
 
 
 def configured() -> dict[str, Send]:
+    """Returns a function that sends an alert for each configured destination, by the destination's name."""
     found: dict[str, Send] = {}
     if settings.ORBIT.alert_webhook_url:
         found["webhook"] = _post
@@ -43,7 +44,7 @@ def _post(summary: Summary) -> None:
     url, content = settings.ORBIT.alert_webhook_url or "", json.dumps({"text": text}).encode()
     answer = call_once("POST", url, timeout_ms=TIMEOUT_SECONDS * 1000, body_bytes_max=4096, content=content)
     if not answer.is_success:
-        raise NotSent(answer.status or answer.fault)
+        raise NotSent(answer.status or answer.fault)  # `fault` says why there was no HTTP response.
 
 
 def _mail(summary: Summary) -> None:
@@ -58,16 +59,18 @@ def _mail(summary: Summary) -> None:
     message.set_content(f"{summary.subject}.\n\n{summary.text}\n\n{summary.link}\n", cte="quoted-printable")
     try:
         refused = _submit(message)
-    except smtplib.SMTPResponseException as error:  # The reply's text may quote the login.
+    # Only the code is reported, because the reply's text may quote the login.
+    except smtplib.SMTPResponseException as error:
         raise NotSent(f"{type(error).__name__} {error.smtp_code}") from None
     except OSError as error:
         raise NotSent(f"{type(error).__name__}: {error}") from None
-    if refused:  # Another attempt would repeat the mail for the other recipients.
+    # This does not raise, because a retry would repeat the mail for the recipients that got it.
+    if refused:
         logger.error("the mail server refused some recipients of an alert", extra={"recipients": refused})
 
 
 def _submit(message: EmailMessage) -> list[str]:
-    """Returns the recipients that were refused. A password is only sent over TLS."""
+    """Hands the mail to the SMTP server, and returns the recipients that it refused. It logs in only over TLS."""
     server = settings.ORBIT.smtp_url
     assert server is not None
     client: smtplib.SMTP

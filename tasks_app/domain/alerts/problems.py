@@ -1,6 +1,9 @@
 """Finds and describes the problems that alerts report.
 
-An incident is a group of tasks whose outcomes became unknown for the same cause.
+An incident is a group of tasks whose outcomes became unknown for the same cause. Such a task *needs a person* unless
+workers are still being asked about its outcome. A sequence is *halted* while its head is a dead letter. A problem's
+*items* are the tasks, sequences or queues that it counts. A `queue_scope` has the IDs of the queues that the caller may
+see, or is None for all.
 
 A description has only names, counts and times. Payloads, results and errors may contain secrets.
 """
@@ -23,8 +26,8 @@ from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime, to_datet
 from tasks_app.models import Namespace, Queue, Task, TaskSequence
 from tasks_app.states import TaskState
 
-GATHER_SECONDS: Final = 5
-NAMES_MAX: Final = 10
+GATHER_SECONDS: Final = 5  # how long an incident's alert waits for further tasks
+NAMES_MAX: Final = 10  # the most names in one list, and the most problems in one alert's text
 _CAUSES: Final = {
     Cause.WORKER_LOST: "the worker was lost",
     Cause.TIMEOUT: "the task did not stop at its timeout",
@@ -55,10 +58,10 @@ class Problem:
     key: str
     count: int
     facts: Mapping[str, str]
-    path: str  # in the admin site
+    path: str  # of its page in the admin site
     times: Collection[int]  # when its items arose; only a newer item causes another alert
-    gather_us: int = 0  # how long a new item waits for others
-    subjects: tuple[str, str] | None = None  # replace those of its kind, in an alert about this problem alone
+    gather_us: int = 0  # how long an alert about a new item is delayed, so that it can cover later items too
+    subjects: tuple[str, str] | None = None  # (singular, plural), used if an alert is about this problem alone
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,10 +136,11 @@ def _incident_problem(incident: Incident, times: Collection[int], *, resolving: 
 
 
 def _worker_has_more_attempts(incident: Incident, lease_us: int) -> bool:
-    """Whether a recently lost worker still has running tasks, which will soon join the incident."""
+    """Whether a worker that was lost within two lease periods still has running tasks, which will join the incident."""
     if incident.cause is not Cause.WORKER_LOST or incident.last_at + 2 * lease_us < database_now_us():
         return False
     queue_ids = list(Queue.objects.filter(namespace_id=incident.namespace_id).values_list("pk", flat=True))
+    # Naming the queues lets the query use the claim index. `incident.workers` yields session IDs.
     running = Task.objects.filter(
         queue_id__in=queue_ids, state=TaskState.RUNNING, session_id__in=list(incident.workers)
     )
@@ -158,6 +162,7 @@ def dead_letters(namespace_id: str, queue_scope: Collection[str] | None = None) 
 
 def _halt_problems(halted: QuerySet[TaskSequence]) -> list[Problem]:
     """Describes the halted sequences as one problem. It omits their keys, which are made from tasks' arguments."""
+    # (the head's handler, halted since)
     heads = list(halted.values_list(halts.of_head("handler__handler"), "halted_at"))
     if not heads:
         return []
@@ -183,7 +188,11 @@ def _dead_letter_problems(namespace_id: str, dead: QuerySet[Task]) -> list[Probl
 
 
 def stalled_queues() -> dict[str, list[Problem]]:
-    """The queues that are not paused and had a starving priority at the last observation, by namespace id."""
+    """Returns the stalled queues as problems, by namespace ID.
+
+    A periodic job observes the queues, and marks a priority as *starving* if its tasks have waited too long. A queue is
+    stalled if it had such a priority at the last observation, and is not paused.
+    """
     observed = observation.latest()
     starving = observed.starving if observed else ()
     found: dict[str, list[Problem]] = {}
@@ -194,7 +203,8 @@ def stalled_queues() -> dict[str, list[Problem]]:
             "longest wait": f"{seconds // 60:.0f} min {int(seconds % 60)} s",
             "tasks": f"{queue.unfinished} unfinished, {queue.running} running",
         }
-        # The time is constant, so a stall is reported once however long it lasts.
+        # Only a newer time causes another alert. Any constant time therefore reports a stall once, however long it
+        # lasts.
         times = [from_datetime(queue.created_at)]
         problem = Problem(queue.pk, 1, facts, f"/admin/tasks_app/queue/{queue.pk}/change/", times)
         found.setdefault(queue.namespace_id, []).append(problem)

@@ -1,4 +1,9 @@
-"""Hands alerts to a tenant's workers, which send them with their own mail settings."""
+"""Hands alerts to a tenant's workers, which send them with their own mail settings.
+
+A worker *claims* an alert, which keeps others from sending it for a while, and *confirms* it once it is sent. A
+*channel* records what was sent about one kind of problem. A *refusal* is a call from the project's outbox that the
+server has refused. Only the worker can read those, so it reports their time and writes the text itself.
+"""
 
 from functools import partial
 from typing import Final
@@ -29,11 +34,13 @@ def claim(principal: Principal, kind: str, latest_at: int | None) -> tuple[str, 
 
 
 def confirm(principal: Principal, claim_id: str) -> None:
+    """Records that the claimed alert was sent. The claim's kind is not given, so each channel is tried."""
     for kind in KINDS:
         channels.confirm(_channel_of(principal, kind), claim_id)
 
 
 def _claim_refusals(principal: Principal, latest_at: int) -> tuple[str, Summary] | None:
+    """Claims an alert if a refusal is newer than the last one reported. The problem only carries that time."""
     problem = Problem(principal.namespace_id, count=1, facts={}, path="", times=[latest_at])
     found = channels.claim(_channel_of(principal, Kind.REFUSALS), lambda: [problem])
     if found is None:

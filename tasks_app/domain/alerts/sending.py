@@ -1,4 +1,9 @@
-"""The periodic job that logs incidents and sends the server's alerts."""
+"""The periodic job that logs incidents and sends the server's alerts.
+
+A *channel* records which alerts of one kind and namespace were sent to one destination. `channels.claim` reserves the
+next due alert for this process, or returns None. Unless `channels.confirm` follows, the alert is retried later. The
+*backlog* is the dead letters and stalled queues, which are searched for less often than incidents.
+"""
 
 import math
 import time
@@ -17,9 +22,10 @@ from tasks_app.domain.alerts.problems import Kind, Problem
 from tasks_app.models import Namespace, Task
 from tasks_app.observability.telemetry import logger
 
-LOG_REPEAT_SECONDS: Final = 60
+LOG_REPEAT_SECONDS: Final = 60  # between two log messages about an incident that keeps growing
 BACKLOG_CHECK_SECONDS: Final = 60.0  # between two searches for dead letters and stalled queues
-TURN_SECONDS: Final = 30.0  # A slow destination continues in the next step, so that it does not delay the others.
+# How long one destination may take per step. A slow one continues in the next step, so that it does not delay others.
+TURN_SECONDS: Final = 30.0
 
 
 class _Search(NamedTuple):
@@ -61,6 +67,7 @@ def next_alert_sql(tx: Tx) -> str:
 
 
 def _log_incidents(namespace_id: str) -> None:
+    """Logs the namespace's new incidents. The log is a channel too, so that only one server reports each."""
     channel = Channel(namespace_id, Kind.INCIDENTS, "log", repeat_seconds=LOG_REPEAT_SECONDS, refill_seconds=1)
     while claim := channels.claim(channel, partial(problems.all_incidents, namespace_id)):
         tenant = problems.tenant_name(namespace_id)
@@ -94,7 +101,9 @@ def _send_due(destination: str, send: Send, searches: Sequence[_Search]) -> None
         while claim := channels.claim(channel, find):
             try:
                 send(problems.summarize(namespace_id, kind, claim.problems))
-            except NotSent as error:  # The channel stays claimed. The destination may accept the others' alerts.
+            # The channel stays claimed until its claim expires, which ends the inner loop. Other channels are still
+            # tried, because the destination may have refused only this text.
+            except NotSent as error:
                 extra = {"destination": destination, "reason": str(error)}
                 logger.error("alert could not be sent and will be retried", extra=extra)
             else:

@@ -11,6 +11,10 @@ earlier ones. Limits are therefore exact, and a row is never deleted while its k
 
 Changes that affect only the order may come later (`deferred.py`). A row left stale by a crash or by an older release is
 corrected by the next submit for its key, or by maintenance.
+
+A key occupies one *slot* for each reserved or running task. Its *budget* is the token bucket of its start rate. The
+queue's `key_clock` is the round robin's position, and a key's `turn` is the clock value at which it is next. An *idle*
+gate has a key's limits, but no tasks counted yet.
 """
 
 from collections import defaultdict
@@ -44,8 +48,8 @@ class _KeyState(NamedTuple):
 
     share: int
     turn: int
-    turn_at: int
-    opens_at: int
+    turn_at: int  # when the key got this turn; it breaks ties
+    opens_at: int  # OPEN, CLOSED, or the time from which claims consider the key again
 
 
 class _Row(NamedTuple):
@@ -62,7 +66,7 @@ class _Queue(NamedTuple):
 
     has_fairness_keys: bool
     key_clock: int
-    keyless_turn: int
+    keyless_turn: int  # the turn of the tasks without a key, which act as one key
 
 
 class _Snapshot(NamedTuple):
@@ -105,7 +109,7 @@ def is_out_of_date(tx: Tx, changes: KeyChanges) -> bool:
 def refresh(tx: Tx, queue_id: str, keys: Collection[str]) -> None:
     """Builds the rows of keys whose tasks were written without a ledger. It reads all ready tasks of the keys."""
     changes = KeyChanges()
-    changes.note_new_task(queue_id)
+    changes.note_new_task(queue_id)  # so that the queue is marked as having fairness keys
     for key in keys:
         sql = (
             "SELECT DISTINCT lane, handler_ref, tier FROM orbit_task"
@@ -188,7 +192,8 @@ def gates_with_slots(
             limited[key] = gate
         else:
             change = changes[key]
-            running_before = key_choice.running_of(shares.get(key, 0), gate.weight)
+            running_before = key_choice.running_of(shares.get(key, 0), gate.weight)  # converts the share back
+            # The stored share may be stale, but the key has at least the tasks that were just claimed.
             running_after = max(change.claimed, running_before + change.slots)
             adjusted[key] = gate.after(running=running_after, reserved=0)
     counts = tx.rows(*key_gates.counts_query(tx, queue_id, limited)) if limited else []
@@ -271,12 +276,13 @@ def _admit(gate: KeyGate, change: KeyChange, now_us: int) -> KeyGate:
     """
     budget = gate.budget
     if change.starts and budget is not None:
+        # In the bucket's unit, one start costs `per_us`.
         level = budget.level_now(now_us) - change.starts * budget.per_us
         if level < 0:
             raise KeyLimit
         gate = gate._replace(budget=replace(budget, level=level, level_at=max(now_us, budget.level_at)))
     if change.claimed:
-        allowance = gate.allowance(now_us)
+        allowance = gate.allowance(now_us)  # how many more tasks may be claimed; None without limits
         if allowance is not None and allowance < 0:
             raise KeyLimit
     return gate
@@ -288,7 +294,7 @@ def _advance_round_robin(changes: QueueChanges, snapshot: _Snapshot, now_us: int
     # The tasks without a key take part under the key None.
     positions: dict[Key, Position] = {None: Position(queue.keyless_turn, turn_at=0, weight=1)}
     for number, (key, gate) in enumerate(snapshot.gates.items()):
-        # Adding the number keeps keys that arrive together in order.
+        # Each key gets a `turn_at` one microsecond after the last, which keeps keys that arrive together in order.
         as_newcomer = Position(key_choice.next_turn(queue.key_clock, gate.weight), now_us + number, gate.weight)
         rows = snapshot.rows[key]
         if not rows:
@@ -299,7 +305,7 @@ def _advance_round_robin(changes: QueueChanges, snapshot: _Snapshot, now_us: int
         positions[key] = min(stored, as_newcomer) if changes.keys[key].has_new_settings else stored
 
     round_robin = RoundRobin(queue.key_clock, positions)
-    round_robin.replay(changes.turns, now_us)
+    round_robin.replay(changes.turns, now_us)  # moves the clock and the turn of each key that was served
     queue = queue._replace(key_clock=round_robin.clock, keyless_turn=round_robin.positions[None].turn)
     return queue, round_robin.positions
 

@@ -2,6 +2,8 @@
 
 A key occupies one *slot* for each of its reserved or running tasks. Each claimed task uses one *turn* of its key in the
 queue's round robin (`rules/key_choice.py`).
+
+A key's *start budget* is the token bucket of its start rate. The key None stands for the tasks without a key.
 """
 
 from collections import defaultdict
@@ -29,7 +31,7 @@ class KeyChange:
     groups: set[Group] = field(default_factory=set)  # those that gained a claimable task
     may_be_empty: bool = False  # a group may have lost its last task
     slots: int = 0  # the change in reserved and running tasks
-    slots_written: int = 0  # the part of it that the task rows show already
+    slots_written: int = 0  # the part of `slots` that has been written to the task rows already
     claimed: int = 0  # the number of tasks claimed
     starts: int = 0  # to subtract from the start budget
     has_new_settings: bool = False
@@ -48,7 +50,7 @@ class QueueChanges:
     """One transaction's changes to the keys of one queue."""
 
     keys: defaultdict[str, KeyChange] = field(default_factory=lambda: defaultdict(KeyChange))
-    turns: list[ServedKey] = field(default_factory=list)  # one for each claimed task, in order
+    turns: list[ServedKey] = field(default_factory=list)  # the key of each claimed task, in order
     has_new_tasks: bool = False
 
 
@@ -100,13 +102,18 @@ class KeyChanges:
                 self.note_claimable(task.queue_id, task.fairness_key, group)
 
     def note_read(self, queue_id: str, read: RoundRobin) -> None:
-        """Records the round robin as a claim has read it. A key that it has read before keeps its position."""
+        """Records the round robin as a claim has read it.
+
+        A key that this transaction has read before keeps its position, which reflects the transaction's own claims.
+        """
         known = self._round_robins.setdefault(queue_id, read)
         known.positions = read.positions | known.positions
 
     def note_claim(self, queue_id: str, key: Key, *, is_started: bool = False) -> None:
         """Records that a task was claimed, which uses its key's turn."""
         round_robin = self._round_robins.get(queue_id)
+        # `serve` advances the key's turn, and returns the key with the new clock. If the claim has not read the round
+        # robin, the clock is None, and is worked out when the changes are written.
         served = ServedKey(key, None) if round_robin is None else round_robin.serve(key)
         self.queues[queue_id].turns.append(served)
         if key is not None:

@@ -8,6 +8,9 @@ This applies only while several servers share the queue, and each counts its tas
 
 The transaction locks its part of the queue's counts, and then checks that its keys have no limits. One that sets a
 limit locks all parts. So either the check sees the limit, or the limit counts the transaction's tasks.
+
+A key's `KeyChange` has `groups` if tasks became claimable, and counts the `slots` (reserved and running tasks) that it
+gained or lost, its `claimed` tasks and its `starts`.
 """
 
 import threading
@@ -70,7 +73,10 @@ unwritten = Unwritten()
 
 
 def applies_to(queue_id: str) -> bool:
-    """Whether this process is a server that shares the queue with others. Only servers write their batches."""
+    """Whether this process is a server with a part in the queue.
+
+    Other processes have no incarnation, and do not run the job that writes the batches.
+    """
     return bool(count_parts.writer.incarnation) and queue_id in count_parts.writer.parts
 
 
@@ -86,12 +92,16 @@ def is_possible(tx: Tx, changes: KeyChanges, locked_parts: Collection[str]) -> b
         if len(batch.keys) + len(batch.turns) >= CHANGES_MAX:
             return False
         if queue.has_new_tasks or any(change.groups for change in queue.keys.values()):
-            return False  # If the server crashed, claims would not find these tasks.
+            # New claimable tasks need their keys' rows at once. If the server crashed before writing those rows, claims
+            # would not find the tasks.
+            return False
         moves_tasks = any(change.slots or change.claimed or change.starts for change in queue.keys.values())
+        # Without the part's lock, a limit that is being set would not wait for this transaction.
         if moves_tasks and queue_id not in locked_parts:
             return False
     if unwritten.queues_with_limits.isdisjoint(changes.queues):
         return True  # `apply` checks for limits that this server does not know of yet.
+    # A queue is known to have limits, so check now, and forget those queues that no longer have any.
     rows = tx.rows(*_limits_query(tx, changes))
     unwritten.queues_with_limits.difference_update(queue_id for queue_id, has_limits, _ in rows if not has_limits)
     return not any(is_affected for _, _, is_affected in rows)
@@ -105,7 +115,8 @@ def apply(tx: Tx, changes: KeyChanges, *, after: Sequence[Query]) -> list[int]:
     row_counts, (rows,) = tx.script_then_queries(after, [_limits_query(tx, changes)])
     limited = [queue_id for queue_id, _, is_affected in rows if is_affected]
     if limited:
-        # The queue's lock comes before the part's, so it is too late to take it.
+        # A limit needs the queue's lock, which precedes the part's in the lock order, so it is too late to take it. The
+        # transaction runs again instead, and `is_possible` then knows of the limit.
         raise Restart("a fairness key has a limit", partial(unwritten.queues_with_limits.update, limited))
     tx.after_commit(partial(unwritten.add, changes))
     return row_counts
@@ -117,6 +128,8 @@ def _limits_query(tx: Tx, changes: KeyChanges) -> Query:
     for queue_id, queue in changes.queues.items():
         is_affected = "FALSE"
         if queue.keys:
+            # COALESCE gives a value if the queue has a default limit for keys, or a changed key has its own or is
+            # paused.
             is_affected = (
                 "COALESCE(q.key_max_running, q.key_start_rate_starts, (SELECT 1 FROM orbit_fairness_key"
                 f" WHERE queue_id = %s AND fairness_key IN ({dialect.placeholders(queue.keys)})"

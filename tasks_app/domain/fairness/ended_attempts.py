@@ -6,6 +6,9 @@ by its weight.
 
 Most keys have no settings, so one statement lowers their shares without reading them. Only keys with a weight or limits
 are read and recomputed.
+
+`orbit_key_backlog` has one or more rows for each key with claimable tasks. Their `opens_at` says from when the key's
+limits allow a claim. A key's *gate* has those limits and their use. A *slot* is one reserved or running task.
 """
 
 from collections.abc import Mapping, Sequence
@@ -35,6 +38,7 @@ def apply(tx: Tx, changes: KeyChanges, *, after: Sequence[Query]) -> list[int]:
 
 def _lower_plain_shares(tx: Tx, queue_id: str, keys: Mapping[str, KeyChange]) -> Query:
     """Returns the statement that lowers the shares of the keys without settings, whose weight is 1."""
+    # `slots` is negative here: it is the change in the key's reserved and running tasks.
     amounts = [key_choice.share_of(-change.slots, weight=1) for change in keys.values()]
     amount, amount_params = dialect.value_by_id("fairness_key", list(keys), amounts)
     sql = (
@@ -60,6 +64,7 @@ def _rows_with_settings_query(tx: Tx, queue_id: str, keys: Mapping[str, KeyChang
 
 def _recompute(tx: Tx, queue_id: str, keys: Mapping[str, KeyChange], rows: Sequence[Sequence[Any]]) -> None:
     """Writes the shares of the keys in these rows, and reopens those that a freed slot lets start a task."""
+    # An idle gate has the key's limits, with no tasks counted. `gates_with_slots` adds the tasks that remain.
     idle, shares = {}, {}
     for key, _, share, _, max_running, starts, per_ms, *settings in rows:
         idle[key] = key_gates.idle_gate(Defaults(max_running, starts, per_ms), KeyRow._make(settings))

@@ -2,6 +2,9 @@
 
 The callers in `tenants/` lock the queue's row first, and publish LIMITS_CHANGED afterwards. A key is *closed* while a
 limit, a pause or a hold lets it start no task. Claims skip it, so new settings must reopen it.
+
+A key's *budget* is the token bucket of its start rate. `orbit_key_backlog` has the rows from which claims choose keys,
+and its `opens_at` marks a key as closed.
 """
 
 import logging
@@ -31,7 +34,8 @@ def store(tx: Tx, queue_id: str, key: str, settings: KeySettings) -> None:
 
     A changed rate keeps the remaining starts, so that changing it back and forth does not refill the bucket.
     """
-    # Open transactions may have found the key without limits, and not locked the queue (`deferred.py`).
+    # A transaction that found the key without limits locks only its count part, not the queue. Wait for those to end,
+    # so that the new limits count their tasks.
     count_parts.wait_for_writers(tx, queue_id)
     now_us = tx.now_us
     gate = key_gates.read(tx, queue_id, [key])[key]
@@ -61,7 +65,7 @@ def store(tx: Tx, queue_id: str, key: str, settings: KeySettings) -> None:
 
     changes = KeyChanges()
     changes.of(queue_id, key).has_new_settings = True
-    backlogs.apply(tx, changes)
+    backlogs.apply(tx, changes)  # ranks the key again, and opens or closes it
 
 
 def reopen_all(tx: Tx, queue_id: str) -> None:
@@ -70,9 +74,10 @@ def reopen_all(tx: Tx, queue_id: str) -> None:
     A claim checks the limits of each key that it considers, and closes those that may not start. A queue can have any
     number of keys, so `tx` reopens only the first batch. The others follow its commit, one transaction each.
     """
-    # Open transactions may have found their keys without limits, and not locked the queue (`deferred.py`).
+    # A transaction that found its keys without limits locks only its count part, not the queue. Wait for those to end,
+    # so that the new limits count their tasks.
     count_parts.wait_for_writers(tx, queue_id)
-    last_key = _reopen_batch(tx, queue_id, after="")
+    last_key = _reopen_batch(tx, queue_id, after="")  # The empty string sorts before every key.
     if last_key is not None:
         tx.after_commit(partial(_reopen_rest, queue_id, last_key))
 

@@ -1,6 +1,9 @@
 """Stores the token buckets that enforce the start rates of fairness keys, in `orbit_fairness_key`.
 
 A key that takes its rate from the queue's defaults has no settings, so it gets a temporary row for its bucket.
+
+A `StartBudget` is such a bucket. It has room for `starts` starts, and its level was last computed at `level_at`. In the
+level, one start counts as `per_us` units. In the column `tokens`, it counts as `TOKENS_PER_START`.
 """
 
 from collections.abc import Mapping
@@ -24,7 +27,8 @@ def store_statements(tx: Tx, queue_id: str, budgets: Mapping[str, StartBudget]) 
         expiry = full_at(budget, budget.level_at)
         rows.append((queue_id, key, default_weight, is_paused, tokens, budget.level_at, expiry))
     sql, params = insert_statement("orbit_fairness_key", _COLUMNS, rows)
-    # A hold that committed after this start had read the key may need the row for longer.
+    # `{old}` is the stored expiry, and `{new}` the inserted one. A row with settings has NULL, and keeps that. The old
+    # expiry also stays if a hold lasts longer, because the hold may have committed after this transaction's read.
     expires_at = "CASE WHEN {old} IS NULL OR orbit_fairness_key.held_until > {new} THEN {old} ELSE {new} END"
     changes = {"tokens": "{new}", "tokens_at": "{new}", "expires_at": expires_at}
     clause = tx.dialect.on_conflict("orbit_fairness_key", ("queue_id", "fairness_key"), changes)

@@ -7,6 +7,9 @@ queue and its application. Setting a limit *closes* them, which folds and delete
 
 While a queue has parts, every transaction counts its tasks in its process's part, and `quotas.py` cannot update the
 queue's row. Parts are added and removed only under the lock of that row.
+
+A queue has parts exactly when its `parts_folded_at` is set. Releases before 1.8.0 ("older" below) do not know parts, so
+during an upgrade or a rollback they can make the counts wrong. Such a queue needs a *recount* of its tasks.
 """
 
 import threading
@@ -51,10 +54,15 @@ class Part(NamedTuple):
 
 
 class Writer:
-    """What a process knows about its parts. If that is out of date, a guarded update fails and `join` corrects it."""
+    """What this process knows about its parts.
+
+    If that is out of date, an update of the counts matches no row. The transaction then restarts, after `join` has
+    corrected this object.
+    """
 
     def __init__(self) -> None:
-        self.incarnation = ""  # Identifies this run of a server. Processes that are not servers share one part.
+        # The ID of this run of a server. It stays empty in other processes, which share the part with the writer "".
+        self.incarnation = ""
         self.parts: dict[str, Part] = {}  # by queue
         self._written: set[str] = set()
         self._lock = threading.Lock()
@@ -141,7 +149,9 @@ def seconds_ago(tx: Tx, seconds: int) -> RawSQL:
 def open_for(tx: Tx, queue_ids: Collection[str]) -> None:
     """Gives this process a part in each of the queues that should have parts."""
     queues = _lock_queues(tx, queue_ids)
-    tx.rows(*_lock_applications_query(tx, queues))  # An application's limit also covers queues that it has not locked.
+    # Setting an application's limit cannot lock queues that are created meanwhile, so the application's lock is needed
+    # to keep parts from opening under such a limit.
+    tx.rows(*_lock_applications_query(tx, queues))
     deserving = list(deserving_parts(tx).filter(pk__in=queues).values_list("pk", flat=True))
     Queue.objects.filter(pk__in=deserving).filter(parts_folded_at=None).update(parts_folded_at=tx.now_us)
     _add_own_parts(tx, {queue_id: queues[queue_id] for queue_id in deserving})
@@ -167,7 +177,7 @@ def _add_own_parts(tx: Tx, queues: "_Queues") -> None:
     """Inserts this process's missing parts in the locked queues. `writer` learns of them after the commit."""
     if not queues:
         return
-    # Without a heartbeat, a part of its own would look abandoned.
+    # A part whose server has no recent heartbeat looks abandoned, so such a process uses the shared part, named "".
     has_heartbeat = _recent_nodes(tx).filter(incarnation=writer.incarnation).exists()
     name = writer.incarnation if has_heartbeat else ""
     parts = {queue_id: Part(queue_id, queue.application_id, name) for queue_id, queue in queues.items()}
@@ -191,12 +201,15 @@ def fold(tx: Tx, queue_ids: Collection[str]) -> None:
     It skips locked queues and parts, and waits for no lock once it has locked a part.
     """
     queues = _with_parts(_lock_queues(tx, queue_ids, skip_locked=True))
-    # Folding advances `parts_folded_at`, which could hide that a queue needs a recount.
+    # Queues that need a recount are left to `close`. Folding would advance `parts_folded_at`, and so erase the sign
+    # that an older server has run since the last fold.
     for queue_id in _to_recount(tx, queues):
         del queues[queue_id]
     if not queues:
         return
     now_us = tx.now_us
+    # Unlike `close`, this locks the applications before the parts. That cannot deadlock, because locked parts are
+    # skipped.
     _, parts = tx.queries(_lock_applications_query(tx, queues), _lock_parts_query(tx, queues, skip_locked=True))
     # A total is negative if a skipped part counts tasks whose end another part has counted. Such a queue is left out.
     totals = {queue_id: total for queue_id, total in _totals(queues, parts).items() if min(total) >= 0}
@@ -212,22 +225,23 @@ def close(tx: Tx, queue_ids: Collection[str]) -> None:
     queues = _with_parts(_lock_queues(tx, queue_ids))
     if not queues:
         return
-    # Concurrent writers do not change by how much a count is wrong, so the tasks are counted before parts are locked.
-    errors = {queue_id: _missing_from_counts(tx, queue_id) for queue_id in _to_recount(tx, queues)}
+    # A concurrent writer changes tasks and counts alike, so the difference between them stays the same. The slow count
+    # of the tasks can therefore run before the parts are locked.
+    corrections = {queue_id: _missing_from_counts(tx, queue_id) for queue_id in _to_recount(tx, queues)}
     parts, _ = tx.queries(_lock_parts_query(tx, queues), _lock_applications_query(tx, queues))
     totals = _totals(queues, parts)
     for queue_id, total in totals.items():
-        corrected = total.plus(*errors.get(queue_id, Counts()))
+        corrected = total.plus(*corrections.get(queue_id, Counts()))
         totals[queue_id] = Counts(max(0, corrected.unfinished), max(0, corrected.running))
-    _restore_if_deleted([queue_id for queue_id in errors if totals[queue_id].unfinished])
+    _restore_if_deleted([queue_id for queue_id in corrections if totals[queue_id].unfinished])
     removals = [("DELETE FROM orbit_count_part WHERE part_ref = %s", [ref]) for ref, *_ in parts]
-    recounted_applications = sorted({queues[queue_id].application_id for queue_id in errors})
+    recounted_applications = sorted({queues[queue_id].application_id for queue_id in corrections})
     sums = [_sum_queues_statement(application_id) for application_id in recounted_applications]
     tx.script([*removals, *_store_statements(tx, queues, totals, folded_at=None), *sums])
     tx.after_commit(partial(_forget, queues))
-    for queue_id, error in errors.items():
-        if any(error):
-            tx.after_commit(partial(telemetry.counters_corrected, queue_id, **error._asdict()))
+    for queue_id, correction in corrections.items():
+        if any(correction):
+            tx.after_commit(partial(telemetry.counters_corrected, queue_id, **correction._asdict()))
 
 
 def close_application(tx: Tx, application_id: str) -> None:
@@ -235,7 +249,8 @@ def close_application(tx: Tx, application_id: str) -> None:
     queues = Queue.objects.filter(application_id=application_id).values_list("pk", flat=True)
     close(tx, list(queues))
     list(Application.objects.select_for_update().filter(pk=application_id).values_list("pk"))
-    close(tx, list(queues.exclude(parts_folded_at=None)))  # These were created meanwhile.
+    # Any queue that still has parts was created before the application was locked.
+    close(tx, list(queues.exclude(parts_folded_at=None)))
 
 
 def wait_for_writers(tx: Tx, queue_id: str) -> None:
@@ -264,6 +279,7 @@ def _restore_if_deleted(queue_ids: Sequence[str]) -> None:
 
     An older release takes a queue for empty, and lets it be deleted, if only the parts count its tasks.
     """
+    # A deleted queue has a `max_unfinished` that refuses new tasks, so that limit is removed too.
     Queue.objects.filter(pk__in=queue_ids).exclude(deleted_at=None).update(deleted_at=None, max_unfinished=None)
 
 

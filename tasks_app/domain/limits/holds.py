@@ -31,7 +31,10 @@ class Holds:
         return (queue_id, None) in self._until or (queue_id, key) in self._until
 
     def write(self, tx: Tx, *, lock: Collection[str]) -> None:
-        """Stores each hold, unless a later one exists. `lock` names all queues that the transaction updates."""
+        """Stores each hold, unless a later one exists.
+
+        `lock` names all queues that the transaction updates. They are locked together in ID order, to avoid deadlocks.
+        """
         queues = f"orbit_queue{tx.dialect.force_primary_key()} WHERE queue_id IN ({dialect.placeholders(lock)})"
         tx.rows(f"SELECT 1 FROM {queues} ORDER BY queue_id{tx.dialect.for_update()}", sorted(lock))
         statements: list[Query] = []
@@ -47,7 +50,10 @@ class Holds:
 
 def _key_statement(tx: Tx, queue_id: str, key: str, until: int) -> Query:
     """Returns the statement that stores a key's hold. A key without settings gets a row that expires with the hold."""
-    sql, params = insert_statement("orbit_fairness_key", _KEY_COLUMNS, [(queue_id, key, 1, False, 0, until, until)])
+    weight, is_paused, tokens_at = 1, False, 0  # the defaults, for a key that has no row yet
+    row = (queue_id, key, weight, is_paused, tokens_at, until, until)
+    sql, params = insert_statement("orbit_fairness_key", _KEY_COLUMNS, [row])
+    # If the row exists, it keeps the later of each time. `{old}` is the stored value, and `{new}` the inserted one.
     changes = {
         "held_until": "CASE WHEN {old} > {new} THEN {old} ELSE {new} END",
         "expires_at": "CASE WHEN {old} < {new} THEN {new} ELSE {old} END",  # A row with settings keeps its NULL.

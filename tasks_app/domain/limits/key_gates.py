@@ -5,6 +5,8 @@ A key's *gate* has its limits, from its own settings or its queue's defaults, an
 
 Claims, starts and the explanation of why a task waits read gates without locks. `fairness/backlogs.py` reads them
 again while the queue's row is locked, and makes the final decision for keys with limits.
+
+A key's *budget* is the token bucket of its start rate: it has room for `starts` starts, and refills over `per_ms`.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -44,9 +46,9 @@ class KeySettings(NamedTuple):
 class ClosedReason(Enum):
     """Why no further task of a key may start."""
 
-    PAUSED = "KEY_PAUSED"
-    HELD = "KEY_HELD"
-    LIMIT = "KEY_LIMIT"
+    PAUSED = "KEY_PAUSED"  # by the key's settings
+    HELD = "KEY_HELD"  # A snoozing task has put the key on hold.
+    LIMIT = "KEY_LIMIT"  # `max_running` is reached.
     START_RATE = "KEY_START_RATE"
 
 
@@ -66,7 +68,7 @@ class KeyRow(NamedTuple):
     max_running: int | None = None
     starts: int | None = None
     per_ms: int | None = None
-    tokens: int | None = None
+    tokens: int | None = None  # the bucket's content at `tokens_at`; None if it is full
     tokens_at: int | None = None
     held_until: int | None = None
 
@@ -80,7 +82,7 @@ class KeyGate(NamedTuple):
     budget: StartBudget | None  # None without a start rate
     running: int  # reserved and running tasks
     reserved: int  # each of these will use one start of the budget
-    held_until: int = 0
+    held_until: int = 0  # 0 if the key has no hold
 
     def allowance(self, now_us: int) -> int | None:
         """Returns how many more tasks may be claimed, or None without limits. It is negative above a limit."""
@@ -90,7 +92,7 @@ class KeyGate(NamedTuple):
         if self.budget is not None:
             free.append(self.budget.left(now_us) - self.reserved)
         if self.paused or self.held_until > now_us:
-            free.append(-self.running)
+            free.append(-self.running)  # A pause or a hold acts like a `max_running` of 0.
         return min(free, default=None)
 
     def closed_reason(self, now_us: int) -> ClosedReason | None:
@@ -138,6 +140,7 @@ def idle_gate(defaults: Defaults, row: KeyRow) -> KeyGate:
     budget = None
     if starts is not None and per_ms is not None:
         per_us = per_ms * US_PER_MS
+        # In a budget's level, one start counts as `per_us` units. A key without stored tokens has a full bucket.
         level = starts * per_us if row.tokens is None else row.tokens * per_us // TOKENS_PER_START
         budget = StartBudget(starts, per_us, level, row.tokens_at or 0)
     return KeyGate(
@@ -174,7 +177,8 @@ def idle_gates(defaults: Defaults, keys: Collection[str], settings: Sequence[Seq
 
 def counts_query(tx: Tx, queue_id: str, keys: Collection[str]) -> Query:
     """Counts the reserved and the running tasks of each key."""
-    in_state = (  # With `state IN`, old statistics can make MariaDB read the whole queue.
+    # This runs once for each state, because with `state IN`, old statistics can make MariaDB read the whole queue.
+    in_state = (
         "SELECT state, fairness_key, COUNT(*)"
         f" FROM orbit_task{tx.dialect.force_index('task_of_fairness_key')} WHERE queue_id = %s"
         f" AND state = %s AND fairness_key IN ({dialect.placeholders(keys)}) GROUP BY state, fairness_key"

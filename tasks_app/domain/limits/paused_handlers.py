@@ -8,7 +8,8 @@ from typing import Final
 
 from tasks_app.databases.transactions import Tx
 
-# Repeats a row of `orbit_queue q` for each paused `h.handler_ref` of its namespace. Without any, that column is NULL.
+# To follow `FROM orbit_queue q`. It gives one row per paused handler of the queue's namespace, with its number in
+# `h.handler_ref`. If no handler is paused, it gives one row in which that column is NULL.
 JOIN_SQL: Final = (
     "LEFT JOIN orbit_handler_pause p ON p.namespace_id = q.namespace_id"
     " LEFT JOIN orbit_handler h ON h.namespace_id = p.namespace_id AND h.handler = p.handler"
@@ -16,6 +17,6 @@ JOIN_SQL: Final = (
 
 
 def in_queue(tx: Tx, queue_id: str) -> frozenset[int]:
-    """Returns the references of the handlers whose tasks must not start in this queue."""
+    """Returns the numbers (`handler_ref`) of the handlers whose tasks must not start in this queue."""
     rows = tx.rows(f"SELECT h.handler_ref FROM orbit_queue q {JOIN_SQL} WHERE q.queue_id = %s", [queue_id])
     return frozenset(ref for (ref,) in rows if ref is not None)

@@ -17,7 +17,7 @@ _JOINS = f"JOIN orbit_application a ON a.application_id = q.application_id {paus
 
 
 class QueueLimits(NamedTuple):
-    """The state of one queue, with the gates (`gates.py`) of the queue itself and of its application."""
+    """The state of one queue. `queue` and `application` each have a `max_running` and a start rate, with their use."""
 
     queue_id: str
     application_id: str
@@ -27,7 +27,7 @@ class QueueLimits(NamedTuple):
     has_key_limits: bool  # whether any fairness key has a limit, a pause or a hold
     queue: Gate
     application: Gate
-    paused_handlers: set[int]
+    paused_handlers: set[int]  # by `handler_ref`
     held_until: int | None  # None unless the queue is held now
 
 
@@ -63,7 +63,7 @@ def by_queue(tx: Tx, rows: Sequence[Sequence[Any]]) -> dict[str, QueueLimits]:
                 paused,
                 has_keys,
                 has_key_limits or is_any_key_on_hold,
-                *gates_from(gates),
+                *gates_from(gates),  # `queue` and `application`
                 paused_handlers=set(),
                 held_until=held_until if is_queue_on_hold else None,
             )

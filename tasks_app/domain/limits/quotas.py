@@ -39,12 +39,13 @@ def counter_statements(
     Only increments are checked against a limit, so lowering a limit does not affect admitted tasks. The function raises
     QueueFull, ApplicationFull, RunningLimit or Restart.
 
-    `parts` has this process's parts in the queues, in id order. They are locked even if their deltas are zero.
+    `queues` and `applications` have the deltas by ID. `parts` has this process's parts in the queues, in ID order. They
+    are locked even if their deltas are zero.
     """
     queue_changes = {
         queue_id: Counts(*queues[queue_id]) for queue_id in sorted(queues) if any(queues[queue_id]) or queue_id in parts
     }
-    count_parts.writer.note_written(queue_changes)
+    count_parts.writer.note_written(queue_changes)  # tells the upkeep of parts which queues this process uses
     queue_rows = {queue_id: change for queue_id, change in queue_changes.items() if queue_id not in parts}
     application_rows = _application_row_changes(applications, queue_changes, parts)
 
@@ -64,6 +65,8 @@ def counter_statements(
             if checks_limits and queue_id in queue_rows and _is_refused_by_limit(queue_id, queue_rows[queue_id]):
                 raise _refusal(queue_rows[queue_id], QueueFull)
         if queue_ids:
+            # No limit explains the miss, so this process was wrong about the queue's parts. `join` finds out the truth,
+            # and the transaction then runs again.
             raise Restart("the parts of a queue's counts were opened or closed", partial(count_parts.join, queue_ids))
         if unmatched:
             raise _refusal(application_rows[unmatched[0]], ApplicationFull)
@@ -88,7 +91,7 @@ def _row_statement(kind: str, identity: str, change: Counts, *, checks_limits: b
     It matches no row if an increment would exceed its limit, or if the queue has parts.
     """
     changes = []
-    guard = " AND parts_folded_at IS NULL" if kind == "queue" else ""
+    guard = " AND parts_folded_at IS NULL" if kind == "queue" else ""  # set while the queue has parts
     params: list[Any] = []
     for column, amount in change._asdict().items():
         if amount > 0:
@@ -117,10 +120,10 @@ def _is_refused_by_limit(queue_id: str, change: Counts) -> bool:
 
 
 def _refusal(change: Counts, full: Callable[[], Exception]) -> Exception:
-    """Returns the exception for a change that a limit has refused.
+    """Returns the exception for a change that a limit has refused. `full` is the one for `max_unfinished`.
 
-    If both counters rise, either limit may have refused. RunningLimit makes the caller repeat the transaction without
-    its claim, which shows whether the task fits.
+    Both counters rise if a transaction accepts a task and claims it at once. Either limit may then have refused.
+    RunningLimit makes the caller repeat the transaction without the claim, which shows whether the task fits.
     """
     return full() if change.unfinished > 0 and change.running <= 0 else RunningLimit()
 

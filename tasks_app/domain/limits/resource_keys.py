@@ -8,6 +8,9 @@ first task in order. If that task's fairness key may start nothing, the first ta
 Lanes change only while the key's row is locked, so a task that commits just after a permit was released is not missed.
 Rows of other tasks are locked with SKIP LOCKED, which keeps the lock order free of cycles. Maintenance rechecks a key
 if any of its tasks were skipped.
+
+The column `held` and the lane HELD are unrelated to each other, and to the holds of queues. To *open* a waiter is to
+make it KEYED, and to *hide* it is to make it HELD. A `resource_ref` is the primary key of a key's row.
 """
 
 from collections import defaultdict
@@ -26,8 +29,9 @@ from tasks_app.runtime.hints import Hint, HintKind, publish
 from tasks_app.states import Lane, TaskState
 
 Group = tuple[str, int]  # (queue_id, handler_ref)
-_ORDER = "tier, dispatch_at, available_at, task_id"
+_ORDER = "tier, dispatch_at, available_at, task_id"  # the dispatch order
 _READY = TaskState.READY.value
+_EXTRA_KEYED_WAITERS = 8  # read beyond those that are needed, so that surplus KEYED waiters are found and hidden
 
 
 class NoPermit(Exception):
@@ -56,8 +60,9 @@ class Changes:
         return bool(self.held)
 
     def note(self, resource_ref: int, *, held: int, group: Group | None) -> None:
-        """Records that `held` permits were acquired (released, if negative), and that `group` has other waiters."""
-        if held or group is not None:  # a start changes nothing, and need not wait for the key
+        """Records that `held` permits were acquired (released, if negative), and that `group`'s waiters changed."""
+        # Starting a reserved task changes neither, and so need not lock the key. Any entry in `held`, even 0, locks it.
+        if held or group is not None:
             self.held[resource_ref] += held
         if group is not None:
             self.groups[resource_ref].add(group)
@@ -101,6 +106,7 @@ def recheck(tx: Tx, resource_ref: int) -> list[Opened]:
     moved = _open_first_waiters(tx, resource_ref, set(_waiting_groups(tx, resource_ref)), free)
     if moved.is_complete:
         key.update(recheck_at=None)
+    # Wake the claim scheduler, because waiters may have become claimable.
     hint = Hint(HintKind.PERMIT_FREED, namespace_id=key.get().namespace_id)
     tx.after_commit(lambda: publish(hint))
     return moved.tasks
@@ -164,6 +170,7 @@ def _key_row(tx: Tx, resource_ref: int, *, skip_locked: bool = False) -> _KeyRow
         f"{tx.dialect.for_update(skip_locked=skip_locked)}",
         [resource_ref],
     )
+    # On PostgreSQL, the query runs twice, so that its subquery sees a limit that was changed during the lock wait.
     rows = tx.queries(*tx.dialect.with_current_subqueries(query))[-1]
     if not rows:
         return None
@@ -179,7 +186,7 @@ def _waiting_groups(tx: Tx, resource_ref: int) -> Iterable[Group]:
         " AND {after} ORDER BY queue_id, handler_ref LIMIT 1"
     )
     base = [resource_ref, _READY, Lane.HELD.value]
-    queue_id, handler_ref = "", -1
+    queue_id, handler_ref = "", -1  # sorts before every group
     while True:
         # Two seeks instead of a row comparison, which not every optimizer turns into a range.
         same_queue, next_queue = tx.queries(
@@ -223,7 +230,7 @@ def _first_waiters(tx: Tx, resource_ref: int, group: Group, count: int) -> list[
         f" ORDER BY {_ORDER} LIMIT %s"
     )
     params: list[object] = []
-    for lane, limit in ((Lane.KEYED, count + 8), (Lane.HELD, count)):
+    for lane, limit in ((Lane.KEYED, count + _EXTRA_KEYED_WAITERS), (Lane.HELD, count)):
         params += [resource_ref, _READY, lane.value, *group, limit]
     rows = tx.rows(f"{tx.dialect.union_all([arm, arm])} ORDER BY {_ORDER}", params)
     return [_Waiter(task_id, lane, fairness_key) for task_id, lane, fairness_key, *_ in rows]
@@ -250,7 +257,7 @@ def _hide_excess_waiters(tx: Tx, resource_ref: int, free: int) -> None:
         seen[queue_id, handler_ref] += 1
         if seen[queue_id, handler_ref] > free:
             to_hide.append(task_id)
-    # If a claim has locked a skipped task, it finds that no permit is free when it locks the key.
+    # A locked task is skipped and stays KEYED. That is safe: a claim checks for a free permit when it locks the key.
     _move_unlocked(tx, to_hide, Lane.KEYED, Lane.HELD)
 
 

@@ -7,10 +7,16 @@ except by a cancellation.
 
 A large selection is stored in several rows, called parts, so that storing a batch never rewrites all results. The first
 part has the form's key and gives the operation its ID. The keys of the other parts add a colon and a number.
-The first part of RUN_NOW has a number too, which hides it from the lists of nodes before 1.8.0.
+The first part of RUN_NOW has a number too. Servers before 1.8.0 do not know that action, and list only operations
+whose key has no number.
 
 A cancellation passes over the selection twice, so that it starts no task that it has yet to reach. The first pass
 defers the tasks whose end would let another task start, and the second handles all tasks that have no result yet.
+
+The first part also has the time of the next step, which is NULL once the operation is stopped or complete. RUN_NOW
+keeps it in `step_at`, which those older servers ignore, and the other actions in `run_at`. `verb.step_column` names the
+right one. `is_over()` says that the current step's time is used up. `operator_of(namespace_id)` is a principal with
+full access, which is used once the operator's permission has been checked.
 """
 
 import json
@@ -54,7 +60,7 @@ from tasks_app.instants import to_datetime
 from tasks_app.models import BulkOperation, BulkVerb, Task
 
 SELECTED_MAX: Final = 100_000
-PART_MAX: Final = 5000
+PART_MAX: Final = 5000  # tasks in one part
 BATCH_MAX: Final = 50  # results are stored after at most this many tasks
 PART_SEPARATOR: Final = ":"
 FIRST_PART_SUFFIX: Final = f"{PART_SEPARATOR}0000"
@@ -73,7 +79,7 @@ NOT_AS_SELECTED: Final = "the task was resolved or changed after it was selected
 
 
 class Result(NamedTuple):
-    is_done: bool
+    is_done: bool  # False if the action was refused
     text: str  # the reason for a refusal, the ID of a replay's new task, CANCEL_REQUESTED, or empty
 
 
@@ -141,8 +147,9 @@ def confirm(
 ) -> str:
     """Stores a selection (task ID -> revision seen) for the nodes to run. The same key returns the same operation.
 
-    `left_out` is the number of further tasks that matched. Raises InvalidArgument if the selection is empty or too
-    large, and IdempotencyConflict if the key belongs to a different operation.
+    `priority` is for REPLAY, `decision` for RESOLVE, and `children` makes CANCEL include descendants. `left_out` is the
+    number of further tasks that matched. Raises InvalidArgument if the selection is empty or too large, and
+    IdempotencyConflict if the key belongs to a different operation.
     """
     operator.require(RIGHTS[verb])
     if verb is BulkVerb.RESOLVE and decision not in DECISIONS:
@@ -157,7 +164,7 @@ def confirm(
     ordered = list(seen)
     if verb is BulkVerb.REPLAY:
         with reading() as tx:
-            ordered = children_first(tx, ordered)
+            ordered = children_first(tx, ordered)  # The unselected descendants that this adds are dropped below.
     items = [_Item(task_id, namespaces[task_id], seen[task_id]) for task_id in ordered if task_id in namespaces]
 
     def run(tx: Tx) -> str:
@@ -300,7 +307,7 @@ def run(operator: Operator, bulk_id: str, *, is_over: Callable[[], bool]) -> Pro
         results, descendants = apply(part, operator_of(namespace_id), items, operator.actor, is_over)
         if results or descendants:
             _store(part.bulk_id, results, descendants)
-        if len(results) < len(items):
+        if len(results) < len(items):  # The time is up, or the database is unavailable.
             break
     return progress_of(progress.operation.form_key)
 
@@ -310,9 +317,10 @@ def _make_first_pass(progress: Progress, actor: Actor, is_over: Callable[[], boo
     for part in progress.parts:
         if part.first_pass == part.selected:
             continue
-        position = part.first_pass
+        position = part.first_pass  # how many of the part's tasks the first pass has handled
         for namespace_id, items in _batches(_by_namespace(_items(part))[position:]):
             done = _cancel_batch(part, operator_of(namespace_id), items, actor, is_over, is_final=False)
+            # `leading` returns the tasks up to the first one that this pass has yet to handle.
             handled = len(done.leading([item.task_id for item in items]))
             position += handled
             if done.outcomes:
@@ -400,6 +408,7 @@ def _cancel_batch(
     *,
     is_final: bool,
 ) -> Cancellations:
+    """Cancels the tasks. `is_final` is False in the first pass. The result is empty if nothing could be done."""
     if is_over():
         return Cancellations()
     scope = Scope.TREE if part.children else Scope.TASK
@@ -430,6 +439,7 @@ def _run_now(
         refusals = run_now.run_many_now(principal, revisions, reason=part.reason, actor=actor)
     except (Unavailable, *UNAVAILABLE_ERRORS):
         return {}, 0
+    # Each task has the reason why it was refused, or None if it was not.
     return {task_id: Result(refusal is None, refusal or "") for task_id, refusal in refusals.items()}, 0
 
 
@@ -440,7 +450,7 @@ def _store(part_id: str, batch: dict[str, Result], descendants: int, *, first_pa
         row = BulkOperation.objects.filter(pk=part_id)
         stored = json.loads(row.select_for_update().values_list("results", flat=True).get())
         results = batch | stored
-        is_repeated = bool(batch) and results == stored
+        is_repeated = bool(batch) and results == stored  # Its descendants were counted the first time.
         done = sum(is_done for is_done, _text in results.values())
         row.update(
             results=json.dumps(results),

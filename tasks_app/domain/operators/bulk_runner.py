@@ -1,7 +1,10 @@
 """Runs bulk operations in short steps, taking turns among them.
 
-A node leases an operation for one step by moving its `step_column` ahead. If the node dies, another continues when the
-lease ends. Every later write is conditional on that value, so a step never undoes a stop or another node's lease.
+An operation's *step column* has the time of its next step, and is NULL once it is stopped or complete. That column is
+`step_at` for RUN_NOW, which servers before 1.8.0 must not run, and `run_at` for the other actions.
+
+A server leases an operation for one step by moving that time ahead. If the server dies, another continues when the
+lease ends. Every later write is conditional on that value, so a step never undoes a stop or another server's lease.
 """
 
 import time
@@ -31,18 +34,20 @@ def step() -> bool:
         return False
     bulk_id, verb, user_name, role, application_id = (value or "" for value in first)
     column = BulkVerb(verb).step_column
-    leased = run_transaction(lambda tx: _lease(tx, bulk_id, user_name, column))
-    if leased is None:
+    leased_rows = run_transaction(lambda tx: _lease(tx, bulk_id, user_name, column))
+    if leased_rows is None:
         return False
+    # The user's permissions are read again for each step. Only a Django project's user has a role.
     operator = project_operator(user_name, role, application_id) if role else current_operator(user_name)
     until = time.monotonic() + STEP_SECONDS
     try:
         remaining = bulk.run(operator, bulk_id, is_over=lambda: time.monotonic() >= until).remaining
-    except (PermissionDenied, NotFound):
-        run_idempotent_transaction(lambda tx: _deny(tx, leased, bulk_id, user_name))
+    except (PermissionDenied, NotFound):  # The user has lost the permission, or access to a tenant.
+        run_idempotent_transaction(lambda tx: _deny(tx, leased_rows, bulk_id, user_name))
         return True
-    was_interrupted = remaining > 0 and time.monotonic() < until  # by an unavailable database, which needs a pause
-    run_idempotent_transaction(lambda tx: leased.update(**{column: tx.now_us if remaining else None}))
+    # A step ends early with tasks left only if the database is unavailable. The caller should then pause.
+    was_interrupted = remaining > 0 and time.monotonic() < until
+    run_idempotent_transaction(lambda tx: leased_rows.update(**{column: tx.now_us if remaining else None}))
     return not was_interrupted
 
 
@@ -55,6 +60,7 @@ def _lease(tx: Tx, bulk_id: str, user_name: str, column: str) -> QuerySet[BulkOp
 
 
 def _deny(tx: Tx, leased: QuerySet[BulkOperation], bulk_id: str, user_name: str) -> None:
+    """Stops the operation because its user may no longer run it, unless the lease has been lost."""
     if leased.update(run_at=None, step_at=None, is_denied=True):
         reason = f"{user_name} does not have permission for this operation"
         audit.write(tx, audit.SYSTEM, "bulk.stop", "bulk", bulk_id, reason=reason)

@@ -13,12 +13,17 @@ from tasks_app.shared.logins import Login, LoginRefused, Refusal
 
 NAME_LENGTH_MAX: Final = 150  # of the columns that store an actor
 _ORBIT_APPS: Final = ("tasks_app", "workers_app", "lifecycle_app")
+# These concern the whole server, not one application.
 _SERVER_MODELS: Final = ("node", "recoveryrun", "operatortenant")
 _SERVER_RIGHTS: Final = frozenset({Right.CREATE_TENANTS.value, Right.SET_APPLICATION_QUOTAS.value})
 
 
 def admit(application_name: str, login: Login) -> Operator:
-    """Returns the operator of one request, and applies its role to their bulk operations. Raises LoginRefused."""
+    """Returns the operator for one request, whose `login` the project has vouched for. Raises LoginRefused.
+
+    The user's running bulk operations store the role that they run with. A changed role is written to them, because the
+    server learns of it only from such a request.
+    """
     application_id = Application.objects.filter(name=application_name).values_list("pk", flat=True).first()
     if application_id is None:
         raise LoginRefused(Refusal.NO_APPLICATION)
@@ -41,13 +46,15 @@ def project_operator(name: str, role: str, application_id: str) -> Operator:
 
 
 def _name(application_name: str, login: Login) -> str:
-    """Returns a name such as `alice (shop/42)`.
+    """Returns a name such as `alice (shop/42)`: the user's name, then the application and the user's ID.
 
-    A project cannot imitate the ending of another's names, and the names of accounts cannot contain spaces.
+    The ending keeps projects from imitating each other's users. The space keeps them from imitating an account on the
+    server, whose name cannot contain one.
     """
+    # Unprintable characters become escape sequences. `[1:-1]` removes the quotes that `ascii` adds.
     user_name = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in login.user_name)
     identity = f"{application_name}/{quote(login.user_id, safe='@', errors='surrogatepass')}"
-    if len(identity) > NAME_LENGTH_MAX * 2 // 3:
+    if len(identity) > NAME_LENGTH_MAX * 2 // 3:  # leaves at least a third of the length for the user's name
         identity = f"{application_name[:32]}…{hashlib.sha256(identity.encode()).hexdigest()[:32]}"
     room = NAME_LENGTH_MAX - len(f" ({identity})")
     if len(user_name) > room:

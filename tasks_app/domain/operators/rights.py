@@ -70,7 +70,7 @@ class Operator:
         return Actor(ActorKind.USER, self.name, self.request_id)
 
     def may(self, right: Enum) -> bool:
-        """`right` is one of `Right`, or of the same enum of another app."""
+        """Whether the operator has the right, which is a member of `Right` or of another app's enum of permissions."""
         return right.value in self.rights
 
     def require(self, right: Enum) -> None:
@@ -84,7 +84,7 @@ def allowed(operator: Operator, right: Right, target: Any) -> Principal:
     """The principal for the namespace of a row. Raises PermissionDenied, and NotFound for another tenant's row."""
     operator.require(right)
     require_own_namespace(operator, target.namespace_id, f"no such {target._meta.model_name}")
-    return credentials.operator_of(target.namespace_id)
+    return credentials.operator_of(target.namespace_id)  # It may do everything in the namespace.
 
 
 def require_own_namespace(operator: Operator, namespace_id: str, message: str) -> None:
@@ -146,9 +146,11 @@ def change_quotas(operator: Operator, seen: Application, quotas: Mapping[str, An
         )
 
     def run(tx: Tx) -> None:
-        count_parts.close_application(tx, seen.pk)  # This locks it, after its queues.
-        now = Application.objects.get(pk=seen.pk)
-        if any(getattr(now, name) != getattr(seen, name) for name in APPLICATION_QUOTAS):
+        # A limit needs exact counts, so this merges the servers' count parts. It also locks the queues and the
+        # application.
+        count_parts.close_application(tx, seen.pk)
+        current = Application.objects.get(pk=seen.pk)
+        if any(getattr(current, name) != getattr(seen, name) for name in APPLICATION_QUOTAS):
             raise errors.RevisionConflict
         set_application_quotas(tx, seen.pk, quotas, actor=operator.actor)
 

@@ -16,8 +16,9 @@ from tasks_app.states import Policy
 from tasks_app.wire.json_fields import Faults, read_object
 from tasks_app.wire.strict_json import JsonNode, parse_document
 
-# The schedule sets the start time. A parent must be a running attempt, which a plan cannot refer to.
-# A plan keeps its payload for good, so that cannot be sensitive.
+# The members of a submission that a plan's task must not have. `available_at` and `debounce` would set the start time,
+# which is the schedule's job. A parent must be a running attempt, which a plan cannot refer to. A `sensitive` payload
+# must be erased, but a plan keeps its payload for good.
 TASK_MEMBERS_UNKNOWN: Final = (
     "available_at",
     "debounce",
@@ -33,13 +34,13 @@ class PlanDefinition:
     """A parsed definition, not yet validated. `raw` is its JSON text exactly as sent; None means omitted."""
 
     raw: str
-    path: str
+    path: str  # where it is in the request's JSON, for error messages
     cron: str | None
     timezone: str | None
     interval_ms: int | None
-    misfire: str
+    misfire: str  # what happens to fire times that are processed late
     catch_up_limit: int | None
-    overlap: str
+    overlap: str  # what happens to a fire time while an earlier task is unfinished
     task: SubmitRequest
 
     def has_schedule_of(self, other: Self) -> bool:
@@ -82,15 +83,16 @@ def stored_definition(raw: str) -> PlanDefinition:
 
 def check_definition(definition: PlanDefinition, policy: Policy) -> None:
     """Raises InvalidArgument or PayloadTooLarge for values that a namespace of that policy does not allow."""
-    faults = Faults(definition.path)
+    faults = Faults(definition.path)  # collects invalid fields; `refusal()` makes one error of them, or None
     _check_schedule(definition, faults.inside("schedule"))
     for name, value, known in (("misfire", definition.misfire, Misfire), ("overlap", definition.overlap, Overlap)):
         choices = [member.value for member in known]
         if value not in choices:
             faults.add(name, f"must be one of {', '.join(choices)}", allowed=choices)
-    # This has no effect unless the plan catches up. It is still accepted, because callers often send defaults.
+    # `catch_up_limit` has no effect unless `misfire` is CATCH_UP. It is accepted anyway, because callers send defaults.
     faults.range("catch_up_limit", definition.catch_up_limit, 1, CATCH_UP_LIMIT_MAX)
-    # All times in a plan's task are relative, so they can be validated against any instant.
+    # `semantic_fault` checks the task's values, and `time_fault` its delay and expiry. Those are relative in a plan, so
+    # any instant, here 0, can stand for the time of acceptance.
     if fault := faults.refusal() or semantic_fault(definition.task, policy) or time_fault(definition.task, 0):
         raise fault
 

@@ -1,4 +1,9 @@
-"""Replaces the definition of a plan in one step, for the admin site's form or by the plan's name."""
+"""Replaces the definition of a plan in one step, for the admin site's form or by the plan's name.
+
+A plan's `source` is the program that declares it in code, or None if it was set at run time. The plan is `removed` once
+that program no longer declares it. `plans.find` returns a plan with its active definition, which is None if it cannot
+be parsed.
+"""
 
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.audit import Actor
@@ -53,7 +58,7 @@ def set_by_name(principal: Principal, name: str, definition: PlanDefinition, *, 
         plan, before = plans.find(caller, plan_id, lock=True)
         if plan.source is not None and not plan.removed:
             raise FailedPrecondition(_DECLARED)
-        if plan.removed and not plan.paused:
+        if plan.removed and not plan.paused:  # The plan will run again, so it counts against the limit.
             plans.require_below_plan_limit(caller.namespace_id, max_plans)
         replace_definition(tx, actor, plan, before, definition)
         return plan
@@ -72,7 +77,7 @@ def id_of(principal: Principal, name: str) -> str | None:
 def ids_of(principal: Principal, name: str, *, renamed: bool) -> list[str]:
     """Returns the IDs of the plans with this name.
 
-    With `renamed`, this also finds a schedule that has followed its task to another name (`following.py`).
+    A plan that was set at run time is renamed along with its task. With `renamed`, this also finds it by a former name.
     """
     plan_id = id_of(principal, name)
     found = [plan_id] if plan_id else []
@@ -96,6 +101,7 @@ def replace_definition(
     A plan that its source has removed starts again, and no longer belongs to that source.
     """
     if plan.removed or before is None or before.raw != definition.raw:
+        # `switch_definition` stores the version and returns the plan's new columns. `write` saves and audits them.
         changes = plans.switch_definition(tx, plan, before, definition) | {"source": None, "removed": False}
         data = {"version": changes["active_version"], "previous_version": plan.active_version}
         plans.write(tx, actor, "plan.edit", plan, changes, data=data)

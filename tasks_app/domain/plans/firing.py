@@ -4,6 +4,10 @@ A firing is a submission through `accept` with the identity `plan.fire` / `{plan
 task is created even if several nodes fire. The accepting transaction locks the plan and checks that the fire time is
 still due. Nothing fires if the plan was paused, switched to another version or advanced by another node. Refused,
 skipped and missed firings are recorded under the same lock, together with the next fire time.
+
+A fire time is *missed* if it is late and the plan's misfire rule drops it. It is *skipped* if an earlier task is
+unfinished and the overlap rule or a unique key forbids another. It is *refused* if the submission fails. A `Due` has
+the times to `fire`, the `missed` ones, and the `next_fire_at` to store afterwards.
 """
 
 import hashlib
@@ -41,8 +45,8 @@ from tasks_app.states import Action
 PLANS_PER_PASS: Final = 50
 TURN_SECONDS: Final = 0.1  # after this time, plans that have become due in the meantime get a turn
 MISSED_ROWS_MAX: Final = 1000  # missed firings that get a row each, per pass; all are counted
-_TRIES_MAX: Final = 5
-_failing: FailureBackoff[str] = FailureBackoff("plan")
+_TRIES_MAX: Final = 5  # of a manual trigger whose plan keeps changing
+_failing: FailureBackoff[str] = FailureBackoff("plan")  # logs failing plans, and says which to skip for now
 
 
 class _Superseded(Exception):
@@ -64,7 +68,7 @@ class _DuePlan:
     next_fire_at: int
     definition: PlanDefinition
     now_us: int
-    fencing_token: int = 0  # that its tasks start with; a recovery sets it to mark those that may have run before
+    fencing_token: int = 0  # Its tasks start with this. A recovery raises it to mark those that may have run before.
 
 
 def fire_due(load: Load = UNLOADED, *, limit: int = PLANS_PER_PASS) -> int:
@@ -73,8 +77,9 @@ def fire_due(load: Load = UNLOADED, *, limit: int = PLANS_PER_PASS) -> int:
     Returns the number of plans fired: at most `limit`, and fewer if firing is slow. If it is not 0, call again
     immediately.
 
-    While an application floods this server with requests, its plans that fire more than once a minute are skipped. Only
-    its most overdue plan fires regardless. If that is such a plan, it is not counted, so it causes no immediate call.
+    While an application floods this server with requests, its frequent plans (more than once a minute) are throttled.
+    Such a plan fires only if it is the application's most overdue one. Even then it is left out of the returned count,
+    so that the caller does not call again at once for its sake.
 
     A failing plan does not block the others: it is logged, not counted, and retried, with a delay after repeated
     failures.
@@ -89,26 +94,27 @@ def fire_due(load: Load = UNLOADED, *, limit: int = PLANS_PER_PASS) -> int:
         if not rows:
             break
         for rank, application_id, plan_id, namespace_id, version, activated_at, next_fire_at, raw in rows:
+            # Rank 1 is an application's most overdue plan. Every application gets that one, even if the time is up.
             if rank > 1 and fired and time.monotonic() > end:
                 return fired
             excluded.add(plan_id)
             try:
-                is_limited = application_id in flooding and _is_frequent(raw)
-                if namespace_id in stuck or (is_limited and rank > 1):
+                is_throttled = application_id in flooding and _is_frequent(raw)
+                if namespace_id in stuck or (is_throttled and rank > 1):
                     continue
                 plan = _DuePlan(plan_id, namespace_id, version, activated_at, next_fire_at, stored_definition(raw), now)
                 with short_lock_timeout():
-                    _fire(plan, seconds=0 if is_limited else TURN_SECONDS)
+                    _fire(plan, seconds=0 if is_throttled else TURN_SECONDS)
             except Exception as error:
                 _failing.failed(plan_id, error, plan_id=plan_id, namespace_id=namespace_id)
                 if is_lock_error(error):
                     stuck.add(namespace_id)
             else:
                 _failing.succeeded(plan_id)
-                if not is_limited:
+                if not is_throttled:
                     fired += 1
         if flooding:
-            break
+            break  # Another query would only read more of the throttled plans.
     return fired
 
 
@@ -191,6 +197,7 @@ def _fire(plan: _DuePlan, *, seconds: float) -> None:
     timing = plan.definition.timing()
     found = due(timing, anchor=plan.activated_at, next_fire_at=plan.next_fire_at, now_us=plan.now_us)
     principal = operator_of(plan.namespace_id)
+    # Under CATCH_UP, the newest times up to the limit would still fire in a later turn, so they can wait.
     deferrable = timing.catch_up_limit if timing.misfire is Misfire.CATCH_UP else 0
     end = time.monotonic() + seconds
     is_only_one = len(found.fire) == 1 and not found.missed  # the usual case, for which one commit is enough
@@ -204,7 +211,7 @@ def _fire(plan: _DuePlan, *, seconds: float) -> None:
             result = _fire_one(principal, plan, at, then=found if is_only_one else None)
             if isinstance(result, _NotFired):
                 not_fired.append(result)
-            elif result is not None and is_only_one:
+            elif result is not None and is_only_one:  # The task's transaction has set the next fire time.
                 return
     except _Superseded:
         return
@@ -215,7 +222,8 @@ def _fire(plan: _DuePlan, *, seconds: float) -> None:
 def _fire_one(principal: Principal, plan: _DuePlan, at: int, *, then: Due | None) -> TaskView | _NotFired | None:
     """Submits one firing and, in the same transaction, sets the next fire time from `then`.
 
-    Returns the new task, or None if it already existed. Raises _Superseded, or Unavailable if the outcome is unknown.
+    If `then` is None, the next fire time stays. Returns the new task, `_NotFired` if the firing was skipped or refused,
+    or None if the task already existed. Raises _Superseded, or Unavailable if the outcome is unknown.
     """
     request = plan.definition.task
     submission = Submission(
@@ -226,7 +234,7 @@ def _fire_one(principal: Principal, plan: _DuePlan, at: int, *, then: Due | None
         operation=Operation.PLAN_FIRE,
         plan_id=plan.plan_id,
         fencing_token=plan.fencing_token,
-        if_held=IfHeld.REFUSE,
+        if_held=IfHeld.REFUSE,  # raises UniqueKeyHeld if an unfinished task has the unique key
         before_insert=lambda tx, task: _record_fired(tx, plan, at, task, then),
     )
     try:
@@ -236,7 +244,7 @@ def _fire_one(principal: Principal, plan: _DuePlan, at: int, *, then: Due | None
     except Unavailable:
         raise  # nothing is recorded: the next pass retries with the same identity
     except IdempotencyConflict:
-        return None  # fired under another version, a moment before that one was replaced
+        return None  # It was fired with other content, just before its version was replaced.
     except IntegrityError as error:
         # Another node fired this instant while we waited for the plan.
         if not violated(error, "plan_firing_unique"):
@@ -277,6 +285,7 @@ def _advance(tx: Tx, plan: _DuePlan, found: Due, not_fired: Sequence[_NotFired])
     if _lock(tx, plan.plan_id) != (plan.version, plan.next_fire_at):
         return
     recorded = [_NotFired(at, FiringStatus.MISSED) for at in found.missed[-MISSED_ROWS_MAX:]] + list(not_fired)
+    # The count begins with the missed firings that get no row.
     counts = Counter({FiringStatus.MISSED: max(0, len(found.missed) - MISSED_ROWS_MAX)})
     for status in {firing.status for firing in recorded}:
         counts[status] += _record_not_fired(tx, plan, [firing for firing in recorded if firing.status is status])

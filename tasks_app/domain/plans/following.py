@@ -1,8 +1,12 @@
 """Moves the schedules that were set at run time to their task's current name and queue.
 
-Such a plan has no source, and is named `<handler>:<schedule>`. It keeps its id, its pause and its fire times.
+Such a plan has no source (a program that declares it in code), and is named `<handler>:<schedule>`.
+It keeps its id, its pause and its fire times.
 
 `syncing.py` calls this when a worker declares its tasks, because a deploy may have renamed one or changed its queue.
+
+A `History` maps each name that a task has had to its `Past`: `past.handler` is the task's current name, and
+`past.queues` are the queues that it has been declared with, including the current one.
 """
 
 import json
@@ -51,14 +55,18 @@ def _outdated(
             queue_ids[queue_name] = queue_ids[queue_id] = queue_id
     own = Plan.objects.filter(namespace_id=caller.namespace_id, source=None, deleted_at=None)
     active = own.filter(version_set__version=F("active_version")).annotate(text=F("version_set__definition"))
+    # The first segments of the plans' names, to skip tasks that have no plan without a query for each.
     prefixes = {name.partition(":")[0] for name in own.values_list("name", flat=True)}
     for name, past in changed.items():
         if name.partition(":")[0] not in prefixes:
             continue
+        # The task's current queue, or None if it declares none that the caller may use. Only a plan in one of the
+        # task's own former queues moves there. A plan that was given another queue stays in it.
         target = queue_ids.get(queue_of[past.handler] or "")
         new_queues = {queue_ids[queue]: target for queue in past.queues if queue in queue_ids and target}
         candidates = active.filter(name__startswith=f"{name}:")
-        if past.handler == name:  # This keeps every later sync from reading the plans that have moved.
+        # Only the queue has changed. Leaving out the plans that have moved spares every later sync from parsing them.
+        if past.handler == name:
             candidates = candidates.exclude(text__contains=f'"queue_id":"{target}"')
         for plan_id, plan_name, text in candidates.order_by("name").values_list("plan_id", "name", "text"):
             before = plans.read_stored(text)
@@ -79,12 +87,14 @@ def _move(tx: Tx, caller: Principal, actor: Actor, plan_id: str, name: str, defi
     plan, before = plans.find(caller, plan_id, lock=True)
     others = Plan.objects.filter(namespace_id=caller.namespace_id).exclude(pk=plan_id)
     namesake = others.select_for_update().filter(name=name).first()
-    its_definition = None if namesake is None else _same_schedule(caller, namesake, definition)
-    if namesake is not None and its_definition is not None:
-        if namesake.removed or plan.updated_at > namesake.updated_at:  # Old code has set it again during the deploy.
-            editing.replace_definition(tx, actor, namesake, its_definition, definition)
+    namesake_definition = None if namesake is None else _same_schedule(caller, namesake, definition)
+    if namesake is not None and namesake_definition is not None:
+        # If this plan is the newer one, old code has set it again during the deploy, so its definition wins.
+        if namesake.removed or plan.updated_at > namesake.updated_at:
+            editing.replace_definition(tx, actor, namesake, namesake_definition, definition)
         plans.mark_deleted(tx, actor, plan, reason=f"replaced by {name}")
         return name
+    # `switch_definition` stores the version and returns the plan's new columns. `write` saves and audits them.
     changes = plans.switch_definition(tx, plan, before, definition)
     if namesake is None and len(name) <= NAME_LENGTH_MAX:
         changes["name"] = name

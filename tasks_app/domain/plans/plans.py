@@ -4,6 +4,9 @@ A plan is a schedule, and each of its versions has one definition. Its source is
 if any. It is `removed` once that program no longer does.
 
 A version never changes. Everything that decides whether and what a plan fires locks the plan's row.
+
+A *sync* is the request in which a worker declares its source's plans. `authorize` reads the principal again inside the
+transaction. A principal's `queue_scope` has the queues that it may use, or is None for all.
 """
 
 import contextlib
@@ -30,7 +33,7 @@ from tasks_app.instants import from_datetime, to_datetime
 from tasks_app.models import Namespace, Plan, PlanFiring, PlanVersion, Queue
 from tasks_app.states import UNFINISHED, Action
 
-_ROWS_PER_QUERY: Final = 20
+_ROWS_PER_QUERY: Final = 20  # of a page; few, because each definition can be large
 _OVERLAP_FIRINGS: Final = 1000  # the number of recent firings whose tasks the overlap rule checks
 _View = TypeVar("_View")
 _Position = TypeVar("_Position", str, int)
@@ -238,7 +241,8 @@ def mark_deleted(tx: Tx, actor: Actor, plan: Plan, *, reason: str | None) -> Non
     """Stops a locked plan permanently and frees its name."""
     now = to_datetime(tx.now_us)
     changes = {
-        "deleted_at": max(now, plan.last_fired_at or now),  # It may have fired while we waited for its lock.
+        # The plan may have fired while this waited for its lock, and its deletion must not seem earlier than that.
+        "deleted_at": max(now, plan.last_fired_at or now),
         "deleted_name": plan.name,
         "name": f" deleted {plan.plan_id}",  # No valid name begins with a space.
         "paused": True,
@@ -282,7 +286,10 @@ def require_below_plan_limit(namespace_id: str, max_plans: int | None) -> None:
 
 
 def _require_below_paused_limit(namespace_id: str, max_plans: int | None) -> None:
-    """Paused and removed plans are limited when a plan is created, because pausing one must always be possible."""
+    """Raises FailedPrecondition if the namespace has too many paused and removed plans.
+
+    This is checked when a plan is created, not when one is paused, because pausing must always be possible.
+    """
     if max_plans is None:
         return
     maximum = max(limits.PAUSED_PLANS_MAX, limits.PAUSED_PLANS_PER_PLAN * max_plans)
@@ -412,7 +419,7 @@ def page(principal: Principal, *, limit: int, after: str | None) -> tuple[list[P
         return _view(plan, definition) if _in_scope(principal, definition) else None
 
     rows = own.filter(deleted_at=None).annotate(definition=F("version_set__definition"))
-    return _page(rows, "plan_id", read, limit=limit, after=after or "")
+    return _page(rows, "plan_id", read, limit=limit, after=after or "")  # "" sorts before every ID.
 
 
 def _page(
@@ -451,7 +458,9 @@ def versions(
         return None
 
     find(principal, plan_id)
-    return _page(PlanVersion.objects.filter(plan_id=plan_id), "version", read, limit=limit, after=after or 0)
+    return _page(
+        PlanVersion.objects.filter(plan_id=plan_id), "version", read, limit=limit, after=after or 0
+    )  # Versions begin at 1.
 
 
 def firings(
@@ -462,7 +471,7 @@ def firings(
     rows = PlanFiring.objects.filter(plan_id=plan_id).order_by("-fire_time")
     if before is not None:
         rows = rows.filter(fire_time__lt=before)
-    found = list(rows[: limit + 1])
+    found = list(rows[: limit + 1])  # The extra row shows whether there is another page.
     return found[:limit], from_datetime(found[limit - 1].fire_time) if len(found) > limit else None
 
 

@@ -1,6 +1,9 @@
 """Carries the pause and the fire times of a plan over to the plan that lists its name as an alias.
 
 The former plan stays, as a removed one, because a rollback declares it again without knowing the new name.
+
+A plan's `source` is the program that declares it in code. The plan is `removed`, and stops firing, once that program no
+longer declares it. `syncing.py` calls these functions when a worker declares its plans.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -23,7 +26,10 @@ def predecessor(former: Iterable[Plan]) -> Plan | None:
 
 
 def inherit_fire_times(plan: Plan, definition: PlanDefinition, former: Plan) -> None:
-    """Keeps an unchanged interval from starting again. `former` is the predecessor as it was before its removal."""
+    """Copies the predecessor's fire times if the schedule is the same, so that a rename does not restart an interval.
+
+    `former` was read before this sync removed it. If it was removed even then, it has no fire times to pass on.
+    """
     before = plans.active_definition(former)
     if not former.removed and before is not None and before.has_schedule_of(definition):
         Plan.objects.filter(pk=plan.pk).update(activated_at=former.activated_at, next_fire_at=former.next_fire_at)

@@ -6,6 +6,8 @@ Cron expressions (see `tasks_app.shared.cron`) are evaluated in a time zone:
 - If the minute or hour field begins with `*`, every instant whose local time matches fires.
 
 Intervals are measured from the activation of the version. The first firing is one interval later.
+
+Times are integer microseconds. A schedule's `anchor` is that time of activation.
 """
 
 import itertools
@@ -75,15 +77,17 @@ class Cron:
         return (from_datetime(moment) for moment in cron.times_after(self.expression, local))
 
     def _skipped(self, last: int, at: int) -> Iterator[int]:
-        """Returns the fire times that cronsim misses when the clock changes by less than an hour (Lord Howe Island).
+        """Yields the fire times between `last` and `at` that the library behind `cron.times_after`, cronsim, misses.
 
-        cronsim steps in whole hours. This affects only patterns whose minute or hour field begins with `*`.
+        It steps in whole hours, so it misses some when the clock changes by less than an hour (Lord Howe Island). This
+        affects only patterns whose minute or hour field begins with `*`.
         """
         if not any(part.startswith("*") for part in cron.standard_form(self.expression).split()[:2]):
             return
         changed_at = _offset_changed_at(last, at, cron.time_zone(self.timezone))
         if changed_at is None:
             return
+        # Search again from both sides of the change, once with the old offset and once with the new.
         for begin in (changed_at - US_PER_SECOND, changed_at):
             for skipped in self._moments_after(begin):
                 if skipped >= at:
@@ -155,7 +159,7 @@ def due(timing: Timing, *, anchor: int, next_fire_at: int, now_us: int) -> Due:
     A fire time that is at most 5 seconds late counts as on time, and fires regardless of the misfire rule.
     """
     times: list[int] = []
-    following: int | None = None
+    following: int | None = None  # the first fire time that this call does not process
     for at in itertools.chain([next_fire_at], timing.schedule.times_after(next_fire_at, anchor=anchor)):
         if at > now_us or len(times) == TIMES_PER_CALL_MAX:
             following = at

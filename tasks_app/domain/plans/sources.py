@@ -13,7 +13,7 @@ from tasks_app.errors import limit_reached
 from tasks_app.instants import US_PER_SECOND, to_datetime
 from tasks_app.models import PlanSet, PlanSetWorker
 
-WORKER_TIMEOUT_SECONDS: Final = 60
+WORKER_TIMEOUT_SECONDS: Final = 60  # how long a worker counts as running after it has declared its set
 # A worker that has stopped counts a little longer, so that a restart does not briefly bring back an older set.
 STOP_GRACE_SECONDS: Final = 5
 WORKERS_MAX: Final = 10_000  # of a namespace
@@ -21,7 +21,7 @@ UNUSED_SETS_KEPT: Final = 1_000  # of a namespace
 
 
 def declare(tx: Tx, namespace_id: str, source: str, worker_id: str, digest: str) -> bool:
-    """Records that the worker is running with this set, and returns whether the set is in effect.
+    """Records that the worker is running with the set whose hash is `digest`. Returns whether that set is in effect.
 
     Raises FailedPrecondition if the namespace has too many workers.
     """
@@ -36,7 +36,7 @@ def declare(tx: Tx, namespace_id: str, source: str, worker_id: str, digest: str)
     if is_new:
         _prune_unused_sets(namespace_id)
     running = workers.filter(plan_set__source=source, expires_at__gt=to_datetime(tx.now_us))
-    return not running.filter(plan_set_id__gt=plan_set.pk).exists()
+    return not running.filter(plan_set_id__gt=plan_set.pk).exists()  # A set that was first seen later has a higher ID.
 
 
 def withdraw(tx: Tx, namespace_id: str, worker_id: str) -> None:
@@ -62,6 +62,7 @@ def _make_room(tx: Tx, namespace_id: str) -> None:
 
 
 def _prune_unused_sets(namespace_id: str) -> None:
+    """Deletes the oldest sets that no worker declares. Recent ones stay, so that old code does not pass for new."""
     used = PlanSetWorker.objects.filter(namespace_id=namespace_id).values("plan_set_id")
     unused = PlanSet.objects.filter(namespace_id=namespace_id).exclude(pk__in=used).order_by("-pk")
     PlanSet.objects.filter(pk__in=list(unused.values_list("pk", flat=True)[UNUSED_SETS_KEPT:])).delete()

@@ -3,6 +3,9 @@
 A source is a program that declares its plans in code. Its workers send the whole set of them, again and again.
 
 `sources.py` decides which set is in effect while workers with different code run side by side.
+
+A plan that its source no longer declares is marked `removed`: it stops firing, but keeps its row. An *alias* is a
+former name of a plan or task. `plans.find` returns a plan with its active definition.
 """
 
 import hashlib
@@ -73,11 +76,14 @@ def sync(
         one_per_queue = {definition.task.queue_id: definition for definition in wanted.values()}
         for definition in one_per_queue.values():
             plans.require_queue(caller, definition)
+        # This records the worker's set, and returns False if a running worker declares a newer one.
         if not sources.declare(tx, caller.namespace_id, source, worker_id, digest):
             return Synced(in_effect=False)
         synced = _apply(tx, caller, actor, source, wanted, aliases, max_plans=max_plans, fire_first=fire_first)
+        # Copy each plan's pause to its former names, so that a rollback to the old code keeps the pause.
         renames.prepare_rollback(tx, actor, caller.namespace_id, source, aliases)
         if tasks:
+            # Schedules that were set at run time follow their task if the code has renamed it or changed its queue.
             history = task_history.record(caller.namespace_id, source, digest, tasks)
             synced.updated += following.follow_tasks(tx, caller, actor, tasks, history)
         return synced
@@ -87,6 +93,7 @@ def sync(
     except _MustFireFirst as due:
         for plan_id in due.plan_ids:
             firing.fire_plan(plan_id)
+    # The due plans have fired. The second try does not check again, or a frequent plan could delay the sync forever.
     return run_transaction(lambda tx: run(tx, fire_first=False))
 
 
@@ -165,6 +172,7 @@ def _apply(
     existing = dict(of_namespace.filter(name__in=dropped + differing).values_list("name", "plan_id"))
     # A plan that its source has removed is free for another, so that a task can move between programs.
     free = set(of_namespace.filter(name__in=differing, removed=True).values_list("name", flat=True))
+    # These names are in use by another source's plans, or by plans that were set at run time.
     conflicts = sorted(existing.keys() - stored.keys() - free)
     locked = {name: plans.find(caller, existing[name], lock=True) for name in sorted(existing.keys() - set(conflicts))}
     if fire_first:
@@ -172,6 +180,7 @@ def _apply(
         if due:
             raise _MustFireFirst(due)
 
+    # For each name that is new to the source: the plan that it was renamed from, or None.
     predecessors = {
         name: renames.predecessor(of_namespace.filter(source=source, name__in=aliases.get(name, ())))
         for name in wanted.keys() - stored.keys() - set(conflicts)

@@ -3,8 +3,11 @@
 A source is a program that declares tasks and plans in code, and a set is what one version of it declares
 (`sources.py`). `following.py` uses the history to move schedules along with their tasks.
 
-Former queues tell a schedule that has its task's queue from one that was given another. Former aliases reveal a
-rollback, whose code does not know the newer name.
+If a schedule's queue is one of its task's former queues, the schedule should move with the task. Otherwise somebody
+chose that queue on purpose.
+
+An alias is a former name that a task declares. After a rollback, the code uses that name again and knows nothing of
+the newer one, so only the stored aliases link the two.
 """
 
 import json
@@ -30,11 +33,15 @@ class Past(NamedTuple):
     aliases: list[str]  # as last declared under this name
 
 
-History = Mapping[str, Past]
+History = Mapping[str, Past]  # by each current or former name of a task
 
 
 def record(namespace_id: str, source: str, digest: str, tasks: Sequence[DeclaredTask]) -> History:
-    """Adds the tasks of the set in effect. The caller holds the lock on the namespace's row."""
+    """Adds the tasks of the set in effect to the history, and returns it. `digest` identifies that set.
+
+    Only one set's row has the history, so it moves when another set takes effect. The caller holds the lock on the
+    namespace's row.
+    """
     sets = PlanSet.objects.filter(namespace_id=namespace_id, source=source)
     with_history = sets.exclude(tasks=None)
     stored_digest, stored_text = with_history.values_list("digest", "tasks").first() or (None, None)
@@ -65,7 +72,7 @@ def _with_tasks(before: History, tasks: Sequence[DeclaredTask]) -> History:
 
 
 def later_names(namespace_id: str, plan_name: str) -> list[str]:
-    """The names that the plan may have got by following its task."""
+    """Returns the names that a plan called `<handler>:<schedule>` may have now, if its task was renamed."""
     texts = PlanSet.objects.filter(namespace_id=namespace_id).exclude(tasks=None).values_list("tasks", flat=True)
     return [
         past.handler + plan_name.removeprefix(name)

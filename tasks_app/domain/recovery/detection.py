@@ -1,6 +1,7 @@
-"""Notices a database that was restored in place.
+"""Notices that the database was restored from a backup in the same location.
 
-`upkeep/copies.py` cannot, because it only compares where a database lives.
+`upkeep/copies.py` detects a copy by its new location, so it misses this case. The sign used here is a task that a
+client has a receipt for, but that the database does not know.
 """
 
 from django.conf import settings
@@ -17,18 +18,21 @@ def has_lost(task_id: str) -> bool:
     """Returns whether a restore has lost this task: it is missing, and newer than every heartbeat and recovery.
 
     An older task proves nothing: it may have been pruned, or sent to the database that the project used before.
+
+    If a server's heartbeat is newer than the task, the database's history reaches past the task, so no restore cut it
+    off. If a recovery is newer, the loss has been handled.
     """
-    accepted_at = ids.time_of(task_id)
+    accepted_at = ids.time_of(task_id)  # An ID begins with its time of creation.
     return not (
         Task.objects.filter(pk=task_id).exists()
         or accepted_at <= cutoff_of(settings.ORBIT.retain_tasks_days)
-        or task_id <= short_history.deleted_until()
+        or task_id <= short_history.deleted_until()  # the ID up to which tasks may have been deleted early
         or Node.objects.filter(heartbeat_at__gte=accepted_at).exists()
         or DatabaseIdentity.objects.filter(recovered_at__gte=accepted_at).exists()
     )
 
 
 def last_recovery_token() -> int | None:
-    """Returns the token of the last finished recovery, which is also its time."""
+    """Returns the fencing token that the last finished recovery gave its tasks. The token is that recovery's time."""
     recovered_at = DatabaseIdentity.objects.values_list("recovered_at", flat=True).first()
     return None if recovered_at is None else from_datetime(recovered_at)

@@ -2,6 +2,10 @@
 
 Each gets the recovery's fencing token, which fences off the attempts of the lost period and marks the task as
 recovered.
+
+The *lost period* runs from the backup to `period.ended_at`. A task's `Fate` is UNKNOWN if it may have run then and is
+not safe to repeat, REPEATED if it is safe to repeat, and ENDED if it had ended without success before the backup. A
+step is *open* if it has begun and its outcome is not recorded.
 """
 
 from collections import Counter
@@ -26,7 +30,9 @@ from tasks_app.rules.restores import RESTORED
 from tasks_app.states import FINAL_STATES, AttemptState, EventType, Steps, StepState, TaskState
 
 BATCH_TASKS: Final = 100
-# A signal, or the end of a child or of a sequence's head, may have woken a task that was not due.
+# Selects the tasks in a range of IDs that do not have the token yet, and have neither succeeded nor been replayed. A
+# SCHEDULED task counts only if it is no placeholder and may have run: it was due in the lost period, or a signal, the
+# end of a child or the end of an earlier task of its sequence may have woken it.
 _AFFECTED: Final = (
     "SELECT t.task_id, t.state, t.retry_mode, t.steps FROM orbit_task t"
     " LEFT JOIN orbit_wait w ON w.task_id = t.task_id AND w.attempt = t.attempts"
@@ -42,6 +48,7 @@ _AFFECTED: Final = (
 def recover(period: LostPeriod, *, dry_run: bool) -> Counter[Fate]:
     """Recovers the affected tasks in batches, and returns how many had each fate."""
     counts: Counter[Fate] = Counter()
+    # `walk` runs the query for one range of IDs after another, and fills in its first two parameters.
     rows = walk(_AFFECTED, period.token, period.ended_at, period.ended_at)
     while fates := {task_id: _fate(*columns) for task_id, *columns in islice(rows, BATCH_TASKS)}:
         counts.update(fates.values())
@@ -67,9 +74,10 @@ def _recover_in(tx: Tx, *, fates: Mapping[str, Fate], token: int) -> None:
     rows = [row for row in lock(tx, fates).values() if row.fencing_token < token]
     ledger = Ledger(tx)
     for row in rows:
-        ledger.note(row, changes={"fencing_token": token})
-    ledger.flush(is_last=False)
-    # A step that had no effect before the backup may have been tried again, so it counts as new.
+        ledger.note(row, changes={"fencing_token": token})  # changes the column, but not the state
+    ledger.flush(is_last=False)  # The counters wait for the last flush.
+    # An UNDONE step had no effect before the backup, but may have been tried again since. Clearing its time makes it
+    # count as new.
     Step.objects.filter(task_id__in=[row.task_id for row in rows], state=StepState.UNDONE).update(begun_at=None)
     for row in rows:
         if is_behind(row):
@@ -90,7 +98,7 @@ def _restart(ledger: Ledger, row: TaskRow) -> None:
     The restore is not the task's failure, so it does not use up an attempt.
     """
     if row.cancel_requested_at is not None:
-        expire_lease(ledger, row)
+        expire_lease(ledger, row)  # ends the attempt as if its worker had been lost
         return
     assert row.attempt_id is not None
     ledger.end_attempt(row.attempt_id, AttemptState.LOST)

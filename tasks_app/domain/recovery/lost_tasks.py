@@ -5,6 +5,10 @@ or its relay may have stopped before it recorded the receipt. That relay later f
 
 Calls with one unique key share a task: the first creates it, and the others join it. The ID of such a task ends with a
 mark, a few digits derived from the creating call's idempotency key.
+
+The *lost period* runs from the backup to `period.ended_at`. A task's `Fate` is NOT_DUE if it cannot have run then.
+Otherwise it is REPEATED if the task is safe to repeat, and UNKNOWN if not. The recovery's fencing token,
+`period.token`, marks the tasks that may have run.
 """
 
 from collections import Counter, defaultdict
@@ -46,7 +50,7 @@ class Entry(NamedTuple):
     task_id: str  # empty while the entry is pending
     enqueued_at: int
     from_acceptance: bool = False  # whether its delay and deadline count from acceptance
-    has_task: bool = False  # It joined a task that Orbit still has, so only its receipt is lost.
+    has_task: bool = False  # The call joined a task that Orbit still has, so only its receipt is lost.
 
     @property
     def submitted_at(self) -> int:
@@ -78,12 +82,14 @@ def _lost_among(namespace_id: str, unrecorded: Sequence[Entry]) -> Iterator[Entr
     """Yields the entries whose task is lost, and those that joined a unique task that still exists."""
     tasks = with_ids(Task, [entry.task_id for entry in unrecorded]).values_list("pk", "namespace_id", "unique_key")
     can_be_joined = {pk: owner == namespace_id and unique_key is not None for pk, owner, unique_key in tasks}
-    deleted_until = short_history.deleted_until()
+    deleted_until = short_history.deleted_until()  # the task ID up to which tasks may have been deleted early
     for entry in unrecorded:
         task_exists = entry.task_id in can_be_joined
         if not task_exists:
-            was_released = entry.task_id and entry.task_id <= deleted_until and is_outbox_key(entry.key)
-            if not was_released:  # Otherwise retention may have deleted the task, and then its key.
+            # When a task is deleted early, an idempotency key that the outbox generated is deleted too. Neither is then
+            # a loss.
+            may_be_pruned = entry.task_id and entry.task_id <= deleted_until and is_outbox_key(entry.key)
+            if not may_be_pruned:
                 yield entry
         elif can_be_joined[entry.task_id] and not entry.created_unique_task:
             yield entry._replace(has_task=True)
@@ -105,14 +111,16 @@ def recover(period: LostPeriod, entries: Sequence[Entry], *, dry_run: bool) -> t
             try:
                 fate = _fate(period, entry)
                 if fate is Fate.NOT_DUE and not entry.task_id and _without_queue(entry).sequence_key is None:
-                    continue  # Its relay sends it as usual. In a sequence, later entries would pass it.
+                    # The relay will send this pending entry as usual. An entry of a sequence cannot wait for that,
+                    # because the later entries that are recovered here would get ahead of it.
+                    continue
                 outcomes[entry.key] = fate
                 if not dry_run:
-                    original = submission_of(principal, queue_ids, entry.key, entry.request)
+                    original = submission_of(principal, queue_ids, entry.key, entry.request)  # parses and validates
                     submissions.append(_resubmission(original, entry, fate, period, now_us))
             except OrbitError as error:
                 outcomes[entry.key] = error
-        outcomes.update(_submit(principal, submissions))
+        outcomes.update(_submit(principal, submissions))  # A refusal replaces the entry's fate.
         task_ids = {entry.key: entry.task_id for entry in batch}
         for key, outcome in outcomes.items():
             if isinstance(outcome, Unavailable):
@@ -205,6 +213,8 @@ def _resubmission(original: Submission, entry: Entry, fate: Fate, period: LostPe
         from_acceptance=entry.from_acceptance,
         recovered_id=entry.task_id or new_task_id(original, now_us),
         fencing_token=0 if fate is Fate.NOT_DUE else period.token,
+        # If another task has the unique key: a task that existed before takes the key back, and a pending call joins
+        # the other task.
         if_held=IfHeld.TAKE_OVER if entry.task_id else IfHeld.JOIN,
     )
 
@@ -224,7 +234,7 @@ def _submit(principal: Principal, submissions: Sequence[Submission]) -> dict[str
     """Accepts the submissions, and returns the refusals by idempotency key."""
     refusals = {}
     while submissions:
-        outcomes = accept_some(principal, submissions)
+        outcomes = accept_some(principal, submissions)  # handles only as many as fit into one transaction
         crash_points.point("recovery.committed")
         for submission, outcome in zip(submissions, outcomes, strict=False):
             if isinstance(outcome, OrbitError):

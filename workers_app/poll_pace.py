@@ -2,7 +2,7 @@
 
 On PostgreSQL, a process announces its events with a notification. While these can be trusted and nothing happens, a
 server reads the event table only when it is notified. `orbit_project/serving/listener.py` reports the notifications,
-and the hub asks whether to read. All code here runs on the event loop.
+and `hub.py`, which runs the polls, asks whether to read. All code here runs on the event loop.
 
 The *listener* is the database connection that receives the notifications. A poll's timer has three speeds: a long wait
 while the server is *quiet*, its normal interval after `resume`, and no wait after `hurry`.
@@ -17,10 +17,10 @@ from typing import Final
 from tasks_app.runtime.announcements import SILENCE_SECONDS
 
 # After a notification, its sender sends none for `SILENCE_SECONDS`, so polling must continue for longer than that. This
-# also covers the time for which the event tail looks back for events that committed late.
+# also covers the time for which each read looks back for events that committed late.
 ACTIVE_SECONDS: Final = 2 * SILENCE_SECONDS
 DISTRUST_SECONDS: Final = 300.0  # How long polling continues after events that no notification announced.
-OWN_SECONDS: Final = 2.5  # Events that are found this soon after its own notification may be this server's.
+OWN_SECONDS: Final = 2.5  # Events found this soon after this server has sent a notification may be its own.
 LATE_SECONDS: Final = 0.25  # A poll can find an event just before its notification arrives.
 
 
@@ -111,7 +111,10 @@ class PollTimer:
         self._resumed, self._hurried = asyncio.Event(), asyncio.Event()
 
     async def wait(self, seconds: float, *, quiet_seconds: float | None = None) -> None:
-        """Waits for `seconds`, or until `hurry`. With `quiet_seconds`, waits that long unless `resume` is called."""
+        """Waits for `seconds`, or for `quiet_seconds` if that is given. `hurry` ends either wait.
+
+        `resume` ends only the quiet wait, and the normal wait for `seconds` then begins.
+        """
         self._resumed.clear()
         is_active = True
         if quiet_seconds is not None and not self._hurried.is_set():

@@ -1,7 +1,8 @@
 """Admin pages that list operation intents and show the evidence for reconciling them.
 
 An *intent* is the authoritative record of a download. `intent.task` is the download that callers see, or None after its
-deletion. The *evidence* lists what is known about an outcome that an operator must decide.
+deletion. Orbit submits each download to an external service, the *upstream*. An intent is UNKNOWN if Orbit cannot tell
+whether the upstream accepted it. An operator must then decide, and the *evidence* lists what is known.
 """
 
 from typing import Any
@@ -39,7 +40,8 @@ index.add_tile(
     explanation=_("These download operations may or may not have reached the upstream."),
 )
 unknown_badge = index.badge_of("intents")
-# Domain error messages, marked for translation. They must match the domain's wording exactly.
+# The admin translates the domain's error messages when it shows them. This tuple only makes `makemessages` find them,
+# so each must match the domain's wording exactly.
 REFUSALS = (
     gettext_noop("no such operation"),
     gettext_noop("no other storage node of the namespace is connected"),

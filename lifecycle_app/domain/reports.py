@@ -1,13 +1,14 @@
 """Decides the effect of one entry of a storage node's report, by the rules in docs/lifecycle/node-protocol.md.
 
-Two rules hold for every report of progress. It is ignored while the generation is uncertain (RESERVED, SUBMITTING,
-UNKNOWN), because its usage must be counted first. It is also ignored if its revision is not newer, whichever node
-sends it. An answer to a delete command is recognized by its delete id, and its revision is not checked.
-
 A *gid* is the integer that identifies a download. An *intent* is the authoritative record of a download, and its *row*
 (a `LifecycleTask`, here `task`) is what callers see. A *generation* is one life of a gid, from creation to deletion,
 and has its own operation id. A *revision* is a number that rises with each report about a gid. A *legacy* node sends
 neither revisions nor operation ids.
+
+Orbit submits each download to an external service, and meters it once that service has certainly accepted it. Reports
+of progress are ignored until then (RESERVED, SUBMITTING, UNKNOWN). They are also ignored if their revision is not
+newer, whichever node sends them. A deletion has an operation id of its own. The answer to a delete command is
+recognized by that id, and its revision is not checked.
 """
 
 from enum import Enum, auto
@@ -38,12 +39,12 @@ class IgnoredBecause(Enum):
 class DeleteAnswer(Enum):
     """A node's answer to a delete command."""
 
-    CONFIRMED = auto()  # the favourites and the row are deleted; the tombstone remains
-    FAILED = auto()  # row and intent stay, a retry uses the same id
+    CONFIRMED = auto()  # The row and its marks as a favourite are deleted. The intent remains, as a tombstone.
+    FAILED = auto()  # The row and the intent stay, and a retry uses the same operation id.
 
 
 class Move(NamedTuple):
-    """The row's new display values. A row without an intent gets one."""
+    """The decision to apply a report of progress, with the values to store. A row without an intent gets one."""
 
     status: DisplayStatus
     progress: int
@@ -99,7 +100,7 @@ def decide(
 def _move(task: LifecycleTask, entry: ReportedTask, revision: int | None, *, last_revision: int) -> Decision:
     """Returns the row's new values for an entry about its current generation, or why there are none."""
     if entry.deleted:
-        # no deletion was requested, and a row is removed only after a committed request
+        # A row is removed only after a committed request to delete it, and this row has none.
         return IgnoredBecause.NOT_DELETING
     if entry.status is None and entry.progress is None:
         return IgnoredBecause.NOTHING_SAID

@@ -1,12 +1,12 @@
 """Messages of the node protocol v2: what each frame type carries.
 
-Types 0 to 9 are frozen, because old nodes reject unknown fields. Unknown fields from nodes are ignored, because other
-node implementations add their own state to an entry. A known name with a different spelling (`operationIDs`) is
-rejected, because ignoring it would acknowledge a report that was not understood.
-
 A *node* here is a storage node, a machine that downloads and keeps files. A *gid* is the integer that identifies a
 download. An *operation id* identifies one submission of it. A *legacy* node speaks the protocol before v2, which calls
-a download a gallery.
+a download a gallery. A `JsonNode` is unrelated: it is one value in a parsed JSON document.
+
+Legacy nodes reject unknown fields, so no field may be added to the frame types that they know (0 to 9). The server
+ignores unknown fields, because other node implementations add their own state to an entry. It does reject a known name
+with a different spelling (`operationIDs`), because ignoring that would acknowledge a report that was not understood.
 """
 
 import json
@@ -26,6 +26,7 @@ from tasks_app.wire.strict_json import JsonNode, parse_document
 PROTOCOL_VERSION = 2
 RELIABLE_TASK_FEATURE = "reliable-task-v2"
 
+# Both match up to 19 digits, which is enough for any 64-bit signed integer, without leading zeros.
 _INTEGER = re.compile(r"-?(?:0|[1-9]\d{0,18})", re.ASCII)
 _DECIMAL_GID = re.compile(r"[1-9]\d{0,18}", re.ASCII)
 TOKEN_LENGTH_MAX = 512
@@ -73,7 +74,7 @@ class Command:
 
 
 def build_greeting(site_name: str) -> bytes:
-    """Encodes the server's first two frames: its identity and its hello."""
+    """Encodes the server's first two frames: its identity, and the hello that names its version and features."""
     hello = _frame(FrameType.PROTOCOL_HELLO, protocolVersion=PROTOCOL_VERSION, features=[RELIABLE_TASK_FEATURE])
     return _frame(FrameType.IDENTITY, name=site_name, token="") + hello
 

@@ -1,8 +1,8 @@
 """The read-only admin pages of the smaller tables.
 
-Beyond Django's options, these classes use some of `OrbitModelAdmin`. `tenant_path` is the lookup for a row's namespace
-or application, by which a user's rows are chosen. `payload_fields` need the permission to read payloads. `panel`
-returns the context of `panel_template`, the summary at the top of an object's page.
+`OrbitModelAdmin` adds options to Django's. `tenant_path` is the lookup for a row's namespace or application, which
+decides who sees the row. `payload_fields` are shown only to users who may read payloads. `panel` returns the context of
+`panel_template`, the summary at the top of an object's page.
 """
 
 from typing import Any

@@ -1,8 +1,7 @@
-"""Defines the state of overload that a node's throttle shares with the code below it.
+"""Defines `Load`, through which a server's throttle and the lower layers exchange what they know about overload.
 
+The *throttle* slows down the callers that use more than their share of an overloaded server's processor time.
 docs/server/isolation.md says what tenants notice.
-
-The throttle slows down the callers that use more than their share of an overloaded server's processor time.
 """
 
 from collections import deque

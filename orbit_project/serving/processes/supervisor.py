@@ -26,7 +26,7 @@ from orbit_project.serving.processes.handover import Sender
 from orbit_project.serving.server_limits import LISTEN_BACKLOG
 from tasks_app.shared.stop_signals import on_stop_signal
 
-ACCEPTS_AT_ONCE = 64
+ACCEPTS_AT_ONCE = 64  # After this many connections, `_accept` lets the event loop do other work.
 CHECK_SECONDS = 5.0
 # A process's silence is counted in checks, not seconds, so that suspending the machine does not get it killed.
 MISSED_CHECKS_MAX = 12
@@ -63,7 +63,7 @@ class Supervisor:
     # -- Processes
 
     async def _supervise(self, number: int, metrics: str) -> None:
-        """Keeps process `number` running until the node stops."""
+        """Keeps process `number` running until the supervisor stops."""
         clock = asyncio.get_running_loop().time
         delay = 0.0
         was_ready = False
@@ -107,7 +107,7 @@ class Supervisor:
             "ORBIT_NODE_ID": f"{settings.ORBIT.node_id}/{number}",
             "PROMETHEUS_MULTIPROC_DIR": metrics,
         }
-        if settings.IS_CHECKOUT:  # A checkout is not installed, and the node may run in any directory.
+        if settings.IS_CHECKOUT:  # A checkout is not installed, and the server may run in any directory.
             environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(settings.BASE_DIR), environ.get("PYTHONPATH")]))
         ours, theirs = socket.socketpair()
         ours.setblocking(False)

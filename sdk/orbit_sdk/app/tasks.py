@@ -89,11 +89,13 @@ class AppTask(Schedulable, Generic[P, R]):
         self.app = app
         signature = signature_of(function)
         parameters = list(signature.parameters.values())
+        # The kinds of parameter are ordered, and those up to POSITIONAL_OR_KEYWORD take one positional argument.
         if takes_context and not (parameters and parameters[0].kind <= inspect.Parameter.POSITIONAL_OR_KEYWORD):
             raise ConfigError(f"task {self.name!r}: takes_context needs a first parameter for the context")
         self._takes_context = takes_context or (bool(parameters) and parameters[0].name == "ctx")
-        # `_signature` is the declared signature without the context. `_parameters` also allows for decorators and
-        # middleware that change the arguments. `_types` converts arguments and results according to the annotations.
+        # `_signature` is the declared signature without the context. Decorators and middleware can change the
+        # arguments, and `_parameters` describes what a caller must then pass. `_types` converts arguments and results
+        # according to the annotations.
         self._signature = signature.replace(parameters=parameters[1:]) if self._takes_context else signature
         self._parameters = parameters_of(function, takes_context=self._takes_context)
         self._types = CallTypes(function, takes_context=self._takes_context, decimals_are_json=True)
@@ -296,10 +298,10 @@ class AppTask(Schedulable, Generic[P, R]):
         return {name: marked(member) for name, member in self._types.payload(list(args), kwargs or {}).items()}
 
     def _check_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        """Raise TypeError unless the function accepts the arguments. Where decorators change them, those decide."""
+        """Raise TypeError unless the function accepts the arguments, including any that its decorators supply."""
         if not self._parameters.differ_from_signature:
             self._signature.bind(*args, **kwargs)
-        elif not self.app.config.middleware:  # Middleware may make a call fit the decorators.
+        elif not self.app.config.middleware:  # Middleware could still add an argument that the decorators need.
             self._parameters.check(args, kwargs)
 
     @property
@@ -415,6 +417,7 @@ def _load_handler(module: str, name: str, version: str) -> Callable[[Context, An
     """In a child process, find a task through the tasks and Apps that its function's module defines or imports."""
     for value in list(vars(import_module(module)).values()):
         app = value.app if isinstance(value, AppTask) else value
+        # `app` may be any global of the module. An App has the dict `tasks`, whose keys are `name@version`.
         tasks = getattr(app, "__dict__", {}).get("tasks")
         if isinstance(tasks, dict) and isinstance(task := tasks.get(f"{name}@{version}"), AppTask):
             return task.handler()

@@ -4,7 +4,8 @@ A gather (`ctx.gather`) is a step that submits many child tasks and waits for th
 some of those children, by their position in the gather.
 
 A worker submits children first and records them afterwards. If the task ends in between, only their keys show which
-gather they belong to. A replay has keys of its own, so Orbit gives it those children as a part.
+gather they belong to. Those keys contain the parent's ID, so a replay, which is a new task, would submit the children
+again. To prevent that, Orbit gives the replay a part that lists them.
 
 Keys and part names contain the *digest* of a gather, which is a short hash of its step's name.
 """
@@ -111,7 +112,7 @@ def unpacked(text: str) -> list[str]:
 
 
 def _ranges(positions: Iterable[int]) -> list[list[int]]:
-    """Compress ascending positions: each run of consecutive ones becomes `[start, stop]`."""
+    """Compress ascending positions: each run of consecutive ones becomes `[first, last + 1]`."""
     ranges: list[list[int]] = []
     for position in positions:
         if ranges and ranges[-1][1] == position:

@@ -68,7 +68,7 @@ def listed_namespace_ids(request: HttpRequest) -> list[str] | None:
 def _queue_ids(request: HttpRequest) -> list[str]:
     """Returns the IDs of the queues that the list covers.
 
-    The claim index starts with the queue and the state, so conditions on the state must name the queues.
+    The indexes that contain the state begin with the queue, so a condition on the state must name the queues too.
     """
     listed = listed_namespace_ids(request)
     queues = Queue.objects.all() if listed is None else Queue.objects.filter(namespace_id__in=listed)
@@ -149,7 +149,8 @@ def _retrying(request: HttpRequest) -> Q:
     tasks = using_index(Task.objects.filter(entries), "task_to_claim")
     # Without this order, PostgreSQL may choose `task_in_state`, in which it would also read every delayed task.
     in_order = tasks.order_by("queue_id", "handler_id", "tier", "dispatch_at").values_list("pk", flat=True)
-    # A planner may prefer the primary key for its order. The IDs, or their range, keep it from reading every task.
+    # The list is sorted by ID, so the database may walk the primary key and read every task. To prevent that, the
+    # condition names the IDs if there are few, and otherwise their range.
     task_ids = list(in_order[: search.INLINE_MAX + 1])
     if len(task_ids) <= search.INLINE_MAX:
         mark_indexed(request)

@@ -1,7 +1,7 @@
 """The admin pages of fairness keys: the list of keys with their own settings or a hold, and a page for any key.
 
-Any key can be used in a task without being declared. It has a `FairnessKey` row only while it has settings, a hold or a
-used start rate.
+Any key can be used in a task without being declared. It has a `FairnessKey` row only while there is something to
+store: its own settings, a hold, or the recent starts that count against a start rate.
 """
 
 from collections.abc import Callable
@@ -175,6 +175,7 @@ class FairnessKeyAdmin(OrbitModelAdmin):
                 (_("Start rate"), _own_or_default(start_rate_text, target.start_rate, queue.key_start_rate)),
             ],
             "tasks_address": key_links.tasks(queue.pk, name),
+            # This is a URL, or False to hide the button.
             "cancel_address": operator.may(Right.CANCEL_MANY) and key_links.cancellation(queue.pk, name),
         }
 

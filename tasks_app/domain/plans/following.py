@@ -1,7 +1,8 @@
 """Moves the schedules that were set at run time to their task's current name and queue.
 
-Such a plan has no source (a program that declares it in code), and is named `<handler>:<schedule>`.
-It keeps its id, its pause and its fire times.
+A schedule is stored as a *plan*. A plan's `source` is the program that declares it in code, and `removed` means that
+the program no longer does. A plan that was set at run time has no source, and is named `<handler>:<schedule>`. When it
+moves, it keeps its id, its pause and its fire times.
 
 `syncing.py` calls this when a worker declares its tasks, because a deploy may have renamed one or changed its queue.
 
@@ -65,7 +66,8 @@ def _outdated(
         target = queue_ids.get(queue_of[past.handler] or "")
         new_queues = {queue_ids[queue]: target for queue in past.queues if queue in queue_ids and target}
         candidates = active.filter(name__startswith=f"{name}:")
-        # Only the queue has changed. Leaving out the plans that have moved spares every later sync from parsing them.
+        # If the task has kept its name, the plans in its current queue need no move. Excluding them in the query
+        # spares every later sync from parsing them.
         if past.handler == name:
             candidates = candidates.exclude(text__contains=f'"queue_id":"{target}"')
         for plan_id, plan_name, text in candidates.order_by("name").values_list("plan_id", "name", "text"):

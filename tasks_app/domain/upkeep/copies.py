@@ -3,7 +3,8 @@
 A copy, such as a staging database loaded from a dump, would run the original's tasks again. The database stores a
 fingerprint of where it lives, and is a copy if the current fingerprint disagrees with that.
 
-Every claim, firing and delivery begins with a transaction, so a process that starts none does nothing.
+Claiming a task, firing a schedule and calling a webhook all begin with a transaction. So to stop them, it is enough
+that `CopyGuard` refuses the process's transactions.
 """
 
 import logging
@@ -77,7 +78,8 @@ class CopyGuard:
     def _compare(self) -> None:
         """Raises DatabaseHeld if the database is a copy, is being recovered or awaits its first migration.
 
-        Otherwise it adds to the stored fingerprint whatever only the current one has.
+        Otherwise it adds any new database server or secret key to the stored fingerprint, so that a failover today and
+        a key rotation next month do not add up to a copy.
         """
         if first_start.is_pending():
             raise DatabaseHeld(NOT_MIGRATED)

@@ -53,7 +53,7 @@ RETRY: Final = RetryPolicy.safe(initial_backoff_ms=1_000, max_backoff_ms=300_000
 PAUSED_AFTER_SECONDS: Final = 3 * 24 * 3600  # A webhook that has failed for this long is paused.
 RECENT_MAX: Final = 20  # deliveries that a webhook's row remembers
 _GONE: Final = "410"  # the receiver asks for no more deliveries
-_IPV6_INTERNET: Final = ip_network("2000::/3")
+_IPV6_INTERNET: Final = ip_network("2000::/3")  # the range from which public IPv6 addresses are assigned
 _6TO4: Final = ip_network("2002::/16")  # holds an IPv4 address, perhaps a private one
 
 assert TIMEOUT_MS < LEASE_SECONDS * 1000, "no other node begins while a request is under way"
@@ -97,6 +97,7 @@ def send(hook: Webhook, message_id: str, kind: str, data: dict[str, Any], *, at:
     body = json.dumps(content, ensure_ascii=False, separators=(",", ":")).encode()
     now_us = instants.process_now_us()
     secrets = [hook.secret]
+    # For a while after a secret is rotated, messages are signed with the old one too, so the receiver can use either.
     if hook.old_secret and hook.old_secret_until and hook.old_secret_until > instants.to_datetime(now_us):
         secrets.append(hook.old_secret)
     timestamp = now_us // US_PER_SECOND
@@ -150,6 +151,7 @@ def deliver(due_hook: Due) -> None:
         return
     ends_at = time.monotonic() + TURN_SECONDS
     for position, event, data in _undelivered(hook):
+        # These are the keywords for `_store`: columns of the webhook, and `wait_ms`, from which it computes `next_at`.
         columns: dict[str, Any] = {"position": position}
         if event is not None:
             delivery = send(hook, event.event_id, f"task.{event.state.lower()}", data, at=event.created_at)

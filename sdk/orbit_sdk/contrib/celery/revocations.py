@@ -33,10 +33,11 @@ from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.shared.outbox.commands import CANCELS_MAX
 
 _log = logging.getLogger("orbit_sdk.celery")
-# A revocation applies to each call or canvas that is sent up to this long after it, however late its steps run.
+# A revocation applies to each call or canvas (a chain, group or chord) that is sent up to this long after it, however
+# late its steps run. `Delivery.origin_at` is the time when the call or the whole canvas was sent.
 KEEP_SECONDS = 3 * 3600
-# From this many cancels on, the follower reads their messages from the outbox in one batch. The outbox has no index of
-# task IDs, so for fewer it asks Orbit about each.
+# The follower can read the messages of canceled tasks from the outbox in one batch. That is slow, because the outbox
+# has no index of task IDs. So for fewer cancels than this, the follower asks Orbit about each task instead.
 BATCH_MIN = 20
 RELAY_SECONDS = 60.0  # how long the follower leaves a batch of unsent tasks to the relay
 
@@ -131,7 +132,8 @@ def purge(queue: str) -> int:
     """Cancel the Celery tasks that wait in a queue, and return their number."""
     waiting = deliveries.waiting().filter(queue=queue).order_by("starts_at")  # the order in which workers take them
     due_by = math.inf
-    # A running worker of Celery's own would have fetched the tasks with an ETA, so a purge would not reach them.
+    # With a broker, a running worker fetches the tasks with an ETA early, so a purge does not reach them. To match
+    # that, only due tasks are purged while a worker serves the queue.
     if any(queue in node.queues for node in inspection.nodes()):
         due_by = time.time()
         waiting = waiting.filter(starts_at__lte=due_by)
@@ -153,7 +155,7 @@ def _joined_started_tasks(waiting: list[Delivery]) -> set[str]:
 
     Their deliveries stay WAITING while that task runs, but canceling them would cancel it.
     """
-    # A call with a unique key always keeps its message in its row, so the other deliveries cannot have joined a task.
+    # Only a call with a unique key can join a task, and such a call always keeps its message in its delivery.
     task_ids = {delivery.reference: delivery.task_id for delivery in waiting if delivery.message is not None}
     sent = cancels.find_entries([reference for reference, task_id in task_ids.items() if not task_id])
     task_ids |= {reference: entry.task_id for reference, entry in sent.items()}
@@ -188,7 +190,7 @@ def revoked_at(delivery: Delivery, stamps: Mapping[str, Any]) -> float | None:
     """Return when the delivery was last purged, or revoked by its ID or a stamp. Return None if it never was."""
     times = [stages.purged_at(delivery)]
     digests = _digests_of(stamps)
-    # This is False if the read of the delivery has already shown that its ID has no revocation, which saves a query.
+    # `may_be_revoked` is False if the statement that read the delivery found no revocation of its ID.
     if delivery.may_be_revoked:
         digests.add(delivery.id_digest)
     if digests:

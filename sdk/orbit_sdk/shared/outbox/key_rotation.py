@@ -1,9 +1,11 @@
 """Shares the relay's batches between queues and fairness keys, so that no backlog delays the others.
 
-Half of a full batch goes to the queues in turn, and each queue's part to its keys in turn. An entry's `fairness_hash`
-has the queue in its high bits and the key in its low bits. The relay walks an index in that order and jumps over the
-rest of each key that fills a page, so a batch reads only a few pages however large the backlog is. Entries without a
-key count as one more key, and the entries of SDKs that hash only the key count as one more queue.
+The relay first reads a batch without regard to keys. If that batch is full, others may be waiting behind it, so half of
+it is given to the *rotation*: to the queues in turn, and within each queue to its keys in turn.
+
+An entry's `fairness_hash` has the queue in its high bits and the key in its low bits. The relay walks an index in that
+order and jumps over the rest of each key that fills a page, so a batch reads only a few pages however large the backlog
+is. Entries without a key count as one more key, and the entries of SDKs that hash only the key count as one more queue.
 
 Below, a `key` is a whole fairness hash, and a *page* is one read of that index.
 """
@@ -35,7 +37,7 @@ class KeyRotation(Generic[EntryT]):
         self._last_due: dict[Queue, dict[int, list[int]]] = {}  # the last batch's due entry IDs, by queue and key
 
     def share(self, batch: Sequence[EntryT]) -> list[EntryT]:
-        """Return a batch of the same size in which the next keys' entries alternate with the first ones of `batch`.
+        """Return a batch of the same size in which the rotation's entries alternate with the first ones of `batch`.
 
         It is smaller if one of the added entries is no longer pending.
         """

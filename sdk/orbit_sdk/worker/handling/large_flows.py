@@ -1,6 +1,7 @@
 """Shortens the payload and the result of a flow that would exceed Orbit's size limits. Other flows are unchanged.
 
-A *flow* is a chain, a group or a chord, whose ordinary form `flows.py` describes. A short flow is
+A *flow* is a chain, a group or a chord, and a *part* is a task or a nested flow. In the ordinary form (`flows.py`),
+each task is a JSON object. The short form stores what tasks have in common only once, as templates:
 `{"templates": [task, …], "short": part}`. Each task in `part` is `[template's index, args, members]`, where the
 optional `members` differ from the template's. A worker that predates this form fails the flow.
 
@@ -25,7 +26,8 @@ _RESULTS_OF: Final = "$orbit.results_of"
 class FlowTooLarge(PayloadTooLarge, InvalidRequest):
     """A flow exceeds a limit.
 
-    Programs catch either the server's error for that or the outbox's, so this is a subclass of both.
+    For a payload that is too large, the server raises PayloadTooLarge and the outbox raises InvalidRequest. Programs
+    may catch either, so this is a subclass of both.
     """
 
     def __init__(self, field: str, reason: str) -> None:

@@ -3,9 +3,11 @@
 Each of these requests is a batch, with one item for each *subject*: an attempt, or the report of a step. The reply has
 one item for each subject, in the same order.
 
-A *successor* is the attempt that takes over a finished one's slot. Its start travels as `next` in that `finish`. A
-result is *late* if its attempt had lost its lease. The status ALREADY means that a resent item was committed before,
-and LOST that the server has ended the lease. As a report's outcome, LOST says that the handler ended without a result.
+A *successor* is the attempt that takes over a finished one's slot. The `finish` of the old attempt also asks to start
+the successor, in its member `next`. A result is *late* if its attempt had lost its lease.
+
+In a reply, the status ALREADY means that a resent item was committed before, and LOST that the server has ended the
+lease. A worker's report can have the outcome LOST too, which is different: the handler ended without a result.
 """
 
 from collections.abc import Callable, Mapping
@@ -85,6 +87,7 @@ class ItemReplies:
             return
         if attempt.phase is Phase.STARTING:  # The start may not have been committed yet. Its own reply decides.
             return
+        # The lease is lost. The server can still let a Celery task keep running, while nothing replaces it.
         attempt.must_stop |= not item.get("may_continue", False)
         if attempt.phase is Phase.RUNNING and attempt.attempt_id in self._slots:
             self._control.lose_lease(attempt)

@@ -1,13 +1,14 @@
 """The errors that `ctx.gather` raises if a queue or the application is too full to accept its children.
 
-The children are sent as a batch, so each error is a `BatchItemError`. It is also the error that `ctx.publish` raises
-for one child, so that the same `except` clause handles both calls.
+The children are sent as a batch, so each class is a `BatchItemError`. Each also inherits from the error that
+`ctx.publish` raises for one child, so that the same `except` clause handles both calls.
 """
 
 from orbit_sdk import errors
 
 _TOO_MANY_REQUESTS = 429
-_STORED_MODULE = "orbit_sdk.worker.handling.full_errors"  # Recorded steps, errors and pickles contain this path.
+# Recorded steps, errors and pickles name the classes by this path, so it must not change. That module imports them.
+_STORED_MODULE = "orbit_sdk.worker.handling.full_errors"
 
 
 class QueueFull(errors.QueueFull, errors.BatchItemError):

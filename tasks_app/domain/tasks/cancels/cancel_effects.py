@@ -26,7 +26,7 @@ def caused_by_cancel(namespace_ids: Sequence[str], criteria: Criteria, task_ids:
     """
     caused: set[str] = set()
     for batch in in_batches(task_ids):
-        # A task's key owner is the task whose idempotency key decides: its parent, or else the task itself.
+        # A child is judged by its parent's idempotency key, and any other task by its own. That is its key owner.
         parents = with_ids(Task, batch).values_list("task_id", "parent_task_id")
         key_owners = {task_id: parent_id or task_id for task_id, parent_id in parents}
         # A reference is derived from an idempotency key, so only tasks with a reference need their key looked up.

@@ -1,9 +1,10 @@
 """Keeps claims from reserving more tasks than the start rates of their queues and application will let start.
 
-A start turns a reservation into a spent start. Budgets and reservations are therefore read by one statement: a start
-that committed between two reads would appear in neither.
-
 A start rate is a token bucket, the *budget*. `budget.starts` is the bucket's size, and `budget.left` what it holds now.
+A task takes its token only when it starts, so a claim must set one token aside for each task that is already reserved.
+
+Budgets and reservations are read by one statement. With two reads, a task that started between them could be missed:
+its token would still be in the budget, and it would no longer be reserved.
 """
 
 from collections.abc import Collection, Sequence
@@ -18,7 +19,7 @@ from tasks_app.domain.tasks.claims.values import ClaimOutcome
 
 
 class Starts(NamedTuple):
-    """A budget, and the number of reserved tasks that will each use one of its starts."""
+    """A budget, and the number of reserved tasks that will each take one of its tokens."""
 
     budget: StartBudget
     reserved: int
@@ -33,12 +34,12 @@ class Starts(NamedTuple):
 
 
 def read(tx: Tx, application_id: str, queue_ids: Collection[str]) -> dict[str, Starts]:
-    """Returns the starts of the application and the queues by id, if they have a start rate. Takes no locks."""
+    """Returns a `Starts` for the application and each queue that has a start rate, by id. Takes no locks."""
     return _by_id(application_id, tx.rows(*_query(tx, application_id, queue_ids)))
 
 
 def confirm(tx: Tx, outcome: ClaimOutcome) -> None:
-    """Raises RunningLimit if a concurrent claim has reserved the same starts. Call it after the claim's last flush."""
+    """Raises RunningLimit if a concurrent claim relies on the same tokens. Call it after the claim's last flush."""
     # With a single writer (SQLite), no claim can be concurrent.
     if not outcome.has_start_rate or not outcome.offers or tx.dialect.has_single_writer:
         return

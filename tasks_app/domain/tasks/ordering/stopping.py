@@ -1,8 +1,8 @@
 """Keeps a unique task SCHEDULED while a canceled task with its key is still running.
 
 Canceling a task frees its unique key at once, but its worker needs time to stop it. Submissions and sweeps therefore
-postpone the next task with that key by `RECHECK_US` at a time. This way, ending a task needs no further lock or
-statement.
+postpone the next task with that key by `RECHECK_US` at a time. Because that task is checked again and again, the
+transaction that ends the canceled task needs no lock or statement to wake it.
 """
 
 from collections.abc import Collection

@@ -1,9 +1,10 @@
-"""Rechecks the resource keys for which a waiting task was skipped because it was locked.
+"""Rechecks the resource keys whose free permit could not be passed on, because the waiting task's row was locked.
 
 When a key has a free permit, one of its waiting tasks must be made claimable. A transaction that cannot lock that
 task does not wait for it, but sets the key's `recheck_at`.
 
-Every server does this periodically. Each key has its own transaction, and a key that fails is skipped for a while.
+Every server periodically rechecks the keys whose `recheck_at` has passed. Each key has its own transaction, and a key
+that fails is skipped for a while.
 """
 
 from functools import partial

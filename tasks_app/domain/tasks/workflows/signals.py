@@ -32,7 +32,8 @@ def signal(
     digest = hashlib.sha256(json.dumps([task_id, name, content]).encode()).digest()
     identity = {"namespace_id": principal.namespace_id, "operation": Operation.TASK_SIGNAL, "idempotency_key": key}
     records = IdempotencyRecord.objects.filter(**identity)
-    # `run` sets this flag for the metric below. A callback in `after_commit` would miss a commit that got no reply.
+    # `run` sets this flag for the metric below. `after_commit` would not do: if COMMIT succeeds but its reply is lost,
+    # no callback runs.
     has_recorded = False
 
     def run(tx: Tx) -> None:
@@ -55,6 +56,8 @@ def signal(
         has_recorded = True
         crash_points.point("signal.before_commit")
 
+    # `run` is repeated if a concurrent call inserts the same key, or if the outcome of COMMIT is unknown. That is safe,
+    # because it changes nothing once it finds the idempotency record.
     run_insert_transaction(run, unique="idempotency_key_unique", on_unknown=lambda: run_transaction(run))
     crash_points.point("signal.committed")
     if has_recorded:

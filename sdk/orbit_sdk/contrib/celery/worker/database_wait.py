@@ -24,8 +24,9 @@ T = TypeVar("T")
 STEP_SECONDS = 2  # Each pause is this much longer than the one before.
 PAUSE_SECONDS_MAX = 30
 CONNECT_SECONDS = 10  # the timeout of one try to connect
-# These match an error's text, because libpq has no code for a failure to connect, and because an error of Orbit's
-# server is known only from that process's output. The numbers are MySQL's codes for an unavailable server.
+# These patterns match an error's text, because a code is not always available. libpq has none for a failure to connect.
+# And if the worker starts an Orbit server, it learns of that server's error only from the process's output. The numbers
+# are MySQL's codes for an unavailable database.
 _NOT_CONNECTED = re.compile(
     r"connection (failed|is bad|timeout|to server)|could not connect|(resolve|translate) host"
     r"|\((1040|1053|2002|2003|2005|2006|2013), "
@@ -41,7 +42,7 @@ class DatabaseWait:
         self._retries = 0
 
     def until_connected(self) -> None:
-        """Wait for the outbox's database. If that fails, the first step that needs it ends the worker."""
+        """Wait for the outbox's database. An error is only logged, and left for the step that needs the database."""
         try:
             self.retrying(_connect)
         except DatabaseError as error:

@@ -1,6 +1,7 @@
 """Runs the statements that every atomic task or step needs for its completion record.
 
 They are plain SQL, because building them with the ORM takes longer than a typical task's own queries.
+`CompletionRecord` describes the columns.
 """
 
 import json

@@ -55,7 +55,7 @@ def submission_of(
     parameters = task_parameters(task)
     if options.unique is True and task.get_backend().options.get("MIDDLEWARE"):
         parameters = parameters.behind_middleware()  # Middleware may insert arguments, which shifts the caller's.
-    # It adds the options, and calls key functions with the arguments.
+    # `apply` adds the options to the submission. An option that is a function is called with the task's arguments.
     return options.apply(submission, call.args, call.kwargs, parameters)
 
 
@@ -69,7 +69,7 @@ def check_arguments(
     """Raise TypeError if the task's function certainly cannot be called with these arguments."""
     if not _checks_arguments.get():
         return
-    # A subclass of Django's task overrides `call`.
+    # `call` comes from another module only if a subclass of Django's task has overridden it.
     has_own_call = type(task).call.__module__ not in ("django.tasks.base", "django_tasks.base")
     if has_own_call or backend.options.get("MIDDLEWARE"):  # Either can change the arguments in any way.
         return

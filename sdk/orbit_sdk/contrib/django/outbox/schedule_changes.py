@@ -25,15 +25,15 @@ def store(name: str, change: ScheduleChange, *, backend: str | None = None) -> N
     reference = entries.digest_of(f"schedule\0{name}")[:32]
     payload = json.dumps({"deleted": change.deleted, "times": change.times, "request": request})
     if change.task is not None and (change.task.tags or change.task.sequence_key):
-        # A relay of 1.8.0 refuses these options. The mark lets a newer relay send the change again.
-        # LATEST_CHANGE is the start of a JSON object, with the extra member `"latest": true`.
+        # A relay of 1.8.0 refuses these options, and a newer relay sends a refused change again only if it is marked.
+        # The mark, LATEST_CHANGE, is the start of a JSON object with the extra member `"latest": true`.
         payload = LATEST_CHANGE + payload.removeprefix("{")
     _supersede_earlier(alias, destination, reference, change.name)
     OutboxCommand.objects.using(alias).create(
         reference=reference,
         destination=destination,
         action=schedules.ACTION,
-        state=erasures.STATE,  # DEFERRED, which the relays of earlier releases ignore
+        state=erasures.STATE,  # DEFERRED, as for erasures, because relays of earlier releases ignore that state
         name=change.name,
         payload=payload,
         next_attempt_at=now,

@@ -36,10 +36,16 @@ def _is_sensitive_call(task: Task) -> bool:
 
 
 class TaggedEntries:
-    """The entries that match a search. `before` is the entry of the last result seen, if that is unsent.
+    """The entries that match a search.
 
-    `search.before` is where the search continues among Orbit's tasks and the failed entries. It is the last task seen,
-    or the time of `before` if that entry has failed, or None if neither kind has been listed yet.
+    A search lists the waiting entries first, and then Orbit's tasks and the failed entries, merged by time. Two values
+    say where it continues, depending on the last result that the caller has seen:
+
+        last result        `before`     `search.before`
+        none               None         None
+        a waiting entry    the entry    None
+        a failed entry     the entry    the entry's time
+        a task in Orbit    None         the task
     """
 
     def __init__(self, search: TagSearch, destination: str, before: OutboxEntry | None) -> None:

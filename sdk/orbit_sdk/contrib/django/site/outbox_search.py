@@ -1,7 +1,7 @@
 """Finds outbox entries by result ID, key or task ID without scanning the outbox.
 
-The column `task_id` has no index, because one would add work for every task. Such an entry is instead found through
-Orbit's tables, or by the time that is part of a task's ID.
+The column `task_id` has no index, because one would add work for every task. A search by task ID therefore reads
+the result ID from Orbit's tables, or uses the time that is part of the task's ID.
 
 A result ID is the task's reference. A task ID is a UUID of version 7 in hex, whose first 12 digits are the time of the
 task's creation.
@@ -55,7 +55,7 @@ def exact_matches(term: str) -> list[OutboxEntry]:
 
 
 def _by_stored_reference(task_id: str) -> list[OutboxEntry]:
-    """Find the task's entry through its result ID, which Orbit's tables have, if they are beside the project's."""
+    """Find the task's entry through the result ID in Orbit's tables. Return [] if the project cannot read those."""
     # `in_memory.orbit` is set while a test uses the in-memory Orbit, which has no tables. `is_derived` means that the
     # option NODE derives Orbit's database from the project's.
     nodes = [] if in_memory.orbit else [node_options(backend.options) for backend in orbit_backends().values()]

@@ -1,6 +1,7 @@
-"""Starts and stops the lifecycle part of an Orbit node: periodic work and, by role, storage node endpoints.
+"""Starts and stops the lifecycle part of an Orbit node: periodic work, and the endpoints for storage nodes.
 
-It starts in the order that `startup.py` enforces. All code here runs on the event loop.
+Only a server with the role `nodes` has those endpoints. The part starts in the order that `startup.py` enforces. All
+code here runs on the event loop.
 
 A *storage node* is a machine that downloads and keeps the files. The *startup recovery* resolves the submissions of
 downloads that crashed servers left open.
@@ -59,8 +60,8 @@ class LifecyclePart:
         """
         # The API's views submit downloads under this identity.
         set_owner(self.owner)
-        self.order.bound()  # the first step of the start order, after which recovery may run
-        # `/readyz` fails while either function returns a problem.
+        self.order.bound()  # This binds no socket. It records that the process is set up, so recovery may run.
+        # `/readyz` fails until recovery has succeeded, and while the database does not commit this server's heartbeats.
         readiness.register("lifecycle recovery", self.order.problem)
         readiness.register("changes", self._maintenance.problem)
         await asyncio.to_thread(self._maintenance.recover_first)

@@ -28,10 +28,12 @@ POSTGRESQL_OPTIONS: Final = (
 )
 POSTGRESQL_SSL_MODES: Final = ("verify-full", "verify-ca", "require", "prefer", "allow", "disable")
 _POOLER_HINTS: Final = ("pgbouncer", "supa")  # Providers add these for other clients. Orbit needs no such hint.
+# What follows the scheme: `[user[:password]@]hosts[/name][?query]`. Commas separate several hosts.
 _POSTGRESQL_URL: Final = re.compile(
     r"(?:(?P<user>[^:/?#]*)(?::(?P<password>[^/?#]*))?@)?(?P<hosts>[^/?#@]*)"
     r"(?:/(?P<name>[^/?#@]*))?(?:\?(?P<query>[^#]*))?"
 )
+# One of those hosts: an IPv6 address in brackets or any other name, and an optional port.
 _POSTGRESQL_HOST: Final = re.compile(r"(\[[^\[\]]+\]|[^:\[\]\s]*)(?::([0-9]{0,5}))?")
 
 _PORT_ADVICE: Final = "The port must be a number up to 65535; put an IPv6 address in brackets."
@@ -97,7 +99,8 @@ def parse_database_url(value: str) -> DatabaseUrl:
     try:
         return _parse_mysql(value)
     except InvalidValue:
-        # Either mistake also breaks other parts of the URL, and a message about those would mislead.
+        # A login in the query, or a delimiter in the password, makes other parts of the URL look wrong. So these two
+        # mistakes are reported in place of the error that they have caused.
         if _LOGIN_IN_QUERY.search(rest):
             raise InvalidValue("Put the user and password before the host, not in the query.") from None
         login = rest.rpartition("@")[0]

@@ -1,5 +1,7 @@
 """Timeouts of the database server and its clients, for locks and for an unresponsive peer.
 
+In this module, the *server* is the database, and its *clients* are Orbit's processes.
+
 A power failure, a paused machine or a firewall that drops packets does not close the connection, so without these
 timeouts locks would be held forever. `docs/internals/decisions/silence.md` explains the values and how they depend on
 each other.
@@ -24,8 +26,9 @@ assert NEXT_STATEMENT_SECONDS < RESPONSE_TIMEOUT_SECONDS, (
     "a lost transaction must have ended before its outcome is looked up"
 )
 
-# Assignments for a SET statement. Only MySQL executes the text in `/*!80000 … */`, and only MariaDB that in `/*M! …
-# */`. MySQL has one timeout for all sessions, whether they hold locks or not, so an idle thread reconnects there.
+# Assignments for a SET statement. Only MySQL executes `/*!80000 … */`, and only MariaDB executes `/*M! … */`.
+# MySQL has no separate timeout for sessions in a transaction, so the short one applies to every idle connection there.
+# A thread that has been idle for longer must reconnect.
 SESSION: Final = (
     f"net_write_timeout = {NEXT_STATEMENT_SECONDS} /*!80000 , wait_timeout = {NEXT_STATEMENT_SECONDS} */"
     f" /*M! , wait_timeout = {IDLE_SECONDS}, idle_transaction_timeout = {NEXT_STATEMENT_SECONDS} */"

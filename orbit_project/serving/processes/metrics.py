@@ -43,5 +43,6 @@ def _shared(family: Metric) -> Counter | Gauge:
     """
     if family.type == "counter":
         return Counter(family.name, family.documentation, registry=None)
+    # `/metrics` combines the values of the living processes: it shows the earliest start, and sums the other gauges.
     mode: Final = "livemin" if family.name == "process_start_time_seconds" else "livesum"
     return Gauge(family.name, family.documentation, registry=None, multiprocess_mode=mode)

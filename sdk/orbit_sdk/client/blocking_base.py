@@ -33,7 +33,7 @@ class BlockingBase(BaseClient[Transport]):
 
     def close(self) -> None:
         """Close the client's connections."""
-        self._times_closed += 1
+        self._times_closed += 1  # Retry loops see this through `_close_detector`, and give up.
         self._transport.close()
 
     def __enter__(self) -> Self:
@@ -43,7 +43,10 @@ class BlockingBase(BaseClient[Transport]):
         self.close()
 
     def call(self, call: Call[T]) -> T:
-        """Send one prepared call and verify the response. A safe call is retried if a restart interrupts it."""
+        """Send one prepared call and verify the response.
+
+        If a server's restart interrupts the call, and sending it twice does no harm, it is retried.
+        """
         retries = RestartRetries(call, self.credentials.url, self.timeout, self._close_detector())
         while True:
             try:
@@ -59,7 +62,7 @@ class BlockingBase(BaseClient[Transport]):
 
     def _send_with_current_token(self, call: Call[T]) -> T:
         """Send the call. If the token was rotated, send it again with the new one."""
-        outgoing = self._rotation.begin(call.request)
+        outgoing = self._rotation.begin(call.request)  # the request with the current token
         try:
             return self._send(call, outgoing.request)
         except TOKEN_REFUSALS:

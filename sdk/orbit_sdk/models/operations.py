@@ -3,6 +3,10 @@
 The lifecycle app manages downloads that an external service, the *upstream*, prepares. An *operation* is the request
 for one item, which must not be repeated, and its *intent* is the record that Orbit stores before making it. `gid` is
 the item's number in the upstream.
+
+An intent's *row* is the download as callers see it. A *storage node* is a machine that downloads and keeps the files,
+and sends *reports* about them. In a *reconciliation*, an operator decides about an intent whose outcome is not known.
+The decision can *release* the intent, which removes it. The decision LOOKUP only asks the upstream.
 """
 
 from collections.abc import Mapping

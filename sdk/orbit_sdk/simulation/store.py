@@ -53,7 +53,7 @@ def _step_unknown(step: str, *, cause: dict[str, Any] | None = None) -> dict[str
 
 
 def _retry_delay(task: TaskRow, report: Report) -> timedelta | None:
-    """Return how long a failed task waits for its retry, or None if its policy allows none."""
+    """Return how long a failed task waits for its retry, or None if it gets none. `waits` are not failures."""
     retry = task.retry
     may_repeat = retry["mode"] == "SAFE" or (retry["mode"] == "ON_REQUEST" and report.retry_requested)
     if not may_repeat or not report.retryable or task.attempts >= task.max_attempts:
@@ -189,7 +189,7 @@ class Store:
 
         has_expired = task.is_past_deadline(task.created_at)
         is_canceled = enqueued_at is not None and self._was_canceled_in_outbox(task, key, enqueued_at)
-        if holder is not None and not is_canceled:
+        if holder is not None and not is_canceled:  # The call adds no task, and gets the holder's original receipt.
             receipt = {**as_json(holder, Receipt), "revision": "1", "deduplicated": True}
             self.records[operation, key] = digest_of(submission), receipt
             return receipt
@@ -365,7 +365,7 @@ class Store:
         task.wait = None if is_over else wait
         task.max_attempts += 1
         task.waits += 1
-        task.losses = 0
+        task.losses = 0  # Lost attempts are counted since the last wait.
         task.error = error_of(report) or task.error
         event = "WAITING" if report.code is None else "RETRY_SCHEDULED"
         self.move(task, TaskState.READY if is_over else TaskState.SCHEDULED, event)
@@ -434,10 +434,7 @@ class Store:
         return [child for child in self.tasks.values() if child.parent_task_id == task.task_id]
 
     def run_maintenance(self) -> None:
-        """Apply the changes that are due by now, as the server's periodic jobs do.
-
-        It ends holds, cancels placeholders, expires queued tasks, makes due tasks READY and erases sensitive payloads.
-        """
+        """Apply the changes that are due by now, such as expiries and erasures, as the server's periodic jobs do."""
         now = self.now()
         for queue in self.queues.values():
             queue.drop_ended_holds(now)
@@ -509,7 +506,8 @@ class Store:
     def _restart(self, task: TaskRow, *, is_automatic: bool) -> None:
         """Queue an UNKNOWN task again, unless it was canceled or is past its deadline.
 
-        An operator overrides a passed deadline, and also a cancel request unless a step was open.
+        An operator overrides a passed deadline, and also a cancel request unless a step was open. The task gets
+        one more attempt if a step was open, or if it has none left.
         """
         now = self.now()
         had_open_step = task.open_step is not None
@@ -574,7 +572,7 @@ class Store:
                 if operation == "task.submit"
             }
             unrecorded = unrecorded_parts(source.task_id, task_ids_by_key, source.steps, source.steps.get)
-            replay.steps = source.steps | unrecorded  # The latter list children that a gather had not recorded.
+            replay.steps = source.steps | unrecorded  # adds children that a gather submitted but never recorded
             replay.inherits_children = any(not name.startswith(SIGNAL_PREFIX) for name in replay.steps)
         parent = self.tasks.get(source.parent_task_id or "")
         if parent is not None and parent.state not in ENDS:

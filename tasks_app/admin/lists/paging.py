@@ -78,11 +78,10 @@ class Scanned:
 class Scan:
     """Hints on how to query the list, set by the filters and the search of one request.
 
-    `Scan` is what the request has learned, and `Scanned` describes one set of rows to read. `_window` applies the
-    hints.
+    `KeysetChangeList._window` applies them.
     """
 
-    is_indexed: bool = False  # an index finds the rows, so only a `narrowed` or `search_in_range` scan has a limit
+    is_indexed: bool = False  # an index finds the matches, so the list need not scan the table
     narrowed: Scanned | None = None  # the part of an index that has every match; other filters are applied to it
     key_range: Q = field(default_factory=Q)  # no row outside this range of primary keys matches
     candidates: Candidates | None = None  # replaces the scan
@@ -295,8 +294,9 @@ class KeysetChangeList(ChangeList):
         beyond, within = (f"{key}__gt", f"{key}__lte") if ascending else (f"{key}__lt", f"{key}__gte")
         window = Q() if cursor is None else Q((beyond, cursor))
         boundary, index, scope = None, None, Q()
-        # The window ends at a boundary in two cases: the list scans what the model admin names, or it scans the part of
-        # an index that a filter has named. Otherwise an index finds all matches, and the window has no end.
+        # If no index finds the matches, or the search needs a range of keys, the window ends after `SCANNED_ROWS_MAX`
+        # of the rows that the model admin names, usually the table's. If a filter has narrowed the list to a part of an
+        # index, it ends after as many entries of that part. In all other cases, the window has no end.
         if not scan.is_indexed or scan.search_in_range:
             scanned = self.model_admin.scanned(request, self.root_queryset)
             boundary = _scan_boundary(scanned, window & scan.key_range, key, ascending=ascending)

@@ -19,10 +19,12 @@ if TYPE_CHECKING:
     from tasks_app.databases.postgresql.base import DatabaseWrapper
 
 _FLAGS: Final = re.IGNORECASE | re.DOTALL
-# Matches a packet that has only SELECTs, none of which locks rows.
+# Matches a packet that has only SELECTs, none of which locks rows. After the first SELECT, the lookahead rules out a
+# locking clause such as FOR UPDATE, and a semicolon that is not followed by another SELECT.
 _PLAIN_READ: Final = re.compile(r"[\s(]*SELECT\b(?!.*(\bFOR\s+(UPDATE|NO|KEY|SHARE)\b|;(?![\s(]*SELECT\b)))", _FLAGS)
 _WRITE: Final = re.compile(r"\s*(INSERT|UPDATE|DELETE|MERGE|WITH)\b", _FLAGS)
-# These cannot run in a transaction, so they get no settings and must qualify their names.
+# These statements cannot run in a transaction, so they get no preamble. They therefore lack Orbit's `search_path`, and
+# must name the schema of each table or index.
 _NEEDS_NO_TRANSACTION: Final = re.compile(
     r"\s*(VACUUM|(CREATE|DROP)\s+(DATABASE|(UNIQUE\s+)?INDEX\s+CONCURRENTLY))\b", _FLAGS
 )

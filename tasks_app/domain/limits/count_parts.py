@@ -123,8 +123,11 @@ def deserving_parts(tx: Tx) -> QuerySet[Queue]:
 def needs_recount(tx: Tx) -> Q:
     """Returns a filter for the queues with parts whose counts an older release may have made wrong.
 
-    Such a release ignores parts, so it may have set a limit, or stopped a decrement at zero. A part whose server is
-    gone is suspect too: the release may have run under that server's name, and left no row of its own.
+    Such a release ignores parts. It may have set a limit without closing them. It may also have ended a task that only
+    a part had counted, and then failed to subtract it, because the queue's row cannot go below zero.
+
+    A queue is also suspect if the server of one of its parts is gone. An older release may have run under that server's
+    name, and so have left no `Node` row of its own.
     """
     is_alive = Q(heartbeat_at__gte=seconds_ago(tx, NODE_SILENCE_SECONDS_MAX)) & ~Q(state=NodeState.STOPPED)
     has_run_since = Q(heartbeat_at__gte=OuterRef("parts_folded_at"))

@@ -1,8 +1,8 @@
 """Replaces the definition of a plan in one step, for the admin site's form or by the plan's name.
 
-A plan's `source` is the program that declares it in code, or None if it was set at run time. The plan is `removed` once
-that program no longer declares it. `plans.find` returns a plan with its active definition, which is None if it cannot
-be parsed.
+A *plan* is a schedule, and it *fires* by submitting a task. Its `source` is the program that declares it in code, or
+None if it was set at run time. The plan is `removed` once that program no longer declares it. `plans.find` returns a
+plan with its active definition, which is None if it cannot be parsed.
 """
 
 from tasks_app.databases.transactions import Tx, run_transaction
@@ -89,8 +89,9 @@ def ids_of(principal: Principal, name: str, *, renamed: bool) -> list[str]:
 
 
 def _fire_due(principal: Principal, plan_id: str) -> None:
+    """Fires the times that are already due, so that they use the current definition and not its replacement."""
     plans.find(principal, plan_id)  # Nothing may fire for a caller who cannot access the plan.
-    firing.fire_plan(plan_id)  # Times that are already due belong to the current version.
+    firing.fire_plan(plan_id)
 
 
 def replace_definition(

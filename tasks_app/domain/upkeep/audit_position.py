@@ -1,4 +1,7 @@
-"""Stores how far `retention.py` has searched the audit log for submissions, so that it reads each entry only once."""
+"""Stores how far `retention.py` has searched the audit log for submissions, so that it reads each entry only once.
+
+The audit entries of submissions have a retention period of their own, and can be deleted before the rest of the log.
+"""
 
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.models import AuditPosition

@@ -1,11 +1,8 @@
-"""Completes the rows of `orbit_task_tag` that a server before 1.10.0 wrote, or whose tasks it ended.
+"""Fills in the columns of `orbit_task_tag` that servers before 1.10.0 do not maintain.
 
-Searches find these rows anyway, but must read the task of each.
-
-A complete row repeats its task's handler and final state, so that a search can filter by them in the index.
-
-An incomplete row has the columns' defaults, `UNKNOWN_HANDLER` and `NOT_ENDED`. It is outdated if its handler is missing
-or its task has ended.
+A tag row repeats its task's handler and final state, so that a search can filter by them in the index. When an older
+server writes the row or ends the task, it leaves these columns at their defaults, `UNKNOWN_HANDLER` and `NOT_ENDED`.
+Such a row is *outdated*. Searches still find it, but must read its task. To *complete* it is to copy both values to it.
 """
 
 import time

@@ -1,6 +1,7 @@
 """Remembers the body of the message that Celery is publishing, as it was before serialization.
 
-A transport gets only the serialized body, and `secrecy.py` needs the original objects.
+`secrecy.py` searches the body for calls of sensitive tasks, and for arguments to hide. A transport gets only the
+serialized body, which `secrecy.py` has to decode if this module does not have the original objects.
 """
 
 from contextvars import ContextVar

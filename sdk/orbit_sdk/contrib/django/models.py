@@ -3,8 +3,8 @@
 The outbox stores submissions, cancels and signals, which are committed together with the project's own data. A *relay*
 sends them to Orbit afterwards. The other tables are the bookkeeping of the project's workers.
 
-An entry that is canceled before it is sent gets the state REFUSED too, with one of the error codes below. So does a
-*superseded* entry: one that a newer call of its debounce group has replaced.
+The state REFUSED is not only for entries that Orbit has refused. An entry also gets it, with one of the error codes
+below, if it is canceled before it is sent, or *superseded*: replaced by a newer call of its debounce group.
 """
 
 from __future__ import annotations
@@ -181,7 +181,10 @@ class OutboxCommand(models.Model):
 
 
 class FeedPosition(models.Model):
-    """The project's position in Orbit's event feed, used for `on_settled`. Each destination has one row.
+    """How far a background job of the project's workers has got. Ranges of primary keys separate three kinds of rows.
+
+    For `on_settled`, each destination has a row with its position in Orbit's event feed. The Celery integration keeps
+    its own position in another row.
 
     Each task with `on_failure` has a row too. Its `cursor` is a time: only entries that were refused or canceled
     from then on cause a call of `on_failure` (see `worker/failed_entries.py`).

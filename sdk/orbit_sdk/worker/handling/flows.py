@@ -76,8 +76,8 @@ def _run_stage(ctx: Context, stage: int, parts: Sequence[Mapping[str, Any]], giv
     expires_in_ms = None
     deadline = ctx.task.deadline_at
     if deadline is not None:
-        # The step records `max(1, milliseconds left)`, because a later attempt must submit the same content under the
-        # same keys.
+        # A later attempt must submit the same children under the same keys, although less time is left by then. So the
+        # time left is recorded as a step, which calls `max(1, milliseconds)`.
         left = deadline - max(datetime.now(UTC), ctx.task.available_at)
         expires_in_ms = ctx.step(f"time left {stage}", max, 1, left // timedelta(milliseconds=1))
     children = [_child(ctx, part, given) for part in parts]
@@ -134,7 +134,7 @@ def _payload(ctx: Context, part: Mapping[str, Any], given: Sequence[Any]) -> Any
     if "handler" not in part:
         return shortened(_with_decimals_marked(ctx, {"flow": part, "given": given}))
     args = part["args"] if part.get("immutable") else [*given, *part["args"]]
-    # The results of a group are wrapped one by one. Wrapping them again makes one wrapped argument of them.
+    # A group's result is a list whose items are wrapped one by one. The task needs the list wrapped as a whole.
     args = [wrapped(unwrapped(value)) if is_wrapped(value) else value for value in args]
     return _with_decimals_marked(ctx, payload_of(args, part["kwargs"]))
 

@@ -47,7 +47,8 @@ class Runners:
     """Starts the handlers of a worker's attempts.
 
     It calls `on_outcome` when an attempt's outcome is known, and `on_end` after its cleanup, both in any thread.
-    `on_outcome` gets a function that returns the report, and whether a project's signal receivers run next.
+    The arguments of `on_outcome` are the attempt, a function that returns its report, and a flag that is true if a
+    project's signal receivers run next.
     """
 
     def __init__(
@@ -98,7 +99,8 @@ class Runners:
         report = None
         with_traceback = self._with_traceback
         on_outcome = partial(self._on_outcome, attempt)
-        with errors_printed(f"running {handler.label}", also=BaseException):  # Without a report, the lease expires.
+        # If an error escapes the block, it is printed and `report` stays None. The attempt's lease then expires.
+        with errors_printed(f"running {handler.label}", also=BaseException):
             if handler.run_in is RunIn.PROCESS:
                 pool = self._pools.for_handler(handler)
                 report = pool.execute(handler, context, attempt, with_traceback=with_traceback, on_outcome=on_outcome)

@@ -51,7 +51,7 @@ class HandlerControl:
         for attempt in self._slots:
             if attempt.phase is Phase.RUNNING and now >= attempt.lease_ends_at and not attempt.expired:
                 attempt.expired = True
-                attempt.has_timed_out |= now >= attempt.hard_deadline
+                attempt.has_timed_out |= now >= attempt.hard_deadline  # No renewal extends a lease beyond that time.
                 self._cancel_without_lease(attempt)
 
     def lose_lease(self, attempt: Attempt) -> None:
@@ -61,8 +61,9 @@ class HandlerControl:
         """
         self._slots.lease_lost(attempt)  # This forgets the attempt, but its handler still occupies a slot.
         handler = attempt.task.get("handler"), attempt.task.get("handler_version")
-        # While the handler runs, the server must not accept the answer NotDone from a reconcile function, or start a
-        # task that waits for this one. So such an attempt goes into `late.running`, whose members are still renewed.
+        # In two cases, the server must know that the handler still runs. A reconcile function could answer too early
+        # that the work has had no effect. Or, with `reports_its_end`, the task's retry or the next task of its sequence
+        # must wait. The worker keeps sending renewals for the attempts in `late.running`, which tells the server so.
         is_reconciled = attempt.has_reconciled_step or handler in self._get_profile().reconcilers
         if attempt.phase is Phase.RUNNING and (is_reconciled or attempt.reports_its_end):
             self._late.running.add(attempt)

@@ -1,11 +1,13 @@
 """Reports the attempts that outlast a drain, once this process has exited.
 
-Only that exit stops a handler's thread. If the report came earlier, a retry could run alongside the handler.
+Nothing but the end of the process can stop a handler's thread. If an attempt were reported earlier, its retry could run
+alongside the handler.
 
-The worker starts the program `exit_reporter` (the *reporter*), which waits for that exit. A container or a service
-manager would kill the reporter along with the command that runs the worker. So that command does not exit, but replaces
-itself with the program `exit_waiter` (the *waiter*). That ends every thread too, and keeps the process id and the
-command's own server until the reports are sent.
+The worker starts the program `exit_reporter` (the *reporter*), which waits for the worker's process to end and then
+sends the reports. But when a command exits, a container or a service manager kills its other processes, including the
+reporter. So the worker's command does not exit. It uses `exec` to replace itself with the program `exit_waiter` (the
+*waiter*). This ends every thread as an exit would, but the process ID and any server that the command has started stay
+alive until the reports are sent.
 """
 
 import json

@@ -186,12 +186,14 @@ class Steps:
         return error
 
     def _suspend(self, suspended: Suspended) -> Work:
-        """Return the exception that ends an attempt in which a branch waits. Other branches' steps may have failed."""
+        """Return the exception that ends a suspended attempt. Several branches can each have a reason to wait."""
         try:
             if isinstance(suspended, Snooze) and suspended not in self._snoozes:
-                yield from self._caught.release(suspended)  # The step whose exception has led to it must run again.
+                # The task has snoozed outside a step. If a step's exception led to that, the step must run again.
+                yield from self._caught.release(suspended)
             if self.tries.final_errors:
-                yield from self._caught.task_continues()  # Such a step must not run again.
+                # A step has failed and gets no further try. Its exception is recorded, so that it does not run again.
+                yield from self._caught.task_continues()
         except (Fail, Cancelled) as refusal:
             return refusal
         # A snooze comes first: the wait of another branch might wake its step too early, or never.
@@ -223,10 +225,11 @@ class Steps:
         """Return the step's result: the recorded one, or else that of running its function. See `Context.step`.
 
         If an earlier attempt caught an exception of this call, that is raised again and the function does not run.
+        `refused` lists the exceptions by which the function of a once step says that it has had no effect.
         """
         call = Call(function, args, kwargs)
         if retry is not None and retry.is_default and self._is_inside_once_step():
-            retry = None  # A task cannot wait while a step is open.
+            retry = None  # The task's `step_retry` is ignored here, because a task cannot wait while a step is open.
         if retry is not None:
             refused = (*refused, Retry)  # `Retry` says that a once step has had no effect, and may be tried again.
         if once or retry:

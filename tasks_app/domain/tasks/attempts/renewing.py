@@ -1,8 +1,11 @@
 """Extends the leases of running attempts and records their progress. `attempts.renew` runs the transaction.
 
 A task's row has three times. `lease_until` is the stored end of the lease. `stop_by` is when the attempt must have
-ended: its deadline or timeout, plus a grace period. `granted_until` is what the worker is told. It equals
-`lease_until`, except in a sequence, where the lease can outlast `stop_by` but the grant cannot.
+ended: its deadline or timeout, plus a grace period. `granted_until` is the end that the worker is told, and is never
+after `stop_by`. A renewal that arrives after `granted_until` is refused.
+
+Usually `lease_until` equals `granted_until`. But in a sequence, the next task must not start while the worker is still
+stopping this one. There, even refused renewals extend `lease_until` beyond `stop_by`, so that the task stays RUNNING.
 """
 
 from collections import Counter

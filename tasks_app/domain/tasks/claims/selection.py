@@ -56,7 +56,8 @@ class Selection:
     def limit_to_share(self, candidates: Sequence[Candidate]) -> None:
         """Lowers the capacity to the worker's share of the tasks, so that other workers do not stay idle.
 
-        Finding the share means counting tasks, so it is skipped while an old snapshot keeps dead rows in the index.
+        Finding the share means counting tasks, which is slow while an old snapshot keeps dead rows in the index. Index
+        bookmarks exist only at such times, so the share is ignored while there are any.
         """
         capacity = self._capacity
         within_reach = candidates[: min(capacity.remaining, sum(capacity.by_queue.values()))]
@@ -68,9 +69,10 @@ class Selection:
             self._left_to_others = True
 
     def postpone_for_crash_isolation(self) -> bool:
-        """Once a task was postponed, postpones the next ones that crash isolation refuses. Says if there were any.
+        """Postpones the next tasks that crash isolation refuses, and returns whether there were any.
 
-        Hundreds may follow, and a claim for one slot would otherwise need a round for each.
+        It acts only after this claim has postponed one such task. Hundreds may follow that one, and a claim for one
+        slot would otherwise need a round for each.
         """
         if not self._isolation.postponed_any:
             return False
@@ -78,7 +80,8 @@ class Selection:
         refused = self._isolation.refuse_leading(ahead)
         if refused:
             self._tried.update(candidate.task_id for candidate in refused)
-            self._assign(self._lock([lookahead.Line(refused, len(refused))]))  # This postpones them.
+            # A `Line` lists candidates, and how many of them to lock. `_assign` postpones these tasks, and offers none.
+            self._assign(self._lock([lookahead.Line(refused, len(refused))]))
         return bool(refused)
 
     def read_again(self) -> list[Candidate]:
@@ -95,7 +98,7 @@ class Selection:
         self._tried.update(offer.task.task_id for offer in locked.unassigned)
         self.offers += self._assign(locked)
         locked_all = len(locked.unassigned) == len(chosen)
-        assigned_all = len(self.offers) == len(self._tried)
+        assigned_all = len(self.offers) == len(self._tried)  # in all rounds so far
         if not (locked_all and assigned_all):
             return Taken.FEWER
         # The read asked for enough tasks to fill the claim. If we got all that it found, the queues are empty.

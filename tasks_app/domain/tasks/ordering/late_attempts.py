@@ -1,8 +1,8 @@
 """Follows attempts that still run after their lease has expired, so that their work never runs twice at once.
 
 The worker keeps renewing such an attempt, and sends `finish` when it has ended. These renewals are refused, but each
-one moves the attempt's `runs_until` a lease period ahead. Until then, the attempt counts as *reported*. Claims postpone
-the retry or replay of a Celery task meanwhile, and a task in a sequence keeps its place
+one moves the attempt's `runs_until` a lease period ahead. Until then, the attempt is *reported* as running. Claims
+postpone the retry or replay of a Celery task meanwhile, and a task in a sequence keeps its place
 (docs/internals/decisions/sequences.md).
 
 Most late attempts must stop at once. That of a Celery task which nothing would repeat or reconcile may continue
@@ -100,7 +100,10 @@ def with_reported_run(tx: Tx, tasks: Collection[TaskRow]) -> set[str]:
 
 
 def _by_last_run(tasks: Sequence[TaskRow]) -> dict[str, TaskRow]:
-    """Maps the ID of the task that ran last to each task: its own, or the original's if a replay has not started."""
+    """Returns the tasks by the ID under which their work last ran.
+
+    That is a task's own ID, or the ID of the original for a replay that has not started.
+    """
     by_last_run = {}
     for task in tasks:
         if task.replayed_from and not task.attempts:
@@ -113,8 +116,8 @@ def _by_last_run(tasks: Sequence[TaskRow]) -> dict[str, TaskRow]:
 def _with_unfinished_celery_run(tx: Tx, tasks: Sequence[TaskRow]) -> set[str]:
     """Returns the IDs of the Celery tasks whose lost last attempt, or that of their original, may still be running.
 
-    After an outage, a task can be retried or replayed before its worker has reconnected. So an attempt that has not
-    been reported yet is assumed to run for one more lease period.
+    After an outage, a task can be retried or replayed before its worker has reconnected. So if no renewal of a lost
+    attempt has arrived yet, the attempt is assumed to run for one more lease period.
     """
     if not tasks:
         return set()
@@ -158,7 +161,7 @@ def _last_in(task_ids: Collection[str], states: Sequence[AttemptState]) -> list[
 
 
 def _has_ended(attempt: Attempt) -> bool:
-    """Whether the worker has reported an outcome, or an end without one (see `ended_statement`)."""
+    """Whether the worker has sent the attempt's outcome, or an end without one (see `ended_statement`)."""
     has_report = attempt.report_digest is not None or attempt.late_report_at is not None
     return has_report or attempt.runs_until == attempt.started_at
 

@@ -20,7 +20,7 @@ class IfHeld(Enum):
 
     JOIN = auto()  # It adds no task, and gets the receipt of the task that holds the key.
     REFUSE = auto()
-    # It adds its task and takes the key. This is for a task that a restore has erased, whose key was free at first.
+    # It adds its task and takes the key. This is for a task that had the key before a restore erased that task.
     TAKE_OVER = auto()
 
 
@@ -38,7 +38,8 @@ class Submission:
     reason: str | None = None  # for the audit entry
     operation: Operation = Operation.TASK_SUBMIT  # Each operation has its own idempotency keys.
     action: Action = Action.TASKS_SUBMIT  # the permission that the credential needs
-    replayed_tags: tuple[str, ...] = ()  # the original's tags; with inherited ones, too many for `request`
+    # For a replay: the original's tags. They include inherited ones, so they can exceed the limit of `request`.
+    replayed_tags: tuple[str, ...] = ()
     replayed_from: str | None = None  # for a replay: the ID of the original task
     replayed_parent_id: str | None = None  # for a replay: the original's parent
     origin: str | None = None  # for a replay: the original's origin, which identifies its work apart from its ID
@@ -55,7 +56,9 @@ class Submission:
     if_held: IfHeld = IfHeld.JOIN
     from_acceptance: bool = False  # Its delay and deadline count from acceptance, despite `enqueued_at`.
     resumes_sequence: bool = False  # It replays the dead letter that halts its sequence.
-    uses_sequence_room: bool = False  # It fits its quota only if the tasks behind its ancestors are not counted.
+    # Admission does not count the tasks that wait in the sequences of the new task's ancestors. It sets this flag if
+    # the task fits its quota only for that reason, so that the update of the counters does not refuse it.
+    uses_sequence_room: bool = False
     # Set in a batch if an earlier item of its sequence was refused. Unless it is a duplicate, it gets this error.
     held_back: OrbitError | None = None
 

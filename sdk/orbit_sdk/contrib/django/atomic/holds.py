@@ -1,8 +1,10 @@
 """Postpones the outbox rows that an `on_commit` callback wrote early, until the callbacks before it have run.
 
-`callbacks.py` runs such a callback before the commit, so that a crash cannot lose it. Its rows are *postponed*: they
-are dated in the future, which relays of every release respect. The worker keeps moving that date while the earlier
-callbacks run, and then *releases* the rows. After a crash, they become due by themselves.
+In an atomic task or step, `callbacks.py` runs a callback *early*, before the commit, if it only writes to the outbox. A
+crash then cannot lose it. The other callbacks run after the commit, but all must take effect in the order of their
+registration. So the rows of an early callback are *postponed*: they are dated in the future, which relays of every
+release respect. The worker keeps moving that date while the preceding callbacks run, and then *releases* the rows.
+After a crash, they become due by themselves.
 
 This has nothing to do with the holds that pause a queue or a key.
 """
@@ -87,7 +89,7 @@ class Holds:
     def _logging_errors(self) -> Iterator[None]:
         """Log a database error instead of raising it. The work is committed, so an error must not fail it."""
         try:
-            with own_statements():
+            with own_statements():  # Each statement in the block has a time limit.
                 yield
         except DatabaseError as error:
             self._ctx.log.warning(_NOT_UPDATED, HOLD_SECONDS, error)

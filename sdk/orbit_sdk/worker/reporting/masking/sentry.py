@@ -1,9 +1,9 @@
 """Hides the arguments of sensitive tasks in what Sentry sends, if the program has set it up.
 
-It uses the client's `before_…` options. An event processor would run too early: Sentry adds a Celery task's arguments
-and the current stack after it.
+It uses the client's `before_…` options. An event processor would run too early, before Sentry has added a Celery task's
+arguments and the current stack to the event.
 
-A `Mask` replaces those arguments with `***`. `mask_for(error)` returns the running task's mask, or else the one
+A `Mask` replaces sensitive values with `***`. `mask_for(error)` returns the running task's mask, or else the one
 attached to the exception, or None. Masked log records carry a *copy* of their exception, and `original_of` returns the
 real one.
 """
@@ -20,7 +20,7 @@ from orbit_sdk.worker.reporting.masking.values import MASK, Mask, mask_for
 Item = dict[str, Any]  # an event, a breadcrumb, a span, a log line or a metric
 _EVENT_HOOKS = ("before_send", "before_breadcrumb")
 _OTHER_HOOKS = ("before_send_transaction", "before_send_span", "before_send_log", "before_send_metric")
-_OWN_TABLES = ("orbit_outbox_", "orbit_celery_")
+_OWN_TABLES = ("orbit_outbox_", "orbit_celery_")  # the prefixes of Orbit's tables in the project's database
 # The attribute that marks an exception as already sent.
 _SENT = "_orbit_sent_to_sentry"
 # The program chooses the keys and values in these members.
@@ -65,7 +65,8 @@ def _wrap(*names: str) -> None:
 class _Hook:
     """Masks an item before Sentry sends it.
 
-    It calls the program's `own` hook first, because that may add something from the exception.
+    `own` is the hook that the program has configured, if any. It runs before the masking, because it may add sensitive
+    data from the exception to the item.
     """
 
     own: Callable[[Item, Item], Item | None] | None

@@ -9,7 +9,7 @@ Queues and fairness keys share a full batch, the newest entry of a debounce grou
 (see `orbit_sdk.shared.outbox`).
 
 A *round* sends one batch, delivers the stored cancels and signals (see `command_relay`), and erases the arguments of
-sensitive tasks that have ended. Of several relays, the holder of a lease polls and the others stand by (see `turns`).
+sensitive tasks that have ended. Of several relays, the holder of a lease polls and the others stand by (`turns.py`).
 `orbit_project.serving.outboxes.relay` follows the same rules inside a server (docs/internals/decisions/two-relays.md).
 
 A *backlog* is at least a full batch of due entries. In an *outage*, this relay cannot reach Orbit: `Outage.explains`
@@ -169,7 +169,7 @@ class Relay:
         Errors are logged, and the batch is retried. `report` receives each result, or Orbit's refusal of the relay.
         It receives nothing for a round in which Orbit could not be reached.
         While `is_saturated()` says that no slot is free, a stream of entries is gathered into larger batches.
-        With `_lease`, the relay takes turns with those of other instances (see `turns`).
+        With `_lease`, the relay takes turns with those of other instances (see `turns.py`).
         """
         guard_connections()  # Database connections now recover from a failover.
         wake_ups = Announcements(self._entries.db, self._destination)
@@ -218,6 +218,7 @@ class Relay:
                 if made_progress:
                     pacer.wait_after_work(may_have_more=done.may_have_more)
                 else:
+                    # A quiet relay can poll less often, but it must still wake up to renew its lease.
                     quiet_seconds = min(QUIET_SECONDS, turns.seconds_until_renewal + interval) if is_quiet else 0.0
                     pacer.wait_for_work(quiet_seconds)
 
@@ -226,6 +227,8 @@ class Relay:
 
         No wake-up announces a row that becomes due as time passes, such as a postponed entry or an erasure.
         """
+        # Once the query has found work, it is not repeated for QUIET_SECONDS. A round is also needed when `reopener` is
+        # due to search for entries that older relays have refused as too new.
         if time.monotonic() < self._look_ahead_at or self._table.reopener.is_due:
             return False
         has_work = self._table.may_have_work_within(QUIET_SECONDS)
@@ -371,7 +374,7 @@ class Relay:
     def _batch_of(self, work: Work) -> list[DueEntry]:
         """Choose the entries to send: share a full batch between queues and keys, and keep it within one request."""
         entries = work.entries
-        if work.has_keys and len(entries) == self._batch:
+        if work.has_keys and len(entries) == self._batch:  # The backlog has several queues or fairness keys.
             entries = self._rotation.share(entries)
         fitting = _first_that_fit(entries)
         # The queues and keys of the entries that did not fit keep their turn for the next batch.

@@ -44,7 +44,8 @@ OWNED_SHOWN_MAX: Final = 50
 HANDLERS_IN_LIST_MAX: Final = 2
 QUEUES_IN_LIST_MAX: Final = 6
 _FLOW_NOTE: Final = _("built in, runs task workflows")
-_APP_VERSION_MARK: Final = " app/"  # in the `sdk` member of `hello`; see the worker protocol
+# A session's `sdk` column has the SDK's version. This mark and the application's version may follow it.
+_APP_VERSION_MARK: Final = " app/"
 
 add_tile(
     "workers",

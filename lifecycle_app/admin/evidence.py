@@ -1,7 +1,8 @@
 """Formats an intent's evidence for display, and warns about decisions that contradict it.
 
-An intent is the record of a download. Its *evidence* is a list of entries, each a dict with `kind`, `at` and further
-*facts*. The *upstream* is the external service that downloads are submitted to.
+An intent is the record of a download, which an integer, the *gid*, identifies. The *upstream* is the external service
+that downloads are submitted to. If the outcome of a submission is unknown, an operator decides it from the intent's
+*evidence*: a list of entries, each a dict with `kind`, `at` and further *facts*.
 """
 
 from collections.abc import Sequence
@@ -77,8 +78,8 @@ def line(entry: Entry, *, may_read_payload: bool) -> EvidenceLine:
     facts: list[tuple[StrOrPromise, StrOrPromise]] = [
         (_FACTS[name], _value(name, entry[name])) for name in _FACTS if name in entry
     ]
-    # The status is shown after the request, or else first. It is a storage node's code in a REPORT, and otherwise
-    # HTTP's.
+    # The status is shown after the request, or else first. In a REPORT it is a storage node's status code, and in other
+    # entries it is an HTTP status.
     place = 1 if "request" in entry else 0
     if "status" in entry and kind == Kind.REPORT:
         facts.insert(place, (_("Reported status"), status_label(DISPLAY_STATUSES[NodeStatus(entry["status"])])))

@@ -67,7 +67,8 @@ def _apply_entries(tx: Tx, node: Connected, report: TaskReport) -> AckResult:
     gids = sorted({entry.gid for entry in report.tasks})
     intents = _lock_by_gid(OperationIntent, node.namespace_id, gids)
     tasks = _lock_by_gid(LifecycleTask, node.namespace_id, gids)
-    # A locking read of a missing intent locks nothing, so the previous holder of the row's lock may have added one.
+    # The first read locked nothing for a gid without an intent. Another transaction may have added that intent while
+    # this one waited for the lock on the row, so the missing intents are read again.
     intents |= _lock_by_gid(OperationIntent, node.namespace_id, sorted(tasks.keys() - intents.keys()))
     ids_in_use = _taken_operation_ids(report, intents)
     moved = ReportedRows()  # collects changes of status and progress, and writes them in bulk at the end

@@ -1,4 +1,6 @@
-"""Encodes and decodes frames of the node protocol: `[type 1 byte][length 4 bytes, big endian][JSON, UTF-8]`.
+"""Encodes and decodes the frames that Orbit exchanges with storage nodes, the machines that download and keep files.
+
+A frame is `[type 1 byte][length 4 bytes, big endian][JSON, UTF-8]`.
 
 A decoder accepts bytes in arbitrary chunks and returns complete frames. It validates a frame by its five header bytes,
 so an unknown type or an excessive length is rejected before any memory is used for the body.
@@ -38,7 +40,7 @@ class FrameRefused(Exception):
 
 
 class FrameTooLarge(FrameRefused):
-    """A frame declares a length over its limit. The connection is closed with a code of its own."""
+    """A frame declares a length over its limit. The session then closes with the reason OVERSIZE."""
 
 
 class Frame(NamedTuple):
@@ -57,7 +59,10 @@ def encode_frame(frame_type: FrameType, body: bytes) -> bytes:
 
 
 def read_header(data: bytes | bytearray, at: int, lengths_max: Mapping[FrameType, int]) -> tuple[FrameType, int]:
-    """Type and length of the frame at `at`. Raises FrameRefused; only types in `lengths_max` are allowed."""
+    """Returns the type and the body's length of the frame at the offset `at`. Raises FrameRefused.
+
+    `lengths_max` has the types that the session's state allows, each with the greatest length of its body.
+    """
     code, length = _HEADER.unpack_from(data, at)
     if code > max(FrameType):
         raise FrameRefused(f"frame type {code} is unknown")
@@ -86,7 +91,7 @@ class FrameDecoder:
         self._buffer += data
 
     def next_frame(self, lengths_max: Mapping[FrameType, int] = LENGTHS_MAX) -> Frame | None:
-        """The next whole frame, None while it is not complete. Raises FrameRefused as soon as its header is there."""
+        """Returns the next frame, or None while it is incomplete. An invalid header raises FrameRefused at once."""
         if self.buffered < FRAME_HEADER_BYTES:
             return None
         frame_type, length = read_header(self._buffer, self._at, lengths_max)

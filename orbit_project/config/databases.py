@@ -74,6 +74,7 @@ def database_settings(url: DatabaseUrl, *, base: Path) -> dict[str, Any]:
                 # another writer, whatever the time-out.
                 "transaction_mode": "IMMEDIATE",
                 "timeout": time_limits.SQLITE_LOCK_SECONDS,
+                # Orbit's own foreign keys have no constraint on any engine (docs/internals/decisions/locks.md).
                 "init_command": "PRAGMA journal_mode=WAL; PRAGMA synchronous=FULL; PRAGMA foreign_keys=OFF",
             },
         }
@@ -113,11 +114,12 @@ def _postgresql_settings(url: DatabaseUrl) -> dict[str, Any]:
         "PASSWORD": url.password,
         "HOST": option.pop("host", url.host),
         "PORT": option.pop("port", "" if url.port is None else str(url.port)),
-        "DISABLE_SERVER_SIDE_CURSORS": True,
+        "DISABLE_SERVER_SIDE_CURSORS": True,  # Such a cursor belongs to one session, which a pooler does not keep.
         "OPTIONS": {
             "fallback_application_name": "orbit",
             "connect_timeout": CONNECT_SECONDS,
             "read_timeout": time_limits.RESPONSE_TIMEOUT_SECONDS,
+            # With the next three, the kernel probes an idle connection, and drops it if the server stays silent.
             "keepalives_idle": time_limits.PEER_SILENCE_SECONDS // 2,
             "keepalives_interval": 1,
             "tcp_user_timeout": time_limits.PEER_SILENCE_SECONDS * 1000,

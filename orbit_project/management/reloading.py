@@ -1,7 +1,8 @@
-"""Restarts a node when Django's file watcher sees a change.
+"""Restarts a node (a server process) when Django's file watcher sees a change.
 
 Django's own loop runs the server in a daemon thread and kills it. A node needs the main thread for its signals, and
-must stop in order: otherwise its reserved tasks wait, and the admin site reports it as silent.
+must shut down gracefully: otherwise its reserved tasks wait, and the admin site reports it as silent. So a parent
+process runs the node as a child, which stops itself after a change, and the parent then starts another child.
 """
 
 import os
@@ -21,7 +22,10 @@ RELOAD_STATUS = 3
 
 
 def run_with_reloader(load: Callable[[], None], serve: Callable[[Callable[[], None]], None]) -> None:
-    """Runs `load` and then `serve` in a child process. `serve` calls its argument once it handles SIGTERM."""
+    """Runs `load` and then `serve` in a child process.
+
+    `serve` is given a function that starts the file watcher. It must call that after installing its SIGTERM handler.
+    """
     if os.environ.get(autoreload.DJANGO_AUTORELOAD_ENV) != "true":  # This is the parent.
         sys.exit(_run_children())
     try:

@@ -84,7 +84,10 @@ def count_refusal(refusal: Refusal) -> None:
 
 
 def throttled(caller: str, kind: str, *, is_first: bool) -> None:
-    """Counts a delayed job of `caller`, an application's ID or an address. Only its first in an overload is logged."""
+    """Counts a piece of work that the throttle has delayed, and logs the caller's first one in an overload.
+
+    `caller` is an application's ID or an address.
+    """
     THROTTLED.labels(kind=kind).inc()
     if is_first:
         _log.warning("throttling a caller that is overloading the node", caller=caller)
@@ -98,6 +101,7 @@ def flooding(caller: str) -> None:
 
 
 def front_failed(error: BaseException, *, request_id: str) -> None:
+    """Logs an unexpected error in the server's own handling of a request, as opposed to one in a Django view."""
     _log.error("failed to handle a request", request_id=request_id, exc_info=error)
 
 
@@ -146,7 +150,7 @@ def drain_ended(*, attempts_running: int, requests_open: int) -> None:
 
 
 def change_detection_status(error: BaseException | None) -> None:
-    """Logs when change detection starts failing and when it recovers. A database outage gets no traceback."""
+    """Logs that the periodic read which wakes long polls has begun to fail, or, if `error` is None, has recovered."""
     if error is None:
         _log.info("change detection for long polls has recovered")
     elif is_database_unavailable(error):

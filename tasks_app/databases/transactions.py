@@ -38,8 +38,8 @@ T = TypeVar("T")
 DATABASE = "default"
 TRIES_MAX = 8
 BACKOFF_SECONDS_MIN, BACKOFF_SECONDS_MAX = 0.005, 0.5
-# Requests that could share the next transaction wait at least this long for a running one to end, before they start
-# their own (`runtime/patience.py`).
+# Requests that arrive during a transaction can share the next one. They wait at least this long for the running
+# transaction to end, and then start theirs alongside it (`runtime/patience.py`).
 BATCH_WAIT_SECONDS = 0.025
 TRANSACTION_SECONDS_MAX = 30.0  # no lock wait or retry goes beyond this time, because callers and threads are blocked
 assert time_limits.NEXT_STATEMENT_SECONDS + time_limits.ROW_LOCK_SECONDS < TRANSACTION_SECONDS_MAX, (
@@ -78,7 +78,7 @@ class Tx:
 
     @contextmanager
     def driver_cursor(self) -> Iterator[None]:
-        """Runs the block's statements on one cursor of the driver, where a pooled cursor would open one for each.
+        """Runs the block's statements on one cursor of the driver. A pooled cursor opens a new one per statement.
 
         Later statements use the pooled cursor again, because another thread may have the connection by then.
         """
@@ -235,8 +235,8 @@ def run_transaction(
     effect (with a transaction of its own, whose locking read waits for the lost transaction to end) and returns the
     answer. `within_seconds` limits the lock waits and retries of `fn`, but not those of `on_unknown`.
 
-    Raises CommitOutcomeUnknown when even that fails, OperationalError when the database cannot be reached or the tries
-    or the time for them are used up, and whatever `fn` raises.
+    Raises CommitOutcomeUnknown if `on_unknown` is needed but is missing or cannot reach the database. Raises
+    OperationalError if the database cannot be reached or the tries or their time are used up, and whatever `fn` raises.
     """
     connection = connections[DATABASE]
     backend = backend_of(connection)
@@ -274,8 +274,8 @@ def run_transaction(
             elif committing or is_lost(error):
                 _drop(connection)
                 if committing:
-                    # This includes errors 1180 and 3100 from a server that lost its cluster: other members may have
-                    # committed.
+                    # Even an explicit error leaves the outcome open. A server that has lost its cluster answers
+                    # with error 1180 or 3100, but other members of the cluster may have committed.
                     telemetry.commit_outcome_unknown()
                     return _resolve(on_unknown, error, end_sql)
                 telemetry.database_retried(code)

@@ -23,7 +23,7 @@ class ColumnSql(Func):
         return ("tasks_app.models.generated.ColumnSql", (self.sql_text,), {"output_field": self.output_field})
 
     def as_sql(self, *args: Any, **extra: Any) -> tuple[str, tuple[str | int, ...]]:
-        # A literal % would be read as a placeholder by some engines' DDL path; none of our expressions needs one.
+        # The text is not escaped. It must not contain %, which some engines would read as a placeholder in DDL.
         return self.sql_text, ()
 
 
@@ -38,10 +38,12 @@ def computed(sql: str, *, output_field: Field[Any, Any], db_comment: str) -> Gen
 
 
 # Tasks are claimed in the order of `tier` and then of this time. Under the policy AGED, `tier` is 0, so each priority
-# level moves a task 30 s ahead. Under STRICT, `tier` is the negated priority, so the sum is 0 and nothing moves.
+# level moves a task 30 s ahead. Under STRICT, `tier` is the negated priority, so `priority + tier` is 0
+# and nothing moves.
 DISPATCH_AT = f"available_at - (priority + tier) * {AGED_STEP_SECONDS * 1_000_000}"
 
-# When maintenance must next process the row. One narrow index then finds all due work.
+# When a sweep must next process the row: at the task's deadline, or when its delay, yield or lease ends. One narrow
+# index then finds all due work.
 WAKE_AT = (
     "CASE"
     " WHEN state = 'SCHEDULED' THEN (CASE WHEN deadline_at < available_at THEN deadline_at ELSE available_at END)"

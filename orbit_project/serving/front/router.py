@@ -121,7 +121,7 @@ class HttpFront:
         if exchange.gone:
             return
         exchange.set_caller(key)
-        is_tenant = key != exchange.head.caller.address
+        is_tenant = key != exchange.head.caller.address  # With a valid token, the key is an application's ID.
         admitted = partial(self._guarded, exchange, key, work)
         try:
             cancel = self.throttle.admit(key, kind, admitted, is_tenant=is_tenant, body_bytes=len(exchange.body))
@@ -174,10 +174,11 @@ class HttpFront:
         try:
             while header is not None:
                 wait = parse_wait(header)
+                # `hold` returns False after a change, and True if the time is up or the server has begun to drain.
                 is_final = await self.long_polls.hold(
                     wait, caller=key, arrived_at=exchange.arrived_at, seconds_min=seconds_min
                 )
-                if is_final is None:  # The request cannot wait any longer, so the latest response is sent.
+                if is_final is None:  # `hold` has refused to wait at all, so the latest response is sent.
                     break
                 response = await self._rerun(exchange, key, {**wait.document, "final": is_final})
                 header = response.pop_header(long_polling.HEADER)

@@ -2,7 +2,8 @@
 
 A fingerprint records the database's *place* (identifiers that all its replicas share), its database *server*, and
 digests of the secret *keys* of the program that uses it. A failover changes the server, and a key rotation changes the
-key. Only both at once, or another place or PostgreSQL cluster, mean a copy.
+key, so neither change alone means a copy. A database is a copy if both have changed at once, or if its place or its
+PostgreSQL cluster differs.
 
 The SDK applies this to the project's database and the server to Orbit's, so it needs nothing but a Django connection.
 
@@ -66,7 +67,7 @@ class Fingerprint:
     def _is_on_server_of(self, stored: Self) -> bool:
         """Return whether the stored fingerprint lists this server.
 
-        Release 1.5.0 stores a MySQL server without the time at which the table was loaded, so that is then ignored.
+        Release 1.5.0 stores a MySQL server without the table's creation time, so such a server is compared without it.
         """
         servers = self.servers
         has_times = any(_LOADED in server for server in stored.servers)

@@ -56,15 +56,15 @@ class LocalAttempt:
         self.step_reconcile: str | None = None  # what that step has declared for its reconcile function, as JSON
         task = OfferedTask(decode(encode(offer), numbers=numbers))
         self.context = Context(
-            # A retry's jitter comes from the ID's end. This gives none.
+            # The last digits of an attempt's ID decide the jitter of its retry. These digits give no jitter.
             attempt_id=secrets.token_hex(14) + WITHOUT_JITTER,
             fencing_token=str(task.attempt),
             task=task,
             publisher=publisher,
             on_progress=self.progress.append,
         )
-        # The store keeps the numbers in signals as text. Encoding and decoding gives the handler the types that it
-        # would get from a server. `marked` makes Decimals come back as Decimals.
+        # `steps` includes received signals, whose numbers the store keeps as text. Encoding and decoding gives the
+        # handler the types that it would get from a server. `marked` makes Decimals come back as Decimals.
         done = [
             {"name": name, "state": "DONE", "result": decode(encode(marked(result)), numbers=numbers)}
             for name, result in steps.items()

@@ -87,6 +87,7 @@ def digest_of(submission: dict[str, Any]) -> bytes:
     if is_derived(submission.get("unique_key")):
         submission = {**submission, "unique_key": True}
     available_at = str(submission["available_at"])
+    # These members may differ when a submission is repeated, so they are overwritten with None.
     ignored = dict.fromkeys(("parent_fencing_token", "restore_token", "tags"))
     return canonical({**submission, "available_at": available_at, **ignored})
 

@@ -37,8 +37,8 @@ class Parameters:
     # The parameters whose position is only presumed: a decorator may pass the argument in that position to another
     # parameter, which has another default.
     presumed_positions: frozenset[str] = frozenset()
-    # Those presumed positions whose default would make no sense as the value of a later parameter. If a call passes
-    # that value there, it must be meant for this parameter.
+    # The members of `presumed_positions` whose default would make no sense as the value of a later parameter. If a call
+    # passes that default in such a position, the argument must be meant for the presumed parameter.
     distinct_defaults: frozenset[str] = frozenset()
     # Each signature that a call must fit, as (signature, number of positional arguments that are put in front of the
     # caller's, keywords that are added). Decorators and the context add those. If this is empty, no call is refused.
@@ -238,7 +238,8 @@ def _combined(own: Parameters, inner: Parameters) -> Parameters:
     # `by_name` could not tell the wrapper's parameter from the inner `*args` or `**kwargs` of the same name.
     if own_names & {inner.var_positional, inner.var_keyword}:
         return replace(own, differ_from_signature=True)
-    # Positions are known up to the first parameter that the wrapper also has.
+    # The inner function may begin with the wrapper's own positional parameters, which are skipped. The positions of the
+    # rest are known up to the next parameter that the wrapper also has.
     after_shared_start = dropwhile(lambda name: name in own.positional, inner.positional)
     passed_on = takewhile(lambda name: name not in own_names, after_shared_start)
     return replace(

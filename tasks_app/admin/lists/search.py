@@ -58,8 +58,8 @@ class SearchMixin:
     ) -> tuple[QuerySet[Any], bool]:
         """Filters by the first mode that returns a `Match`, or by the mode that the URL names.
 
-        It also records in the request's `Scan` how the list finds those rows. The second result is Django's "may have
-        duplicates".
+        The request's `Scan` collects hints from the filters and the search on how to read the list's rows cheaply. This
+        method adds those of the match. The second result is Django's "may have duplicates".
         """
         term = search_term.strip()
         if not term:
@@ -71,7 +71,7 @@ class SearchMixin:
             scan.search_mode = mode.name
             if match := mode.find(request, queryset, term):
                 if match.is_indexed:
-                    # The match lists its rows, which makes the hints of the filters unnecessary.
+                    # The match lists its primary keys, so the index range and candidates of the filters are dropped.
                     scan.is_indexed, scan.narrowed, scan.candidates = True, None, None
                 scan.candidates = scan.candidates or match.candidates
                 scan.key_range &= match.key_range

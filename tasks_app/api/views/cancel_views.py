@@ -29,7 +29,7 @@ from tasks_app.wire.json_schema import ref
 from tasks_app.wire.printable import printable_fault
 
 WORK_SECONDS: Final = 2.0  # after this time, a request returns what it has done and a cursor
-_NAME_LENGTH_MAX: Final = 2048  # the default for a filter's value, which is more than `limits.NAME_LENGTH_MAX`
+_NAME_LENGTH_MAX: Final = 2048  # for a filter's value, unless the caller of `name_filter` sets a lower limit
 _STATES: Final = sorted(state.value for state in CANCELABLE)
 
 
@@ -108,7 +108,7 @@ class TasksCancel(Endpoint):
 
 
 def _scope(fields: Fields) -> Scope:
-    """Returns what a cancel covers: the task alone, also its current descendants, or also replays and later ones."""
+    """Returns what to cancel with a task. CHILDREN is its descendants; TREE adds their replays and later children."""
     children = fields.boolean("children")
     if fields.boolean("tree"):
         return Scope.TREE

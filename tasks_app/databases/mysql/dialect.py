@@ -1,5 +1,7 @@
 """The SQL of MariaDB and MySQL, for the places where the engines differ. Transactions use it as `tx.dialect`.
 
+The base class `Dialect` says what each method returns. The comments here explain this engine's form of it.
+
 In a signature, `key` names the column or columns that identify a row. A `Query` is a statement and its parameters.
 """
 
@@ -82,8 +84,9 @@ class MySQLDialect(Dialect):
         return ""
 
     def newest_nulls_first(self, column: str, key: str) -> str:
-        # No value is negative. The OR only turns the test into a range, which the server reads backwards, including the
-        # primary keys at the end of the index. Naming `key` in ORDER BY would sort every row.
+        # This reads the rows where `column` is NULL, newest first. No value is negative, so the OR adds no rows. It
+        # only turns the test into a range, which the server reads backwards, including the primary keys at the end of
+        # the index. Naming `key` in ORDER BY would sort every row.
         return f"({column} IS NULL OR {column} < 0) ORDER BY {column} DESC"
 
     def key_locks(self, keys: Collection[str]) -> list[Query]:

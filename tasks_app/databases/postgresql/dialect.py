@@ -1,5 +1,7 @@
 """The SQL of PostgreSQL, for the places where the engines differ. Transactions use it as `tx.dialect`.
 
+The base class `Dialect` says what each method returns. The comments here explain this engine's form of it.
+
 In a signature, `key` names the column or columns that identify a row. A `Query` is a statement and its parameters.
 """
 
@@ -71,7 +73,7 @@ class PostgreSQLDialect(Dialect):
         """Locks and selects the first `count` of these rows that match and that no other transaction has locked."""
         if len(row_ids) <= count:
             return super().lock_first(columns, table, key, row_ids, where, count)
-        # A lateral join follows the list, and stops at the limit.
+        # A lateral join visits the rows in the order of the list, and locks no more of them once it has `count`.
         lock_row = f"SELECT {columns} FROM {table} WHERE {key} = listed_id AND {where} FOR UPDATE SKIP LOCKED"
         sql = (
             f"SELECT found.* FROM unnest(ARRAY[{placeholders(row_ids)}]) listed_id, LATERAL ({lock_row}) found LIMIT %s"

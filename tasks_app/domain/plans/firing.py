@@ -68,7 +68,9 @@ class _DuePlan:
     next_fire_at: int
     definition: PlanDefinition
     now_us: int
-    fencing_token: int = 0  # Its tasks start with this. A recovery raises it to mark those that may have run before.
+    # The initial token of the plan's tasks. A recovery from a backup sets a high one, which marks them as tasks that
+    # may have run before.
+    fencing_token: int = 0
 
 
 def fire_due(load: Load = UNLOADED, *, limit: int = PLANS_PER_PASS) -> int:
@@ -86,7 +88,7 @@ def fire_due(load: Load = UNLOADED, *, limit: int = PLANS_PER_PASS) -> int:
     """
     fired = 0
     end = time.monotonic() + TURN_SECONDS
-    flooding = load.flooding
+    flooding = load.flooding  # the IDs of the applications that flood this server
     excluded = _failing.skipped()
     stuck: set[str] = set()  # namespaces in which a lock wait timed out: each further plan would wait too
     while fired < limit:
@@ -197,7 +199,8 @@ def _fire(plan: _DuePlan, *, seconds: float) -> None:
     timing = plan.definition.timing()
     found = due(timing, anchor=plan.activated_at, next_fire_at=plan.next_fire_at, now_us=plan.now_us)
     principal = operator_of(plan.namespace_id)
-    # Under CATCH_UP, the newest times up to the limit would still fire in a later turn, so they can wait.
+    # The misfire rule CATCH_UP fires the newest `catch_up_limit` times even if they are late. So that many times, at
+    # the end of `found.fire`, can be left for a later turn.
     deferrable = timing.catch_up_limit if timing.misfire is Misfire.CATCH_UP else 0
     end = time.monotonic() + seconds
     is_only_one = len(found.fire) == 1 and not found.missed  # the usual case, for which one commit is enough

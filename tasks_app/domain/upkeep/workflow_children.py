@@ -1,6 +1,7 @@
 """Decides which expired child tasks `retention.py` must keep, because a replay of their workflow would read them.
 
-A workflow is a task that has recorded steps or signals.
+A workflow is a task that has recorded steps or signals. *Expired* here means past the retention period, and does not
+refer to the state EXPIRED.
 """
 
 from collections.abc import Sequence
@@ -31,7 +32,8 @@ def deletable_among(expired: Sequence[str], parents: dict[str, str]) -> list[str
 def parents_of_replays(task_ids: Sequence[str]) -> dict[str, str]:
     """Maps each of the tasks that replays a child to the parent of that child.
 
-    A replay has no `Child` row of its own if the parent had ended, so this uses the row of the first original.
+    A replay has no `Child` row of its own if the parent had ended, so this uses the row of the task with which
+    its chain of replays began.
     """
     first_originals = {}
     # A chain is the task, the task that it replays, the task that that one replays, and so on.

@@ -197,7 +197,8 @@ def _recreate(ctx: Context, reference: str) -> None:
     # A stalled attempt can arrive here after another one has succeeded, and the follower has deleted the row.
     if task.state is not TaskState.RUNNING or task.attempts != ctx.attempt:
         raise _superseded()
-    # A task with an outbox entry once had a row, which was deleted after a success. Its chain must not be sent again.
+    # An outbox entry shows that this project sent the task, and so wrote a delivery. That delivery was deleted after a
+    # success, so the task's chain must not be sent again.
     has_succeeded = entries.find(reference) is not None
     delivery = Delivery(
         reference=reference,
@@ -238,7 +239,8 @@ def attempt_that_retried(delivery: Delivery) -> int | None:
 def message_of(delivery: Delivery, payload: Any) -> Message:
     """Return the message to run next. Raises Fail if there is no valid one.
 
-    That is the latest retry, or else the message in `payload`, which is that of Orbit's task, or else the row's copy.
+    `payload` is the payload of Orbit's task. The latest retry is preferred, then the message in `payload`, and then the
+    copy in the delivery's row.
     """
     # A call that has joined a unique task is not in that task's payload.
     is_in_payload = reference_in(payload) == delivery.reference and has_message(payload)

@@ -19,11 +19,14 @@ _UNDEFINED = ("42P01", "42703", 1146, 1054)  # the codes for a missing table or 
 _UNDEFINED_IN_SQLITE = ("no such table", "no such column", "has no column named")
 
 
-# A worker checks its connection before a task's first query. The decorator keeps Orbit's statements from using up that
-# check.
+# A worker checks its connection once in each task, before the first query. The decorator keeps Orbit's statements from
+# counting as that query, so that the task's own first query is still preceded by a check.
 @sparing_first_check()
 def reconnecting(function: Callable[[], T], repeat: Callable[[], T] | None = None) -> T:
-    """Call `function`. If that finds the connection lost outside a transaction, call it, or `repeat`, on a new one."""
+    """Call `function`. If the connection turns out to be lost outside a transaction, try once more on a new one.
+
+    The second try calls `repeat`, if it is given, which can allow for a first try that has committed.
+    """
     connection = connections[entries.database()]
     initial_connection = connection.connection  # the driver's, or None
     may_reconnect = initial_connection is not None and connection.autocommit and not connection.in_atomic_block

@@ -19,8 +19,9 @@ from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.outcomes import Fail, Report
 from orbit_sdk.worker.workflows.reconciling import accepts, checked_after_ms
 
+# A worker's first message, `hello`, lists its handlers, with one item for each.
 _ANNOUNCED_BYTES_MAX = FRAME_BYTES_MAX - 32 * KIB  # The rest of the frame holds the other members of `hello`.
-# The most that a reconcile function adds to its handler's item in `hello`, the worker's first message.
+# The most that a reconcile function adds to its handler's item in `hello`.
 _DECLARATION_BYTES = len(',"reconcile_after_ms":86400000')
 
 
@@ -50,7 +51,7 @@ class Reconciler:
 
     @property
     def declaration(self) -> dict[str, int]:
-        """Its members of the handler's item in `hello`."""
+        """The JSON members that announce this reconciler in its handler's item in `hello`."""
         return {"atomic": True} if self.atomic else {"reconcile_after_ms": self.after_ms}
 
 

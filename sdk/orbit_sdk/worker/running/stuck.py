@@ -37,7 +37,7 @@ class StuckHandlers:
             self._watched.setdefault(attempt, None)
 
     def ended(self, attempt: Attempt) -> bool:
-        """Forget a handler that has ended. Returns whether it was stuck."""
+        """Forget an attempt whose handler has returned or raised. Returns whether it was stuck."""
         self._watched.pop(attempt, None)
         was_stuck = attempt in self._stuck
         self._stuck.discard(attempt)

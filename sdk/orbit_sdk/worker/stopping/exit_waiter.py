@@ -1,6 +1,7 @@
 """A program that takes over a command's process, waits for its reporters, and stops its server.
 
-It then exits with the command's status, or starts the command again. It imports only the standard library.
+The *command* is the program that ran a worker, such as `manage.py orbit`. This program finally exits with the command's
+status, or starts the command again. It imports only the standard library.
 
 A *reporter* is a process that tells Orbit about the attempts that a drain left unfinished. `exit_reports.py` starts the
 reporters, and then replaces the command with this program. The instructions have the `reporters`' PIDs, the exit

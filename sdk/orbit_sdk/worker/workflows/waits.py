@@ -36,7 +36,8 @@ class Waits:
         self.woken_at = task.available_at
         self._journal = journal
         self._now = now
-        # A recorded deadline's text also encodes the kind of wait, in its UTC offset. So Orbit gets that same text.
+        # The recorded text of each deadline. Its UTC offset encodes the kind of wait (see `step_codec.Deadline`).
+        # Formatting the time again would lose that offset, so `suspended` sends Orbit the recorded text.
         self._deadline_texts: dict[datetime, str] = {}
 
     def sleep(self, name: str, seconds: float, pause: Callable[[float], object]) -> Work:

@@ -1,4 +1,7 @@
-"""Schemas of the requests with which workers check for due tasks, prune an outbox and claim alerts.
+"""Schemas of the HTTP requests that workers send.
+
+In order, they check for due tasks, shorten the waits of postponed tasks, list failed tasks, confirm that those were
+handled, prune an outbox and claim alerts.
 
 The first argument of `request_object` lists the required members. The `HELLO_…` limits are those of the message with
 which a worker connects, which lists the same queues and handlers.

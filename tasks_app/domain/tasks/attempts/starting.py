@@ -43,7 +43,7 @@ class BudgetConflict(Exception):
 class _StartLimits:
     """The limits of a fairness key, a queue or an application, as the starts of one transaction use them up."""
 
-    over_limit: int  # reserved and running tasks beyond a lowered `max_running`
+    over_limit: int  # If positive, the number of reserved and running tasks beyond a lowered `max_running`.
     budget: int | None  # starts left; None without a start rate
     paused: bool
     spent: int = 0  # the starts that this transaction has admitted
@@ -101,9 +101,9 @@ def lock_and_authorize(
 ) -> StartBatch:
     """Locks the tasks, and reads their limits and the starters' credentials in the same round trip.
 
-    The limits of fairness keys take another round trip. `claim_queries` are sent along for a claim in the same
-    transaction. The first one reads the claim's limits, and is left out if there are starts, which read limits
-    themselves. The rows of the other queries become `claim_rows`.
+    The limits of fairness keys take another round trip. If the transaction also makes a claim, `claim_queries` are that
+    claim's reads, which are sent along. The first of them reads the claim's limits. It is left out if `items` is not
+    empty, because limits are then read for the starts. The rows of the other queries become `claim_rows`.
     """
     # `LockedTasks` sends the queries `with_clock` after its lock, and keeps their rows in `also_read`. The rows of the
     # limits include the database's time, from which `by_queue` sets the transaction's clock.
@@ -185,10 +185,10 @@ def start_all(ledger: Ledger, batch: StartBatch, items: Sequence[StartItem]) -> 
 
 
 def start_successor(ledger: Ledger, batch: StartBatch, item: StartItem) -> Result | None:
-    """Starts an attempt in the transaction that has freed its slot. Returns None if it needs its own item.
+    """Starts the attempt that a finish names as the next one for the worker's slot, in the transaction of that finish.
 
-    A start must not delay the finishes. So it is left out if its task is locked, if it must spend a start budget,
-    which can fail, or if recorded steps must be read for it.
+    The start must not delay the finishes. So this returns None, and the start must be requested separately, if its task
+    is locked, if it must spend a start budget, which can fail, or if recorded steps must be read for it.
     """
     if _needs_separate_start(batch, item):
         return None
@@ -308,7 +308,11 @@ def move_to_running(ledger: Ledger, row: TaskRow, starter: Starter, changes: Map
 
 
 def flush_and_spend(ledger: Ledger, batch: StartBatch) -> None:
-    """Flushes the ledger, and subtracts the starts from their budgets. Raises `BudgetConflict` or `KeyLimit`."""
+    """Flushes the ledger, and subtracts the starts from their budgets.
+
+    Raises `BudgetConflict` if another transaction has used up the budget of a queue or an application, and `KeyLimit`
+    if one has paused a fairness key or used up that key's limits.
+    """
     tx = ledger.tx
     spending = {queue_id for queue_id, limits in batch.queues.items() if limits.budget is not None and limits.spent}
     if spending and ledger.changed_queues:

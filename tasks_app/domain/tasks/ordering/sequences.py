@@ -177,7 +177,8 @@ def _new_heads(tx: Tx, heads: Sequence[tuple[TaskRow, int | None]]) -> list[NewH
     The unusual cases are left to the sweeps, which have the rules for them: a unique key whose canceled task still
     runs, a deadline that has passed, and a task that may have run before a restore.
     """
-    # `must_wait` has the heads whose unique key is that of a canceled task that is still running.
+    # `must_wait` has the heads whose unique key is that of a canceled task that is still running. A task that is
+    # accepted in that situation is given a delay, so only the heads with a `due_at` are checked.
     must_wait = stopping.with_key_of_stopping_task(tx, [task.task_id for task, due_at in heads if due_at is not None])
     new_heads = []
     for task, due_at in heads:
@@ -228,7 +229,7 @@ def halts(task: Task) -> bool:
 
 
 def lock(tx: Tx, sequence_ids: Collection[str], *, after: Sequence[Query] = ()) -> dict[str, SequenceRow]:
-    """Locks those of the sequences that exist, in the order of their IDs. The statements in `after` run first."""
+    """Runs the statements in `after`, and then locks those of the sequences that exist, in the order of their IDs."""
     select = (
         f"SELECT {', '.join(_COLUMNS)} FROM orbit_sequence{tx.dialect.force_primary_key()}"
         f" WHERE sequence_id IN ({placeholders(sequence_ids)}) ORDER BY sequence_id{tx.dialect.for_update()}"

@@ -66,8 +66,10 @@ class Records:
     """The completed steps and the signals of a task, in the order in which they were first recorded.
 
     `all` has these records. It ends with those in `unsaved`, which list the children that an interrupted gather has
-    submitted. An entry's `first` record began it, and its `last` ended it. For a signal wait, the first is its
-    deadline, and the last is the signal or the timeout.
+    submitted.
+
+    The records are also grouped into entries. `entry.first` is the record that began an entry, and `entry.last` is the
+    one that ended it, or None. For a signal wait, they are the deadline, and then the signal or the timeout.
     """
 
     def __init__(self, task_id: str) -> None:
@@ -155,7 +157,7 @@ def _interrupted_gathers(task_id: str, recorded: Sequence[Step]) -> list[Step]:
     )
     children = {key: str(child_id) for key, child_id in receipts.values_list("idempotency_key", "task_id")}
     results = {step.name: step.result or "null" for step in recorded}
-    # A part is the result of a record that lists some of a gather's children. They are returned by the record's name.
+    # A *part* lists some of a gather's children, and is stored as a record's result. `parts` has them by record name.
     # The results are parsed with `parse_int=float`, because `int` refuses very long numbers.
     parts = gathers.unrecorded_parts(
         task_id, children, results, lambda name: json.loads(results[name], parse_int=float)

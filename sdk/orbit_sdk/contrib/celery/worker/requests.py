@@ -53,7 +53,8 @@ def _drop_completed_canvas(request: dict[str, Any], delivery: Delivery) -> None:
     """Remove from the request the parts of its canvas that an earlier run has dealt with.
 
     An earlier success has sent the chain and the callbacks. Any earlier ending, even a failure, has been counted by the
-    chord, which must count each member only once. A failure is also counted for the later steps of the member's chain.
+    chord, which must count each member only once. If the member is a chain, a failure has been counted for its later
+    steps too, so the chord is also removed from those.
     """
     if delivery.has_succeeded:
         request.update(chain=None, callbacks=None)
@@ -147,7 +148,8 @@ def revoke(request: Request, delivery: Delivery, reason: str, signal: int | None
     commit = Commit(request, delivery, ending, store)
     if commit.write():
         with slow_hooks.watching(request, delivery.reference):
-            commit.call_errbacks()  # A revoke calls none of the task's own, but fails its chord, which may have some.
+            # The task's own errbacks are not called. But the revoke fails the task's chord, which may have errbacks.
+            commit.call_errbacks()
             cause = {"terminated": signal is not None, "signum": signal, "expired": reason == EXPIRED}
             call_hook(signals.task_revoked.send, request.task, request=context, **cause)
     return ending

@@ -73,7 +73,7 @@ class _Completion:
         self._origin_time = int(seconds)
         self._alias = database_of(work.database)
         self._connection = connections[self._alias]
-        # The blocks of a test, which lends its connections to the task, are allowed. A worker has none.
+        # A test lends its connections to the task, and the `atomic()` blocks that the test has opened are allowed.
         if len(open_blocks(self._connection)) > (borrowed_blocks(self._alias) or 0):
             raise ConfigError("atomic cannot be used inside transaction.atomic(), which could roll the work back later")
 
@@ -86,7 +86,7 @@ class _Completion:
                 if record.result is not None:
                     open_transaction.close()
                     return record.result
-            # `fences` has one for each task ID, because a replay shares the record but has tokens of its own.
+            # Each task ID has its own fence, because a replay shares the record but has tokens of its own.
             if token <= record.fences.get(self._ctx.task.task_id, 0):
                 raise Fail("ATTEMPT_FENCED", "Orbit has concluded that this attempt did not commit", retryable=True)
             callbacks = Callbacks(self._ctx, self._connection)  # It takes over the `on_commit` callbacks from here on.
@@ -100,7 +100,7 @@ class _Completion:
                 record = self._after_failed_commit(error, token)
                 if record.result is None:
                     raise
-                if record.attempt_id != self._ctx.attempt_id:  # Another attempt committed, so the callbacks are its.
+                if record.attempt_id != self._ctx.attempt_id:  # Another attempt committed, and runs the callbacks.
                     return record.result
         callbacks.after_commit()
         return result
@@ -149,7 +149,8 @@ class _Completion:
                 if self._connection.needs_rollback or has_records(self._alias):
                     raise
                 raise missing_table(self._alias) from error
-            # Without a worker, waits are skipped, so the caller would spin for as long as the error lasts.
+            # RecordUnavailable postpones the task. Without a worker that wait is skipped, so the task would be retried
+            # in a tight loop for as long as the error lasts.
             if not _is_in_worker(self._alias):
                 raise
             raise RecordUnavailable(f"the completion record is locked or cannot be reached: {error}") from error

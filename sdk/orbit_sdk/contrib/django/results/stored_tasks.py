@@ -25,7 +25,7 @@ from orbit_sdk.states import Policy, RetryMode
 from orbit_sdk.tasks.tag_search import CANCELABLE, FoundTask, TagSearch
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-_ID_LEAD_MS = 2000  # A task's ID begins with a time, which is never this far ahead of its `created_at`.
+_ID_LEAD_MS = 2000  # The time with which a task's ID begins is less than this much later than its `created_at`.
 _MYSQL_NO_SUCH_INDEX = 1176
 _JSON_COLUMNS = ("payload", "result", "error", "tags")
 # A subquery and not a join, so that stale statistics cannot make the planner scan all tasks of the namespace.
@@ -72,9 +72,9 @@ _PARENT_ID = "(SELECT t.parent_task_id FROM {orbit}orbit_task t WHERE t.task_id 
 
 
 class StoredTasks:
-    """Reads the tasks of one namespace. A method returns None if it finds no task, even where an empty list would do.
+    """Reads the tasks of one namespace. A lookup or a search that finds no task returns None, not an empty list.
 
-    After None, `DatabaseReader` checks whether these tables are the right ones.
+    None makes `DatabaseReader` check whether these tables belong to the database that the project has on record.
 
     In place of a task's ID, `task`, `attempts` and `child_counts` also accept its *reference*: the id that `enqueue()`
     returned for a call that went through the outbox.
@@ -146,9 +146,10 @@ class StoredTasks:
         return ids_query(seeks, _conditions(index, wanted, search.before), direction, limit)
 
     def _has_tag_indexes(self) -> bool:
-        """Whether the indexes for `TagIndex.seeks` exist. MariaDB refuses the hint while a migration builds one.
+        """Whether the indexes for `TagIndex.seeks` exist.
 
-        The column `final_state` was added for those indexes, so its presence stands for theirs.
+        The column `final_state` was added for those indexes, so its presence stands for theirs. On MariaDB, a query
+        that forces an index fails while a migration still builds it. So the columns are read with FORCE INDEX there.
         """
         hint = " FORCE INDEX (tag_by_handler)" if self._tables.connection.vendor == "mysql" else ""
         try:

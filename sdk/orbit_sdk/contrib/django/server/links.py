@@ -30,7 +30,8 @@ _PUBLIC_HOST = re.compile(r"([\w-]+\.)+(?!(internal|local|localhost)$)[a-z][\w-]
 def site_url(options: Mapping[str, Any], alias: str | None = None) -> str:
     """Return what precedes `/admin/` in links for the backend with these OPTIONS. Raises ConfigError.
 
-    It is only a path if the project's host is not known, and empty if there is only the server's own address.
+    If the site is mounted but the project's host is not known, the result is a path without a host. It is empty if
+    neither a mount nor a proxy serves the site.
     """
     given = given_site_url(options)
     if given:

@@ -28,7 +28,7 @@ PART_SIZE = 5_000
 STATE = "state__exact"
 BEFORE = "_before"  # The part ends before this ID.
 EVERYTHING = "_everything"  # The user has asked for the whole outbox, however long that takes.
-INSIDE_KEYS = "_inside"  # The term to look for inside keys too. It has no effect once the search term differs.
+INSIDE_KEYS = "_inside"  # If this equals the search term, the list is not limited to exact matches.
 SHOWN_FROM = "_shown_from"  # The first ID of the part that was shown, so that new entries do not shift an action.
 
 
@@ -153,7 +153,7 @@ class OutboxChangeList(ChangeList):
 
     @property
     def _shared_matches(self) -> list[OutboxEntry]:
-        """The exact matches by task ID whose task other calls may share."""
+        """The entries whose task ID is the search term, and whose task is `unique`, so other entries may share it."""
         return [entry for entry in self._exact_matches if entry.task_id == self._term.lower() and is_unique_call(entry)]
 
     @cached_property

@@ -16,7 +16,8 @@ from orbit_sdk.models import attempt_scope
 MASK = "***"
 _DISTINCT_LENGTH = 8  # A value of this length is masked even inside a word.
 _TOKEN = re.compile(rf"[\w-]{{{_DISTINCT_LENGTH},}}")  # such as the secret part of a link
-_CUT_TOKEN = re.compile(rf"(?<![\w-]){_TOKEN.pattern}(?=\.\.\.)")  # Sentry and Celery shorten long texts.
+# Matches a token that is followed by "...", which is how Sentry and Celery shorten long texts.
+_CUT_TOKEN = re.compile(rf"(?<![\w-]){_TOKEN.pattern}(?=\.\.\.)")
 _FIELD_NAME = re.compile(r"[A-Za-z_]+")  # Any other key of a dictionary may be data, such as a token or an address.
 # The members that the payload of a Django task or an App task can have. Only `args` and `kwargs` are secret.
 _CALL_MEMBERS = {"id", "args", "kwargs", "priority", "typed"}
@@ -32,7 +33,8 @@ class Mask:
     def __init__(self, payload: object, *, in_logging: bool = True) -> None:
         self.in_logging = in_logging
         match payload:
-            case {"celery": {"reference": str()}, **arguments}:  # Logs must keep the task's name and Celery's ID.
+            # A Celery task's member "celery" is not masked, because logs must keep the task's name and Celery's ID.
+            case {"celery": {"reference": str()}, **arguments}:
                 payload = arguments
         if isinstance(payload, dict) and {"args", "kwargs"} <= payload.keys() <= _CALL_MEMBERS:
             payload = [payload["args"], payload["kwargs"]]  # Logs must keep the result's ID.

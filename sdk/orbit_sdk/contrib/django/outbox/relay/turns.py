@@ -1,8 +1,9 @@
 """Decides whether this relay or that of another instance sends the outbox.
 
-Only the holder of the lease polls, and the other relays are *standbys*. A wake-up datagram reaches only its own
-machine, so a standby on another machine than the holder's sends the outbox itself after a single wake-up. If wake-ups
-come in a stream, it leaves the entries to the holder.
+Only the holder of the lease polls the outbox, and the other relays are *standbys*. A *wake-up* is a datagram that
+announces a new entry, and it reaches only the machine on which that entry was written. So if the holder runs on another
+machine, a standby that receives a lone wake-up sends the outbox itself. If wake-ups come in a stream, the standby
+leaves the entries to the holder.
 
 One relay on each machine has the socket for wake-ups. `Listener.close` leaves the socket to the others, until the next
 `Listener.wait`.

@@ -1,6 +1,7 @@
 """Read-only admin pages for downloads, storage nodes, usage and related records.
 
 A *gid* is the integer that identifies a download. A *storage node* is a machine that downloads and keeps the files.
+An *operation* is the submission of a download.
 """
 
 from typing import Any
@@ -100,7 +101,7 @@ class StorageNodeAdmin(OrbitModelAdmin):
 
 @admin.register(models.RecoveryRun)
 class RecoveryRunAdmin(OrbitModelAdmin):
-    # These rows describe servers, and belong to no tenant.
+    # A row is the result of one server's latest startup recovery, so it belongs to no tenant.
     tenant_path = NO_TENANT
     list_display = ("orbit_node_id", "succeeded", "error", "created_at")
 

@@ -43,13 +43,13 @@ def read_feed(
     changes = _in_order(namespace_id).filter(position__gt=after, position__lte=end, created_at__gte=to_datetime(since))
     entries: list[Event | Notification] = [*events, *changes[:limit]]
     entries.sort(key=attrgetter("position"))
-    if len(entries) >= limit:
+    if len(entries) >= limit:  # The page is full, so the reader continues after its last entry.
         end = entries[limit - 1].position or end
     return entries[:limit], end
 
 
 def start_now(namespace_id: str) -> Place:
-    """Returns the place from which a reader gets every event and status change that commits from now on."""
+    """Returns the position and `since` with which a reader gets every entry that commits from now on."""
     # No transaction can still commit an entry from before this time.
     since = event_feed.committed_until()
     # Sequence what has already committed, so that it comes before the returned position.
@@ -57,7 +57,8 @@ def start_now(namespace_id: str) -> Place:
         if not has_unsequenced(namespace_id, since):
             break
         run_transaction(partial(_sequence, namespace_id, since, event_feed.SEQUENCE_BATCH))
-    # Older notifications may get their positions later. The reader then needs `since` to skip them.
+    # A notification from before `since` that has no position yet would get one after the returned position. If there is
+    # such a notification, the reader needs `since` to skip it.
     has_history = has_unsequenced(namespace_id)
     place = event_feed.start_now(namespace_id)
     return Place(place.position, since) if has_history else place
@@ -87,7 +88,10 @@ def _sequence(namespace_id: str, since: int, limit: int, tx: Tx) -> None:
 
 
 def _skipped_before(batch: Sequence[Notification], namespace_id: str) -> list[Notification]:
-    """Returns the older notifications of the same gids that have no position, because they must come first."""
+    """Returns the notifications of the batch's gids that are older than the batch and have no position.
+
+    A download's status changes must stay in order, so these must get their positions before the batch does.
+    """
     of_gids = Notification.objects.filter(namespace_id=namespace_id, gid__in={change.gid for change in batch})
     # Position and id are compared in Python. In SQL, they could lead to an index scan of the namespace's whole history.
     found = of_gids.only("pk", "position")

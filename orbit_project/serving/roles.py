@@ -63,7 +63,7 @@ MAINTENANCE_STOP_SECONDS = 1.0
 class LoopsPart:
     """Periodic work, in threads of its own. It continues during a drain: leases and deadlines do not wait."""
 
-    # A drain (the graceful shutdown) asks each part for these two. It does not wait for loops.
+    # A drain (the graceful shutdown) reads these two attributes of each part. These values keep it from waiting.
     is_drained = True
     attempts_running = 0
 
@@ -99,6 +99,7 @@ def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
     configuration = settings.ORBIT
     # The throttle records in `load` whether the server is overloaded, and the other components read it.
     load = Load()
+    # `relay` passes hints from threads to the event loop. It is unrelated to `outbox_relay`, which sends entries.
     relay, throttle = HintRelay(), Throttle(load)
     consumers: dict[str, AsgiApplication] = {}  # of WebSockets, by path
     address = configuration.node_addr
@@ -119,7 +120,7 @@ def compose(roles: Sequence[str], *, is_multiprocess: bool) -> Node:
         metrics_loops.append(metrics.storing(load))  # stores this process's resource usage
     # Parts stop in reverse order, so the last stored counts include the work of all other parts.
     parts: list[Part] = [LoopsPart("figures", metrics_loops, stop_seconds=COUNTING_STOP_SECONDS), lifecycle]
-    if should_listen(configuration):
+    if should_listen(configuration):  # The listener exchanges PostgreSQL notifications with the other servers.
         parts.append(Listener(lifecycle.owner.incarnation, relay.pace))
     dialect = backend_of(connections[DATABASE]).dialect
     if not dialect.has_single_writer:

@@ -2,7 +2,8 @@
 
 An *observation* is a snapshot of all queues that a periodic job stores in the database, so a scrape never counts tasks.
 Every server exports the same snapshot: take `max` over servers, never `sum`. Orbit's other metrics are counted by each
-server, and are summed. While the database is unreachable, it is missing and `orbit_observation_readable` is 0.
+server, and are summed. While the database is unreachable, the snapshot's metrics are missing and
+`orbit_observation_readable` is 0.
 """
 
 import platform

@@ -1,10 +1,10 @@
 """Decides how long requests wait for a running group commit before they start a transaction of their own.
 
+A *group commit* is one transaction that does the work of several requests.
+
 The wait follows how long recent transactions took, which tells a blocked transaction from a slow one. A second
 transaction beside a slow one only competes with it for the processor and the queue's row, and makes both batches
 smaller. Beside a blocked one, it lets unrelated work go on.
-
-A group commit is one transaction that does the work of several requests.
 """
 
 from typing import Final
@@ -28,5 +28,8 @@ class Patience:
         return max(self._seconds_min, min(_TIMES_THE_AVERAGE * self._average, SECONDS_MAX))
 
     def record(self, seconds: float) -> None:
-        """Notes a transaction's duration. It is capped, so that one long lock wait does not hide the next."""
+        """Notes a transaction's duration, capped at the current wait.
+
+        Without the cap, one long lock wait would raise the average, and the next blocked transaction would look slow.
+        """
         self._average += (min(seconds, self.seconds) - self._average) / _SMOOTHING

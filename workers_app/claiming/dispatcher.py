@@ -5,8 +5,10 @@ run one. A claim normally runs in the claim pool. To save a commit, it can also 
 one that finishes attempts of its connection (`combined_claim`), or the one that accepts the tasks that its connection
 is waiting for (`claim_for_new_work`).
 
-After an empty claim, the scheduler suspends a queue until the next scan cycle. The dispatcher remembers why claims came
-back short, and lifts the suspension as soon as that reason is gone.
+After an empty claim, the scheduler suspends a queue until the next scan cycle. A claim is *short* if it gets
+fewer tasks than it asked for. The dispatcher remembers why claims were empty or short, and lifts the suspension with
+`scheduler.clear(...)` as soon as that reason is gone. With `work_known=False`, the next claim is *speculative*: it
+counts against the worker's few polls per cycle, so its turn is `counted`.
 
 A worker's *reserve* is its room for prefetched tasks, beyond the slots in which it runs tasks. A *hint* is an in-memory
 notification of a commit. A *permit* is one place under a concurrency limit.
@@ -14,9 +16,7 @@ notification of a commit. A *permit* is one place under a concurrency limit.
 Only the claim itself runs in a thread; all other code here runs on the event loop. A connection never waits for a
 claim: it requests tasks with `want` and receives them through `deliver`.
 
-A *claimant* describes what a worker may claim: its application, queues and handlers. A claim is *short* if it gets
-fewer tasks than it asked for. `scheduler.clear(...)` lifts suspensions, so that the matching workers claim again. With
-`work_known=False`, that claim is *speculative*: it counts against the worker's few polls per cycle.
+A *claimant* describes what a worker may claim: its application, queues and handlers.
 """
 
 import asyncio
@@ -189,7 +189,7 @@ class Dispatcher:
     # -- Hints
 
     def hint(self, hint: Hint) -> None:
-        """Clears the cached empty results that a change, on this server or another, makes out of date."""
+        """Lifts the suspensions that a change, on this server or another, makes out of date."""
         if hint.kind is HintKind.WORK_ADDED:
             self._scheduler.clear(queue_id=hint.queue_id, handler_ref=hint.handler_ref or None)
         elif hint.kind is HintKind.CAME_DUE:
@@ -459,7 +459,7 @@ class Dispatcher:
                 asyncio.get_running_loop().call_later(max(0.0, seconds), self.work_found, turn.queue_ids[:1])
 
     def work_found(self, queue_ids: Iterable[str]) -> None:
-        """Clears the cached empty results of queues that are known to have work."""
+        """Lifts the suspensions of queues that are known to have work."""
         for queue_id in queue_ids:
             self._scheduler.clear(queue_id=queue_id)
         self._dispatch_soon()

@@ -45,7 +45,8 @@ LOG_LINES_DROPPED_MAX: Final = 1_000_000
 _FENCING_TOKEN: Final = re.compile(r"[1-9][0-9]{0,18}", re.ASCII)
 _FENCING_TOKEN_MAX: Final = 2**63 - 1
 _ECHO_LENGTH_MAX: Final = 64  # of a malformed `attempt_id`, which the reply echoes and must keep short
-# The valid percentages, keyed by the marked text in which `JsonNode.plain` represents a number.
+# `JsonNode.plain` is a decoded JSON value in which each number is its text behind a marker. This maps that form of each
+# valid percentage to the integer.
 _PERCENTS: Final = {plain_integer(percent): percent for percent in range(101)}
 _REF_MEMBERS: Final = ("attempt_id", "fencing_token")
 _REF_MEMBER_SET: Final = frozenset(_REF_MEMBERS)
@@ -342,7 +343,7 @@ def _fast_finish_item(value: Any) -> FinishItem | None:
     ref = _fast_ref(value, _FINISH_MEMBERS, "result", "next")
     if ref is None or value["outcome"] != Report.SUCCEEDED or value.get("result") is not None:
         return None
-    if "next" not in value:
+    if "next" not in value:  # `next` names a reservation that takes over the finished attempt's slot.
         return FinishItem(ref, Report.SUCCEEDED, "null")
     following = _fast_ref(value["next"], _REF_MEMBER_SET)
     return None if following is None else FinishItem(ref, Report.SUCCEEDED, "null", next=following)

@@ -26,9 +26,9 @@ from typing import Any, NoReturn, Self
 DEPTH_MAX = 64  # levels of nesting that Orbit accepts in a document
 _DIGITS_MAX = 4000  # Python refuses to convert more than 4300 digits at once (a quadratic algorithm)
 _INTEGER_BITS_MAX = 8192  # such an integer has fewer than _DIGITS_MAX digits
-_SURROGATE_ESCAPE = re.compile(r"\\u[dD][89a-fA-F]")
+_SURROGATE_ESCAPE = re.compile(r"\\u[dD][89a-fA-F]")  # the start of an escape from \ud800 to \udfff
 _NUMBER = re.compile(r"-?(?:0|[1-9]\d*)(?:\.\d+)?(?:[eE][+-]?\d+)?", re.ASCII)
-_DECIMAL_MARK = re.compile(r"E(?:-0|[+-]000\d+)$")
+_DECIMAL_MARK = re.compile(r"E(?:-0|[+-]000\d+)$")  # the exponents that `MarkedDecimal` writes
 
 
 class InvalidJson(ValueError):
@@ -83,7 +83,7 @@ def decode(data: bytes | str, *, numbers: Numbers = Numbers.EXACT) -> Any:
         raise InvalidJson(f"is not UTF-8: {error.reason} at byte {error.start}") from None
     if text.startswith("\ufeff"):
         raise InvalidJson("begins with a byte order mark")
-    value = _decode(text, numbers, int)
+    value = _decode(text, numbers, int)  # If an integer is too long for `int`, this starts over with `_long_integer`.
     # Valid UTF-8 can express a lone surrogate only by an escape such as \ud800, so most documents skip this check.
     if _SURROGATE_ESCAPE.search(text) is not None:
         _refuse_lone_surrogates(value)

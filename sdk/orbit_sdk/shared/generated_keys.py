@@ -1,16 +1,16 @@
 """Generates and recognizes the idempotency keys of calls that name none.
 
-The form of such a key tells the server that no caller will repeat it. A *direct* key belongs to a call that was sent
-straight to Orbit. A relay can repeat a key as long as its outbox entry is pending, so *outbox* keys have a form of
-their own.
+The form of a generated key tells the server that no later call will use the same key. A *direct* key belongs to a call
+that was sent straight to Orbit. An *outbox* key has a different form, because a relay can resend its call for as long
+as the outbox entry is pending.
 """
 
 import re
 import secrets
 
 _DIRECT = "orbit-direct:"
-_OUTBOX = "django:orbit-outbox:"  # SDKs of every release take a key that begins with "django:" for a generated one.
-_LABEL = "[!-~]{1,85}"  # visible ASCII characters
+_OUTBOX = "django:orbit-outbox:"  # Every SDK release treats a key that begins with "django:" as generated.
+_LABEL = "[!-~]{1,85}"  # visible ASCII characters; 85 keeps the whole key within the limit of 128
 _RANDOM = "[A-Za-z0-9_-]{22}"  # the form of `secrets.token_urlsafe(16)`
 
 

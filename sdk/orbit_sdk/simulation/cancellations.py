@@ -1,7 +1,7 @@
 """Bulk cancels for the in-memory Orbit, which handles all matching tasks in one request.
 
-A bulk cancel also leaves a *standing cancel* in the store. That is a test for calls which were enqueued before the
-cancel, but are still in an outbox and arrive later.
+A bulk cancel also leaves a *standing cancel* in the store. That is a filter which cancels the matching calls that were
+enqueued before the cancel, but were still in an outbox and arrive later.
 
 A *flow* is the parent task of a chain, group or chord. Canceling it always cancels its descendants too.
 """
@@ -63,10 +63,11 @@ def cancel_matching(store: Store, matching: Sequence[TaskRow], document: Mapping
 def cancel_for_relay(store: Store, requests: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     """Apply the cancels that a relay delivers from an outbox, and return the outcome of each.
 
-    Unlike a server, this defers none, because no task starts while a relay has cancels to deliver.
+    A server defers a cancel that would let another task start before the relay has delivered the remaining cancels.
+    This function defers none, because in memory no task starts while a relay has cancels to deliver.
 
-    A request's `scope` is TASK, TREE (with descendants), or TAGGED: like TREE, but even if the task is UNKNOWN. A
-    request that is left out of the answer is sent again alone by the relay.
+    A request's `scope` is TASK, TREE (with descendants), or TAGGED: like TREE, but even if the task is UNKNOWN. The
+    answer leaves out a task that does not exist, and a flow without a `scope`. The relay then sends that cancel alone.
     """
     store.run_maintenance()
     items = []
@@ -97,9 +98,9 @@ def enqueue_times(headers: Mapping[str, str]) -> dict[int, datetime]:
 
 
 def _covering(store: Store, filters: Mapping[str, Any], end: datetime) -> Callable[[TaskRow, str, datetime], bool]:
-    """Return a standing cancel: a test of whether a task that arrives later matches and was enqueued before `end`.
+    """Return a standing cancel: a function that says if an arriving task matches and was enqueued before `end`.
 
-    Enqueue times come from the real clock, and `end` from the store's, so the test adds the store's offset.
+    Enqueue times come from the real clock, and `end` from the store's, so the function adds the store's offset.
     """
     start = datetime.fromisoformat(filters["created_from"]) if "created_from" in filters else None
     offset = store.clock_offset

@@ -43,7 +43,7 @@ def cancel_descendants(store: Store, root: TaskRow, *, is_tree: bool) -> int:
 
 
 def _inherited(store: Store, task: TaskRow) -> list[TaskRow]:
-    """Return the children that a replay has taken over from its originals, together with their steps."""
+    """Return the children of a replay's originals. A replay inherits them if it has kept its original's steps."""
     found: list[TaskRow] = []
     while task.replayed_from and task.inherits_children:
         task = store.tasks[task.replayed_from]

@@ -92,7 +92,7 @@ def explain(error: OrbitError) -> str:
     """Returns the message to show to an operator whose action was rejected."""
     sentence = translate(error.message)
     summary = gettext(error.default_message)
-    # Either the message itself has a translation, or not even the summary has one, as on an English page.
+    # A translated message needs no summary. An untranslated summary, as on an English page, would add nothing.
     if sentence != error.message or summary == error.default_message:
         return sentence
     return f"{summary} ({error.message})"

@@ -79,9 +79,9 @@ class TaskList(OrbitModelAdmin):
         return task_search.search_modes(request)
 
     def scanned(self, request: HttpRequest, rows: QuerySet[Any]) -> Scanned:
-        """Returns what a page scans if no index answers its filters: only the namespaces that can match.
+        """Returns the rows that a page must scan if no index answers its filters: those of the listed namespaces.
 
-        The index `task_in_namespace` sorts each namespace separately, so several namespaces are scanned as `parts`.
+        The index `task_in_namespace` sorts each namespace separately, so `parts` has one condition for each namespace.
         """
         namespaces = task_filters.listed_namespace_ids(request)
         if namespaces is None:
@@ -150,7 +150,7 @@ class TaskList(OrbitModelAdmin):
         keys = idempotency_keys([task.task_id for task in rows])
         waits = reasons.waiting_for(rows)  # task ID -> a phrase that says what a SCHEDULED task waits for
         suspended = reasons.suspended_ids(rows)
-        waits |= list_details(rows)  # the same for UNKNOWN tasks
+        waits |= list_details(rows)  # task ID -> a phrase about an UNKNOWN task
         have_waited = set(Wait.objects.filter(pk__in=[task.pk for task in rows]).values_list("pk", flat=True))
         for task in rows:
             task.has_waited = task.pk in have_waited

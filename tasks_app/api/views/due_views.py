@@ -1,4 +1,4 @@
-"""The views through which a worker learns what work is waiting, and recalls tasks that it has postponed.
+"""The views through which a worker learns what work is waiting, and advances tasks that were postponed.
 
 A worker *postpones* a task that it cannot start yet, and later *advances* it to shorten that wait. The `HELLO_…` limits
 are those of the message with which a worker connects, which lists the same queues and handlers.
@@ -38,6 +38,7 @@ class TasksDue(Endpoint):
     def post(self, request: Request) -> HttpResponse:
         fields = self.fields()
         queues = fields.required_elements("queue_ids", at_most=limits.HELLO_QUEUES_MAX)
+        # A node here is one unparsed JSON value.
         nodes = fields.required_elements("handlers", at_most=limits.HELLO_HANDLERS_MAX)
         handlers = [read_object(node, required=("handler", "handler_version")) for node in nodes]
         due = due_work.find(

@@ -7,7 +7,7 @@ A sender claims an alert, sends it and confirms it. Without a confirmation, the 
 the next one describes the problems as they are then. So an outage loses no alert and leaves no backlog of stale ones.
 
 A *claim* here is the exclusive right to send one alert, not the claim of a task. A problem consists of *items*, such as
-tasks, and has the time at which each arose. Besides `refilled_at`, the row has these columns:
+tasks, and has the time at which each arose. The channel's row has these further columns:
 
 `sent` maps each problem's key to its last alert (`_Sent`), as JSON. `claimed` is what `sent` becomes once the claim
 `claim_id` is confirmed. No claim is possible before `next_at`. That column changes with every write, so it also shows
@@ -67,7 +67,8 @@ def claim(channel: Channel, find: Callable[[], Sequence[Problem]]) -> Claim | No
     """
     row, now_us = _row_of(channel), database_now_us()
     refilled_at = max(now_us, from_datetime(row.refilled_at))
-    # The quotient is zero or negative: it is the number of alerts that the bucket has yet to regain.
+    # The bucket regains one alert every `refill_seconds` until `refilled_at`. The quotient, which is zero or negative,
+    # subtracts the alerts that it has yet to regain.
     alerts_left = BUCKET_ALERTS + (now_us - refilled_at) // (channel.refill_seconds * US_PER_SECOND)
     if from_datetime(row.next_at) > now_us or alerts_left < 1:
         return None
@@ -93,8 +94,8 @@ def claim(channel: Channel, find: Callable[[], Sequence[Problem]]) -> Claim | No
 def _next_problem(row: AlertChannel, due: Sequence[Problem]) -> Problem:
     """Chooses the problem for the next alert, which is normally the first.
 
-    If the last claim was never confirmed, it is the problem after the claimed one. The destination may refuse that
-    one's text every time, which must not block the others.
+    A destination may refuse one problem's text every time, which must not block the other problems. So if the last
+    claim was never confirmed, this chooses the problem after the claimed one.
     """
     sent, claimed = json.loads(row.sent), json.loads(row.claimed or _NOTHING_SENT)
     for index, problem in enumerate(due):

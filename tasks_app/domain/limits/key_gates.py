@@ -20,7 +20,8 @@ from tasks_app.domain.limits.quotas import StartBudget
 from tasks_app.instants import US_PER_MS
 from tasks_app.states import TaskState
 
-# Starts are stored in a unit that does not depend on the rate, so that a changed rate keeps the remaining starts.
+# A key's row stores its remaining starts as `tokens`. That unit does not depend on the rate, so a changed rate keeps
+# the remaining starts.
 TOKENS_PER_START: Final = 1_000_000
 
 # The SQL below expects `orbit_queue` under the alias `q` and `orbit_fairness_key` under the alias `k`.
@@ -140,7 +141,8 @@ def idle_gate(defaults: Defaults, row: KeyRow) -> KeyGate:
     budget = None
     if starts is not None and per_ms is not None:
         per_us = per_ms * US_PER_MS
-        # In a budget's level, one start counts as `per_us` units. A key without stored tokens has a full bucket.
+        # `StartBudget` counts one start as `per_us` units, so the stored tokens are converted. A key without stored
+        # tokens has a full bucket.
         level = starts * per_us if row.tokens is None else row.tokens * per_us // TOKENS_PER_START
         budget = StartBudget(starts, per_us, level, row.tokens_at or 0)
     return KeyGate(

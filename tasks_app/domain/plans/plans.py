@@ -1,7 +1,7 @@
 """Creates plans, adds versions, activates, pauses and reads them. `firing.py` submits their tasks.
 
-A plan is a schedule, and each of its versions has one definition. Its source is the program that declares it in code,
-if any. It is `removed` once that program no longer does.
+A plan is a schedule, and each of its versions has one definition. A plan's *source* is the program that declares it in
+code, if any. The plan is `removed` once its source no longer declares it.
 
 A version never changes. Everything that decides whether and what a plan fires locks the plan's row.
 
@@ -391,8 +391,8 @@ def _view(plan: Plan, definition: PlanDefinition | None, blocked: Block | None =
     times: list[int] = []
     if plan.next_fire_at is not None:
         times = [from_datetime(plan.next_fire_at)]
-        # A schedule can be invalid on a node with older time zone data. Still show the plan; each firing logs the
-        # error.
+        # A schedule can be invalid on a node with older time zone data. The plan is then shown with only its stored
+        # next time. Each firing logs the error.
         with contextlib.suppress(BadSchedule):
             schedule, anchor = definition.timing().schedule, from_datetime(plan.activated_at)
             times += next_fire_times(schedule, after=times[0], anchor=anchor, count=limits.NEXT_FIRE_TIMES_SHOWN - 1)

@@ -24,7 +24,8 @@ from tasks_app.instants import US_PER_MS, process_now_us
 from tasks_app.models import FairnessKey, Queue
 from tasks_app.states import TaskState
 
-SEEK_ROWS: Final = 500  # index entries read at a time to find keys; the rest of a longer key is skipped
+# How many index entries are read at a time to find keys. The next read skips the remaining tasks of the last key found.
+SEEK_ROWS: Final = 500
 _ACTIVE: Final = (TaskState.READY.value, TaskState.RESERVED.value, TaskState.RUNNING.value)
 
 

@@ -29,12 +29,12 @@ QUEUES_PER_TRANSACTION: Final = 50
 
 
 class PartUpkeep:
-    """Maintains the parts. It runs in every server, and whichever first finds a queue due folds the parts of all."""
+    """Maintains the parts. Every server runs one. The first to find that a queue is due folds all the queue's parts."""
 
     def __init__(self, incarnation: str) -> None:
         count_parts.writer.incarnation = incarnation
         # In monotonic seconds. Until `_busy_until`, every step looks for parts to fold, because this server has written
-        # its own recently. After that, it looks only at `_next_check_at`.
+        # to its own parts recently. After that, a step looks for them only once `_next_check_at` has passed.
         self._busy_until = self._next_check_at = 0.0
         self._has_seen_parts = False
 

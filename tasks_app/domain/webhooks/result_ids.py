@@ -31,12 +31,13 @@ def result_id_of(task_id: str) -> str | None:
 def _in_payload(task: Task) -> str | None:
     """Returns the result ID that the task's payload reveals, if any.
 
-    Only the SDK's own payloads count. An `id` in any other is the user's data, which no message may contain.
+    Only the SDK's own payloads count. An `id` in any other payload is the user's data, which no webhook may reveal.
     """
     if task.handler.handler_version == celery_calls.VERSION:
         call = celery_calls.celery_call(task.payload)
         return call.id if call else None
     payload = json.loads(task.payload, parse_int=float)  # Python refuses to convert a very long integer.
+    # A Django task's payload may also have `id`, its reference, and `typed`, which lists its converted arguments.
     if not isinstance(payload, dict) or payload.keys() - {"id", "typed"} != _DJANGO_CALL:
         return None
     if "id" not in payload:  # The call bypassed the outbox.

@@ -23,6 +23,7 @@ from orbit_sdk.shared.celery_calls import REPRS, has_hiding_signature, signature
 from orbit_sdk.worker.reporting.masking.scopes import masking_errors
 
 MASKED_REPRS = {"argsrepr": "(***)", "kwargsrepr": "{}"}  # Celery copies these headers to logs and extended results.
+# The running task's request, while `passing_on` is active.
 _running: ContextVar[dict[str, Any]] = ContextVar("orbit_celery_secret_request")
 
 
@@ -43,7 +44,8 @@ def classified(app: Celery, message: Message) -> Message:
         return _marked(message, Secrecy.HIDDEN, MASKED_REPRS)
     if _has_own_reprs(app, message, body):
         return _marked(message, Secrecy.HIDDEN, {})
-    # The running task's caller has hidden its arguments. `self.retry()` drops those reprs, so they are restored.
+    # The message continues a task whose caller has hidden its arguments. `self.retry()` drops the caller's reprs, so
+    # they are copied from the running request.
     if inherited:
         return _marked(message, Secrecy.HIDDEN, {name: continued.get(name) for name in REPRS})
     # A later step of the canvas hides its arguments. The reprs do not describe that step, so they can stay.
@@ -74,8 +76,9 @@ def passing_on(request: dict[str, Any]) -> Iterator[None]:
 def _body_of(message: Message) -> list[Any]:
     """Return the message's body as Python objects, or an empty list if it cannot be decoded."""
     try:
+        # `published` remembers the body as it was before serialization. Without that, the message is decoded.
         body = published.body_of(message.id) or message.as_kombu([message.content_type]).payload
-    except DecodeError:  # The worker reports that.
+    except DecodeError:  # The worker reports an undecodable message.
         return []
     return list(body) if isinstance(body, list | tuple) else []
 

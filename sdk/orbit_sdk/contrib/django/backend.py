@@ -15,8 +15,8 @@
 `enqueue` writes a row into the project's own database, inside whatever transaction is open; `manage.py orbit` sends it.
 If no server is configured, `manage.py orbit` starts a development node.
 
-`enqueue` instead submits the task to Orbit at once, outside any transaction, if the app is not in INSTALLED_APPS or
-OPTIONS has `CLIENT` (the OrbitClient to use) or `SUBMIT_SECONDS` (how long to retry a submission, 30 by default).
+`enqueue` instead submits the task to Orbit at once, outside any transaction, if this package is not in INSTALLED_APPS
+or OPTIONS has `CLIENT` (the OrbitClient to use) or `SUBMIT_SECONDS` (how long to retry a submission, 30 by default).
 
 Orbit's states become READY (SCHEDULED, READY, RESERVED), RUNNING (RUNNING, and UNKNOWN, which is not final),
 SUCCESSFUL or FAILED (FAILED, CANCELED, EXPIRED, and a refused outbox entry). `result.metadata["orbit_state"]` has
@@ -131,7 +131,8 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
         """
         has_given_client = in_memory.orbit or "CLIENT" in self.options
         node = None if has_given_client else node_options(self.options)
-        if node is None or not node.is_derived:  # A derived server keeps its tables beside the project's.
+        # Orbit's tables are beside the project's only if the option NODE derives Orbit's database from the project's.
+        if node is None or not node.is_derived:
             return TaskReader(self.client)
         from orbit_sdk.contrib.django.results.database_reader import DatabaseReader  # needs the app registry
 
@@ -143,7 +144,7 @@ class OrbitBackend(ResultBackend, compat.BaseTaskBackend):
         return self.known_policy() or Policy.AGED
 
     def _has_development_entries(self) -> bool:
-        """Whether this process marks its outbox entries for the development server."""
+        """Whether new entries are marked for the development server, because another server shares the outbox."""
         return has_development_entries(self.options)
 
     def known_policy(self) -> Policy | None:

@@ -1,4 +1,4 @@
-"""Decides when a relay deletes sent entries: once Orbit has deleted their succeeded tasks, or else after `KEPT`.
+"""Decides when a relay deletes sent entries: when Orbit has deleted an entry's succeeded task, or after `KEPT`.
 
 An outbox does not know how its tasks ended, so the relay asks Orbit about the entries that are old enough. Orbit
 *releases* the idempotency keys of those that can be deleted. The request also tells Orbit that these entries will not
@@ -69,7 +69,8 @@ class Pruner:
         if days is None:
             return self._expire(KEPT)
         period = timedelta(days=days)
-        # Entries expire at least a day after the period, so that Orbit is asked about each before it is deleted anyway.
+        # `_expire` deletes entries without asking Orbit. Its age is at least a day longer than the period, so that
+        # `_delete_released` gets to ask about each entry first.
         return self._delete_released(period + LAG) or self._expire(max(KEPT, period + timedelta(days=1)))
 
     def _delete_released(self, age: timedelta) -> bool:

@@ -187,7 +187,8 @@ class Connector:
 async def open_websocket(credentials: Credentials, *, open_seconds: float, close_seconds: float) -> ClientConnection:
     """Connect to the server. Raises OSError, TimeoutError, InvalidHandshake, or ConfigError for an unusable proxy."""
     find_route = partial(proxy_options, credentials.url, use_proxy=credentials.use_proxy, timeout=open_seconds)
-    # Older releases of `websockets` do not support proxies. Finding the route can then block, so it needs a thread.
+    # Older releases of `websockets` do not support proxies. For those, `proxy_options` opens the tunnel itself, which
+    # blocks and therefore needs a thread.
     route = find_route() if SUPPORTS_PROXIES else await asyncio.to_thread(find_route)
     # `proxy_errors` turns an unusable proxy into a ConfigError. `HiddenFrames` removes the library's stack frames from
     # any exception, because their variables contain the token.
@@ -225,7 +226,7 @@ class _Connect(connect):
     def process_redirect(self, exc: Exception) -> Exception | str:
         """Return the URL to follow, or `exc` to treat the redirect as an ordinary refusal.
 
-        That applies to a redirect that cannot be followed, such as a proxy's to its login page.
+        A redirect counts as a refusal if it cannot be followed, or if it leads to a login page, such as a proxy's.
         """
         try:
             target = super().process_redirect(exc)

@@ -49,13 +49,14 @@ class Pulse:
 
     def end(self, attempt_id: str) -> None:
         self._deadlines.pop(attempt_id, None)
-        if self._deadlines:
+        if self._deadlines:  # Without running attempts, the next regular beat corrects the deadline.
             self._correct_deadline()
 
     def _correct_deadline(self) -> None:
         """Send a beat at once if the deadline in the previous one is no longer about right.
 
-        Too early a deadline would get the process killed. Too late a one would keep a hung process alive.
+        A reported deadline that is too early would get the process killed. One that is too late would keep a hung
+        process alive. It may be late by the margin that `_report` adds, and by one more beat.
         """
         deadline = max(self._deadlines.values())
         if not deadline <= self._reported_deadline <= deadline + 2 * BEAT_SECONDS:

@@ -1,7 +1,7 @@
 """Remembers which children a gather has submitted, while it waits for queue capacity for the others.
 
-Each wait records a *part*: the children that were accepted since the last one. Later attempts skip those children, and
-so does a replay of the task. A replay has other idempotency keys, so it would otherwise run those children again.
+Each wait records a *part*: the children that were accepted since the previous part. Later attempts skip those children,
+and so does a replay of the task. A replay has other idempotency keys, so it would otherwise run those children again.
 
 A *gather* is one call of `ctx.gather`, which submits child tasks and waits for them. A part's `order` is a digest of
 all the gather's children in their order. It is empty in a part that the server wrote when it created a replay.
@@ -44,12 +44,12 @@ class GatherParts:
         return any(part.parent_id == parent_id for part in self._parts)
 
     def have_order(self, order: str) -> bool:
-        """Whether the positions still refer to the same children. `order` is their `Fingerprint.ordered`."""
+        """Whether the recorded positions still refer to the same children, whose current digest is `order`."""
         return all(part.order == order for part in self._parts if part.order)
 
     @property
     def unchecked(self) -> dict[int, str]:
-        """The children that `have_order` cannot check, because Orbit recorded them for a replay."""
+        """The children that `have_order` cannot check, because the server wrote their part, without an `order`."""
         task_ids: dict[int, str] = {}
         for part in self._parts:
             if not part.order:

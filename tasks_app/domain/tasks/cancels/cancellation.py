@@ -21,7 +21,7 @@ def require_cancelable(row: TaskRow, revision: int | None) -> None:
     Raises FailedPrecondition if it is UNKNOWN or has ended in another way, and RevisionConflict.
     """
     was_asked_to_stop = row.state is TaskState.RUNNING and row.cancel_requested_at is not None
-    # `is_being_canceled`: the task is UNKNOWN only until a worker confirms that an earlier cancel can take effect.
+    # `is_being_canceled` is true for an UNKNOWN task whose earlier cancel waits for a worker's answer to an inquiry.
     if row.state is TaskState.CANCELED or was_asked_to_stop or is_being_canceled(row):
         return
     if row.state is TaskState.UNKNOWN:

@@ -41,7 +41,7 @@ class Candidate(NamedTuple):
         return self.tier < 0
 
 
-# A policy that chooses which candidates a claim takes, and so decides what is fair.
+# A function that chooses which candidates a claim takes, and so decides what is fair.
 # Its arguments are the candidates, the limit, the weights by queue, and how many of the chosen may be urgent.
 Allocate = Callable[[Sequence[Candidate], int, Mapping[str, int], int], list[Candidate]]
 # Takes the candidates that a claim has room for, and returns how many it may take. The rest are left to other workers.
@@ -70,7 +70,8 @@ class ClaimRequest:
     `urgent_limit` is how many of the tasks may have a priority above 0, so that slots stay free for the others.
     None means all.
     `starter` is set if the session runs its offers immediately. Tasks that are safe to retry are then started in the
-    transaction that claims them. With `starts_ahead`, they may have to wait for a slot, so fewer of them qualify.
+    transaction that claims them. `starts_ahead` means that a started task may still have to wait for a slot on the
+    worker. A task with a time limit, a resource key or a scarce permit is then only reserved.
     The first `free_slots` tasks of a claim can run at once, and the others wait in the worker's *reserve*.
     `slow_keys` are the (queue, fairness key) pairs whose latest task on this worker was slow. Their tasks would delay
     the others in the reserve, so a slow key that already has a slot gets a further task only for a free slot.

@@ -64,7 +64,8 @@ def find(
 
     # Tasks that the worker runs or could run.
     open_queues = [queue_id for queue_id, closed in is_closed.items() if not closed]
-    # The lane precedes the handler in the claim index. Without it, the backlogs of other handlers would be read.
+    # The lane precedes the handler in the claim index. The filter lists every lane, so that the database can seek to
+    # these handlers instead of reading the backlogs of others.
     ready = _unblocked(namespace, now_us).filter(queue_id__in=open_queues, lane__in=Lane.values, handler__in=served)
     ready = ready.filter(dispatch_at__isnull=False)  # Always true, but PostgreSQL needs it for the claim index.
     if not resource_keys:
@@ -133,7 +134,7 @@ def _unblocked(namespace: Namespace, now_us: int) -> QuerySet[Task]:
 
     A task that waits for a resource key is not due work, because an UNKNOWN task can keep the key indefinitely.
     """
-    # A task in the lane HELD waits for its resource key. It may be next only if the key is due for a recheck.
+    # A task in the lane HELD waits for its resource key. It can get the key only if a recheck of the key is pending.
     # `resource.held` is the number of the key's permits that are in use.
     is_next = ~Q(lane=Lane.HELD) | Q(resource__recheck_at__isnull=False)
     gets_key = Q(resource__held__lt=namespace.resource_limit) & is_next

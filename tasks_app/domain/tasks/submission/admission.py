@@ -162,8 +162,8 @@ def _note_new_task(
         added = added_by_queue[task.queue_id], added_by_queue.total()
         if _quota_error(snapshot, submission, *added) is not None:
             return None
-        # If the plain quota is full, the task fits only because waiting tasks of a sequence were left out above. The
-        # mark keeps the counter updates from refusing it.
+        # `_quota_error` does not count the tasks that wait in a sequence for this task's ancestors, but the guarded
+        # counter updates do. If the task fits only without those tasks, `uses_sequence_room` lifts its quotas.
         if snapshot.queues[task.queue_id].quota_error(*added) is not None:
             submission = replace(submission, uses_sequence_room=True)
         added_by_queue[task.queue_id] += 1
@@ -234,8 +234,9 @@ def _quota_error(
 def _with_inherited_token(tx: Tx, snapshot: Snapshot, submission: Submission) -> Submission:
     """Returns the submission with a raised fencing token, if the task that submits it may have run before a restore.
 
-    In the time that the restore erased, that task may have submitted this one too, so this one may also have run. A
-    *raised* token, which is the time of the recovery in microseconds, marks such tasks.
+    A restore from a backup erases the record of recent work. The recovery marks each task that may have run in that
+    time with a *raised* token: the time of the recovery in microseconds. A marked task may have made this submission
+    in the erased time too, so the new task inherits the mark.
     """
     if submission.request.restore_token is not None:
         # A recovery marks only tasks whose tokens are below its own time, so a token must not be in the future.

@@ -45,9 +45,10 @@ class BatchSelector:
     def __init__(self) -> None:
         self._failing_tasks: FailureBackoff[DueTask] = FailureBackoff("task")
         self._failing_applications: FailureBackoff[str] = FailureBackoff("application")
-        self._locked: dict[DueTask, float] = {}  # rows that were found locked, and until when to skip them
+        self._locked: dict[DueTask, float] = {}  # the busy tasks, and until when to skip them
         self.last = ""  # the ID of the application that was served last; at first, "" sorts before every ID
-        self.expected: Sequence[tuple[str, int]] = ()  # (application, its next `wake_at`) as of the last sweep
+        # The applications whose tasks were due or nearly due at the last sweep, each with its earliest `wake_at`.
+        self.expected: Sequence[tuple[str, int]] = ()
 
     def next_batch(self, load: Load) -> Batch:
         """Reads the next batch: an equal share for each application whose turn it is, oldest tasks first.
@@ -125,7 +126,7 @@ class BatchSelector:
         return chosen
 
     def _applications_with_due_tasks(self, tx: Tx) -> set[str]:
-        """Returns the applications that have due tasks, and wakes the workers of those that were expected to."""
+        """Returns the applications with due tasks. Also wakes workers for what was `expected`, and renews that list."""
         now_us = tx.now_us
         # A task that becomes due writes no event. If another server sweeps it, only this hint wakes our workers.
         came_due = [application_id for application_id, wake_at in self.expected if wake_at <= now_us]

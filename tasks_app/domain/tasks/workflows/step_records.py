@@ -10,7 +10,7 @@ The SDK uses these names and results (see `orbit_sdk/worker/workflows/step_codec
     signal:NAME               the signal NAME arrived
     NAME                      {"parent": ..., "children": ...}, a gather
     NAME:ended                the outcomes of that gather's children
-    result of step DIGEST     a step's own result only looks like one of these records
+    result of step DIGEST     that step is an ordinary one, although its result looks like one of these records
     part N of gather DIGEST   the children that a gather submitted before it waited for room or was interrupted
     loose match of gather DIGEST          a later attempt passed other UUIDs or timestamps to that gather
     exception N of step DIGEST            {"step": ..., "exception": ...}, which the task caught
@@ -18,7 +18,7 @@ The SDK uses these names and results (see `orbit_sdk/worker/workflows/step_codec
     try N of step DIGEST                  a step with its own retries failed; the attempt has the error
     wait N for signals DIGEST             {"signals": ..., "until": ...}, a repeated wait, or one for several signals
 
-DIGEST is a hash of a name. A record named "result of step" marks the step that it names as an ordinary one.
+DIGEST is a hash of a name.
 
 Anything else, such as the records of another SDK, is an ordinary step.
 """
@@ -40,8 +40,9 @@ from tasks_app.states import StepState
 
 # The offset is a marker: -00:01 for a signal wait, -00:00 for a sleep, and Z for either if an older worker wrote it.
 _DEADLINE: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(?P<offset>Z|-00:0[01])")
+# A gather's `parent` is a task ID, optionally followed by up to four words that are a fingerprint of the children.
 _PARENT: Final = re.compile(r"(?P<task_id>[0-9a-f]{32})(?: \w+){0,4}")
-_GENERATED_NAME: Final = re.compile(r"gather \d+(?: in step [0-9a-f]+)?")
+_GENERATED_NAME: Final = re.compile(r"gather \d+(?: in step [0-9a-f]+)?")  # the SDK's name for an unnamed gather
 _RESULT_MARKER: Final = re.compile(r"result of step [0-9a-f]{16}")
 _GATHER_PART: Final = re.compile(r"part \d+ of gather [0-9a-f]{16}")
 _LOOSE_MATCH: Final = re.compile(r"loose match of gather [0-9a-f]{16}")

@@ -1,7 +1,7 @@
 """Helps `settling.py` decide when to delete the `Delivery` of a sensitive task that did not succeed.
 
-Such a row has a copy of its message, because Orbit may erase the payload before Celery has been told the outcome. The
-row is deleted, with its messages and its error, once the task cannot run again.
+Orbit may erase a sensitive task's payload before Celery has been told the outcome, so the task's delivery keeps a copy
+of the message. The delivery therefore contains secrets, and is deleted once the task cannot run again.
 """
 
 import json

@@ -65,7 +65,8 @@ class Run(Trace):
         finally:
             close_caches()
         late_endings.alert_follower(self._ctx)  # If the lease was lost, only the follower can report the ending.
-        # `_own` has the task's unsent retry or replacement. MOVED means a retry in another queue or broker.
+        # `_own`, a list of the base class, has the task's unsent retry or replacement messages. MOVED means a retry in
+        # another queue or broker.
         if not self.is_committed and (self._own or ending.state is State.MOVED):
             raise Unknown("the task's retry or replacement could not be stored", code="RETRY_NOT_STORED")
         return ending
@@ -84,7 +85,7 @@ class Run(Trace):
     def _result_of(self, function: Callable[[], object]) -> object:
         """Call the function under its time limits. Turn an error that Orbit's policy will retry into PolicyRetry."""
         task = self._request.task
-        # Celery delivers an `acks_late` task again after a hard timeout, unless it is set to acknowledge it then.
+        # After a hard timeout, Celery delivers an `acks_late` task again, unless the task acknowledges its timeouts.
         drops_timeout = getattr(task, "acks_on_timeout", task.acks_on_failure_or_timeout)
         retries_timeout = self._retries_failures or bool(task.acks_late and not drops_timeout)
         limited = partial(time_limits.call_limited, self._request, function, retries_timeout=retries_timeout)
@@ -143,7 +144,7 @@ class Run(Trace):
             return True
 
     def _write(self, commit: Commit) -> bool:
-        """Write the commit, with several tries. Return whether it took effect.
+        """Write `commit`, which is an ending with its result and messages, in several tries. Return whether it worked.
 
         If this gives up, Orbit still gets the outcome, and the follower passes it on to Celery later.
         """
@@ -156,7 +157,8 @@ class Run(Trace):
         for pause in COMMIT_PAUSES:
             if pause:
                 time.sleep(pause)
-                # Nothing would repeat such a task, so its ending is worth a long wait for the database.
+                # Orbit never repeats an attempt that may outlive its lease, so the ending of such an attempt is worth a
+                # long wait for the database.
                 if late_endings.outlives_lease(self._request.task, self._ctx):
                     late_endings.wait_out_outage(ended_at)
             try:

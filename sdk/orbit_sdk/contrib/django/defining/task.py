@@ -75,7 +75,10 @@ class OrbitTaskExpired(Exception):
 
 
 class _DeferrableTask(DeferredFields, Subscriptable, DjangoTask):
-    """Provides the slot that `DeferredFields` needs, which must not be a field of the dataclass."""
+    """A task whose fields can be loaded on first access, like the deferred fields of a model.
+
+    `DeferredFields` needs the slot below. It is declared in this base class so that it is no field of the dataclass.
+    """
 
     __slots__ = ("_load_deferred",)
 
@@ -137,10 +140,10 @@ class OrbitTask(_DeferrableTask, Schedulable):
         # `super()` would fail: `slots=True` creates a new class, and `super()` still refers to the original one.
         Task.__post_init__(self)
 
-    if not TYPE_CHECKING:  # A type checker would accept every misspelled attribute.
+    if not TYPE_CHECKING:  # A type checker that saw `__getattr__` would accept every misspelled attribute.
 
         def __getattr__(self, name: str) -> Any:
-            if name in DJANGO_TASK_METHODS:  # It maps Celery's methods, such as `delay`, to advice.
+            if name in DJANGO_TASK_METHODS:  # Celery's methods, such as `delay`, each with advice
                 raise AttributeError(f"A Django task has no method {name}(). {DJANGO_TASK_METHODS[name]}.")
             return DeferredFields.__getattr__(self, name)
 
@@ -229,7 +232,8 @@ class OrbitTask(_DeferrableTask, Schedulable):
 
     def _own_result(self, result: TaskResult) -> TaskResult:
         """Return the result, or raise TaskResultMismatch if it belongs to another task."""
-        # Django makes the same check, but packages that import the backport cannot catch its exception.
+        # Django makes the same check, but code that imports the exception from the backport of `django.tasks` would not
+        # catch Django's class. An `except` clause for either library catches this one.
         if result.task.func != self.func:
             raise TaskResultMismatch(f"The result belongs to {result.task.module_path}, not to {self.module_path}.")
         return result
@@ -268,7 +272,7 @@ def as_invalid_task(task: DjangoTask) -> Iterator[None]:
     """Raise an error in the options of `task` as Django's exception for an invalid task, with the task's name."""
     try:
         yield
-    except UnknownOption:
+    except UnknownOption:  # It stays a TypeError, like any other unexpected keyword argument.
         raise
     except ConfigError as error:
         # Django has not yet checked that `func` is a function, so it may have no `module_path`.

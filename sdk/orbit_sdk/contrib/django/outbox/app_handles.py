@@ -72,7 +72,8 @@ class OutboxHandle(TaskHandle[Any]):
         except outbox.OutboxConflict as conflict:
             if conflict.entry is None:  # The key is taken by an entry of another destination.
                 raise
-            # This raises the conflict again, unless the calls differ only in options from the task's `definition`.
+            # A deploy may have changed the options with which the task is declared, its `definition`. This raises the
+            # conflict again, unless the calls differ only in those options.
             outbox.require_same_call(conflict.entry, [task], definition)
             created = False
         return cls(app, outbox.reference_of(entry_key), deduplicated=not created)
@@ -83,7 +84,8 @@ class OutboxHandle(TaskHandle[Any]):
     ) -> list[TaskHandle[Any]]:
         """Like `write` for each submission, but all or none.
 
-        `legacy_form` converts a task to an older form of the same call, which is no conflict under the same key.
+        `legacy_form` converts a task to an older form of the same call. A stored entry with the same key and that form
+        counts as a duplicate, not as a conflict.
         """
         entries = []
         for index, (key, task) in enumerate(submissions):
@@ -96,6 +98,7 @@ class OutboxHandle(TaskHandle[Any]):
             entries.append(NewEntry(key or outbox.new_key(), key is None, request, priority, keys_of(task)))
         tasks = [task for _key, task in submissions]
         written = add_many(entries, lambda index: [legacy_form(tasks[index])], definition)
+        # For each call, `earlier` has the entry that already had its key, or None.
         pairs = zip(entries, written.earlier, strict=True)
         return [cls(app, outbox.reference_of(entry.key), deduplicated=earlier is not None) for entry, earlier in pairs]
 

@@ -78,8 +78,8 @@ def _sent_follow_ups(
     and their parents, and may include other entries. Usually the tag's entries are searched by their keys. If the tag
     has many entries, it is cheaper to find the entry of each task.
     """
-    # Only the top of a tree can have an entry. For a task whose parent is not among these tasks, that may be the
-    # parent.
+    # Child tasks bypass the outbox, so only the top of a tree can have an entry. The candidates are the tasks without a
+    # parent, and the parents that are not keys of `parents` themselves.
     topmost = {parent_id or task_id for task_id, parent_id in parents.items() if parent_id not in parents}
     if not topmost:
         return []
@@ -94,7 +94,7 @@ def _sent_follow_ups(
 
 
 def _references(reader: TaskReader, tag: str, task_ids: Collection[str]) -> list[str] | None:
-    """Return the references of those tasks that may have an entry, or None if one of the references is unknown."""
+    """Return the tasks' references, or None if one is unknown. Tasks that bypassed the outbox are left out."""
     tasks = [_find(reader, task_id) for task_id in task_ids]
     references: dict[str, str | None] = {}
     for task in tasks:

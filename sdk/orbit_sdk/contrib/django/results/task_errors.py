@@ -4,8 +4,8 @@ Django expects the path of an exception class for each error. A failure without 
 a cancel, gets one of Orbit's own classes.
 
 `compat.TaskError` is Django's class, and the plain `TaskError` is the error as Orbit's API returns it. `row` is Orbit's
-record of a task. An attempt is LOST if its worker never reported an outcome. Its `error`, if it has one, then says why,
-and does not come from the task's code.
+record of a task. An attempt is LOST if its worker never reported an outcome. If a LOST attempt has an `error`, that
+explains the loss, and does not come from the task's code.
 """
 
 from collections.abc import Sequence

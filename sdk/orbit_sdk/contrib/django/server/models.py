@@ -1,7 +1,8 @@
 """Defines the tables that record which servers and databases belong to this deployment of the project.
 
-In names, "node" means a server that the project runs with the option NODE. `orbit_confirm_database` *confirms* a
-database that was refused as another one, a copy or a restored backup, so that the project can use it.
+In names, "node" means a server that the project runs with the option NODE. The project refuses a database that
+is not the recorded one, or is a copy or a restored backup. An operator can *confirm* a refused database with
+`orbit_confirm_database`, so that the project uses it.
 """
 
 from __future__ import annotations
@@ -14,7 +15,8 @@ from django.db import models
 class NodeAddress(models.Model):
     """A running server. Its `manage.py orbit` process refreshes the row, and deletes it when it stops.
 
-    If a file carries the heartbeats instead, `seen_at` is in the future, so that the row is seldom written.
+    Where it can, the process shows that it is alive by touching a file instead (see `discovery.py`). It then sets
+    `seen_at` to a time in the future, so that the row is seldom written.
     """
 
     namespace: models.Field[str, str] = models.CharField(max_length=129, help_text="application/namespace")

@@ -31,6 +31,7 @@ class LateState:
     def of_this_process(cls) -> Self:
         import resource  # not at the top: Windows lacks it
 
+        # Orbit's private variables begin with `_ORBIT_`.
         environ = {name: value for name, value in os.environ.copy().items() if name.lstrip("_").startswith("ORBIT_")}
         return cls(environ, resource.getrlimit(resource.RLIMIT_RSS))
 
@@ -54,8 +55,10 @@ def disown_resources() -> None:
 class ExitHandlers:
     """Separates the `atexit` functions that exist now, which a child inherits, from those that it registers itself.
 
-    Python cannot list them, but calls the newest first. A function between the two groups can therefore skip the
-    inherited ones by ending the process.
+    Python cannot list `atexit` functions, but it calls the newest first. This class registers `_after_own_handlers`
+    between the two groups, which skips the inherited functions by ending the process.
+
+    Without `keeps_inherited`, the inherited functions are removed at once, and never run in a child.
     """
 
     def __init__(self, end_process: Callable[[], NoReturn], *, keeps_inherited: bool) -> None:

@@ -2,9 +2,10 @@
 
     set up -> recovery -> accept connections of storage nodes -> deliver commands to them
 
-If recovery fails, nodes may connect, but nothing is dispatched until it succeeds; `/readyz` says so.
+An *operation intent* is the record of a download. *Recovery* resolves the intents that crashed processes left open.
+A *storage node* is a machine that downloads and keeps the files. To *dispatch* is to deliver commands to such nodes.
 
-*Recovery* resolves the operation intents, the records of submitted downloads, that crashed processes left open.
+If recovery fails, storage nodes may connect, but nothing is dispatched until a later run succeeds. `/readyz` says so.
 """
 
 from enum import IntEnum

@@ -1,4 +1,7 @@
-"""The API and the pages as plain WSGI, for granian or gunicorn; sockets and long polls need a node (`orbit_serve`)."""
+"""Serves the API and the admin site as plain WSGI, for granian or gunicorn.
+
+WebSockets and long polls need Orbit's own server, `orbit_serve`.
+"""
 
 import atexit
 import os
@@ -20,14 +23,17 @@ from orbit_project.serving.maintenance import COUNTING_STOP_SECONDS, counting  #
 
 @cache
 def _store_counts() -> None:
-    """Starts storing counters at the first request. A thread started earlier would not survive the server's fork."""
+    """Starts the thread that stores counters. Every request calls this, and `@cache` lets only the first call run.
+
+    A thread that was started on import would not survive the WSGI server's fork.
+    """
     loop = counting()  # periodically writes this process's throughput counters to the database
     loop.start()
     atexit.register(loop.stop, wait_seconds=COUNTING_STOP_SECONDS)
 
 
 def application(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
-    """Applies a node's trusted proxy rules before Django, so that clients cannot spoof their address."""
+    """Applies Orbit's trusted proxy rules before Django, so that clients cannot spoof their address."""
     _store_counts()
     headers = {
         "x-forwarded-for": environ.get("HTTP_X_FORWARDED_FOR", ""),

@@ -88,7 +88,8 @@ class Operations(_OperationChange):
         except UNAVAILABLE_ERRORS:
             if is_submitted:
                 raise
-            # The upstream may have the submission, so the caller must be told UNKNOWN rather than "try again".
+            # The outcome is UNKNOWN, and the database cannot be read. The upstream may have the submission, so the
+            # caller must be told UNKNOWN rather than "try again".
             intent = generation.as_unknown()
         headers = {"Location": f"/v1/operations/{gid}"}
         return self.respond({"operation": self.shown(intent)}, status=201 if is_submitted else 202, headers=headers)
@@ -224,7 +225,10 @@ class OperationFavorite(Endpoint):
 
 
 def _document(intent: OperationIntent, *, with_evidence: bool = True) -> dict[str, Any]:
-    """Builds an operation's document. A tombstone has no row fields, and a row with no intent has no operation id."""
+    """Builds an operation's document, without the members that have no value.
+
+    A tombstone has no row. A row that predates intents comes with an unsaved intent, whose operation id is empty.
+    """
     row = intent.task
     members = {
         "gid": intent.gid,

@@ -7,7 +7,10 @@ An intent is the authoritative record of a download, and its *row* (a `Lifecycle
 *generation* is one life of the download, from creation to deletion. A DELETED intent is a *tombstone*.
 
 A *gid* is the integer that identifies a download. The *upstream* is the external service that downloads are submitted
-to. To *announce* a status is to store a notification of it.
+to. A row is a *placeholder* until the upstream has accepted it. To *announce* a status is to store a notification.
+
+A *storage node* is a machine that downloads and keeps the files. Orbit sends it *commands*, and it sends *reports* of
+each download's status and progress. An intent's `last_revision` is the newest revision number in those reports.
 """
 
 import json
@@ -248,7 +251,7 @@ class ReportedRows:
         for (state, new_revision), keys in intents.items():
             revision = {} if new_revision is None else {"last_revision": new_revision}
             _update_all(OperationIntent.objects.filter(state=state), keys, updated_at=tx.now_us, **revision)
-        # The node has these rows: their commands need not be sent again.
+        # The storage node has reported these downloads, so their commands need not be sent again.
         settled = {"delivery": Delivery.SETTLED, "storage_node_id": storage_node_id, "updated_at": tx.now_us}
         for (status_before, status, progress), keys in tasks.items():
             as_read = LifecycleTask.objects.filter(status=status_before)

@@ -32,6 +32,7 @@ def trimmed(text: str) -> str:
 def unquoted(text: str) -> str:
     """The trimmed text without one pair of surrounding quotes, which `docker run --env-file` leaves in place."""
     text = trimmed(text)
+    # In text such as "a","b", the outer quotes are not a pair. So the closing quote must not occur in between.
     is_quoted = len(text) > 1 and text[0] + text[-1] in _QUOTE_PAIRS and text[-1] not in text[1:-1]
     return trimmed(text[1:-1]) if is_quoted else text
 

@@ -24,7 +24,10 @@ _SEQUENCES_PERIOD: Final = 10
 
 
 class IdlePoll:
-    """Asks about each loop once in the loop's own interval, because the database must plan every subquery."""
+    """Chooses the loops that each poll asks about.
+
+    Every loop adds subqueries, which the database must plan. So a loop is asked about only as often as it would run.
+    """
 
     def __init__(self, loops: Sequence[Loop]) -> None:
         self._periods = {  # the number of polls from one question about a loop to the next
@@ -40,7 +43,10 @@ class IdlePoll:
 
 
 def poll(loops: Sequence[Loop], *, with_sequences: bool = True) -> None:
-    """Tells each loop whether it is idle. After an error none is, so that one locked table does not stop them all."""
+    """Tells each loop whether it is idle.
+
+    If the query fails, every loop is told that it has work. Otherwise one locked table would stop them all.
+    """
     idle: set[str] = set()
     try:
         idle = idle_loops({loop.name for loop in loops}, with_sequences=with_sequences)

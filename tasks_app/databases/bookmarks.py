@@ -14,7 +14,7 @@ from tasks_app.databases.transactions import TRANSACTION_SECONDS_MAX, Tx, readin
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.shared.bookmarks import Bookmarks
 
-FULL_READ_RATIO: Final = 100  # A whole range is read again after this multiple of the time that it took.
+FULL_READ_RATIO: Final = 100  # If reading a whole range took 1 second, the next such read is due 100 seconds later.
 # A row is committed after the time that it records: usually within the first delay, always within the second.
 _USUAL_COMMIT_US: Final = US_PER_SECOND
 _LATEST_COMMIT_US: Final = int(TRANSACTION_SECONDS_MAX) * US_PER_SECOND

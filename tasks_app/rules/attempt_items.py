@@ -15,8 +15,8 @@ from tasks_app.errors import OrbitError
 from tasks_app.rules.endings import Report
 from tasks_app.states import InquiryKind, Policy, TaskState
 
-UNKNOWN_TASK: Final = ""  # a `task_id` that the connection has not filled in, or does not know
-NO_TOKEN: Final = 0  # stands for an attempt id or fencing token that Orbit cannot have issued
+UNKNOWN_TASK: Final = ""  # the `task_id` until the connection fills it in; unrelated to the state UNKNOWN
+NO_TOKEN: Final = 0  # the `fencing_token` of an item whose attempt id or token Orbit cannot have issued
 
 
 class Answer(Enum):
@@ -218,7 +218,7 @@ class FinishItem(Item):
     # it if it resends the report to an old server.
     retry_requested: bool = False
     successor_queue_id: str = ""  # where the next task of its sequence probably waits
-    postponed: bool = False  # The worker has imposed the wait, so the task is still due.
+    postponed: bool = False  # The worker holds the task back, as for a Celery rate limit. It still counts as due.
     snooze: Snooze | None = None
 
     @property

@@ -28,7 +28,7 @@ def register(name: str, check: Check) -> None:
 
 
 def findings() -> dict[str, str | None]:
-    """The result of every check by name, in the order of registration. An unreachable database is no error here."""
+    """Each check's result by name, in the order of registration. A database outage is reported, and not raised."""
     return {name: _run(check) for name, check in _checks.items()}
 
 
@@ -58,9 +58,9 @@ def _database() -> str | None:
 
 
 def _server() -> str | None:
-    """Checks the database's version and settings. Once that has passed, it is not repeated.
+    """Checks the database server's version and settings. Once that has passed, it is not repeated.
 
-    It runs here because a server may start before its database. The details are not for a public page.
+    It runs here because Orbit may start before its database. The details are not for a public page.
     """
     if not _server_checked.is_set():
         try:

@@ -75,7 +75,7 @@ class Peers:
 
 def _can_replace(other: Worker, own: Worker, queue_ids: Collection[str]) -> bool:
     """Whether `other` can run every task that `own` could claim from these queues."""
-    # These are booleans: `>=` means that `other` supports the feature if `own` does.
+    # For the two booleans, `>=` means that `other` has the feature if `own` does. For `handlers`, it means a superset.
     has_features = other.resource_keys >= own.resource_keys and other.steps >= own.steps
     return has_features and other.queue_ids.issuperset(queue_ids) and other.handlers >= own.handlers
 
@@ -83,7 +83,7 @@ def _can_replace(other: Worker, own: Worker, queue_ids: Collection[str]) -> bool
 def _count_tasks(
     tx: Tx, owned_in: Collection[str], waiting_in: Collection[str], *, waiting_max: int
 ) -> Counter[str | None]:
-    """Counts the owned tasks by session, and the waiting ones under None.
+    """Counts the owned tasks in the queues `owned_in` by session, and the waiting ones in `waiting_in` under None.
 
     It takes one statement, so a task that another server claims meanwhile is counted exactly once.
     """

@@ -3,8 +3,9 @@
 `worker_schema()` is what `/v1/worker-schema.json` serves, `worker_asyncapi()` what `/v1/worker-asyncapi.json` serves.
 Both are made from the limits and enums that the codec uses; the tests validate every message of the suite against them.
 
-An item that breaks a limit on length or size, or combines members wrongly, is refused alone. Any other client message
-that does not validate ends the connection with 4400.
+The worker is the *client*, and an *item* is the part of a message that concerns one attempt. If an item breaks a limit
+on length or size, or combines members wrongly, the server refuses only that item. Any other client message that does
+not validate ends the connection with the close code 4400 (`CloseCode.PROTOCOL`).
 """
 
 import json

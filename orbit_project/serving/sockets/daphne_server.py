@@ -38,7 +38,7 @@ from orbit_project.serving.sockets.websockets import Inbox, OrbitWebSocket, Orbi
 from tasks_app import limits
 
 APPLICATION_CLOSE_SECONDS = 10  # how long an application may keep running after its connection has closed
-CLOSE_RESTART = 1012
+CLOSE_RESTART = 1012  # the WebSocket close code "Service Restart"
 DAPHNE_HEADER = b"daphne-root-path"  # Daphne would take the path prefix from it.
 
 AsgiApplication = Callable[[dict[str, Any], Callable[[], Awaitable[Any]], Callable[[Any], Awaitable[None]]], Any]
@@ -119,7 +119,7 @@ class OrbitServer(Server):
         self.uploads_bytes = 0  # of all request bodies in memory
         self.each_tick: list[Callable[[], None]] = []
         self._message_bytes_max = message_bytes_max
-        # This is lower than `CONNECTIONS_MAX` if there are too few file descriptors for these and the storage nodes.
+        # Storage nodes need file descriptors too. If there are too few for all, the limit is below `CONNECTIONS_MAX`.
         self._connections_max = connections_allowed(server_limits.CONNECTIONS_MAX, others=NODE_CONNECTIONS_MAX)
         self._applications: dict[OrbitWebSocket, asyncio.Task[None]] = {}
         self._port: Any = None
@@ -258,6 +258,7 @@ class OrbitServer(Server):
             "root_path": "",
             "scheme": "wss" if protocol.caller.scheme == "https" else "ws",
             "client": [protocol.caller.address, 0],
+            # The application awaits this before it sends bulk data, until the peer has read most of the earlier data.
             "wait_for_reader": protocol.receipts.wait_for_reader,
         }
         task = self._applications[protocol] = LOOP.create_task(self.application(scope, inbox.get, protocol.send))

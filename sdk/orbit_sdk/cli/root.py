@@ -87,7 +87,10 @@ app = _create_app("Set ORBIT_URL and ORBIT_CREDENTIALS_FILE (or ORBIT_TOKEN).", 
 
 
 def run(arguments: Sequence[str], project: Project | None = None) -> int:
-    """Run one command line and return its exit code."""
+    """Run one command line and return its exit code.
+
+    `manage.py orbit_cli` passes a `project`, whose server is used instead of the one that the environment names.
+    """
     try:
         _check_encoding(arguments)
         if project is None:

@@ -1,6 +1,6 @@
 """Warns about a task that keeps its worker slot while it waits for another task.
 
-The client also asks this module whether it runs in a task, because it then retries for longer (`restarts.py`).
+A client that is used inside a task retries for longer (`restarts.py`), so clients also call `is_in_task`.
 """
 
 from collections.abc import Callable, Iterator

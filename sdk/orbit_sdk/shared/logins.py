@@ -98,6 +98,7 @@ def verify(assertion: str, request: Request, keys: Iterable[str]) -> tuple[Login
 
 
 def _signature(key: str, encoded: str) -> str:
+    # The fixed prefix keeps a signature that the same key has made for another purpose from passing as a login.
     return hmac.new(key.encode(), f"orbit login 1 {encoded}".encode(), "sha256").hexdigest()
 
 

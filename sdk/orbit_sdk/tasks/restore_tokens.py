@@ -17,7 +17,10 @@ def restore_token_of(task: Task) -> str | None:
 
 
 def inheriting(restore_token: str | None) -> AbstractContextManager[None]:
-    """Return a context in which every submission has the token, so that Orbit runs it only if that is safe."""
+    """Return a context in which every submission has the token.
+
+    Orbit makes such a task UNKNOWN instead of starting it, if its retry mode says that it must not run twice.
+    """
     if restore_token is None:
         return nullcontext()
     return attempt_scope.entered(attempt_scope.current()._replace(restore_token=restore_token))

@@ -106,7 +106,8 @@ class Suspended(BaseException):
     def __init__(self, wait: Mapping[str, Any], *, retry_of: Fail | None = None, is_postponed: bool = False) -> None:
         self.wait = wait
         self.retry_of = retry_of  # The failure that is retried after this wait, if any.
-        self.is_postponed = is_postponed  # The worker has imposed this wait, so the task still counts as due.
+        # The task has not asked to wait: the worker holds it back, as for a Celery rate limit. It still counts as due.
+        self.is_postponed = is_postponed
         super().__init__(f"waits for {dict(wait)}")
 
 
@@ -173,7 +174,7 @@ class Report:
     retry_after_ms: int | None = None
     wait: str | None = None
     retry_requested: bool = False  # The handler raised Retry, or an exception that its `retry_on` lists.
-    is_postponed: bool = False  # The worker has imposed the wait, so the task still counts as due.
+    is_postponed: bool = False  # See `Suspended.is_postponed`.
     # These two describe a Snooze. After an upgrade in place, a worker that predates them drops them from the report of
     # its newer child process. Orbit then refuses the report, and the task fails.
     snooze_ms: int | None = None
@@ -184,7 +185,8 @@ class Report:
     ) -> str:
         """Return the item of a `finish` message, as JSON text.
 
-        Older servers refuse `retry_requested` and the cause of a wait, so the two options say whether to include them.
+        Older servers refuse `retry_requested`, and the members `error` and `postponed` that give the cause of a wait.
+        The two options say whether to include them.
         """
         text = f'{{"attempt_id":"{attempt_id}","fencing_token":"{fencing_token}","outcome":"{self.outcome}"'
         if self.result is not None:
@@ -278,7 +280,8 @@ def _report_of_exception(error: BaseException, *, asked_to_stop: bool, with_trac
         return failure(error.code, error.message, details=error.details, retryable=error.retryable)
     code = type(error).__name__
     details = {"traceback": truncated_traceback(error)} if with_traceback else None
-    # A failed child and a time-out are recorded as steps: a retry would fail in the same way.
+    # The children's outcomes and the time-out of `ctx.wait_for` are recorded as steps. A retry would read those
+    # records, and fail in the same way.
     would_recur = isinstance(error, ChildFailed | WaitTimeout)
     return failure(code, text_of(error), details=details, retryable=not would_recur)
 

@@ -1,7 +1,8 @@
 """Builds and reads the URLs of fairness keys.
 
-A key usually has no row, so its ID on the admin site consists of its queue and its name. The name is encoded in hex,
-because browsers and proxies rewrite paths that contain slashes or dots.
+A fairness key has a row only while it has settings or state of its own, so it usually has no primary key. Its ID on the
+admin site therefore consists of its queue and its name. The name is encoded in hex, because browsers and proxies
+rewrite paths that contain slashes or dots.
 """
 
 from urllib.parse import urlencode

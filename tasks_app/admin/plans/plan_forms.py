@@ -60,7 +60,7 @@ class PlanForm(ScheduleForm, ActionForm):
     """
 
     request: HttpRequest
-    # If two operators edit at once, each of these groups is merged as a whole.
+    # The edits of two operators are merged field by field. Editing one field of these groups counts as editing all.
     edited_together = (tuple(ScheduleForm.base_fields), ("misfire", "catch_up_limit"))
     # Maps the field that a domain error names to the form field that shows the error.
     domain_fields: ClassVar[Mapping[str, str]] = {
@@ -256,7 +256,8 @@ def definition_of(data: FormData, current: PlanDefinition | None = None) -> Plan
         if data == before:
             return current
         if data["unique_key"] == before["unique_key"]:
-            # A unique key may be derived from the payload, so an unchanged key is dropped if the payload has changed.
+            # A unique key may be derived from the payload. If the operator has edited the payload but not the key, the
+            # key would stand for other work, so it is dropped.
             data = {**data, "unique_key": unique_key_after_edit(data["unique_key"], before["payload"], data["payload"])}
     task = _task_of(data, current)
     schedule = {name: data[name] for name in ("cron", "timezone", "interval_ms") if data[name] is not None}

@@ -3,10 +3,16 @@
 Each `_by_…` function is a search mode (see `lists/search.py`). It gets the filtered rows and the term, and returns a
 `Match`, or None to let the next mode try. An operator can also choose a mode in the URL.
 
-A `Match` has a condition, and hints on how the list finds its rows. With `is_indexed`, the list needs no scan.
-`in_range` builds a cheaper condition for one range of task IDs, `key_range` bounds the IDs, and `candidates` supplies
-IDs page by page. `few_values` returns a column as a list, or None if there are too many rows. `match_any` looks up each
-condition in its index.
+A `Match` has a condition. By default the list *scans*: it checks that condition on a limited number of tasks, in the
+order of their IDs. A `Match` can also have hints that shorten the search:
+
+- `is_indexed` says that an index answers the condition, so the list needs no scan.
+- `in_range` builds a cheaper condition for one range of task IDs.
+- `key_range` bounds the IDs to scan.
+- `candidates` supplies IDs page by page.
+
+`few_values` returns a column as a list, or None if there are too many rows. `match_any` looks up each condition in its
+index.
 
 Idempotency keys are not in the task's row, but in its idempotency *record*.
 """
@@ -173,8 +179,8 @@ def _by_key_prefix(request: HttpRequest, rows: QuerySet[Task], term: str) -> Mat
 def _match_key_prefix(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
     """Matches the tasks whose idempotency key starts with the term.
 
-    If few keys do, it lists their tasks. If the filters leave few tasks, it checks their keys. Otherwise the list
-    scans, and looks only at the records from about the time of the tasks that it reads.
+    If few keys have the prefix, the match lists their tasks. If the filters leave few tasks, those tasks' keys are
+    checked here. Otherwise the list scans, and reads only the records that were created around the scanned tasks' time.
     """
     records = _records_with_prefix(request, term)
     task_ids = few_values(records, "task_id")

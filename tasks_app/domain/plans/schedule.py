@@ -5,9 +5,8 @@ Cron expressions (see `tasks_app.shared.cron`) are evaluated in a time zone:
 - A local time that occurs twice (clocks go back) fires once, at the first occurrence.
 - If the minute or hour field begins with `*`, every instant whose local time matches fires.
 
-Intervals are measured from the activation of the version. The first firing is one interval later.
-
-Times are integer microseconds. A schedule's `anchor` is that time of activation.
+A plan has versions, each with a schedule. The `anchor` is the time at which a version was activated. Intervals are
+measured from the anchor, and the first firing is one interval after it. Times are integer microseconds.
 """
 
 import itertools
@@ -23,6 +22,7 @@ from tasks_app.shared import cron
 
 TIMES_PER_CALL_MAX: Final = 5_000  # the most fire times that one call of `due` processes
 
+# Otherwise `due` could keep all the times that it has processed for the next call, and would make no progress.
 assert limits.CATCH_UP_LIMIT_MAX < TIMES_PER_CALL_MAX
 
 
@@ -171,8 +171,8 @@ def due(timing: Timing, *, anchor: int, next_fire_at: int, now_us: int) -> Due:
     missed_count = max(0, len(misfires) - kept)
     missed, fire = tuple(misfires[:missed_count]), (*misfires[missed_count:], *on_time)
     if following is not None and following <= now_us:
-        # More fire times have passed than one call processes. There are enough newer ones, so the oldest are missed
-        # under every rule. The call that reaches the present handles the rest.
+        # More fire times have passed than one call processes. Every rule fires only the newest, so `missed` is final,
+        # but later times may still displace those in `fire`. Nothing fires yet, and the next call begins with them.
         return Due((), missed, fire[0] if fire else following)
     return Due(fire, missed, following)
 

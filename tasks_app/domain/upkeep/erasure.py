@@ -1,6 +1,6 @@
 """Erases the payloads of sensitive tasks that no longer need them, and what may quote those payloads.
 
-The ledger makes a task's erasure due when the task ends. Older nodes do not, so every erasure is also checked at
+The ledger makes a task's erasure due when the task ends. Older servers do not, so every erasure is also checked at
 growing intervals. See docs/internals/decisions/sensitive-tasks.md.
 
 An `Erasure` is the row that says when to check a sensitive task next. It is deleted once the payload is erased.
@@ -69,6 +69,7 @@ def _find(task_id: str | None) -> Task | None:
 def _mark_copies(tx: Tx, task: Task) -> None:
     """Marks the task's replay and children as sensitive. An older server creates them as ordinary tasks."""
     sql = f"SELECT t.task_id FROM {children_sql(tx)} WHERE c.parent_id = %s AND t.is_sensitive IS NULL"
+    # A task that has had no attempt has submitted no children.
     copies = [task_id for (task_id,) in tx.rows(sql, [task.pk])] if task.attempts else []
     replay = _find(task.replayed_as)
     if replay is not None and not replay.is_sensitive:
@@ -142,4 +143,5 @@ def _erase_progress_messages(task: Task) -> None:
 
 def _code_only(error: str | None) -> str | None:
     """Returns the stored error with its code, but without its message and details."""
+    # The details may contain an integer with more digits than Python converts, so integers are left as text.
     return None if error is None else error_json(json.loads(error, parse_int=str)["code"], ERASED_MESSAGE, None)

@@ -1,10 +1,11 @@
 """The state machine of a `Delivery`: its stages, the steps between them, and how its row stores them.
 
-`deliveries.py` takes the steps. Some are those of the follower (`worker/follower.py`), the job that compares deliveries
-with Orbit's tasks.
+A delivery records what Celery has been told about one message, through all its retries and replays. `deliveries.py`
+takes the steps. Some are requested by the follower (`worker/follower.py`), the job that compares deliveries with
+Orbit's tasks.
 
-Processes of 1.7.0 may share the rows, and know only the values of `State`. Four stages are therefore stored as WAITING
-or RUNNING, with a *mark*, which is a special value in another column.
+Processes of Orbit 1.7.0 may share the rows, and know only the values of `State`. So REQUEUED, PURGED and CANCELED are
+stored as WAITING, and ABANDONED as RUNNING, each with a *mark*, which is a special value in another column.
 """
 
 import enum

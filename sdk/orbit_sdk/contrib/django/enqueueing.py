@@ -3,8 +3,9 @@
 The call is written to the outbox or, if the backend does not use the outbox, submitted to Orbit at once. Either way it
 has an idempotency key: the one from the task's `key` option, or a generated one.
 
-A repeated key must come with the same call. One call has several *forms*, which are submissions that differ only in
-such details as the priority level. The task's *definition* says which other differences a deploy can explain.
+An idempotency key can be repeated only for the same call. Yet two submissions of one call may differ, for example in
+the priority level: these are the call's *forms*. A deploy between the two may also have renamed the task or changed its
+options. The task's *definition* lists its former names and the options that the call has set itself, which must match.
 """
 
 from collections.abc import Mapping, Sequence

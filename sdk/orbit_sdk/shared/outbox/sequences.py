@@ -24,7 +24,7 @@ _INDEX = "orbit_outbox_by_sequence"
 
 
 class _Place(NamedTuple):
-    """The state of an unsent entry of a sequence."""
+    """The state of the unsent entry that a place lists. The values come from the entry, not from the place's row."""
 
     id: int
     state: str
@@ -41,14 +41,16 @@ class _Place(NamedTuple):
     def is_occupied(self) -> bool:
         """Whether the entry can still reach Orbit, so that later ones must wait for it.
 
-        Until a cancel has taken the entry's key, a request in flight can still bring a canceled entry to Orbit.
+        A canceled entry may be in a request that is still in flight. Orbit can accept it until the cancel has been
+        delivered and a placeholder has taken the entry's idempotency key.
         """
         return self.state == "PENDING" or self.is_cancel_due is not None
 
     def can_go_with(self, first: "_Place") -> bool:
         """Return whether the entry can be sent in one request with the first entry of its sequence.
 
-        Queues are not mixed: Orbit refuses an item of a deleted queue for good, but relays send it again.
+        Both must have the same queue. Orbit treats an item of a deleted queue as refused for good, and goes on to the
+        later items. Relays send that item again, however, so it would arrive out of order.
         """
         return self.state == "PENDING" and self.is_due and self.queue_hash == first.queue_hash
 

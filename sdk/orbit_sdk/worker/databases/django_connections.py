@@ -134,6 +134,7 @@ class _ThreadConnections:
             _inherited.append(by_alias)
             return
         for alias, connection in by_alias.items():
+            # Django lets only a connection's own thread close it. Other threads may still use a shared connection.
             if thread_id == threading.get_ident() and not connection.allow_thread_sharing:
                 with errors_printed(f"closing the database connection {alias!r}"):
                     connection.close()

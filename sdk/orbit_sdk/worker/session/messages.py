@@ -24,9 +24,9 @@ from orbit_sdk.worker.session.attempts import Attempt, Phase, StepReport
 
 # Part of the server's limit on unacknowledged frames is reserved for renewals and heartbeats, which must never wait.
 _IN_FLIGHT_MAX = INBOUND_FRAMES_IN_FLIGHT_MAX - 16
-# A renewal travels behind everything that was sent before it, so bulk data waits in the worker instead. This limits the
-# size of a batch, and the unanswered bytes of each kind of request. With one limit for all kinds, logs could use it
-# up, and results would wait.
+# Messages arrive in order, so bulk data in the socket would delay the renewal of a lease. WINDOW_BYTES therefore limits
+# the size of a batch, and the unanswered bytes of each kind of request. Each kind has its own allowance, so that logs
+# cannot make results wait.
 WINDOW_BYTES = 256 * 1024
 _ENVELOPE_BYTES = 64  # {"type":"finish","seq":…,"items":[…]} around the items
 _DROPPED_MAX = 1_000_000  # The cap on the count of dropped log lines in one item.
@@ -99,6 +99,7 @@ class Profile:
             "normal_reserved_slots": min(self.normal_reserved_slots, capacity - 1),
             "sdk": f"orbit-sdk/{VERSION} python{application}",
         }
+        # With `start_on_offer`, the worker promises to run each offered task at once.
         has_slot_for_every_offer = (
             self.capacity <= self.concurrency and self.max_starts is None and not self.replaces_children
         )

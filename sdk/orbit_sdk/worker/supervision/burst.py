@@ -30,7 +30,8 @@ class Burst:
     """Decides when a command with `--burst` is done. It watches `worker`, or the supervised processes of that name.
 
     It is *quiet* when Orbit has nothing due for the worker and the outbox has nothing to send. The command is done when
-    it is still quiet after QUIET_ROUNDS rounds of chores. All these functions raise OrbitError:
+    it is still quiet after QUIET_ROUNDS rounds of chores. The command supplies these functions, which may raise
+    OrbitError:
 
     - `send` relays the outbox. It is told whether Orbit has work left, and returns whether it sent or still expects to
       send anything.

@@ -6,7 +6,8 @@ defines their names and formats. `Steps` creates one `Journal` for each attempt.
 A `Work` is a generator that yields the commits and calls that it waits for. Its driver carries them out, in a thread or
 a coroutine, and sends back each result.
 
-A step's event is DONE when it has a result. A step with `once=True` reports BEGUN before it runs.
+A *gather* is a wait for child tasks. Each report about a step names an *event*: DONE when the step has a result, or
+BEGUN before a step with `once=True` runs.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -65,7 +66,7 @@ class Journal:
         return (yield from self.record(name, result))
 
     def send(self, name: str, value: object) -> Future[None]:
-        """Write a record that only later attempts read, and return its commit."""
+        """Write a record that only later attempts read. Return a future that resolves when Orbit has stored it."""
         return self._report(name, "DONE", _encoded(name, value))
 
     def result_of(self, name: str) -> Any:

@@ -148,7 +148,8 @@ def read_ahead(ledger: Ledger, seeks: Sequence[Seek], capacity: Capacity, tried:
 def _first_of_each_queue(found: Sequence[Candidate], capacity: Capacity) -> list[Candidate]:
     """Keeps as many urgent and normal tasks of each queue as one seek reads.
 
-    The rest are dropped, because a task that was not read may come before them.
+    A queue can have several seeks, and each reads only its first tasks. Beyond that number, a task that one seek has
+    not read may come before those that another has read, so the rest are dropped.
     """
     kept: list[Candidate] = []
     counts: Counter[tuple[str, bool]] = Counter()
@@ -169,7 +170,10 @@ def claimable(tx: Tx, request: ClaimRequest) -> tuple[list[Candidate], dict[str,
 
 
 def has_ready_tasks(queue_ids: Sequence[str]) -> bool:
-    """Whether any of the queues may have a ready task. It ignores limits, because a claim must report those."""
+    """Whether any of the queues may have a ready task.
+
+    Limits and pauses are ignored. If one of them holds a task back, the claim must still run, to give that reason.
+    """
     # Bookmarks exist only while the index has many dead rows. They answer without passing those rows.
     bookmarks = index_bookmarks.current()
     if bookmarks is not None:

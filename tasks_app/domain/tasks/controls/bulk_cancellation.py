@@ -46,7 +46,7 @@ class Position(NamedTuple):
     """Where to continue. A cursor has these values."""
 
     after: str | None = None  # the last task that the current pass has handled
-    deferred_since: int | None = None  # since when a second pass is needed
+    deferred_since: int | None = None  # the time at which the first page that needs a second pass began
     is_second_pass: bool = False
     deferred_after: str | None = None  # where the second pass begins
 
@@ -85,7 +85,7 @@ def cancel_page(
     the second, and has its result then. Raises NotFound or PermissionDenied for the queue of the filter.
     """
     began_at = database_now_us()
-    # A final cancel defers nothing.
+    # The second pass is final, which means that it defers nothing.
     cancel = replace(cancel, is_final=start.is_second_pass)
     done, rest = _cancel_next(principal, _cancelable(wanted), cancel, start, is_over)
     if start.is_second_pass:
@@ -98,7 +98,8 @@ def cancel_page(
     deferred = [task_id for task_id, outcome in done.outcomes.items() if outcome in _LEFT_TO_SECOND_PASS]
     for task_id in deferred:
         del done.outcomes[task_id]
-    # A tree also covers the children of a task that starts and ends before the first pass reaches it.
+    # A task may start, submit children and end before the first pass reaches it. A cancel of whole trees must cover
+    # those children, and only the second pass looks for them (`_cancel_orphans`).
     needs_second_pass = bool(deferred) or cancel.covers_tree
     if start.deferred_since is None:
         deferred_since = began_at if needs_second_pass else None

@@ -6,7 +6,8 @@ No index serves every filter, so a list is read in three steps. `_plan` sorts th
 that can serve them, `_search` finds the IDs of a page within a time limit, and `summaries` reads those tasks.
 
 In the SQL, `t` is the task and `g` a row of the tag index. A *summary* is a task without its payload and, by default,
-its result.
+its result. A tag's *seeks* are the ranges of the tag index that contain its matching tasks. A credential's *scope* is
+the set of queues that it may use.
 """
 
 import time
@@ -442,7 +443,8 @@ def _plan(principal: Principal, wanted: TaskFilter) -> _Plan | None:
         plan.handler_refs = [handler.pk for handler in handlers]
         plan.rest.append(_in_condition("t.handler_ref", plan.handler_refs))
     if wanted.fairness_key is not None:
-        # The key follows the queue and the state in its index. With both listed, every combination is one seek.
+        # The index is sorted by queue, then state, then key. So the query lists the queues and the states, which lets
+        # the database seek the key in each combination.
         states = [state.value for state in wanted.states or TaskState]
         queue_ids = _queues_with_key(principal, wanted, states)
         if not queue_ids:

@@ -68,7 +68,8 @@ def _sweep_batch(due: Sequence[DueTask]) -> int:
         first_starts = [row.task_id for row in rows.values() if row.state is TaskState.SCHEDULED and not row.attempts]
         # These tasks must not start yet, because a canceled task with the same unique key is still running.
         waiting = stopping.with_key_of_stopping_task(tx, first_starts)
-        # By task ID: when a task that a worker has postponed, or that was throttled, first became due.
+        # A due task is held back if a worker has postponed it, or if its restarts are throttled. This has the time at
+        # which each such task first became due, by ID.
         due_since = waits.held_back_since(tx, rows.values())
         changed = 0
         for row in rows.values():
@@ -123,6 +124,7 @@ def _wake_scheduled(ledger: Ledger, row: TaskRow, due_since: int | None, *, must
     elif must_wait:
         ledger.note(row, changes={"available_at": stopping.next_check_at(ledger.tx.now_us, row.deadline_at)})
     elif due_since is not None:
-        ledger.move(row, TaskState.READY, changes={"available_at": due_since})  # Its aging counts from then.
+        # The task's time in the queue counts from when it was first due, and so includes the time it was held back.
+        ledger.move(row, TaskState.READY, changes={"available_at": due_since})
     else:
         ledger.move(row, TaskState.READY)

@@ -2,8 +2,8 @@
 
 A large cancel takes many transactions, and must not start a task that it has yet to reach. It therefore makes two
 passes. The first leaves out the *blockers*: the tasks whose end would let another task start. The second cancels them.
-Each pass reads a generation of descendants after it has handled their parents, so it misses no child. A task that the
-caller names is a *root*.
+A task that the caller names is a *root*, and a *generation* is one level of descendants. Each pass reads a generation
+only after it has handled the parents, so it misses no child.
 
 A *flow* is the task that runs a chain, a group or a chord, whose parts are its children. The *tree mark* is a flag in a
 running task's cancel request, which cancels the children that the task submits afterwards.
@@ -56,7 +56,7 @@ class Outcome(Enum):
     SKIPPED = auto()  # It is not in a state that can be canceled, or the principal cannot see it.
     REFUSED = auto()  # A descendant is in a queue outside the principal's scope, so nothing was changed.
     DEFERRED = auto()  # Its tree has blockers. Repeat the cancel with `is_final`, after the first pass over all others.
-    UNFINISHED = auto()  # The time was over. Repeat the same cancel.
+    UNFINISHED = auto()  # The caller's time limit (`is_over`) was reached. Repeat the same cancel.
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,9 +4,9 @@ An attempt normally stores its own result. After a cancel, a crash or an operato
 finds the `Delivery` rows that may disagree with their tasks, and has `settling.py` *settle* each: compare it with the
 task, and tell Celery what is missing. It also deletes the rows that are no longer needed.
 
-Orbit's event feed shows most of them at once, and makes their checks *urgent*. Every delivery also gets *routine*
-checks at growing intervals, which cover outbox entries that Orbit refused and events that no worker read. Many cancels
-at once are handled as a *batch*, by `mass_cancels.py`.
+The follower learns of most endings from Orbit's event feed, and gives those deliveries an *urgent* check. Every
+delivery also gets *routine* checks at growing intervals, which cover outbox entries that Orbit refused and events that
+no worker read. Many cancels at once are handled as a *batch*, by `mass_cancels.py`.
 
 A follower *claims* a delivery by setting its `check_at` to a time in the future. The claim lasts while the row has that
 exact value, so it ends when a new event resets the column. If the follower dies, the check becomes due again.
@@ -50,7 +50,7 @@ ROUTINE_PER_ROUND = 25
 ROUTINE_SECONDS = 10.0  # between two rounds of routine checks, so that a large backlog costs little
 BATCH_SECONDS = 300.0  # after which a batch that lost its process is settled one by one
 YIELD_SECONDS = 1.0  # between two rounds, while new tasks wait for the relay to deliver a mass cancel
-PRUNE_SECONDS = 3600.0  # between two deletions of old revocations
+PRUNE_SECONDS = 3600.0  # between two deletions of old revocations, the rows that record Celery's `revoke()` calls
 CLAIM_SECONDS = 20.0  # after which a check that failed, or lost its process, is repeated
 DAY = 86_400.0
 _DUE_NOW = 0.0  # a `check_at` that is due at once, before all others
@@ -84,7 +84,9 @@ class Follower:
             event_count = self._read_events(wait_ms=None if is_behind else WAIT_MS)
             # While the relay delivers a mass cancel, new tasks wait behind it, so this job slows down to let it finish.
             must_yield = bool(self._batches) and revocations.is_relay_behind()
-            if event_count < PAGE_LIMIT_MAX:  # Storing results is slow, so all canceled tasks leave their queues first.
+            # A full page means that more events wait. Reading them takes canceled tasks out of their queues, so it
+            # comes before the slow work of storing a batch's results.
+            if event_count < PAGE_LIMIT_MAX:
                 self._settle_batch()
             if must_yield:
                 return YIELD_SECONDS

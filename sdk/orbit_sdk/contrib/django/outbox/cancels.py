@@ -1,7 +1,8 @@
-"""Stores the cancels of up to `CANCELS_MAX` tasks with three statements, in the caller's transaction.
+"""Stores the cancels of several tasks with three statements, in the caller's transaction.
 
-`find_entries` reads the tasks' outbox entries. `store` marks the unsent ones as CANCELING, so that no relay sends them,
-and inserts a cancel command for each task, which a relay delivers.
+`find_entries` reads the tasks' outbox entries. `store` gives the unsent ones the state REFUSED and the error code
+CANCELING, so that no relay sends them. It also inserts a cancel command for each task, which a relay delivers. Callers
+pass at most `CANCELS_MAX` (`shared/outbox/commands.py`) tasks at a time.
 """
 
 from collections.abc import Collection, Mapping

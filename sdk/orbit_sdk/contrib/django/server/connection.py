@@ -77,8 +77,9 @@ def is_in_options(options: Mapping[str, Any]) -> bool:
 def needs_development_node(options: Mapping[str, Any]) -> bool:
     """Return whether `manage.py orbit` must run the development server.
 
-    It must if no server is configured, or if the environment only names the development server's credentials file. The
-    worker that the command starts for that server also gets its URL, so it does not start another.
+    It must if no server is configured, or if the environment only names the development server's credentials file. If
+    the environment has a URL too, the server is not started. That keeps the command's own worker, which is given both,
+    from starting a second server.
     """
     if not is_configured(options):
         return True

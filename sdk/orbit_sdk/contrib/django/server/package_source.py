@@ -1,8 +1,8 @@
 """Finds the server package in the place that the SDK was installed from.
 
 Installers record that place in `direct_url.json` (PEP 610). They record nothing for a package index. Until Orbit is
-published, a package named `orbit-server` on an index is somebody else's code, so every requirement includes a URL.
-`is_published()` says whether this release of Orbit is on an index.
+published, a package named `orbit-server` on an index is somebody else's code. So a requirement includes a URL, unless
+`is_published()` says that this release of Orbit is on an index.
 """
 
 import hashlib

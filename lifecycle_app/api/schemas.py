@@ -1,4 +1,4 @@
-"""JSON Schemas of the lifecycle's API.
+"""JSON Schemas of the API of the lifecycle app, which submits downloads at most once and tracks their progress.
 
 A *gid* is the integer that identifies a download. An *operation* is its submission to an external service, the
 *upstream*, and what became of it.
@@ -59,7 +59,7 @@ _EVIDENCE: Final[Schema] = open_object(
     },
 )
 
-# The leading list names the required members in `request_object`, but the optional ones in `response_object`.
+# The first argument of `request_object` lists the required members. That of `response_object` lists the optional ones.
 COMPONENTS: Final[Mapping[str, Schema]] = {
     "OperationRequest": request_object(
         ["gid", "name", "requester"], gid=_GID, name=text(1, limits.NAME_LENGTH_MAX), requester=_REQUESTER

@@ -1,7 +1,7 @@
 """Records which storage node is connected where, and which connection of a node is the current one.
 
 A *storage node* (`StorageNode`) is a machine that downloads and keeps files. An *Orbit node* (`Node`) is a server, and
-`owner` is this server's identity. A storage node's *rows* are the downloads (`LifecycleTask`) assigned to it.
+`owner` is this server's identity. Each download (`LifecycleTask`) is assigned to at most one storage node.
 """
 
 from collections.abc import Collection
@@ -118,8 +118,8 @@ def disconnected(connected: Connected) -> None:
 def clear_stale_connections(owner: Owner, connections: Collection[Connected]) -> None:
     """Marks as closed the connections that the database lists for this process but that it does not hold.
 
-    This happens if the database was unreachable when they closed, or the COMMIT response was lost when they opened.
-    While they are listed, new rows would be assigned to disconnected nodes.
+    A connection stays listed if the database was unreachable when it closed, or if the response to COMMIT was lost when
+    it opened. New downloads would then be assigned to a disconnected storage node.
     """
     own = StorageNode.objects.filter(orbit_node_id=owner.node_id, orbit_incarnation=owner.incarnation)
     with reading() as tx:
@@ -166,12 +166,12 @@ def with_connected(tx: Tx, rows: QuerySet[Any]) -> QuerySet[Any]:
 
 
 def offline_with_work(rows: QuerySet[Any]) -> QuerySet[Any]:
-    """Returns the nodes that have been disconnected for a minute and hold incomplete rows.
+    """Returns those storage nodes in `rows` that have been disconnected for a minute and have incomplete downloads.
 
-    Those rows make no progress until the node reconnects or an operator reassigns them.
+    The downloads make no progress until the node reconnects or an operator reassigns them.
     """
-    # COMPLETE sorts before every other status, so a node has incomplete rows if its greatest status is another one.
-    # That reads one index entry. For EXISTS, MariaDB would read all of a node's rows.
+    # COMPLETE sorts before every other status, so a node has incomplete downloads if their greatest status is not
+    # COMPLETE. Finding that status reads one index entry, whereas for EXISTS, MariaDB would read all the downloads.
     statuses = LifecycleTask.objects.filter(storage_node=OuterRef("pk")).order_by("-status").values("status")
     with_work = rows.alias(last_status=Subquery(statuses[:1])).filter(last_status__gt=DisplayStatus.COMPLETE)
     with reading() as tx:

@@ -4,9 +4,9 @@
                             |                        `--5 s without one--> LEGACY
                             `--close()--> CLOSED       (any fault closes, once, with one Closed event)
 
-Both transports share it. The caller feeds what arrives, acts on the events, sends `take_output()`, and calls `tick`
-when `deadline` has passed. While the database authenticates a node, further frames are buffered. After a
-Closed event nothing that still arrives has an effect.
+A *storage node* is a machine that downloads and keeps files. It connects over TCP or a WebSocket. For both, the caller
+passes incoming bytes to `receive`, acts on the events, sends `take_output()`, and calls `tick` when `deadline` has
+passed. While the caller authenticates a node, further frames are buffered. After a Closed event, input is ignored.
 """
 
 from dataclasses import dataclass
@@ -29,7 +29,7 @@ class SessionState(Enum):
 
 
 class CloseReason(Enum):
-    """Why a connection ends, with its one WebSocket close code; TCP just closes."""
+    """Why a connection ends. The value is the close code for a WebSocket. A TCP connection closes without a code."""
 
     PROTOCOL = 4400
     UNAUTHENTICATED = 4401
@@ -43,7 +43,7 @@ class CloseReason(Enum):
 
 @dataclass(frozen=True)
 class Closed:
-    """The last event. `detail` is for the one log line: rules, types and lengths, nothing that was sent."""
+    """The last event. `detail` is logged, so it names the broken rule but never quotes what the node sent."""
 
     reason: CloseReason
     detail: str
@@ -105,7 +105,7 @@ class NodeSession:
         return self._read()
 
     def tick(self, *, now: float) -> list[Event]:
-        """If `deadline` has passed, closes a session without an identity, or takes one without a hello for legacy."""
+        """At `deadline`, closes the session if the identity is missing, or switches to LEGACY if the hello is."""
         if self.deadline is None or now < self.deadline:
             return []
         if self.state is SessionState.NEGOTIATING:

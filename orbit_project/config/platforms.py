@@ -5,6 +5,7 @@ import secrets
 from collections.abc import Mapping
 
 _LINK_SCHEMES = ("tcp://", "udp://", "sctp://")
+# What follows the service's name in its variables: PORT, PORT_3306_TCP_ADDR, SERVICE_HOST, NAME, ENV_USER and the like.
 _LINK_SUFFIX = re.compile(r"PORT(_\d+_(TCP|UDP|SCTP)\w*)?|SERVICE_(HOST|PORT\w*)|NAME|ENV_.+")
 _CLOUD_RUN_NAMES = ("K_SERVICE", "CLOUD_RUN_WORKER_POOL", "CLOUD_RUN_JOB")
 
@@ -12,7 +13,8 @@ _CLOUD_RUN_NAMES = ("K_SERVICE", "CLOUD_RUN_WORKER_POOL", "CLOUD_RUN_JOB")
 def service_links(environ: Mapping[str, str]) -> set[str]:
     """The variables that describe a Kubernetes service or a linked Docker container, such as one named `orbit-db`.
 
-    Each has a variable such as `ORBIT_DB_PORT=tcp://10.0.0.1:3306`, which no person would mistake for a setting.
+    Their names can begin with `ORBIT_`, but they must not be reported as unknown settings. A service is recognized by
+    a variable such as `ORBIT_DB_PORT=tcp://10.0.0.1:3306`, which also gives the prefix of its other variables.
     """
     ports = [name for name, value in environ.items() if name.endswith("_PORT") and value.startswith(_LINK_SCHEMES)]
     prefixes = {name.removesuffix("PORT") for name in ports}

@@ -29,7 +29,7 @@ STREAM_FLUSH_SECONDS = 0.1  # how often the new part of a streamed response is p
 RESPONSE_BYTES_MAX = 2 * 1024 * 1024 * KIB
 
 # -- Work that waits
-# In these three, a turn is one iteration of the event loop.
+# In the names that end in PER_TURN, a turn is one iteration of the event loop.
 SOCKETS_PER_TURN = 16  # read per event loop iteration, before other events are handled
 OVERLOAD_SOCKETS_PER_TURN = 3  # replaces `SOCKETS_PER_TURN` while the server is overloaded
 ACCEPTS_PER_TURN = 8
@@ -37,12 +37,15 @@ API_WAITING_PER_THREAD = 32  # jobs that may wait in a pool's queue, for each of
 PAGE_THREADS = 4  # for everything except the API: the admin site, readiness and metrics
 CALLERS_KNOWN_MAX = 10_000  # tokens whose application a node remembers
 CALLER_CACHE_SECONDS = 10  # until a token that is in use is looked up again
-# Rejections are delayed so that a flooding caller gets about this many a second, but none for more than the maximum.
+# A flooding caller retries as soon as it is refused. So its refusals are delayed until it gets about
+# REFUSALS_PER_SECOND of them, but no delay exceeds REFUSAL_SECONDS_MAX.
 REFUSALS_PER_SECOND, REFUSAL_SECONDS_MAX = 10, 25
 LONG_POLLS_MAX = 1000
 SUBSCRIBERS_MAX = 256  # WebSockets that receive the event feed
-THROTTLED_MAX = 256  # requests of one caller that wait for its share of the processor, and as many handshakes
-THROTTLED_BYTES_MAX = UPLOADS_BYTES_MAX // 8  # of their bodies
+# A caller that has used up its share of the processor must wait. This many of its requests may wait, and as many of its
+# handshakes.
+THROTTLED_MAX = 256
+THROTTLED_BYTES_MAX = UPLOADS_BYTES_MAX // 8  # the total size of the waiting requests' bodies
 
 assert HEAD_SECONDS < REQUEST_SECONDS
 assert RESPONSE_CHUNK_BYTES <= RESPONSE_MEMORY_BYTES

@@ -49,7 +49,8 @@ class Backend(ABC):
     def transaction_end_sql(self) -> str | None:
         """Returns a statement with which another connection waits for the current transaction to end.
 
-        Returns None if locking reads wait for the transaction's uncommitted inserts anyway.
+        If the response to COMMIT is lost, `run_transaction` runs the statement before it checks whether the commit took
+        effect. Returns None if the engine's locking reads wait for uncommitted inserts anyway.
         """
 
     @abstractmethod

@@ -23,10 +23,11 @@ BATCHES_MAX = 50  # per run, so that one loop does not monopolize the database
 PAUSE_SECONDS_MAX = 30.0
 _DOUBLINGS_MAX = 32  # Without a cap, the backoff would overflow a float after 1,024 failures.
 
-# Under heavy overload, a loop with a backlog pauses after each batch, but briefly enough not to delay work that becomes
-# due for other tenants.
+# Under heavy overload, a loop with a backlog pauses after each batch, for the batch's duration times the ratio. The
+# maximum keeps the pause from delaying work that becomes due for other tenants.
 OVERLOAD_PAUSE_RATIO, OVERLOAD_PAUSE_SECONDS_MAX = 5, 0.3
-# `set_idle` must be repeated within the longer of these, so that a caller that hangs does not stop the loop.
+# `set_idle(True)` expires after this many seconds or this many of the loop's intervals, whichever is longer. Otherwise
+# a caller that hangs would keep the loop idle forever.
 IDLE_SECONDS_MAX, IDLE_INTERVALS_MAX = 1.5, 3
 
 

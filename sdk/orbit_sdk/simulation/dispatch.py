@@ -56,6 +56,7 @@ def waiting_reason(store: Store, task: TaskRow) -> dict[str, Any] | None:
         return None
     running = 0 if task.fairness_key is None else running_by_key(store, queue)[task.fairness_key]
     by_key = queue.keys.waiting_reason(task.fairness_key, queue.key_defaults, running=running, now=store.now())
+    # As on a real server, a paused key is reported before the queue's hold, and the key's other reasons after it.
     if queue.held_until is not None and (by_key is None or by_key["reason"] != "KEY_PAUSED"):
         return {"reason": "QUEUE_HELD", "detail": {"next_at": format_instant(queue.held_until)}}
     return by_key

@@ -43,7 +43,10 @@ class UnknownTasks:
         return {"items": found[:limit], "next_cursor": found[limit - 1]["task_id"] if len(found) > limit else None}
 
     def reconcile(self, document: Json) -> Json:
-        """Apply one decision to each listed task, and return which were resolved and which were skipped."""
+        """Apply one decision to each listed task, and return which were resolved and which were skipped.
+
+        A real server lists the tasks that it had no time for as `remaining`. Here there are never any.
+        """
         if not 1 <= len(document["reason"]) <= _REASON_LENGTH_MAX:
             rule = f"must be 1 to {_REASON_LENGTH_MAX} characters"
             raise Refused("INVALID_ARGUMENT", f"reason: {rule}", field="reason", reason=rule)
@@ -87,5 +90,5 @@ def _document(task: TaskRow) -> Json:
         "worker_name": attempt["worker_name"],
         "since": format_instant(task.updated_at),
         "has_open_step": task.open_step is not None,
-        "needs_operator": not task.is_asked_about,  # No reconcile function will be asked about it again.
+        "needs_operator": not task.is_asked_about,  # true unless a reconcile function will be asked again
     }

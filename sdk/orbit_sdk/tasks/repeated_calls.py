@@ -56,6 +56,7 @@ def find_earlier_call(
             different = conflict.detail("different_options")
             if different is not None and definition.explains(different):
                 members = {member: conflict.detail(member) for member in ("task_id", "queue_id", "created_at")}
+                # This rebuilds the earlier task's receipt. Every task has revision 1 when it is accepted.
                 receipt = read(Receipt, {**members, "revision": "1", "deduplicated": True}, "details")
                 return Accepted(receipt, None, conflict.request_id or "")
     return None

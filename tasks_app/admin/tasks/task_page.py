@@ -63,6 +63,7 @@ class TaskPage(OrbitModelAdmin):
     """Serves the page of one task, which is the admin's change view, and the full text of its JSON documents."""
 
     payload_fields = ("payload", "result", "error")
+    # These are left out of the plain list of fields. The panel shows some of them in its own way.
     hidden_fields = (
         *payload_fields,
         "traceparent",
@@ -119,8 +120,8 @@ class TaskPage(OrbitModelAdmin):
         if why is not None and "head_task_id" in why.detail:
             blocker_ids.append(why.detail["head_task_id"])
         key = idempotency_keys([target.task_id]).get(target.task_id)
-        # An attempt can keep running after Orbit has given it up. `reporting_workers` names its worker, and this
-        # condition saves that query for most tasks. `losses` counts the attempts whose lease expired.
+        # An attempt can keep running after Orbit has given it up, and `reporting_workers` then names its worker. That
+        # query is made only for a task in a sequence, or one with `losses`: attempts whose lease has expired.
         may_still_run = target.losses or target.sequence_key is not None
         return {
             "has_own_header": True,

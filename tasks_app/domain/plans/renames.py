@@ -1,6 +1,7 @@
-"""Carries the pause and the fire times of a plan over to the plan that lists its name as an alias.
+"""Lets a plan that was renamed in code keep its pause and its fire times.
 
-The former plan stays, as a removed one, because a rollback declares it again without knowing the new name.
+A rename creates a new plan, which lists the former name as an alias and inherits from the former plan. The former
+plan's row stays, because the project may deploy its old code again (a *rollback*), which knows only the former name.
 
 A plan's `source` is the program that declares it in code. The plan is `removed`, and stops firing, once that program no
 longer declares it. `syncing.py` calls these functions when a worker declares its plans.

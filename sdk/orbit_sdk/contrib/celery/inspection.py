@@ -3,9 +3,8 @@
 `QUESTIONS`, at the end, has the function for each command. A *node* is Celery's term for the name of a worker, such as
 celery@host. Workers with the same name answer as one node.
 
-A `Worker` row is named `<node>:<pid>`. A task's *hooks* are its methods such as `on_success`, and its signals'
-receivers. `reference_of` hashes a Celery ID to a delivery's `id_digest`. A command's argument `safe` asks for
-descriptions of a task's arguments instead of their values.
+A `Worker` row is named `<node>:<pid>`. A delivery's `starts_at` is when it is due while it waits, and when it started
+while it runs. A task's *hooks* are its methods such as `on_success`, and its signals' receivers.
 """
 
 import json
@@ -162,7 +161,10 @@ def _listed_as(delivery: Delivery, node: Node) -> str:
 
 
 def _describe(call: Call, node: Node, arguments: dict[str, Any]) -> dict[str, Any]:
-    """Describe a call in the format of Celery's `Request.info()`, without the arguments of a sensitive task."""
+    """Describe a call in the format of Celery's `Request.info()`, without the arguments of a sensitive task.
+
+    If the command has the argument `safe`, the task's arguments are given as descriptions instead of values.
+    """
     delivery, message = call.delivery, call.message
     is_running = _listed_as(delivery, node) == "active"
     started_at, pid = node.in_hooks.get(delivery.reference, (delivery.starts_at, delivery.pid))

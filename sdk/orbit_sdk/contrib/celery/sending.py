@@ -63,12 +63,14 @@ _defer: ContextVar[Callable[[Outgoing], bool]] = ContextVar("orbit_celery_hold",
 
 def send(message: Message, queue: str) -> None:
     """Validate the message and write it, in the current transaction if there is one. Raises ConfigError."""
-    # Database work moves to another thread if this one runs an event loop. `reconnecting` tries once more if the
-    # connection is lost, and under `celery beat`, `beat.retrying` also waits out an outage.
+    # `outside_event_loop` moves the call to another thread if this one runs an event loop. `reconnecting` repeats
+    # `_prepare` once if the database connection is lost.
     outgoing = outside_event_loop(partial(reconnecting, partial(_prepare, message, queue)))
     is_deferred = _defer.get()(outgoing)
     if is_deferred:
         return
+    # `beat.retrying` calls `write`, and calls `_write_if_missing` after a lost connection. Under `celery beat`, it also
+    # waits out an outage.
     write_with_retries = partial(beat.retrying, partial(write, outgoing), partial(_write_if_missing, outgoing))
     with masking_errors_of(outgoing.message):
         outside_event_loop(write_with_retries)
@@ -102,7 +104,9 @@ def write(outgoing: Outgoing) -> None:
         is_urgent=may_join,
     )
     fits = fits_orbit(task.payload)  # whether the payload is within Orbit's limits on size and JSON
-    if may_join or task.sensitive or not fits:  # Orbit's task may never have the message, or may erase it.
+    # The delivery keeps a copy of the message if Orbit may lack it: a joined task has another call's payload, a
+    # sensitive payload is erased, and one that does not fit is replaced with a summary.
+    if may_join or task.sensitive or not fits:
         delivery.message = json.dumps(task.payload)
     if not fits:
         task = replace(task, payload=outgoing.message.as_summary(reference))

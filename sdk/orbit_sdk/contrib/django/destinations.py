@@ -6,8 +6,8 @@ destination.
 
 This module also gives the layers below `backend.py` their access to the project's backends.
 
-A namespace's *policy*, AGED or STRICT, says how it treats priorities. The three functions that return one differ in
-where they look first, and in whether they read credentials.
+A namespace's *policy*, AGED or STRICT, says how it treats priorities. `policy_of` prefers the POLICY option to the
+credentials, `main_policy` prefers the credentials, and `policy_in_settings` reads only the option.
 """
 
 from abc import ABC, abstractmethod
@@ -24,7 +24,8 @@ from orbit_sdk.states import Policy
 from orbit_sdk.tasks.reading import TaskReader
 
 MAIN = ""  # the destination of the main alias, of App tasks and of `outbox.submit`
-# This suffix marks the development server's entries if another server uses the same outbox (see `server/guards.py`).
+# If the development server shares an outbox with another server, neither may take the other's entries. The development
+# server's destinations then get this suffix (see `server/guards.py`).
 DEVELOPMENT = ":development"
 
 

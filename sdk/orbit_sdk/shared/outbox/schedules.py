@@ -1,10 +1,12 @@
 """Keeps the stored changes of each schedule in order, for any number of relays.
 
-A change is a row in the table of commands. Its state is DEFERRED (`STATE`), which older relays ignore.
-The rows that schedule the erasure of sensitive arguments have that state too, so one query (`DUE_ERASURES`) finds both.
+A *change* sets or deletes a schedule, and waits in the outbox's table of commands until a relay sends it.
+Its state is DEFERRED (`STATE`), which older relays ignore. The rows that schedule the erasure of sensitive arguments
+have that state too. So `DUE_ERASURES`, despite its name, is the FROM and WHERE clause for both kinds of due rows.
 
-A late copy of a change would undo the next one. So a relay claims a change before sending it, and the next one waits
-until it is delivered or refused. A failed attempt keeps its claim, because its request may still arrive.
+If two relays sent the same change, the slower request could arrive after the schedule's next change, and undo it. So a
+relay claims a change before sending it, and the next change waits until the claimed one is delivered or refused.
+A failed attempt keeps its claim, because its request may still arrive.
 
 A *claim* is a random token in the row's `error_code`. It ends after CLAIM_SECONDS, when the row is due again.
 """

@@ -5,7 +5,9 @@ the protocol for the frames that are due, and sends them.
 
 A worker that shuts down is *draining*: it finishes its attempts and takes no more. The server acknowledges that, and
 sends `drained` once the worker has no attempts left. The protocol is *idle* if the worker could leave without losing a
-result. NODE_DRAINING means that the server, not the worker, is shutting down. `elapsed()` reads the worker's clock.
+result. NODE_DRAINING means that the server, not the worker, is shutting down.
+
+`elapsed()` returns the current time on the worker's monotonic clock, not a duration.
 """
 
 import asyncio
@@ -31,8 +33,8 @@ from orbit_sdk.worker.session.protocol import State, WorkerProtocol
 
 SEND_SECONDS_MAX = 10.0  # If a send blocks for this long, the connection is presumed dead.
 RECONNECT_SECONDS_MIN, RECONNECT_SECONDS_MAX = 0.1, 10.0
-# How long a worker with nothing left to do waits for the server's message `drained`. The server would send it only
-# after the lease of an abandoned attempt has expired.
+# If the worker has abandoned an attempt, the server sends `drained` only once that attempt's lease has expired. So a
+# worker with nothing left to do waits only this long for the message.
 DRAINED_SECONDS = 1.0
 HANDSHAKE_POLL_SECONDS = 0.2
 _NORMAL_CLOSES = (1000, 1001, 1012)  # The close codes for a normal closure, going away, and a restart.
@@ -190,7 +192,10 @@ class Link:
                     self._loop.call_later(DRAINED_SECONDS, self.exit)
 
     def _schedule_review(self) -> None:
-        """Wake the writer when the protocol must review its reserve's size, or when its backoff after an error ends."""
+        """Wake the writer when the protocol must next review the size of its reserve of prefetched tasks.
+
+        The protocol makes no review while it backs off after an error, so the timer does not fire before `retry_at`.
+        """
         review_at = max(self._protocol.offers.review_at, self._protocol.connection.retry_at)
         if self._review_timer is None and review_at < math.inf:
             self._review_timer = self._loop.call_later(review_at - elapsed(), self._on_review_due)

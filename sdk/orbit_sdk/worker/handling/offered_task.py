@@ -31,7 +31,8 @@ class OfferedTask:
     traceparent: str | None = None  # the W3C trace context of the submit, to be continued by the handler
     sensitive: bool = False  # The payload must not appear in logs or errors.
     repeatable: bool = False  # It was submitted with the retry mode SAFE. Servers before 1.8.0 do not say so.
-    # It is a Celery task that must stop at a lost lease, because of a `max_running`, a resource key or a unique key.
+    # A Celery task may keep running after it has lost its lease. An exclusive one must stop, because a `max_running`, a
+    # resource key or a unique key limits what may run alongside it.
     exclusive: bool = False
 
     def __init__(self, members: Mapping[str, Any]) -> None:

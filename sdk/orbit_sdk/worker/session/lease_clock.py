@@ -9,13 +9,14 @@ from orbit_sdk.encoding.instants import parse_instant
 from orbit_sdk.worker.session.attempts import Attempt
 
 FINISH_GRACE_SECONDS = 5.0  # A lease ends at most this long after its attempt's timeout.
-# A handler that still runs this long after that end is killed, or its slot is given to another attempt.
+# An attempt's `hard_deadline` is its timeout plus that grace period. A handler that still runs this long after the hard
+# deadline is killed, or its slot is given to another attempt.
 OVERDUE_SECONDS = 1.0
 
 if hasattr(time, "CLOCK_BOOTTIME"):  # On Linux, time.monotonic() stops while the machine is suspended.
 
     def elapsed() -> float:
-        """Read the clock that times leases. It is monotonic, and shared by all processes on the machine."""
+        """Return the current time, in seconds, on a monotonic clock that all processes on the machine share."""
         return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 else:

@@ -83,6 +83,7 @@ class Gathers:
 
         Gathers inside a step are counted separately, because later attempts skip them once the step is recorded.
         """
+        # This is the record, if any, under the name that the gather would have outside a step.
         unscoped = self._journal.done.get(step_codec.gather_name(self._counts[None] + 1))
         if step_codec.is_gather_without_fingerprint(unscoped):
             step = None  # Release 1.0.0 wrote that record, and it numbered all of a task's gathers in one series.
@@ -134,8 +135,9 @@ class Gathers:
     def _wait_for_capacity(self, gather: Gather, parts: GatherParts, order: str, accepted: Mapping[int, str]) -> Work:
         """Record the children that this attempt added, and suspend the task until the full queue may have room.
 
-        Returns without waiting if the record would exceed the step limits, or if this task has no child yet. Parents
-        that waited before their first child could fill the queue themselves, and wait for each other.
+        Returns without waiting if the record would exceed the step limits, or if this task has no child yet. The
+        waiting parents count toward the queue's limit too. If parents without a child could wait, they could fill the
+        queue, and each would wait for another to end.
         """
         if accepted:
             part = new_part(self._task_id, order, accepted)
@@ -149,7 +151,11 @@ class Gathers:
             raise self._waits.suspended(until=self._now() + pause) from None
 
     def _match_children(self, gather: Gather, task_ids: Sequence[str], fingerprint: str) -> Work:
-        """Return for each child its position among the recorded ones. Raises Fail if the children differ."""
+        """Return for each child its position among the recorded ones. Raises Fail if the children differ.
+
+        A fingerprint has three digests of the children. `ordered` covers their order, `unordered` ignores it, and
+        `masked` ignores UUIDs and timestamps. Children that agree only in `masked` are a *loose* match.
+        """
         if len(task_ids) != len(gather.children):
             raise _children_changed(gather.name)
         same_order = range(len(task_ids))

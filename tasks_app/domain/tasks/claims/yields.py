@@ -89,8 +89,9 @@ def choose(
     One reservation yields for each task whose priority is at least `min_delta` higher. The most urgent task replaces
     the lowest priority, and among equals the newest claim. A task that has yielded too often is exempt.
 
-    `free_urgent_slots` is the number of slots that `normal_reserved_slots` leaves for priorities above 0 (None if
-    unlimited). If none is left, a task above 0 can only replace another task above 0.
+    In this function, *urgent* means a priority above 0, and *normal* any other. A worker can keep some slots for normal
+    tasks (`normal_reserved_slots`). `free_urgent_slots` is how many more urgent tasks it may take, or None without such
+    a limit. Once that number is 0, an urgent task can only replace another urgent task.
     """
     # Sorted so that the next one to go is at the end.
     candidates = sorted((row for row in reserved if row.yieldable), key=lambda row: -row.priority)

@@ -4,13 +4,12 @@ An event gets its position after it is committed. The next reader of the feed as
 `EventHead`. Readers continue after the last position they saw, so an event that commits late gets a later position and
 is still read, however long its transaction was open (docs/internals/decisions/event-feed.md).
 
-To *sequence* events is to assign their positions, which has nothing to do with the sequences of tasks. The *head* is
-the last position assigned. A reader that wants only the events `since` some time leaves the older ones unsequenced,
-for whoever wants them.
+To *sequence* events is to assign their positions, which has nothing to do with the sequences of tasks. Events without a
+position are *unsequenced*, and the *head* is the last position assigned. A reader can ask for only the events `since`
+some time, where 0 means all events. Such a reader does not sequence the older events, so they can get later positions.
 
-Events without a position are *unsequenced*, and a `since` of 0 means all events. IDs begin with a time, and
-`ids.id_floor` is the lowest ID of a time. Only PostgreSQL can seek to an ID among the unsequenced events
-(`seeks_among_nulls`). On the other databases, the recent ones are found by reading backwards from the newest.
+IDs begin with a time, and `ids.id_floor` is the lowest ID of a time. Only PostgreSQL can seek to an ID among the
+unsequenced events (`seeks_among_nulls`). The other databases find the recent ones by reading backwards from the newest.
 """
 
 from collections import defaultdict, deque
@@ -97,14 +96,15 @@ def _page(principal: Principal, place: Place, limit: int) -> FeedPage:
 def start_after(principal: Principal, event_id: str) -> int:
     """Returns a position from which all events after the given one are read. Some events may be repeated.
 
-    An event without a position will get one after the head. After a pruned one, the feed starts again.
+    If the given event is unsequenced, its position will come after the head, so reading starts from the head. If the
+    event has been pruned, reading starts from the beginning.
     """
     head = head_position(principal.namespace_id)
     found = Event.objects.filter(event_id=event_id, namespace_id=principal.namespace_id).first()
     if found is None:
         return 0
     position = head if found.position is None else found.position
-    # A reader that skipped this event may have numbered later ones first.
+    # A reader with a `since` may have skipped this event and sequenced newer ones, which then have lower positions.
     later = using_index(Event.objects.filter(event_id__gt=event_id), PRIMARY)
     first = later.aggregate(first=Min("position", filter=Q(namespace_id=principal.namespace_id)))["first"]
     return position if first is None else min(position, int(first) - 1)
@@ -168,7 +168,8 @@ def sequence(namespace_id: str, since: int = 0) -> int:
     # No position comes after `_POSITION_MAX`, so this asks only for unsequenced events.
     if not has_new_events(namespace_id, after=_POSITION_MAX, since=since):
         return 0
-    # After an unknown commit, the caller reads and calls again, which continues after any assigned positions.
+    # If the outcome of COMMIT is unknown, a full batch is reported. The caller then calls again, which is safe whether
+    # or not the positions were assigned.
     return run_transaction(lambda tx: _sequence_in(tx, namespace_id, since), on_unknown=lambda: SEQUENCE_BATCH)
 
 

@@ -1,8 +1,10 @@
 """Advances the sequences that could not advance when their previous task ended. Every server does this periodically.
 
-The *head* is the first task of a sequence. It is still waiting if it was locked when its turn came, or if an older
-server ended the task before it. A head can also end while its code still runs, and then keeps the next task waiting.
-A recheck releases that head's place once its worker no longer reports that the code runs.
+The *head* is the first task of a sequence. The transaction that ends a head normally wakes the next task.
+A recheck is needed in three cases:
+- The next task was locked at that moment.
+- A server of an older release ended the head.
+- The head ended while its code was still running. It keeps its place until its worker stops reporting that code.
 """
 
 from functools import partial
@@ -21,7 +23,8 @@ _failing: FailureBackoff[str] = FailureBackoff("sequence")
 
 def recheck_sequences() -> int:
     """Rechecks one batch of the sequences that are due, and returns how many. One that fails is skipped for a while."""
-    recheck_expected.clear()  # This process sets the event whenever it leaves a sequence to a recheck.
+    # This process sets `recheck_expected` when it requests a recheck, so that its next poll reports work for this job.
+    recheck_expected.clear()
     with reading() as tx:
         if not tx.has_due("orbit_sequence", "recheck_at"):
             return 0

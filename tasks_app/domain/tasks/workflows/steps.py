@@ -77,12 +77,12 @@ def _record_in(tx: Tx, items: Sequence[StepItem], *, wait: bool) -> list[Result]
     by_task = load(tx, tasks.rows.values(), {item.name for item in items})
     ledger = Ledger(tx)
     results = []
-    in_doubt: set[str] = set()  # tasks that have opened a step which may have run before a restore
+    in_doubt: set[str] = set()  # tasks that begin a once-only step here which may already have run before a restore
     for item in items:
         row = tasks.running(item.ref)
         if row is None or row.task_id in in_doubt:
-            # If the task is UNKNOWN, this message shows that its attempt is still active, so its inquiry must wait
-            # longer.
+            # The report is refused, but it shows that the attempt's code still runs. If the task is UNKNOWN, it is
+            # therefore too early to ask a worker whether the attempt took effect, so that inquiry's wait starts again.
             inquiry_rows.restart_wait(tx, tasks.rows.get(item.ref.task_id), item.ref)
             results.append(tasks.refusal(item.ref))
             continue
@@ -335,7 +335,8 @@ def status_of(states: Container[str]) -> Steps:
 def _task_changes(tx: Tx, row: TaskRow, status: Steps) -> dict[str, Any]:
     """Returns the columns of a task that change when its `steps` column becomes `status`.
 
-    A task with recorded steps moves to its handler's `with_steps` row, which only workers with step support claim.
+    Only a worker that supports steps may resume a task that has recorded some. So a handler has two rows, which differ
+    in `with_steps`, and such a task moves to the row whose tasks only those workers claim.
     """
     if row.steps == status:
         return {}

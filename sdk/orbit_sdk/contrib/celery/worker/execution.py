@@ -5,7 +5,8 @@ early one wait, and lets `runs.Run` call the function. Like any handler, it repo
 `Fail` or, for a wait, `Suspended`.
 
 An *ending* is the state in which a run leaves the delivery, with an `outcome`: the result, the error or a reason. The
-*follower* is a background job that tells Celery about the endings that no attempt has stored.
+*follower* is a background job that tells Celery about the endings that no attempt has stored. A *canvas* is a
+chain, group or chord.
 """
 
 import time
@@ -77,11 +78,12 @@ def _claim(task: Task, ctx: Context, payload: Any) -> Delivery:
     reference = reference_in(payload)
     if reference is None:
         raise Fail("INVALID_PAYLOAD", "the payload is not a Celery message. Send the task with delay() or send_task()")
-    first = deliveries.start_first(ctx, reference)  # None unless the delivery has never run, which needs no lock.
+    first = deliveries.start_first(ctx, reference)  # This starts a delivery that has never run, without a lock.
     if first is not None:
         return first
     with deliveries.locked(ctx, reference) as delivery:
-        # The delivery has belonged to another task, or has ended before any task started it.
+        # A replay is a new task in Orbit with the same message. So this task is one if the delivery names another task,
+        # or if the delivery ended before it was linked to any task.
         is_replay = delivery.task_id != ctx.task.task_id and (delivery.task_id or delivery.has_ended)
         if is_replay:
             requests.reopen(task, payload, delivery, ctx.task.task_id)

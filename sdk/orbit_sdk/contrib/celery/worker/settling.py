@@ -76,10 +76,13 @@ class Settlement:
         self._delivery = delivery
 
     def run(self) -> NextCheck:
-        """Settle the delivery, and return when to check it next. One with secrets is kept only while it may run."""
+        """Settle the delivery, and return when to check it next.
+
+        A finished delivery that stores a sensitive message is kept only while its task can be resent or replayed.
+        """
         delivery = self._delivery
         next_check = self._compare()
-        # A finished delivery gets a routine check if its task is missing from Orbit, or has not ended there.
+        # For a finished delivery, ROUTINE means that its task is missing from Orbit, or has not ended there.
         has_lost_task = next_check is NextCheck.ROUTINE and delivery.state not in UNFINISHED
         if (next_check is NextCheck.AFTER_RETENTION or has_lost_task) and erasure.holds_secrets(delivery):
             return NextCheck.UNTIL_ERASED if erasure.may_run_again(self._client, delivery) else NextCheck.NEVER
@@ -93,7 +96,8 @@ class Settlement:
             return self._settle_unsent(entry)
         # A restore can give the task a new ID, but its reference stays.
         task = self._find(delivery.task_id) or self._find(delivery.reference)
-        # In the second case, the delivery's task is a replay that has been pruned, and only its original was found.
+        # If the task that was found names the delivery's task as its replay, that replay has been pruned, and the
+        # reference has led to the original. The delivery then has no task either.
         if task is None or task.replayed_as == delivery.task_id:
             return NextCheck.NEVER if time.time() > delivery.starts_at + ORPHAN_SECONDS else NextCheck.ROUTINE
         if not delivery.task_id and not delivery.has_ended:
@@ -216,7 +220,11 @@ class Settlement:
 
 
 class _KnownSuccess(Trace):
-    """Runs the tracer with a result in place of the function, so that the canvas and the hooks continue."""
+    """Tells Celery that a task has succeeded, without calling the task's function.
+
+    Celery's *tracer* is its wrapper around that function. This class runs the tracer with Orbit's result in place of
+    the call, so that the tracer stores the result, calls the hooks, and continues a chain or chord (the *canvas*).
+    """
 
     def __init__(self, request: Request, delivery: Delivery, result: Any) -> None:
         super().__init__(request, delivery)
@@ -235,14 +243,16 @@ class _KnownSuccess(Trace):
         return results.restored(self._request, self._result)
 
     def _store_progress(self, state: str, store: Callable[[], object]) -> None:
-        # STARTED is written before the guarded commit, so it could overwrite the result of a late attempt.
+        # Only the commit checks that the delivery is unchanged. STARTED would be stored before that check, so it could
+        # overwrite the result of a late attempt.
         if state != states.STARTED:
             store()
 
     def _write(self, commit: Commit) -> bool:
         """Write the commit, and keep any error for `tell` to raise, so that the follower tries again later.
 
-        A failure in the tracer counts as such an error, unless the cause is that Orbit could not keep the result.
+        The task has succeeded, so a FAILURE ending comes from the tracer itself, and counts as such an error. The
+        exception is NOT_KEPT: the result is needed but was replaced with a note, which another try would not change.
         """
         ending = commit.ending
         try:

@@ -41,6 +41,7 @@ _COLUMNS = (
     *EntryKeys._fields,
     *("traceparent", "state", "attempts", "task_id", "error_code", "error_message"),
 )
+# The values for `_COLUMNS`. The columns from "state" on are the same in every new entry, so they are constants.
 _ROW = f"(%s, %s, %s, %s, %s, %s, %s, %s, %s, %s, %s, '{OutboxState.PENDING.value}', 0, '', '', '')"
 
 
@@ -92,8 +93,9 @@ def add_many(
 ) -> Written:
     """Write the entries in the current transaction, or in one of their own. Raises OutboxConflict.
 
-    `other_forms(index)` gives the other submissions that mean the same call, which are no conflict under its key.
-    Options that come from the task's `definition` cause no conflict either, because a deploy may have changed them.
+    A key that is already taken is a conflict unless it stands for the same call. One call can be encoded in several
+    ways, so `other_forms(index)` returns the equivalent submissions for `entries[index]`. Options that come from the
+    task's `definition` may differ too, because a deploy may have changed them.
     """
     alias, destination, now = outbox.database(), destination_of(backend), timezone.now()
     with transaction.atomic(using=alias):
@@ -211,11 +213,13 @@ def _insert_unless_taken(
 
 
 def _in_lock_order(entries: Sequence[NewEntry], now: datetime) -> list[NewEntry]:
-    """Sort as the unique index does, so that transactions with the same keys wait at the first and do not deadlock.
+    """Sort the entries by the digests of their keys, so that transactions that insert the same keys do not deadlock.
 
-    The IDs then do not follow the calls. Due times that are a microsecond apart make relays send the entries in
-    the order of the calls.
-    The calls of a sequence stay together and in order, because their IDs are their places.
+    Sorting means that the rows' IDs no longer follow the order of the calls. So the entries get due times that are a
+    microsecond apart, which make relays send them in the original order.
+
+    The order of a sequence does depend on the IDs. Its calls are therefore sorted by their common sequence key, which
+    keeps them together and in order.
     """
     timed = [
         entry._replace(due_at=now - timedelta(microseconds=len(entries) - number))

@@ -1,4 +1,4 @@
-"""Indexes outbox entries by their tags. Relays do not read the index, because an entry's request has the tags too.
+"""Indexes outbox entries by their tags, so that a search or a cancel by tag finds them.
 
 The index is the table `OutboxTag`. It stores a short hash of each tag, which `reference_of` computes. A *request* is an
 entry's submission as JSON, and `alias` names a database.

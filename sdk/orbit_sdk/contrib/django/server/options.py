@@ -95,7 +95,8 @@ class NodeOptions:
         return bool(self.url) and not is_loopback(urlsplit(self.url).hostname or "")
 
     def credentials(self, url: str) -> Credentials:
-        # An outbound proxy must not receive the token that is meant for a server's internal address.
+        # Any address other than NODE["URL"] is a server's internal one. Requests to it bypass HTTP_PROXY, so that the
+        # proxy does not receive the token.
         return Credentials(url=url, token=self.tokens[0], policy=self.policy, use_proxy=url == self.url)
 
 
@@ -113,7 +114,8 @@ def node_options(options: Mapping[str, Any]) -> NodeOptions | None:
     conflicting = [name for name in ("URL", "CREDENTIALS_FILE", "CLIENT") if options.get(name)]
     if conflicting:
         raise ConfigError(f"NODE cannot be combined with {' or '.join(conflicting)} in OPTIONS")
-    # An empty value usually comes from a missing environment variable, which must not select another database.
+    # DATABASE_URL, or else URL, decides which database is used. An empty value usually comes from a missing environment
+    # variable. Treating it as unset would silently select another database.
     deciding_key = next((key for key in ("DATABASE_URL", "URL") if key in node), None)
     if deciding_key and not _text(node, deciding_key):
         raise ConfigError(

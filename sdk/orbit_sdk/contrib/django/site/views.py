@@ -53,6 +53,7 @@ def serve(request: HttpRequest, path: str = "", backend: str | None = None, **ca
     address = stripped_prefix(request) + request.path
     if not path:
         return HttpResponseRedirect(quote(address) + "admin/")
+    # `path` is appended to the server's URL. Refuse anything that could be normalized into a different path there.
     has_dot_segment = not {".", ".."}.isdisjoint(path.split("/"))
     if not path.isprintable() or "\\" in path or has_dot_segment:
         raise Http404

@@ -47,6 +47,7 @@ class RecordPruner:
         self._revisit_at = 0.0
 
     def run(self, stopping: threading.Event) -> None:
+        """Check at intervals until `stopping` is set. The first check comes after one interval."""
         if stopping.wait(CHECK_SECONDS):
             return
         with closing(Lease(self._lease_name, term_seconds=LEASE_SECONDS)) as lease:
@@ -103,4 +104,5 @@ def _written_databases() -> list[str]:
         aliases.update(options_of(task, project.backend).atomic for task in project.tasks.values())
         aliases.update(task.options.atomic for app in project.apps for task in app.tasks.values())
         aliases.update(options.atomic for library in project.libraries for options in library.options)
+    # An alias without a NAME is not configured, as in `DATABASES = {"default": {}}`.
     return [alias for alias in connections if alias in aliases and connections.settings[alias]["NAME"]]

@@ -14,6 +14,7 @@ from orbit_sdk.internals import python
 def follow_rotations() -> None:
     """Make each rotating log handler notice when another process has rotated its file."""
     for handler in python.all_log_handlers():
+        # Only a handler that appends can reopen its file. In the mode "w", reopening would empty the file.
         if isinstance(handler, RotatingFileHandler | TimedRotatingFileHandler) and "a" in handler.mode:
             handler.addFilter(_Reopener(handler))
 
@@ -46,6 +47,7 @@ class _Reopener:
             if os.path.samestat(current, os.fstat(handler.stream.fileno())):
                 return
             python.reopen_log_file(handler)
+        # If the file was last written before the first deadline, that deadline still applies.
         if isinstance(handler, TimedRotatingFileHandler) and current.st_mtime >= self._first_deadline:
             handler.rolloverAt = self._deadline_after(handler, int(current.st_mtime))
 
@@ -53,6 +55,7 @@ class _Reopener:
         """Return the time of the first rotation after `written_at`."""
         if handler.when.startswith(("MIDNIGHT", "W")):
             deadline = handler.computeRollover(written_at)
+            # The result must be later than the write, even if the write fell on the very second of a rotation.
             return deadline if deadline > written_at else handler.computeRollover(written_at + 1)
         # Intervals are counted from the first deadline. If each began at the last write, short-lived children would
         # keep postponing the rotation.

@@ -47,12 +47,12 @@ class WebSocketTransport:
 class _Refused(Exception):
     """Refuses the handshake. The arguments are those of `WebSocketTransport.close`.
 
-    The socket has not been accepted yet, so the server turns the close code into an HTTP status.
+    The socket has not been accepted yet, so the ASGI server turns the close code into an HTTP status.
     """
 
 
 async def storage_node_socket(scope: dict[str, Any], receive: Any, send: Any) -> None:
-    """The ASGI application of one connection: the handshake's credential, bytes in, bytes out."""
+    """The ASGI application. It authenticates one storage node, and passes its messages to a `NodeConnection`."""
     await receive()  # websocket.connect
     transport = WebSocketTransport(scope, send)
     try:
@@ -60,6 +60,7 @@ async def storage_node_socket(scope: dict[str, Any], receive: Any, send: Any) ->
         if gateway is None:  # This process does not serve storage nodes, or is starting or stopping.
             raise _Refused(CloseReason.TRY_LATER)
         principal = await _principal(gateway, scope)
+        # With `whole_messages`, a frame that is split across two messages is an error.
         connection = NodeConnection(gateway, transport, principal=principal, whole_messages=True)
         if not gateway.admit(connection):
             await asyncio.sleep(limits.REFUSAL_SECONDS)  # otherwise a rejected client would reconnect immediately

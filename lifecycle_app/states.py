@@ -12,14 +12,18 @@ from django.utils.translation import gettext_lazy as _
 
 
 class IntentState(models.TextChoices):
-    """The states of an intent. The comments list the transitions into and out of each state."""
+    """The states of an intent.
 
-    RESERVED = "RESERVED", _("Reserved")  # in: create. out: submit begins; released (prepare failed, owner died)
-    SUBMITTING = "SUBMITTING", _("Submitting")  # in: committed before the one call. out: its outcome; recovery
-    SUBMITTED = "SUBMITTED", _("Submitted")  # in: the upstream accepted; reconcile. out: delete
-    UNKNOWN = "UNKNOWN", _("Unknown")  # in: the outcome of the call was lost. out: reconcile, the late owner's answer
-    DELETE_PENDING = "DELETE_PENDING", _("Delete pending")  # in: delete. out: the node confirms; reconcile
-    DELETED = "DELETED", _("Deleted")  # in: delete confirmed. out: an explicit create, as a new generation
+    To create a download, a server process reserves the intent and prepares the submission. It then commits SUBMITTING,
+    calls the upstream once, and stores the outcome.
+    """
+
+    RESERVED = "RESERVED", _("Reserved")  # The upstream has not been asked to accept the download yet.
+    SUBMITTING = "SUBMITTING", _("Submitting")  # The call may have been made, and has no outcome yet.
+    SUBMITTED = "SUBMITTED", _("Submitted")  # The upstream has accepted it, or an operator has said so.
+    UNKNOWN = "UNKNOWN", _("Unknown")  # The outcome was lost. Reconciliation or a late answer resolves it.
+    DELETE_PENDING = "DELETE_PENDING", _("Delete pending")  # A storage node or an operator must confirm it.
+    DELETED = "DELETED", _("Deleted")  # Creating the download again begins a new generation.
 
 
 S = IntentState
@@ -42,11 +46,11 @@ HAS_TASK = frozenset(set(S) - {S.DELETED})  # have a `LifecycleTask`, the downlo
 
 
 class StorageProtocol(models.TextChoices):
-    """What was negotiated on the node's last connection."""
+    """What was negotiated on a storage node's last connection."""
 
     NEGOTIATING = "NEGOTIATING", _("Negotiating")  # authenticated; its hello may still come
     V2 = "V2", _("Version 2")
-    LEGACY = "LEGACY", _("Legacy")  # types 1 to 3 only: reports are not acknowledged
+    LEGACY = "LEGACY", _("Legacy")  # It has only the frame types 1 to 3, so reports are not acknowledged.
 
 
 class CommandAction(models.TextChoices):

@@ -1,10 +1,14 @@
 """Registers the lifecycle's tables with `orbit_check`, retention and the admin home page.
 
-Old report receipts and delivered notifications are deleted. Tombstones, metering and intents are kept. A report that is
-repeated after its receipt was deleted cannot undo a download's progress, because its revision is not newer.
+The lifecycle app tracks downloads. An *intent* records a download's submission to the *upstream*, an external service.
+The *storage node* that fetches the files sends *reports* of its progress, and Orbit keeps a *receipt* for each report
+to recognize duplicates. A *notification* tells subscribers that a download's status has changed.
 
-An *intent* is the record of a download's submission to the *upstream*, an external service. A *tombstone* is a deleted
-intent, and *metering* is the record of usage. `tenants` limits a summary to some applications, and None means all.
+Retention deletes old receipts and delivered notifications. It keeps the records of usage and all intents, even those of
+deleted downloads. A report that is repeated after its receipt was deleted cannot undo a download's progress, because
+its revision is not newer.
+
+`tenants` limits a summary to some applications, and None means all.
 """
 
 from collections import Counter
@@ -64,7 +68,7 @@ def _findings() -> Iterator[Finding]:
 
 
 def unknown_intents(tenants: Tenants = None) -> AttentionSummary:
-    """Intents whose outcome at the upstream is not known, of those applications, and how old the oldest of them is."""
+    """Counts the intents whose outcome at the upstream is not known, and finds when the oldest was created."""
     intents = filter_by_tenants(OperationIntent.objects.all(), "namespace__application_id", tenants)
     unknown = intents.filter(state=IntentState.UNKNOWN)
     # Operation ids are ordered by time. `updated_at` would not do, because each lookup at the upstream changes it.
@@ -75,7 +79,7 @@ def unknown_intents(tenants: Tenants = None) -> AttentionSummary:
 
 
 def offline_storage_nodes(tenants: Tenants = None) -> AttentionSummary:
-    """Returns the disconnected storage nodes that have unfinished rows, and when the first one disconnected."""
+    """Returns the disconnected storage nodes that have unfinished downloads, and when the first one disconnected."""
     rows = filter_by_tenants(StorageNode.objects.all(), "namespace__application_id", tenants)
     offline = list(storage_nodes.offline_with_work(rows)[: COUNTED_MAX + 1])
     since = [from_datetime(node.disconnected_at or node.last_seen_at) for node in offline]

@@ -1,7 +1,7 @@
-"""Types of settings: each parses a text, shows a value, and says what was expected.
+"""The kinds of value that a setting can have. Each `Kind` parses text, shows a value, and describes valid text.
 
-A parser raises ValueError; the text of what was expected belongs to the kind, so that every message reads alike.
-It raises InvalidValue where it can also say what to change.
+A parser raises ValueError for invalid text. The error message is then built from the kind's description, so that all
+messages read alike. A parser that can also say what to change raises InvalidValue.
 """
 
 import ipaddress
@@ -140,6 +140,7 @@ def list_of(what: str, parse_item: Callable[[str], Any], separator: str = r"[,\s
 
 def _parse_host(value: str) -> str:
     """The host as Django compares it with the Host header: in lower case, and an IPv6 address in brackets."""
+    # The pattern accepts `*`, a name or IPv4 address with an optional leading dot, or an IPv6 address in brackets.
     if re.fullmatch(r"\*|\.?[A-Za-z0-9.-]+|\[[0-9A-Fa-f:.]+\]", value, re.ASCII):
         return value.lower()
     if value.startswith("*."):
@@ -171,6 +172,7 @@ def _parse_origin(value: str) -> str:
 
 HOST_LIST: Final = list_of("host names", _parse_host)
 NETWORK_LIST: Final = list_of("IP addresses or networks such as 10.0.0.0/8", _parse_network)
+# A blank separates two origins only if a scheme follows it.
 ORIGIN_LIST: Final = list_of("origins (https://host[:port])", _parse_origin, separator=r"(?i),|\s(?=https?://)")
 
 
@@ -191,7 +193,7 @@ WEB_URL: Final = Kind(
     found=partial(without_password, show_path=False),  # the path of a webhook is often its secret
 )
 WEBHOOK_URL: Final = replace(WEB_URL, show=WEB_URL.found)  # hides the path of a valid value too
-IGNORED: Final = Kind("any text", str, show=lambda value: HIDDEN)
+IGNORED: Final = Kind("any text", str, show=lambda value: HIDDEN)  # for a setting that is accepted but unused
 
 
 def _clean_database_url(text: str) -> str:

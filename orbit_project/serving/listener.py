@@ -1,9 +1,12 @@
 """Receives and sends a server's PostgreSQL notifications, in one thread (docs/internals/decisions/notifications.md).
 
-A notification tells the other servers that this one has committed events, so that they need not poll while idle. Every
-few seconds the listener *probes*: it sends itself an *echo*, provided that every live server has a listener. Each echo
-that arrives lets `PollPace` rely on notifications until the next one is due. `PollPace` decides how often this
-server polls the database: `trust_for(seconds)` lets it poll less for that long, and `trust_for(0)` ends that.
+A notification tells the other servers that this one has committed events, so that they need not poll while idle.
+`PollPace` decides how often this server polls the database. `trust_for(seconds)` lets it rely on notifications and poll
+less for that long, and `trust_for(0)` ends that.
+
+Relying on them is safe only while they arrive and every live server sends them. So every few seconds the listener
+*probes*: if every live server has a listener, it sends itself a notification, the *echo*. Each echo that arrives renews
+the trust until the next one is due.
 """
 
 import asyncio
@@ -39,7 +42,7 @@ _ECHO: Final = "echo"
 def should_listen(configuration: Configuration) -> bool:
     """Whether this server runs a listener: notifications are enabled, and the database supports them.
 
-    In a pool below the default size, the listener would take a connection that tasks need.
+    The listener occupies a database connection. A pool with fewer than EMBEDDED_DATABASE_CONNECTIONS cannot spare one.
     """
     limit = configuration.database_connections
     has_room = limit is None or limit >= EMBEDDED_DATABASE_CONNECTIONS
@@ -47,13 +50,13 @@ def should_listen(configuration: Configuration) -> bool:
 
 
 class Listener:
-    """A part of the node. While it is disconnected, it sends nothing, and all servers poll.
+    """The server starts and stops this with its other parts. While it is disconnected, all servers poll.
 
     `incarnation` is the id of this run of the process. Its notifications carry it, so that it can ignore its own.
     """
 
     name = "listener"
-    # A graceful shutdown asks each part for these two. It has nothing to wait for here.
+    # A graceful shutdown reads these two attributes of each part. The listener has no work to wait for.
     is_drained = True
     attempts_running = 0
 
@@ -90,7 +93,7 @@ class Listener:
         self._in_loop(self._pace.note_own_notification)
 
     def _request_notification(self) -> None:
-        with contextlib.suppress(OSError):  # The socket is full of earlier requests, or the node has stopped.
+        with contextlib.suppress(OSError):  # The socket is full of earlier requests, or the server has stopped.
             self._requester.send(b".")
 
     def _in_loop(self, action: Callable[[], None]) -> None:

@@ -119,8 +119,9 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return super().changelist_view(request, titled)
 
     def _drop_blank_filters(self, request: HttpRequest) -> None:
-        """Removes empty filters from the query string. Without scripts, the filter form also sends those."""
+        """Removes empty filters from the query string. Without JavaScript, the filter form also sends those."""
         names = {getattr(spec, "parameter_name", None) for spec in self.list_filter}
+        # A `(field, filter class)` entry has a parameter such as `queue__queue_id__exact`.
         relations = tuple(f"{spec[0]}__" for spec in self.list_filter if isinstance(spec, tuple))
         query = request.GET.copy()
         for name, values in request.GET.lists():
@@ -133,6 +134,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return UnpagedChangeList if _UNPAGED in vars(request) else KeysetChangeList
 
     def get_list_display(self, request: HttpRequest) -> tuple[str, ...]:
+        """Leaves out the namespace column if the user sees only one namespace, unless it is the first column."""
         first, *others = self.list_display
         return (first, *(name for name in others if name != "namespace" or not has_one_namespace(request)))
 
@@ -153,7 +155,8 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         """Returns what a page scans when no index answers its filters. `rows` are those that the user may see."""
         if not self.is_large:
             return Scanned(rows)
-        # Finding `SCANNED_ROWS_MAX` rows of a small tenant would read the whole table, so every tenant's rows count.
+        # A scan stops after `SCANNED_ROWS_MAX` rows. If only the user's rows counted, a scan for a small tenant could
+        # read the whole table, so every tenant's rows count.
         all_rows = self.model._default_manager.all()
         # PRIMARY makes the scan follow the primary key.
         return Scanned(all_rows, PRIMARY, has_other_tenants=application_ids(request) is not None)

@@ -14,8 +14,8 @@ from tasks_app.models.tenancy import Namespace
 class FiringStatus(models.TextChoices):
     ACCEPTED = "ACCEPTED", "Accepted"  # A task was submitted.
     REFUSED = "REFUSED", "Refused"  # The submission failed, and the firing has the error.
-    SKIPPED = "SKIPPED", "Skipped"
-    MISSED = "MISSED", "Missed"
+    SKIPPED = "SKIPPED", "Skipped"  # Overlap is not allowed and an earlier task is unfinished, or a unique key is held.
+    MISSED = "MISSED", "Missed"  # Its time passed too long ago, and the plan does not make it up.
 
 
 class Plan(models.Model):
@@ -52,6 +52,7 @@ class Plan(models.Model):
             check("plan_active_version_exists", Q(active_version__gte=1, active_version__lte=F("versions"))),
             check("plan_paused_fires_nothing", Q(paused=False) | Q(next_fire_at__isnull=True)),
             check("plan_removed_fires_nothing", Q(removed=False) | Q(next_fire_at__isnull=True, source__isnull=False)),
+            # A deleted plan is paused, and has not fired since its deletion.
             check(
                 "plan_deleted_fires_nothing",
                 Q(deleted_at__isnull=True)

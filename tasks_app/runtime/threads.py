@@ -1,8 +1,8 @@
 """Bounded thread pools for database work: a bounded queue, and a fair share for each key.
 
-Channels runs the database work of all sockets in one thread, so one stuck query would stop all renewals. The standard
-executor has an unbounded queue and is joined at exit, so one stuck query would keep the process alive. These threads
-are daemons: at exit the database sees a broken connection and rolls back, exactly as in a crash.
+Channels runs the database work of all sockets in one thread, so one stuck query would stop all lease renewals. The
+standard executor has an unbounded queue and is joined at exit, so one stuck query would keep the process alive. These
+threads are daemons: at exit the database sees a broken connection and rolls back, exactly as in a crash.
 """
 
 import asyncio
@@ -78,11 +78,13 @@ class BoundedPool:
     A job may be submitted for a key, the application that it is done for. A free thread goes to the waiting key that
     runs the fewest jobs, and among equals to the one served longest ago. No key gets more than its share
     (`tasks_app.shares`) of the threads or the queue, so neither hanging jobs nor a flood of one key block the
-    others. A job without a key is the node's own work: it takes turns like a key, but has no such limit. With
-    `billed_as`, the processor time of a job counts against its key in `load`, which the node's throttle reads.
+    others. A job without a key is the server's own work: it takes turns like a key, but has no such limit.
 
-    `close_old_connections()` runs before every job, to replace a connection that the server dropped while the thread
-    was idle, and after one that raised.
+    `billed_as` names the kind of work that the pool does. If it is given, each job's processor time is recorded in
+    `load` under the job's key. During an overload, the server throttles the keys that use too much.
+
+    `close_old_connections()` runs before every job, to replace a connection that the database dropped while the thread
+    was idle. It also runs after a job that raised.
     """
 
     def __init__(

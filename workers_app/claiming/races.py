@@ -1,9 +1,11 @@
 """Lets a busy server poll for new tasks less often while other servers claim them first. It does no I/O.
 
 Every server that sees a task before its claim has committed claims too, and all but one lose the race and find nothing.
-The more servers there are and the slower the database is, the more work is wasted. A server therefore skips some ticks
-of the hub's timer, until about half of its claims succeed. Each connection has its own interval and the shortest one
-applies, because this may be the only server for a worker's queues.
+The more servers there are and the slower the database is, the more work is wasted. A busy server normally polls at each
+*tick* of a 100 ms timer. After lost races it skips some ticks, until about half of its claims succeed.
+
+Each worker's connection has its own interval, and the server polls at the shortest one, because it may be the only
+server for that worker's queues.
 """
 
 from typing import Final

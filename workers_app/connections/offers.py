@@ -36,8 +36,8 @@ from workers_app.protocol.client_messages import Hello
 from workers_app.protocol.server_messages import RevokeReason
 from workers_app.sessions import OpenedSession
 
-# How long a silent worker's claims are restricted. By default, a frozen worker is disconnected sooner. One that still
-# answers pings may just be waiting for an offer.
+# How long a silent worker gets only the tasks that others leave. By default, a frozen worker is disconnected sooner.
+# One that still answers pings may just be waiting for an offer.
 SILENCE_US_MAX = 60 * US_PER_SECOND
 
 
@@ -160,10 +160,11 @@ class Offers:
             self._dispatcher.set_silent(self.connection_id, is_silent=False)
 
     def tick(self, now_us: int) -> None:
-        """Releases the offers that have waited too long to be sent, and lifts the limit on a silent worker's claims.
+        """Releases the offers that have waited too long to be sent, and gives a long-silent worker its turn again.
 
-        That limit ends after `SILENCE_US_MAX`, because heartbeats are optional and the worker may just be idle. It
-        still counts as silent until it sends a message, so claims only reserve tasks for it (`starts_at_once`).
+        Heartbeats are optional, so a silent worker may just be idle. After `SILENCE_US_MAX`, the dispatcher therefore
+        treats it like the others. `is_worker_silent` stays true until the worker sends a message, so claims still only
+        reserve tasks for it (`starts_at_once`).
         """
         if self._unsent.is_sending:
             stale = [attempt for attempt in self._owned if _is_stale(attempt, now_us)]

@@ -73,7 +73,8 @@ def welcome(
     """Answers `hello`. `held` lists the attempts that a resumed session still owns.
 
     `log_bytes_max` is only for a worker that announced `logs`, and allows it to send them. The members that are always
-    true tell the worker which optional features of the protocol this release supports.
+    true tell the worker which optional features of the protocol this release supports. `api_refusal` says why the
+    worker's HTTP requests would fail, if they would.
     """
     members = {
         "type": "welcome",
@@ -116,7 +117,7 @@ def offer(claimed: Offer, capability: Capability, policy: Policy, queue_scope: f
         fencing_token=str(task.fencing_token),
         reserved_until=lease_until,
         started={"lease_until": lease_until} if is_running else None,
-        limited=claimed.is_limited or None,
+        limited=claimed.is_limited or None,  # It takes a scarce permit, so it should not wait in a worker's reserve.
     )
     attempt = task.attempts if is_running else task.attempts + 1
     return _splice(head, "task", _task(claimed, capability, policy, queue_scope, attempt))
@@ -194,7 +195,7 @@ def answered(*, re: int, outcome: Answered) -> str:
 def answer(
     kind: Literal["started", "renewed", "stepped", "finished", "released"], *, re: int, items: Sequence[Result]
 ) -> str:
-    """The answer to a message with items."""
+    """Answers a message that lists several attempts, such as `start` or `finish`, with one item for each."""
     has_steps = any(result.steps or (result.next and result.next.steps) for result in items)
     if not has_steps:
         return _text({"type": kind, "re": re, "items": [_item(result) for result in items]})

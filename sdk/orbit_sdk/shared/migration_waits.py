@@ -17,8 +17,9 @@ REPEAT_SECONDS = 30.0  # the least time between two reports of the same line
 RETRY_PAUSE_SECONDS = 3  # lets the queries run that waited behind a schema change
 _SCHEMA_CHANGE = re.compile(r"(ALTER|COMMENT|CREATE|DROP)\s")
 
-# Behind a pooler, the process of the migration is unknown, so it is recognized by the kind of lock that it wants.
-# The text of the other query is left out, because it can contain the project's data.
+# Behind a pooler, the migration's process ID is unknown. So this finds each session (`own`) that waits for a stronger
+# lock than ordinary reads and writes take, and lists its blockers (`other`). An index build waits for `virtualxid`.
+# The text of a blocker's query is left out, because it can contain the project's data.
 _POSTGRESQL_BLOCKERS = """
     SELECT DISTINCT other.pid, other.usename, other.application_name, date_trunc('second', other.xact_start)::text,
         CASE WHEN other.pid IN (SELECT pid FROM pg_stat_progress_vacuum) THEN wanted.relation::regclass::text END

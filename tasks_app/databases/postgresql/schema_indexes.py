@@ -1,10 +1,11 @@
 """How PostgreSQL's indexes differ from the models' (docs/internals/decisions/statistics.md).
 
-The planner expects one row for a queue, tenant or state that its statistics lack, and then all indexes look equally
-good. These definitions take the bad choices away: a query can use a partial index only if it implies the condition.
+If the statistics lack a queue, tenant or state, the planner expects one row for it. All indexes then look equally good,
+so it may choose a bad one, and PostgreSQL has no index hints to prevent that.
 
-PostgreSQL has no index hints, so Orbit imitates them. `schema.py` creates some indexes with a condition that is always
-true, and `hint` adds that condition to the queries that should use the index.
+Orbit imitates hints with partial indexes, which a query can use only if its WHERE clause implies the index's condition.
+`schema.py` creates some indexes with a condition that is always true. `hint` adds that condition to the queries that
+should use the index, and so the other queries cannot use it.
 """
 
 from typing import Final
@@ -45,11 +46,12 @@ CONDITIONS: Final = {
 
 # For `ORDER BY id LIMIT n`, the planner may prefer the primary key to these indexes, and read the whole table if the
 # matches are at its other end. So `hint` adds the test `<condition below> OR <something that seems expensive>`. The
-# planner drops that test if it uses the index, whose own condition implies it. Every other plan seems costly.
+# index's own condition implies that test, so a plan that uses the index can drop it. Every other plan must run the
+# test for each row, and therefore seems costly.
 _IN_ID_ORDER: Final = {
     "task_in_namespace": CONDITIONS["task_in_namespace"],
     "task_needing_attention": CONDITIONS["task_needing_attention"],
-    "event_position_unique": "position IS NOT NULL OR position IS NULL",  # The latter rows are in `event_unsequenced`.
+    "event_position_unique": "position IS NOT NULL OR position IS NULL",  # NULLs are in `event_unsequenced`.
 }
 # This is always true and cheap, because `revision` is positive and the series is therefore empty. The planner assumes
 # that the series has 1,000 rows.

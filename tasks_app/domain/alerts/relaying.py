@@ -2,7 +2,8 @@
 
 A worker *claims* an alert, which keeps others from sending it for a while, and *confirms* it once it is sent. A
 *channel* records what was sent about one kind of problem. A *refusal* is a call from the project's outbox that the
-server has refused. Only the worker can read those, so it reports their time and writes the text itself.
+server has refused. Only the worker can read those, so it reports their time and writes the text itself. An *incident*
+is a group of tasks whose outcomes became unknown for the same cause.
 """
 
 from functools import partial
@@ -40,7 +41,8 @@ def confirm(principal: Principal, claim_id: str) -> None:
 
 
 def _claim_refusals(principal: Principal, latest_at: int) -> tuple[str, Summary] | None:
-    """Claims an alert if a refusal is newer than the last one reported. The problem only carries that time."""
+    """Claims an alert if a refusal is newer than the last one reported."""
+    # A channel decides from a list of problems whether an alert is due. Only the time in this one is real.
     problem = Problem(principal.namespace_id, count=1, facts={}, path="", times=[latest_at])
     found = channels.claim(_channel_of(principal, Kind.REFUSALS), lambda: [problem])
     if found is None:

@@ -1,9 +1,11 @@
 """Maintains the counters and limits of queues and applications: unfinished tasks, running tasks and start rates.
 
-They are columns of the queue and application rows. They are updated just before COMMIT, queues first, which measured
-1.7 times the throughput of the reverse order. Each limit is part of the update's WHERE clause, so the row count shows
-whether the limit allowed the change. If several servers share a queue without limits, each writes to a row of its own
-instead, its *part* (`count_parts.py`).
+The counters are columns of the queue and application rows, and are updated just before COMMIT. Queues come first,
+because that order gave 1.7 times the throughput of the reverse. Each limit is part of the update's WHERE clause, so the
+row count shows whether the limit allowed the change.
+
+If several servers share a queue without limits, each server instead writes its counts to a row of its own, its *part*
+(`count_parts.py`). A queue's parts are *opened* when it begins to count in this way, and *closed* when it stops.
 
 A decrement is never rejected: a counter that is too low stays at 0, and the task still ends. `upkeep/observation.py`
 and `orbit_check` find wrong counters by comparing them with the tasks.
@@ -65,8 +67,8 @@ def counter_statements(
             if checks_limits and queue_id in queue_rows and _is_refused_by_limit(queue_id, queue_rows[queue_id]):
                 raise _refusal(queue_rows[queue_id], QueueFull)
         if queue_ids:
-            # No limit explains the miss, so this process was wrong about the queue's parts. `join` finds out the truth,
-            # and the transaction then runs again.
+            # No limit explains the miss, so this process was wrong about the queue's parts. `join` brings its list of
+            # parts up to date, and the transaction then runs again.
             raise Restart("the parts of a queue's counts were opened or closed", partial(count_parts.join, queue_ids))
         if unmatched:
             raise _refusal(application_rows[unmatched[0]], ApplicationFull)

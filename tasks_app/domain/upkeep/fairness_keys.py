@@ -1,18 +1,19 @@
 """Periodic work for fairness keys: removes the rows of idle keys, and corrects the rows that claims read.
 
 Claims read backlog rows (`KeyBacklog`), which summarize the claimable tasks of each key. See `fairness/backlogs.py`.
-Each row stands for one group: a key's tasks with the same lane, handler and tier. It also has the key's share, which is
-the slots that the key holds, relative to its weight.
+Each row stands for one group: a key's tasks with the same lane, handler and tier. Each row also has the key's *share*:
+its reserved and running tasks, divided by its weight.
 
-A row can outlast its tasks, for example when they begin to wait for a resource key. Its share is wrong if a node has
-crashed before writing it, and it can be missing if an older release has changed the tasks. Every step compares one page
-of keys with their tasks, without locks, and continues where the last ended.
+A row can outlast its tasks, for example when they begin to wait for a resource key. A share is wrong if a node has
+crashed before writing it. A row can be missing if an older release has changed the tasks. So each call of `step`
+compares one page of a queue's keys with their tasks, without locks, and the next call continues after that page.
 
 The rows of a queue that several nodes serve always lag a little (`fairness/deferred.py`), so nearly every comparison
 ends in a correction under the queue's lock. Such a queue is compared less often if that takes long.
 
-In this file, a fairness key is *held* while it may start nothing, for whatever reason. A task with a resource key is in
-the lane KEYED if that key has a free permit for it (a *first waiter*), and otherwise in the lane HELD.
+In this file, a fairness key is *held* while it may start nothing, for whatever reason. That is unrelated to the lane
+HELD, which has the tasks that wait for their resource key. A task for which its resource key has a free permit is a
+*first waiter*, and is in the lane KEYED.
 """
 
 import time
@@ -54,7 +55,7 @@ class KeyUpkeep:
         self._failing_queues: FailureBackoff[str] = FailureBackoff("queue")
 
     def step(self) -> bool:
-        """Does one batch of each kind of work. Returns True if more is waiting."""
+        """Does one batch of each kind of work. Returns True if more is waiting and no failing queue is skipped."""
         expired = _expired_keys()
         has_more = sum(map(len, expired.values())) == EXPIRED_BATCH
         with_keys = self._next_queues()
@@ -107,8 +108,8 @@ class KeyUpkeep:
     def _recheck_resource_keys(self, queue_id: str) -> None:
         """Schedules a recheck of the resource keys whose first waiter belongs to a held fairness key.
 
-        A fairness key is held while it may start nothing. The recheck lets the tasks of other fairness keys pass its
-        waiter, which would otherwise leave the resource key unused.
+        Such a waiter cannot start, and would leave its resource key unused. The recheck lets the tasks of other
+        fairness keys pass it.
         """
         after, seen = self._held_position.pop(queue_id, ("", 0))
         # `opens_at` is above `backlogs.OPEN` in the rows of a key that may start nothing now.

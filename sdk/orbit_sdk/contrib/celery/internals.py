@@ -138,6 +138,7 @@ def let_pools_grow(transport: str) -> None:
     def create(original: Callable[..., Resource], connection: Connection, limit: int) -> Resource:
         pool = original(connection, limit)
         if connection.transport_cls == transport:
+            # A non-blocking `acquire` calls `_add_when_empty` if nothing is free. Unlike kombu's, ours has no limit.
             acquire = pool.acquire
             pool.acquire = lambda block=False, timeout=None: acquire(block=False)
             pool._add_when_empty = lambda: pool._resource.put_nowait(pool.new())
@@ -301,7 +302,8 @@ def values_of(task: Task, attribute: str) -> list[object]:
 def run_tracer(request: Request, around: Around, *, is_start: bool) -> tuple[str | None, Any]:
     """Run a task with its hooks and signals, and pass the call of its function through `around`.
 
-    Return the task's state and exception, or two Nones if it succeeded. `before_start` is called only with `is_start`.
+    Return the task's state and exception, or two Nones if it succeeded. Without `is_start`, the task's hook
+    `before_start` is skipped, because it could refuse a task whose result is already known.
     """
     tracer = _tracer(request.task, request.hostname, is_start)
     with _set(_around, around):
@@ -378,7 +380,8 @@ def intercepting(backend: Backend, **interceptors: Interceptor) -> AbstractConte
 def intercepting_storage(backend: Backend, store: Interceptor, **others: Interceptor) -> AbstractContextManager[None]:
     """Work like `intercepting`, and also pass the backend's write of an encoded result through `store`.
 
-    That write lies below `store_result`, so another interceptor of that method does not displace this one.
+    A method has only one interceptor at a time. `store` intercepts the private `_store_result`, which `store_result`
+    calls, so an interceptor of `store_result` does not displace it.
     """
     return intercepting(backend, _store_result=store, **others)
 
@@ -400,7 +403,8 @@ def _wrap_method(backend: Backend, name: str) -> None:
 def holding_errbacks(backend: Backend, send: Interceptor) -> Iterator[list[Callable[[], object]]]:
     """Defer the errbacks that Celery would call directly in the block, and yield the list that collects them.
 
-    Celery sends the other errbacks as tasks. `send` intercepts the backend's method that does both.
+    The backend's `_call_task_errbacks` calls some errbacks directly, and sends the others as tasks. `send` is the
+    interceptor of that method.
     """
     _wrap_celery()
     deferred: list[Callable[[], object]] = []

@@ -1,7 +1,8 @@
-"""The statements on outbox entries that both relays use. A `database` is one of Django's connections.
+"""The statements on outbox entries that the SDK's relay and a server's relay share.
 
-The column `burst` identifies an entry's debounce group. The error code CANCELING marks an entry that was canceled
-unsent, and whose key no placeholder has taken yet.
+A `database` is one of Django's connections. The column `burst` identifies an entry's debounce group. An entry that was
+canceled before it was sent is stored as REFUSED. Its error code is CANCELING until a placeholder has taken its
+idempotency key.
 """
 
 import json
@@ -122,7 +123,8 @@ def burst_entries(database: Any, destination: str, burst: str, limit: int) -> li
 def _in_state(database: Any, state: str) -> str:
     """Return a test of the state that hides its value from PostgreSQL's planner.
 
-    If PostgreSQL expected no such entries, it would read them all to find a few.
+    The table's statistics may show no entries in this state. The planner would then consider it cheap to read all the
+    entries in the state, to find the few of one debounce group.
     """
     return f"state = (SELECT '{state}')" if database.vendor == "postgresql" else f"state = '{state}'"
 

@@ -2,7 +2,8 @@
 
 *Observers* are the code that runs in a handler's thread once its outcome is known: log handlers, signal receivers and
 cleanup. If they block, the outcome is reported without them, and the attempt *lingers*. A handler is *stuck* if it
-keeps running after its attempt has ended. Either way, its slot is reused, and a blocked thread is replaced.
+keeps running well after its attempt has lost its lease or timed out. Either way, its slot is reused, and a blocked
+thread is replaced.
 """
 
 from orbit_sdk.worker.handling.context import Context
@@ -68,7 +69,7 @@ class ActiveAttempts:
                 self.stuck.watch(attempt)
 
     def report_ended(self) -> None:
-        """Report the attempts that have ended. If an attempt's thread was replaced, retire the surplus thread."""
+        """Report the attempts whose handlers and observers have returned, and retire any surplus threads."""
         for attempt, report in self._inbox.take_ended():
             run_in = self._run_in.pop(attempt.attempt_id, None)
             was_reported = self.lingering.ended(attempt)  # True if its observers had blocked.
@@ -84,6 +85,7 @@ class ActiveAttempts:
         """Report the attempts whose observers block, and reuse their slots."""
         for attempt, outcome in self.lingering.take_due(now, drain_ends_at):
             was_stuck = self._report(attempt, outcome())
+            # `abandon` has already replaced the thread of a stuck handler.
             if not was_stuck and self._run_in[attempt.attempt_id] is not RunIn.COROUTINE:
                 with errors_printed("replacing a blocked thread"):
                     self._runners.threads.replace_stuck()

@@ -144,8 +144,8 @@ class Child:
                         context.progress(*progress)
 
             if overseer is None:
-                # The checks below need an overseer. A Celery task without one is not in its function, and the code
-                # around that function is allowed to finish.
+                # The checks below are for Celery tasks. One that has no overseer is outside its function, and the
+                # code around that function is allowed to finish.
                 continue
             # The server delays the task's next run until this attempt ends, and has refused to let it continue.
             if attempt.is_awaited and attempt.must_stop:
@@ -164,7 +164,11 @@ class Child:
         raise EOFError("it did not stop after its lease was lost")
 
     def _kill_for_overseer(self) -> None:
-        """Kill the child at its overseer's request. Raises EOFError if the child had just replaced that overseer."""
+        """Kill the child at its overseer's request.
+
+        An overseer's report is void once the child has replaced that overseer. This raises EOFError if the child did so
+        just before the kill.
+        """
         self.kill()
         self._process.join(_STATUS_SECONDS)
         if any(isinstance(message, SetOverseer) for message in self._last_messages()):

@@ -3,11 +3,13 @@
 An *offer* is a task that the server has sent to this worker. It gets a slot in one of three ways:
 
 - If the server started it with the offer, it runs as soon as a slot is free.
-- Otherwise its start is sent as `next` in the `finish` that frees the slot, and the server commits both together.
-- If there is no such `finish`, or the server does not support `next`, it is sent in a `start`.
+- Otherwise the worker must ask to start it. It does so in the member `next` of the `finish` message that frees the
+  slot, and the server commits the finish and the start together.
+- If there is no such `finish`, or the server does not support `next`, the worker sends a `start` message.
 
-An offer of the first kind waits in the phase STARTED_AHEAD, and already has a lease. Any other is only a reservation.
-`node_starts_next` says whether the server supports `next`.
+An offer of the first kind waits in the phase STARTED_AHEAD, and already has a lease. The server has only reserved
+the others. `node_starts_next` says whether the server supports `next`. The worker's *reserve* is the offers, of any
+kind, that it prefetches beyond its slots.
 """
 
 import math

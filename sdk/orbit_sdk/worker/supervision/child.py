@@ -1,9 +1,10 @@
 """The supervisor's side of the link to one worker process.
 
-The link has two socket pairs. On the stream, the child sends `Notice` bytes, and drains when it reads the end. The
-system closes the socket of a killed supervisor, so that has the same effect. On the other pair, the child sends each
-`Beat` as a datagram: a periodic sign that its event loop runs. A child must cope without that pair, because after an
-upgrade of the package, a supervisor of an older release may start it.
+The link has two socket pairs. The first is a stream, on which the child sends `Notice` bytes. The supervisor shuts
+down its end to make the child drain. If the supervisor is killed, the system closes that end, and the child drains too.
+
+On the second pair, the child sends each `Beat` as a datagram: a periodic sign that its event loop runs. A child must
+cope without that pair, because after an upgrade of the package, a supervisor of an older release may start it.
 """
 
 import enum
@@ -27,7 +28,7 @@ STARTUP_SECONDS = 600.0  # How long a child may take until it sends CONFIGURED.
 class Notice(bytes, enum.Enum):
     """What a child tells its supervisor."""
 
-    CONFIGURED = b"c"  # Its worker starts. From now on, no exit status means a configuration error.
+    CONFIGURED = b"c"  # Its worker starts. A later exit is never taken for a configuration error.
     REPLACE = b"r"  # It is draining, and its replacement need not wait for it.
     REFUSED = b"x"  # Orbit refused its worker, and would refuse a replacement too.
 

@@ -7,8 +7,8 @@ A *permit* is one place under a `max_running`. A worker's *reserve* is the tasks
 for a free slot. A *slow key* is a fairness key whose latest task on that worker was slow.
 
 A `Gate` has the `max_running` and the start rate (`budget`) of a queue or an application, and a `KeyGate` those of a
-fairness key. A task is *capped* if any `max_running` applies to it, and *limited* if a start rate applies or few
-permits are left.
+fairness key. Starts are *scarce* if a start rate applies or few permits are left, and a task is then *limited*. A task
+is *capped* if any `max_running` applies to it, however many permits are left.
 """
 
 from collections.abc import Mapping
@@ -51,7 +51,7 @@ class Limits:
         return self.has_max_running or self.has_start_rate or self.has_fairness_limits
 
     def is_limited(self, task: TaskRow) -> bool:
-        """Whether the task would take a scarce permit."""
+        """Whether starts are scarce for the task, because of the claim's limits or those of its fairness key."""
         return self.is_scarce or (task.queue_id, task.fairness_key) in self.scarce_keys
 
     def is_capped(self, task: TaskRow) -> bool:
@@ -76,7 +76,7 @@ class Fairness:
     slow_keys: frozenset[tuple[str, str | None]] = frozenset()
     busy_keys: set[tuple[str, str | None]] = field(default_factory=set)  # the keys that occupy a slot
     needs_free_slot: bool = False  # the next task has a slow key, and may not wait in the reserve
-    before_slow_key: int = 0  # with `needs_free_slot`, how many tasks may be taken
+    before_slow_key: int = 0  # with `needs_free_slot`, how many tasks precede that one and may be taken
 
     def lacks_free_slot(self, task: TaskRow) -> bool:
         """Whether the task's slow key already has a slot, and the task would have to wait in the reserve."""
@@ -148,7 +148,8 @@ def from_gates(ledger: Ledger, request: ClaimRequest, queues: Mapping[str, Queue
     # `starts` says how many more tasks each start rate allows, by the ID of its queue or application.
     starts = start_budgets.read(tx, application_id, queues.keys()) if capacity.limits.has_start_rate else {}
 
-    # If several reasons apply, a pause is reported before a concurrency limit, and that before a start rate.
+    # If several reasons apply, a pause is reported before a concurrency limit, and that before a start rate. So an
+    # application's limit is the reason only if some queue has no reason that takes precedence.
     unpaused = [row for row in rows if not row.paused]
     limit = request.limit
     if application.free_permits is not None:

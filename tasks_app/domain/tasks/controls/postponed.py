@@ -1,7 +1,8 @@
 """Shortens the waits of a handler's postponed tasks, for `POST /v1/tasks:advance`.
 
 A task is *postponed* if a worker has made it wait although the task did not ask to, for example to keep a rate limit.
-When the worker has room sooner, it asks for the next of them. The cost does not grow with their number.
+If the worker can run such tasks sooner than it expected, it asks Orbit to make the first few due earlier. The cost of
+that request does not grow with the number of postponed tasks.
 """
 
 from collections.abc import Collection
@@ -19,7 +20,7 @@ from tasks_app.states import Lane, TaskState
 
 TASKS_MAX: Final = 500
 HORIZON_US: Final = 15 * US_PER_SECOND  # how far ahead one call schedules tasks
-TOLERANCE_US: Final = 5 * US_PER_SECOND  # A task that is due at most this much too late is not rescheduled.
+TOLERANCE_US: Final = 5 * US_PER_SECOND  # A wait is shortened only if that saves more than this.
 
 
 class _Postponed(NamedTuple):
@@ -55,8 +56,8 @@ def advance(principal: Principal, queue_ids: Collection[str], handler: str, *, d
 def _first_postponed(tx: Tx, queue_id: str, handler_ref: int, *, limit: int) -> list[_Postponed]:
     """Returns a handler's first postponed tasks in a queue.
 
-    `orbit_wait.until` tells them from tasks that asked to wait. For those, it is the end of the wait, which lies ahead.
-    For a postponed task, it is the time at which the task was originally due, which has passed.
+    For a task that asked to wait, `orbit_wait.until` is the end of the wait, which lies ahead. For a postponed task, it
+    is the time at which the task was originally due. The query therefore selects the tasks whose `until` has passed.
     """
     found = tx.rows(
         f"SELECT t.available_at, t.task_id, t.attempts FROM orbit_task t{tx.dialect.force_index('task_to_claim')}"

@@ -109,7 +109,10 @@ def conflict_details(principal: Principal, record: Record, submission: Submissio
 def find_receipt(
     principal: Principal, *, operation: Operation, action: Action, key: str, digest: bytes
 ) -> Receipt | None:
-    """Returns the receipt for this key and content, if any. Use it when the request cannot be rebuilt."""
+    """Returns the receipt for this key and content, if any, without a submission.
+
+    A repeated replay needs this, because the task from which it would build its submission may have been pruned.
+    """
 
     def run(tx: Tx) -> Receipt | None:
         caller = authorize(tx, principal, action)
@@ -121,7 +124,11 @@ def find_receipt(
 
 
 def records_query(tx: Tx, namespace_id: str, operation: Operation, keys: Sequence[str]) -> Query:
-    """Selects idempotency records with a lock. After `idempotency_locks`, it misses none that is being written."""
+    """Selects idempotency records with a lock.
+
+    Take the keys' `idempotency_locks` first, so that the read waits for a record that another request has written but
+    not yet committed.
+    """
     # A locking read through any other index would also wait for the locks of unrelated keys.
     index = tx.dialect.force_unique_index("idempotency_key_unique")
     return (

@@ -44,7 +44,8 @@ def suspend(
 ) -> None:
     """Ends a running attempt in a wait. If the signal has come or the children have ended, the task is due at once.
 
-    A wait after an `error` is a retry that the task's own library counts, so the retry policy does not apply.
+    A wait with an `error` is a retry that a library such as Celery counts itself, so Orbit's retry policy does not
+    apply.
 
     `is_postponed` means that the worker has imposed the wait, and `is_snoozed` that the task has snoozed.
     """
@@ -77,8 +78,8 @@ def suspend(
         data["error_code"] = error.code
         ledger.move(row, state, event=EventType.RETRY_SCHEDULED, data=data, changes=changes)
         return
-    # Unless a lane is given, the ledger puts the task in BACK_OFF, where an operator may run it early. That suits a
-    # snoozed task. A task in any other wait would only wait again if it ran early, so it gets the lane OPEN.
+    # By default, the ledger puts a SCHEDULED task in BACK_OFF, the lane of retries, which an operator may run early.
+    # That suits a snoozed task. A task in any other wait would only wait again if it ran early, so it gets OPEN.
     if is_snoozed:
         data["snoozed"] = True
     elif state is TaskState.SCHEDULED:
@@ -161,7 +162,7 @@ def wake(ledger: Ledger, row: TaskRow) -> None:
 
 
 def ignore_children(ledger: Ledger, row: TaskRow, until: int) -> None:
-    """Keeps the end of its children from waking a locked task. It resumes at `until` and checks them itself."""
+    """Makes a locked task that waits for its children resume by `until`, and no longer when they end."""
     wait = current(row) if row.attempts else None
     if wait is not None and wait.child_id is not None:
         ledger.also("UPDATE orbit_wait SET child_id = NULL WHERE task_id = %s", [row.task_id])

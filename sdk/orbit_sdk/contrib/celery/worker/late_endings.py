@@ -42,7 +42,8 @@ def outlives_lease(task: Task, ctx: Context) -> bool:
     The call's own flags count too. Orbit repeats a call by the options that it was sent with, and a deploy may have
     changed the task's options since.
     """
-    # Orbit may run a `repeatable` call again. A limit or a key forbids an `exclusive` one to outlive its lease.
+    # Once the lease is lost, Orbit may run a `repeatable` call again. It may also give the permit or the key of an
+    # `exclusive` call to another task, which must not run alongside it.
     return is_plain(task) and not (ctx.task.repeatable or ctx.task.exclusive)
 
 
@@ -72,7 +73,8 @@ def wait_out_outage(ended_at: float) -> bool:
 def alert_follower(ctx: Context) -> None:
     """Make the follower check the delivery at once, if the attempt has lost its lease.
 
-    The follower may already have found the task UNKNOWN, and no further event would bring it back.
+    The follower may have seen the task become UNKNOWN before the ending was stored. Storing the ending causes no event
+    in Orbit, so the follower would not look again until its next routine check.
     """
     if ctx.cancel_reason != "LEASE_LOST":
         return

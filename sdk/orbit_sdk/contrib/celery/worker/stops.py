@@ -31,8 +31,8 @@ class Stops:
     def install(self) -> None:
         """Install the signal handlers. The worker must already be running."""
         numbers = [*STOP_SIGNALS, signal.SIGQUIT]
-        # SIGHUP restarts the worker, but only if standard output (1) is no terminal.
-        if not os.isatty(1):  # Closing a terminal must not restart the worker in the background.
+        # SIGHUP restarts the worker. A terminal also sends it when it closes, which must not cause a restart.
+        if not os.isatty(1):  # 1 is standard output.
             numbers.append(signal.SIGHUP)
         for number in numbers:
             signal.signal(number, self._handle)
@@ -59,7 +59,11 @@ class Stops:
             self._worker.drain()
 
     def _stop_cold(self, name: str) -> None:
-        """Begin a cold stop, or end the tasks at once if one has begun. Without children, the first only drains."""
+        """Begin a cold stop, or end the running tasks at once if a cold stop has already begun.
+
+        Only the prefork pool runs tasks in child processes, which can be killed. With any other pool, the first request
+        only drains the worker, and the second ends the whole process.
+        """
         controller = self._controller
         is_repeated = controller.shutdown.how == "Cold"
         controller.shutdown = Shutdown(name, "Cold", exitcode=1)

@@ -41,6 +41,7 @@ def _canonical_members(members: dict[str, Any], policy: Policy | None) -> dict[s
 def _with_defaults(members: dict[str, Any], policy: Policy | None) -> dict[str, Any]:
     """Return a request's members as they are compared: with defaults, and without those that do not count."""
     complete = {**members, "retry": _complete_retry(members.get("retry", {"mode": RetryMode.NEVER.value}))}
+    # Orbit leaves these two members out when it compares requests.
     complete.pop("restore_token", None)
     complete.pop("tags", None)
     complete.setdefault("sequence_on_failure", "halt")

@@ -3,6 +3,8 @@
 A datagram reaches a relay on the same machine. On PostgreSQL, a notification also reaches one on another machine. After
 a notification, a process skips further ones for a short time, its *silence*, during which the relay polls. The silence
 is longer while the process commits a stream of entries. `relay.listening` is the receiving side.
+
+This module also gives the outbox commands of one transaction a common due time.
 """
 
 import hashlib
@@ -38,7 +40,8 @@ _due_times: WeakKeyDictionary[BaseDatabaseWrapper, datetime] = WeakKeyDictionary
 def due_time_of_command(using: str, now: datetime) -> datetime:
     """Return the `next_attempt_at` of a new command. Those of one transaction share it, so relays see them as a group.
 
-    After a rollback, the next transaction's commands get the same time, which only makes them due earlier.
+    Only a commit clears the shared time. After a rollback, the next transaction's commands therefore get the old time,
+    which only makes them due earlier.
     """
     connection = connections[using]
     if not runs_commit_hooks(connection):
@@ -69,6 +72,7 @@ def _wake(connection: BaseDatabaseWrapper, destination: str) -> None:
     """
     if IS_SUPPORTED:
         wake_relay(address_of(connection.settings_dict, destination))
+    # A session is idle if it is outside a transaction. Inside one, NOTIFY would wait for the next commit.
     if destination in _to_notify.get(connection, ()) and notifications.is_idle(connection.connection):
         _to_notify[connection].discard(destination)
         _notify(connection, destination)

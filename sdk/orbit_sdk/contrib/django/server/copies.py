@@ -1,4 +1,4 @@
-"""Keeps a copy of the project's database from sending the original's outbox, or using the original's servers.
+"""Keeps a copy of the project's database from sending the original's outbox, or using its Orbit servers.
 
 The database stores a *fingerprint* of where it has been used (see `orbit_sdk.shared.fingerprints`). A copy, such as a
 staging clone, carries the original's fingerprint, which does not match its own place. It is refused until `manage.py
@@ -53,7 +53,10 @@ class ProjectGuard:
         return hashlib.sha256(self._current().places[0].encode()).hexdigest()[:32]
 
     def outbox_fingerprint(self) -> str:
-        """Return the JSON by which a namespace knows this outbox. It survives failovers, new keys and new tables."""
+        """Return the fingerprint, as JSON, that identifies this outbox to Orbit.
+
+        It still matches after a failover, a change of the secret key, or a recreation of the tables.
+        """
         current = self._current()
         row = self._rows().first()
         stored = current if row is None else Fingerprint.from_json(row.fingerprint)
@@ -78,7 +81,7 @@ class ProjectGuard:
         return f"{refusal}.\nIf you have restored a backup, use `manage.py orbit_recover` before any task runs"
 
     def confirm(self) -> None:
-        """Make a copy an original of its own, without the addresses of the original's servers."""
+        """Make a copy an original of its own, without the addresses of the original's Orbit servers."""
         if self.is_copy():
             with transaction.atomic(using=self._using):
                 apps.get_model("orbit_outbox", "NodeAddress").objects.using(self._using).delete()

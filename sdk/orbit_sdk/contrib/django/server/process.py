@@ -1,5 +1,7 @@
 """Runs the server's `orbit_embedded` command as a child process, and restarts it if it dies or hangs.
 
+Names and messages in this file call the server a *node*.
+
 The child's standard input is a socket, the *channel*. It carries the setup to the child, and the child's *reports*
 back, one per line. The child stops when the channel is shut down or this process dies.
 
@@ -39,7 +41,7 @@ STABLE_SECONDS = 60.0  # A server that has run this long is restarted after the 
 STOP_SECONDS_MAX = 45.0
 OUTPUT_SECONDS_MAX = 10.0  # for passing on the last lines of a server that has exited
 SILENT_SECONDS_MAX = 15.0  # short enough for workers to renew the default lease with the next server
-LOAD_SECONDS_MAX = 300.0  # for importing the server on a slow machine; heartbeats begin before it migrates
+LOAD_SECONDS_MAX = 300.0  # until the first heartbeat, which follows the child's imports and precedes its migrations
 
 
 class NodeDidNotStart(ConfigError):
@@ -57,8 +59,9 @@ class NodeProcess:
     default this process's standard error. The callbacks run in other threads:
 
     - `admit` is called before a child serves, and raises ConfigError to refuse it. It gets the id of the child's
-      database, whether that is a copy, whether it has lost a task, and the child's own reasons not to serve.
-    - `report` gets the progress of migrations.
+      database, whether that is a copy, whether it lacks the newest task that the outbox has sent (as a restored backup
+      would), and the child's obstacles.
+    - `report` gets messages for the user about the progress of migrations.
     - `on_login_refused` gets the message of a database that keeps refusing a server that has been ready.
     - `on_output` gets each line of standard error, in place of `log`.
     """

@@ -2,9 +2,10 @@
 
 A restore loses what happened after the backup was taken. The *recovery* is the run of `orbit_recover` that follows it.
 
-The `on_failure` task of such an entry may have run before the restore. `failures` therefore gives it a *restore token*,
-which passes that doubt on to Orbit (see `orbit_sdk.tasks.restore_tokens`). The token is the time of Orbit's last
-recovery, in microseconds.
+When an entry is refused or canceled, the worker submits its follow-up tasks, such as `on_failure`. If the entry is
+older than the recovery, those tasks may have run already, and the restore may have erased the record of that. They are
+therefore submitted with a *restore token*, which tells Orbit of that doubt (see `orbit_sdk.tasks.restore_tokens`). The
+token is the time of Orbit's last recovery, in microseconds.
 """
 
 from datetime import UTC, datetime

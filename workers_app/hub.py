@@ -7,7 +7,10 @@ connections. There are three timers:
   events;
 - `_watch`, every second: sessions that were taken over, credentials that are no longer valid, paused queues and due
   inquiries;
-- `_scan`, every scan cycle: room for urgent tasks, and queues that were skipped.
+- `_scan`, every scan cycle: room for urgent tasks, and work in the queues that no claim has tried in this cycle.
+
+The server is *quiet* if nothing has happened lately, and the database will announce the next event. The *event tail*
+reads other servers' events. It is *busy* if its last read found many, and then reads only those that this server needs.
 
 When the server shuts down, the hub notifies every worker, waits, and then closes the connections with
 the code 1012 (service restart).
@@ -304,7 +307,7 @@ class WorkersHub:
             await self._follow_events(now_us)
 
     def _take_poll(self) -> bool:
-        """Returns whether to read the event tail now.
+        """Returns whether to read the event tail now. Each call counts as a tick, and consumes a pending notification.
 
         While there are many events, a server whose claims keep losing to other servers skips some ticks
         (`claiming/races.py`), unless a client's long poll is waiting.
@@ -401,7 +404,11 @@ class WorkersHub:
             self._tick_timer.hurry()
 
     async def _close_undeclared_inquiries(self, report: session_checks.WatchReport) -> None:
-        """Closes a batch of the inquiries about restored tasks that this server's workers run but cannot answer."""
+        """Closes a batch of the inquiries that would never be answered.
+
+        Such an inquiry asks whether a task that was restored from a backup has already run. This server's workers run
+        the task's handler, but none has declared a way to find that out.
+        """
         subjects = undeclared_subjects(report.due_inquiries, [session.inquiries for session in self._sessions()])
         self._just_closed_inquiries = bool(subjects)
         if subjects:

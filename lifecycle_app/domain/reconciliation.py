@@ -1,13 +1,16 @@
 """Applies an operator's decision about an intent whose outcome could not be determined.
 
+A *gid* is the integer that identifies a download. An *intent* is the authoritative record of a download, and its *row*
+(a `LifecycleTask`) is what callers see. A *generation* is one life of a gid, from creation to deletion, and has its own
+operation id. The *upstream* is the external service that downloads are submitted to, and a *storage node* is a machine
+that keeps their files.
+
+State           Allowed decisions
 UNKNOWN         SUBMITTED · NOT_SUBMITTED · LOOKUP (asks the upstream, read-only; changes nothing)
 DELETE_PENDING  DELETED: the files are gone, whatever the node says
 SUBMITTED       REASSIGN: another storage node takes the row over
 
-The table lists the decisions that each state allows. A *gid* is the integer that identifies a download. An *intent* is
-the authoritative record of a download, and its *row* (a `LifecycleTask`) is what callers see. A *generation* is one
-life of a gid, from creation to deletion, and has its own operation id. The *upstream* is the external service that
-downloads are submitted to. `run_transaction` calls `on_unknown` if the response to COMMIT is lost.
+`on_unknown` is unrelated to the state UNKNOWN: `run_transaction` calls it if the response to COMMIT is lost.
 """
 
 import json
@@ -61,8 +64,8 @@ class Verdict:
 def reconcile_as_operator(operator: Operator, verdict: Verdict, *, upstream: Upstream | None) -> LookupResult | None:
     """`reconcile` for the admin site.
 
-    It checks the permission itself, in case a page does not. It checks the tenant first, so that an error reveals
-    nothing about another tenant's intent.
+    This function checks the permission, in case a page does not. It checks the tenant before the intent is read, so
+    that an error reveals nothing about another tenant's intent.
     """
     operator.require(Right.RECONCILE)
     require_own_namespace(operator, verdict.namespace_id, ABSENT)

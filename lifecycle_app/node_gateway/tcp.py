@@ -1,7 +1,8 @@
 """The TCP endpoint of storage nodes (`ORBIT_NODE_ADDR`, `manage.py orbit_node_gateway`).
 
-A *storage node* is a machine that downloads and keeps the files. `NodeConnection` speaks the protocol, and the gateway
-limits the number of connections. This module moves the bytes.
+A *storage node* is a machine that downloads and keeps the files. This module only moves the bytes. `NodeConnection`
+speaks the protocol and authenticates the node. The *gateway* tracks this process's connections, and limits their
+number. It is opened after the startup recovery, which resolves the submissions that crashed servers left open.
 """
 
 import asyncio
@@ -24,7 +25,7 @@ KEEPALIVE_OPTIONS = {
     "TCP_KEEPALIVE": 10,
     "TCP_KEEPINTVL": 5,
     "TCP_KEEPCNT": 3,
-    "TCP_USER_TIMEOUT": 25_000,
+    "TCP_USER_TIMEOUT": 25_000,  # in milliseconds; the other times are in seconds
 }
 
 
@@ -83,6 +84,7 @@ class TcpNodeServer:
             task.cancel()
 
     async def _accepted(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        # TCP carries no credential, so there is no principal yet. The node's identity frame has its token.
         connection = NodeConnection(self._gateway, TcpTransport(writer), principal=None, whole_messages=False)
         task = asyncio.current_task()
         if task is None or not self._gateway.admit(connection):

@@ -34,11 +34,11 @@ FOREIGN_PREFIXES: Final = ("ORBIT_TEST_", "ORBIT_EXAMPLE_", "ORBIT_BENCH_")
 
 NODE_ID_LENGTH_MAX: Final = 64
 PROCESSES_MAX: Final = 99
-PROCESS_LENGTH: Final = len(f"/{PROCESSES_MAX}")  # of the suffix in the node id of one process
+PROCESS_LENGTH: Final = len(f"/{PROCESSES_MAX}")  # room for the suffix, such as "/2", in each process's node id
 LOOPBACK_HOSTS: Final = ("127.0.0.1", "localhost", "[::1]")
 HOUR_MS: Final = 3_600_000
-SILENT_PINGS_MIN: Final = 3
-EMBEDDED_DATABASE_CONNECTIONS: Final = 6
+SILENT_PINGS_MIN: Final = 3  # The silence timeout must span at least this many pings.
+EMBEDDED_DATABASE_CONNECTIONS: Final = 6  # the default for a server that `manage.py orbit` starts
 # Created only in debug mode: a node without its database setting must not accept tasks into a new, empty file.
 DEFAULT_DATABASE_FILE: Final = "var/orbit.sqlite3"
 DEFAULT_DATABASE_URL: Final = f"sqlite:///{DEFAULT_DATABASE_FILE}"
@@ -440,7 +440,8 @@ def load(environ: Mapping[str, str], *, base: Path | None = None) -> Configurati
     Raises ConfigurationError naming every wrong value, unknown `ORBIT_…` name and broken relation.
     """
     problems = list(_unknown_names(environ))
-    # The first name in a file may carry the file's byte order mark. A name that is written exactly takes precedence.
+    # If the variables come from an `.env` file, the first name may begin with a byte order mark, so names are trimmed.
+    # If a name occurs both with and without the mark, the one without it wins.
     texts = {trimmed(name): text for name, text in environ.items()} | dict(environ)
     given: dict[str, Any] = {}
     for variable in VARIABLES:

@@ -1,7 +1,8 @@
 """Commits the messages of all connections in batches.
 
-Each application has one *dispatch loop*: the finishes, releases and starts that its workers send during one transaction
-form the next transaction. It also claims tasks, if the scheduler's next turn is for one of the finishing workers.
+Each application has one *dispatch loop*. While one of its transactions runs, the loop collects the finishes, releases
+and starts that the workers send, and then commits them together in the next transaction. If the claim scheduler's next
+turn is for one of the finishing workers, the dispatcher *lends* that claim to the loop, to run in the same transaction.
 
 Steps and renewals are batched separately. No thread waits for a locked task, and each application has a fair share of
 the threads, so a long lock on one application's rows does not delay the others. Renewals have a thread and a database

@@ -78,13 +78,14 @@ class LongPolls:
         self._is_draining = False
 
     async def hold(self, wait: Wait, *, caller: str, arrived_at: float, seconds_min: float = 0) -> bool | None:
-        """Waits for a change, for at least `seconds_min`. Returns True if the next run is final (timeout or drain).
+        """Holds a request until a change, its timeout or a drain. A change ends the wait no sooner than `seconds_min`.
 
-        Returns None immediately if the node is draining, `caller` is at its limit, or the wait has already timed out.
+        Returns False after a change. Returns True after a timeout or a drain: the request's next run is then final.
+        Returns None without waiting if the node is draining, `caller` is at its limit, or the time is already up.
         """
         now = time.monotonic()
         until = arrived_at + min(wait.wait_ms, limits.WAIT_MS_MAX) / 1000
-        # `may_take` limits one caller to three times the places that stay free, so that others always find room.
+        # Waiting requests are limited. One caller may have at most three for each unused place, to leave others room.
         has_room = may_take(self._held[caller], server_limits.LONG_POLLS_MAX - self._held.total())
         if self._is_draining or not has_room or now >= until:
             return None

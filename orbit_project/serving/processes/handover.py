@@ -24,7 +24,7 @@ class Receiver:
     _unreported: int = 0  # connections taken since the last report
 
     def take(self, held: int) -> socket.socket | None:
-        """Returns the next connection, or None if there is none. Raises EOFError if the supervisor has exited.
+        """Returns the next connection, or None if no descriptor came. Raises EOFError if the supervisor has exited.
 
         `held` is the number of connections that the process has so far. The new one is reported before it is read.
         Otherwise, if the process then exited, the supervisor would hand a partly read request to another process.
@@ -57,7 +57,7 @@ class Sender:
     channel: socket.socket
     held: int = 0  # connections, as last reported
     is_ready: bool = False
-    checks_since_report: int = 0
+    checks_since_report: int = 0  # The supervisor counts its periodic checks here, to notice a process that hangs.
     # The supervisor's copies of the connections that it has sent, until the process reports that it has taken them.
     untaken: deque[socket.socket] = field(default_factory=deque)
 

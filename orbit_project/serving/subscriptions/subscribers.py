@@ -36,7 +36,7 @@ class Subscribers:
     """A part of the node. Subscribers wait as long polls do, so nothing is polled while there are none."""
 
     name = "subscribers"
-    # A drain asks each part of the server for these two. It does not wait for subscribers.
+    # During a drain, the node reads these two attributes of each part. With these values, subscribers never delay it.
     is_drained = True
     attempts_running = 0
 
@@ -68,7 +68,7 @@ class Subscribers:
         application_id, limit = subscription.principal.application_id, server_limits.SUBSCRIBERS_MAX
         if self.is_draining:
             raise Unavailable(DRAINING)
-        # `may_take` limits one application to three times the places that stay free.
+        # One application may have at most three subscribers for each unused place, to leave others room.
         if not may_take(self._counts[application_id], limit - self._counts.total()):
             await asyncio.sleep(REFUSAL_SECONDS)  # Otherwise a rejected client would reconnect immediately.
             raise Unavailable(f"the application has its share of this node's {limit} subscribers; try another node")
@@ -108,7 +108,7 @@ class Subscribers:
     async def wait(self, subscription: Subscription, *, until: float) -> None:
         """Waits for a change that the subscriber wants, a drain, or that time of the monotonic clock."""
         principal, now = subscription.principal, time.monotonic()
-        position, since = subscription.place
+        position, since = subscription.place  # how far it has read, and the time before which it skips entries
         wait_ms = math.ceil((until - now) * 1000)
         options = {"operations": subscription.with_operations, "since": since}
         kind = "events" if subscription.with_events else _NO_EVENTS
@@ -128,8 +128,8 @@ def _changed(waits: Sequence[Wait]) -> set[Key]:
     for (kind, namespace_id), key_waits in for_operations.items():
         seen = min(wait.seen for wait in key_waits)
         since = min(wait.document["since"] for wait in key_waits)
-        # A new status has no position in the feed until a read assigns one. Once it has, `changed` detects it, except
-        # for the kind `_NO_EVENTS`.
+        # A new status is *unsequenced* until a read gives it a position in the feed. `changed` finds only statuses
+        # that have a position, and it ignores the kind `_NO_EVENTS`. The two remaining cases are checked here.
         if status_feed.has_unsequenced(namespace_id, since) or (
             kind == _NO_EVENTS and status_feed.has_changes_after(namespace_id, seen)
         ):

@@ -1,12 +1,12 @@
 """Submits an App task's `on_settled` task when an operator or a worker has resolved its unknown outcome.
 
-Every worker of the App reads Orbit's event feed, and an idempotency key prevents duplicates. An App has no database for
-its position in the feed, so a worker saves it in Orbit periodically, as the payload of a canceled task. A new worker
-starts there. The first one starts among the last events, and saves its position at once. Reading an event again is
-harmless.
+A task is *settled* when its unknown outcome is resolved, which the event RECONCILED reports. Its *follower* is the task
+that `on_settled` names. Every worker of the App reads Orbit's event feed and submits the followers. An idempotency key
+prevents duplicates, so reading an event again is harmless.
 
-A *cursor* is a position in the feed, and a saved cursor is a *checkpoint*. A task is *settled* when its unknown outcome
-is resolved, which the event RECONCILED reports. A *follower* is the task that `on_settled` names.
+A *cursor* is a position in the feed. An App has no database, so a worker periodically saves its cursor in Orbit, as the
+payload of a canceled task: a *checkpoint*. A new worker starts at the newest checkpoint. If there is none, the worker
+starts LOOK_BACK_EVENTS before the end of the feed, and saves a checkpoint at once.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class SettledAppTasks:
         self._cursor: str | None = None
         self._unsaved_events = 0
         self._saves_first_position = False  # whether to save a checkpoint at once if there is none
-        self._postponed = Postponed()  # the followers whose submission failed, which are retried; false if empty
+        self._postponed = Postponed()  # retries the failed submissions of followers; falsy while there are none
 
     def run(self, stopping: threading.Event) -> None:
         """Read events until `stopping` is set. A persistent failure is logged once, and retried."""
@@ -129,8 +129,8 @@ class SettledAppTasks:
                 _log.exception("The on_settled task %s of task %s is skipped.", follower.name, settled.task_id)
             return
         try:
-            # After a restore from a backup, the follower may have run in the lost time. The submission then carries a
-            # token, with which Orbit runs it only if that is safe.
+            # If Orbit was restored from a backup, the follower may already have run after that backup was made. The
+            # submission then carries a token, with which Orbit runs the follower only if that is safe.
             with inheriting(restore_token_of(settled)):
                 submit(follower_key(event), request)
         except IdempotencyConflict:

@@ -1,7 +1,7 @@
 """Keeps the Python types of App arguments, App results and step results, which are sent as plain JSON.
 
-A Decimal is marked by the way its number is written. JSON has no room for a mark on a tuple or an enum member, so those
-are restored from the annotations of the receiving function.
+A Decimal is *marked* by a special spelling of its exponent, as in `1.5E-0`, which the decoder recognizes. JSON has no
+room for a mark on a tuple or an enum member, so those are restored from the annotations of the receiving function.
 """
 
 import inspect
@@ -17,7 +17,7 @@ from orbit_sdk.encoding.signatures import class_annotations, signature_of
 
 
 def marked(value: Any) -> Any:
-    """A copy of `value` whose Decimals arrive as Decimals."""
+    """A copy of `value` whose Decimals will be encoded with the mark, so that they are not decoded as floats."""
     return _with_decimals(value, MarkedDecimal, DEPTH_MAX)
 
 

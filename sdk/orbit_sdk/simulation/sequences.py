@@ -46,7 +46,11 @@ def wake_heads(tasks: Mapping[str, TaskRow], now: datetime) -> None:
 
 
 def waiting_for_ancestors(tasks: Mapping[str, TaskRow], parent_id: str | None, queue_id: str) -> int:
-    """Count the tasks of a queue that wait in the sequences of a parent and of its ancestors."""
+    """Count the tasks of a queue that wait in the sequences of a parent and of its ancestors.
+
+    When the parent submits a child, these tasks do not count toward the queue's `max_unfinished`. Otherwise they could
+    fill the queue, and the ancestor for which they wait could never finish.
+    """
     keys = set()
     ancestor = tasks.get(parent_id or "")
     # A FAILED ancestor counts too, because it can still halt its sequence.

@@ -104,6 +104,7 @@ class ScheduleChange(NamedTuple):
     def send(self, client: OrbitClient) -> None:
         if self.task is not None:
             _set_plan(client, self.name, self.times, self.task)
+        # A deletion follows renames. After a set it must not, because the renamed plan is the one that was just set.
         for name in self.deleted:
             _delete_plan(client, name, renamed=self.task is None)
 
@@ -132,7 +133,8 @@ def _set_plan(client: OrbitClient, name: str, times: dict[str, Any], task: Submi
     try:
         client.call(call)
     except NotFound as error:
-        # If the queue was deleted, look it up again, and retry if it now exists. A relay's lookup can create it again.
+        # If the queue was deleted, look it up again, and retry if it now exists. It may, because a relay's client
+        # creates missing queues when it looks them up.
         if not (any("deleted" in detail for detail in error.details) and look_up_again(client, task.queue)):
             raise
         client.call(call)

@@ -59,7 +59,8 @@ def relay_outbox(orbit: OrbitClient) -> None:
 
 def arguments_of(task: compat.DjangoTask, payload: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Return the arguments in a stored payload, with their annotated types. An erased payload has none."""
-    call = read_payload(decode(encode(payload)))  # The store keeps numbers as they were written.
+    # The in-memory Orbit stores numbers as they were written. Encoding and decoding gives them their Python types.
+    call = read_payload(decode(encode(payload)))
     if call is None:
         return (), {}
     # `typed` lists the arguments that were converted to JSON, and so must be converted back.
@@ -77,7 +78,7 @@ def _watch_failures(orbit: OrbitClient, project: ProjectTasks) -> FailedTasks:
 
 
 def _relays(orbit: OrbitClient) -> list[Relay]:
-    """Return a relay for each alias, and stop counting this Orbit as one with unsent entries."""
+    """Return a relay for each alias. The caller will run them, so clear the note that the outbox has unsent entries."""
     in_memory.with_outbox_entries.discard(orbit)
     return [Relay(orbit, backend=alias) for alias in (None, *orbit_backends())]  # None is the main alias.
 

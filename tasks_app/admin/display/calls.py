@@ -1,12 +1,10 @@
 """Shows a task in a list as a call, such as `send_receipt(order=4711)`.
 
-Lists read only the start of each payload. That need not be valid JSON, so it is split into tokens instead of parsed. A
-Celery message is read whole if its call must come from its headers.
-
-A parameter named `start` is that part of a payload, as `payload_start` selects it.
+Lists read only the start of each payload, which `payload_start` selects and the functions here take as `start`. A
+longer payload is *cut*. What remains is not valid JSON, so `start` is split into tokens instead of parsed.
 
 A Celery caller can hide a task's arguments by describing them in the message's headers `argsrepr` and `kwargsrepr`.
-Those descriptions are shown in that case, and also if the arguments are not JSON.
+Those descriptions are shown in that case, and also if the arguments are not JSON. Such a message is read whole.
 """
 
 import json
@@ -145,7 +143,7 @@ def _arguments(members: dict[str, list[str]], *, is_cut: bool) -> tuple[list[str
     has_both = len(found) == len(_CALL_BRACKETS)
     positional: list[str] = []
     if has_both or (found and is_cut):
-        # No argument is missing if the cut comes after both `args` and `kwargs`.
+        # The cut is in the last member. If `args` and `kwargs` both come before that member, no argument is missing.
         is_cut = is_cut and (not has_both or list(members)[-1] in found)
         positional = [_value(item) for item in _items(members.get("args", []))]
         members = _members(members.get("kwargs", []))

@@ -5,8 +5,8 @@ backend sends those settings in the packet of the next statement, so only COMMIT
 
 It never uses START TRANSACTION in an autocommit session. Galera can roll a transaction back between two statements of
 one packet. The remaining statements would then commit on their own, and COMMIT would succeed
-(docs/internals/decisions/clusters.md). With autocommit off, they also run in a transaction, and the packet ends in an
-error.
+(docs/internals/decisions/clusters.md). With autocommit off, the remaining statements run in a new transaction instead,
+and the packet ends in an error.
 
 A connection that has been idle is pinged before its next use outside a transaction. Pinging before every use would cost
 a round trip, and never pinging would fail the first caller after `wait_timeout`.
@@ -145,14 +145,16 @@ class DatabaseWrapper(PingingWrapper, mysql_base.DatabaseWrapper, Backend):
 
     @property
     def channel(self) -> None:
+        """None, because MySQL has nothing like PostgreSQL's NOTIFY."""
         return None
 
     def transaction_end_sql(self) -> None:
-        """Returns None, because InnoDB's locking reads wait for uncommitted inserts anyway."""
+        """Returns no SQL to wait for a transaction's end: InnoDB's locking reads wait for its inserts anyway."""
         return None
 
     @contextmanager
     def long_statements(self) -> Iterator[None]:
+        """Raises the driver's timeouts for the connections that are opened inside the block."""
         default = self.settings_dict["OPTIONS"]
         seconds = time_limits.STATEMENT_SECONDS_MAX
         self.settings_dict["OPTIONS"] = {**default, "read_timeout": seconds, "write_timeout": seconds}

@@ -2,8 +2,9 @@
 
 A key that takes its rate from the queue's defaults has no settings, so it gets a temporary row for its bucket.
 
-A `StartBudget` is such a bucket. It has room for `starts` starts, and its level was last computed at `level_at`. In the
-level, one start counts as `per_us` units. In the column `tokens`, it counts as `TOKENS_PER_START`.
+A `StartBudget` is such a bucket in memory. It has room for `starts` starts, and refills evenly over `per_us`. Its
+*level* is its content at the time `level_at`. To keep fractions of a start as integers, one start counts as `per_us`
+units in the level, and as `TOKENS_PER_START` units in the column `tokens`.
 """
 
 from collections.abc import Mapping

@@ -25,7 +25,7 @@ from tasks_app.models import Application, HandlerPause, Namespace, Node, Plan, Q
 from tasks_app.states import Policy
 
 COUNTED_MAX: Final = 1000
-AGED_MAX: Final = 100  # rows read per namespace to find the oldest and newest
+AGED_MAX: Final = 100  # tasks read at each end of a namespace's index, to find the oldest and the newest
 GROUPED_MAX: Final = 5000  # dead letters read per namespace for grouping
 SILENT_NODE_SECONDS: Final = 30
 LATE_SECONDS: Final = 15  # work that has been due for this long counts as missed by maintenance
@@ -70,8 +70,9 @@ def seconds_ago(seconds: int) -> int:
 def tasks_needing_attention(kind: str, tenants: Tenants = None) -> AttentionSummary:
     """Counts `UNKNOWN` or `DEAD` tasks from the index that holds only those, and finds the oldest.
 
-    The task that was accepted first need not have waited longest: a task may run for days before it is lost. So the
-    rows of the first and the last `AGED_MAX` are read; reading all of them could mean thousands.
+    The index is in order of acceptance, but a task's age counts from its last change, which can be days later. Reading
+    thousands of rows would be slow, so the oldest is sought among the first `AGED_MAX` tasks of each namespace, and the
+    newest among the last `AGED_MAX`.
     """
     found: Counter[str] = Counter()
     oldest: list[int] = []
@@ -180,7 +181,7 @@ class NamedQueue:
 
 @dataclass(frozen=True, slots=True)
 class QueueLoad(NamedQueue):
-    """A queue's counts. `delayed` and `backing_off` are tasks that are not due; only an observation sets them."""
+    """A queue's counts. Only `upkeep/observation.py` sets `delayed` and `backing_off`, the tasks not yet due."""
 
     unfinished: int
     running: int

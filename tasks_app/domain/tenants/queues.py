@@ -131,7 +131,7 @@ def change(principal: Principal, queue_id: str, changes: Mapping[str, Any], *, r
                 "revision", "the queue has changed since the given revision", current=str(queue.revision)
             )
         different = {name: value for name, value in changes.items() if getattr(queue, name) != value}
-        # A limit is checked against whole counts, so the servers' count parts must be merged and removed first.
+        # A limit is checked against the queue's own row, so the servers' count parts must first be merged into it.
         if not different.keys().isdisjoint(count_parts.LIMITS):
             count_parts.close(tx, [queue_id])
         return _write(tx, queue, different, "queue.change", actor=actor)
@@ -166,6 +166,7 @@ def resume(principal: Principal, queue_id: str, *, actor: Actor) -> Queue:
 
 def mark_deleted(tx: Tx, queue: Queue, *, actor: Actor, reason: str | None) -> Queue:
     """Deletes a locked, empty queue, and the settings and holds of its fairness keys."""
+    # A key's row has no expiry if it has settings. The rows that only keep a token bucket expire by themselves.
     FairnessKey.objects.filter(Q(expires_at=None) | Q(held_until__isnull=False), queue_id=queue.queue_id).delete()
     changes = {
         "deleted_at": to_datetime(tx.now_us),

@@ -1,9 +1,8 @@
 """Decides what `ORBIT_RETAIN_SUCCEEDED` covers: tasks that succeeded without an operator, and generated keys.
 
-Whatever it does not cover is left to the other periods. See docs/internals/decisions/retention.md.
-
-Retention deletes these sooner than other rows. A generated key is an idempotency key that the SDK made up, because the
-caller gave none.
+Retention deletes these rows sooner than others. "The period" is that setting's number of days, and "the other periods"
+are those of the other `ORBIT_RETAIN_…` settings. A *generated key* is an idempotency key that the SDK made up, because
+the caller gave none. See docs/internals/decisions/retention.md.
 
 A principal is the credential of a caller. `settings.ORBIT.given` names the settings that were set explicitly.
 """
@@ -140,9 +139,10 @@ def _audit_entries(task_ids: Collection[str]) -> QuerySet[AuditEntry]:
 
 
 def successes_from(period: int) -> str:
-    """Returns the ID above which a deleted task must have succeeded, because other tasks are kept for longer.
+    """Returns the ID above which a deleted task must have succeeded. `period` is that of succeeded tasks, in days.
 
-    `period` is that of succeeded tasks, in days. If other tasks are not kept for longer, it returns "", below every ID.
+    IDs begin with their time of creation, and a task above this ID is too young for `ORBIT_RETAIN_TASKS` to delete it.
+    If that period is no longer than `period`, the result is "", which is below every ID.
     """
     longer = settings.ORBIT.retain_tasks_days
     return ids.id_floor(max(0, database_now_us() - longer * MS_PER_DAY * US_PER_MS)) if period < longer else ""
@@ -183,7 +183,10 @@ def release(principal: Principal, keys: Sequence[str]) -> Release:
 
 
 def deleted_until() -> str:
-    """The id up to which a missing task or generated key is no sign of a loss, whatever the period is now."""
+    """The highest id of a task that was deleted under the period, or whose generated key was.
+
+    Up to this id, recovery does not take a missing task for a lost one, even if the period has changed since.
+    """
     return ShortHistory.objects.values_list("deleted_until", flat=True).first() or ""
 
 

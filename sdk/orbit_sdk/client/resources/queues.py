@@ -1,8 +1,10 @@
 """The client's methods for queues and their fairness keys.
 
-`AsyncOrbitClient` reuses these methods, so each must return the result of `self.call`, `self._drive` or `self._items`
-untouched. `one(kind, member, **values)` reads that member of the response as `kind`, and checks that it has those
-values. `@looks_up_queues` fetches the queue names and calls the method again if it meets an unknown one.
+`AsyncOrbitClient` reuses these methods, and its `call`, `_drive` and `_items` are asynchronous. So each method must
+return their result untouched.
+
+`one(kind, member, **values)` reads that member of the response as `kind`, and checks that it has those values. If a
+method gets an unknown queue name, `@looks_up_queues` lists the queues and calls the method again.
 """
 
 import enum

@@ -51,7 +51,7 @@ def celery_app() -> Celery:
     In order of preference, that is the app of `celery worker`, the one that CELERY_APP names, one whose broker is
     Orbit, and Celery's current app.
     """
-    # `celery worker` records its app there when it starts.
+    # `celery worker` sets `this_process.app` when it starts.
     if this_process.app is not None:
         return this_process.app
     name = _app_name()
@@ -61,7 +61,7 @@ def celery_app() -> Celery:
     if uses_orbit(current):
         return current
     if apps.ready:
-        autodiscover_modules("tasks")  # Some projects import their app only there.
+        autodiscover_modules("tasks")  # Some projects import their Celery app only in their `tasks` modules.
     return next(filter(uses_orbit, internals.all_apps()), internals.current_app())
 
 
@@ -83,7 +83,7 @@ def unclear_choice(chosen: Celery, candidates: list[Celery]) -> str | None:
 def warn_about_choice(chosen: Celery) -> None:
     """Log the problem that `unclear_choice` finds, once for each process.
 
-    A system check reports it too, but a web server runs no checks, and it may import an app that they never see.
+    A system check reports the problem too. But a web server runs no checks, and may import an app that no check sees.
     """
     in_use = [app for app in internals.all_apps() if app.configured]
     problem = unclear_choice(chosen, in_use)
@@ -159,9 +159,10 @@ def configured_queues(app: Celery) -> list[Queue]:
 
 def declared_queues(app: Celery) -> set[str]:
     """Return the names of the queues in the settings and the tasks. Routing functions and calls can name others."""
+    # A Broadcast queue is left out, because its name is random.
     found = [
         app.conf.task_default_queue,
-        *(queue for queue in configured_queues(app) if not isinstance(queue, Broadcast)),  # Its name is random.
+        *(queue for queue in configured_queues(app) if not isinstance(queue, Broadcast)),
         *(getattr(task, "queue", None) for task in all_tasks(app).values()),
         *(route.get("queue") if isinstance(route, Mapping) else route for route in _static_routes(app)),
         *((entry.get("options") or {}).get("queue") for entry in app.conf.beat_schedule.values()),

@@ -1,7 +1,8 @@
 """Chooses the commands that a relay delivers in one round (docs/internals/decisions/cancels.md).
 
-The commands of one transaction form a *group*, and have the same `next_attempt_at`. A round takes the first page of
-commands, and one more from behind the large groups, so that those delay no single cancel or signal.
+The commands of one transaction form a *group*, and have the same `next_attempt_at`. A round reads the first page of
+due commands. A large group can fill many pages, and must not delay a single cancel or signal that follows it. So if the
+first page is full, the round also takes a page of later groups, and delivers that page first.
 
 Orbit *defers* a cancel that would let another task start before the group's other cancels arrive. Such a cancel moves
 to the end of its group.
@@ -49,7 +50,7 @@ def due_pages(database: Database, connection: Any, destination: str) -> list[Pag
     # With the index, a page has a group's oldest commands. MariaDB could instead sort them all, into any order.
     read = partial(_page, database, by_index(connection, "orbit_command_due", COMMAND_TABLE), destination)
     first = later = read(after=None)
-    # Skip each group that fills a whole page. The first page that is not filled by one group is delivered first.
+    # Read on after the group at which the page was cut. If the next group fills a page by itself, skip that group too.
     while later.cut_group is not None:
         later = read(after=later.cut_group)
         is_filled_by_one_group = later.cut_group is not None and later.tasks[0].group == later.cut_group

@@ -4,8 +4,9 @@ The worker sends a `Job` (one attempt), then `(cancel_reason, lease_ends_at, cre
 changes, and None to make the child exit. The child sends "ready" once. For each job, it sends any log lines, progress
 and `SetOverseer` messages, an `Outcome`, perhaps `Spent`, and last the `Report`. `children.py` is the other side.
 
-The child watches its lease, in case its worker is frozen: a handler whose lease has expired is cancelled, and killed
-KILL_SECONDS later. One that may outlive its lease is spared, but only while its worker is awake and so can stop it.
+The child watches the job's lease itself, in case its worker is frozen. When the lease expires, the child cancels the
+handler, and kills its own process KILL_SECONDS later. For a job with `outlives_lease`, the child leaves the stopping to
+the worker, and kills itself only if the worker stays silent for FROZEN_SECONDS.
 
 Each child leads a process group, so that the processes which its handlers start end with it.
 """
@@ -75,7 +76,7 @@ class _Outcome:
     """A message that announces the report before the observers run. The report follows when the child is free."""
 
     report: Report | None
-    has_receivers: bool = False
+    has_receivers: bool = False  # whether the project's signal receivers run next
 
 
 class Spent:
@@ -191,7 +192,7 @@ class _JobRunner:
             if self._routine.set_up is None:  # A pool's own setup includes logging.
                 inherit_logging()
             inherit_json_output()  # Loading a task may have added log handlers.
-            to_worker.set(partial(self._send, job))  # `set_overseer` sends its message through this function.
+            to_worker.set(partial(self._send, job))  # A handler sends `SetOverseer` through it (`overseers.py`).
             with self._routine.around_job():
                 on_outcome = partial(self._send_outcome, job)
                 report = execute(job.handler, context, with_traceback=job.with_traceback, on_outcome=on_outcome)

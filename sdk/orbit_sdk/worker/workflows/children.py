@@ -101,7 +101,8 @@ def submission_of_child(
         raise TypeError(f"a child's handler must be {kinds}, not {type(task).__name__}")
     submission: SubmitTask = task.request(args, kwargs)
     if task.priority is not None:
-        # Releases before 1.6.0 left this priority out. The publisher tries that form after an idempotency conflict.
+        # An earlier attempt may have submitted this child under a release before 1.6.0, which left the priority out.
+        # This note lets the publisher answer an idempotency conflict by submitting the child without its priority.
         publisher.declared_priorities.add((submission.handler, task.priority))
     # A task without a priority of its own gets None, and so inherits the parent's instead of the App's default.
     return replace(submission, priority=task.priority)

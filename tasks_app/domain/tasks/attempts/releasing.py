@@ -1,7 +1,7 @@
 """Returns a task that a worker has not run to its queue. `attempts.move` runs the transaction.
 
-A claim can start a task that is safe to repeat at once. If the worker then never runs it, for example because the offer
-was not sent, the release has `ref.unsent`, and the start is undone.
+If a task is safe to repeat, a claim can start it instead of only reserving it. The worker may then never run it, for
+example because the offer was not sent. In that case the release has `ref.unsent`, and the start is undone.
 """
 
 from typing import Any
@@ -46,7 +46,7 @@ def _undo_start(ledger: Ledger, row: TaskRow, attempt_id: str) -> None:
 
 def _release_backoff(tx: Tx, row: TaskRow) -> dict[str, Any]:
     """Returns the changes that delay a task that is claimed and released repeatedly. It keeps its position."""
-    # Every claim takes a new token, so the tokens that led to neither an attempt nor a yield count the other claims.
+    # Every claim raises the fencing token by one. Without attempts and yields, the claims that led to nothing remain.
     unstarted_claims = row.fencing_token - row.attempts - row.yields
     excess_claims = unstarted_claims - _RELEASES_BEFORE_BACKOFF
     # This reuses the growing delay of workflows that restart without progress. That delay is 0 for the first

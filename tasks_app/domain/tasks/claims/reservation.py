@@ -70,7 +70,9 @@ def lock_tasks(tx: Tx, request: ClaimRequest, lines: Sequence[Line], grants: Gra
         for task_id in task_ids:
             if task_id in offers:
                 locked.unassigned.append(offers.pop(task_id))
-            elif offers or len(rows) < count:  # Otherwise the statement stopped before this task.
+            # A statement stops once it has `count` rows. So it has tried this task, and failed to lock it, if it
+            # locked a later task or found too few.
+            elif offers or len(rows) < count:
                 locked.passed.append(task_id)
     return locked
 
@@ -104,8 +106,9 @@ class ResourcePermits:
     def lock(self, offers: Sequence[Offer]) -> None:
         """Locks the resource keys of these tasks, in id order.
 
-        A later round may need a key that sorts before one that is already locked. Waiting for it could deadlock, so it
-        is skipped if it is locked. The transaction that holds a key's lock updates the tasks that wait for the key.
+        A claim can call this again, and then need a key that sorts before one that it has locked. Waiting for that key
+        could deadlock, so the key is skipped if another transaction has locked it. That transaction then updates the
+        tasks that wait for the key.
         """
         refs = {offer.task.resource_ref for offer in offers if offer.task.resource_ref is not None}
         highest_locked = max((ref for ref, free in self._free.items() if free is not None), default=0)
@@ -147,8 +150,8 @@ def assign_tasks(
         if task.task_id in too_early:
             isolation.postpone(task)
             continue
-        # A replacement for a locked task can belong to a slow fairness key, whose tasks may not be prefetched. The
-        # claim then stops, so that later tasks do not overtake it.
+        # A fairness key is *slow* if its latest task on this worker was slow, and its further tasks may not be
+        # prefetched. A line's replacement can be such a task. The claim then stops, so that no later task overtakes it.
         if capacity.fairness.lacks_free_slot(task):
             capacity.fairness.needs_free_slot = True
             break
@@ -166,7 +169,8 @@ def assign_tasks(
 def _waiting_for_other_runs(tx: Tx, offers: Sequence[Offer]) -> set[str]:
     """Returns the tasks that must wait for an earlier run, or for a task that has borrowed their unique key."""
     waiting = late_attempts.waiting_for_earlier_run(tx, [offer.task for offer in offers])
-    # A task that waits in a sequence lends its unique key to the replay of a failed task before it.
+    # A task that waits in a sequence lends its unique key to the replay of a failed task before it. Every task
+    # with a unique key is `is_exclusive`, so the others need no check.
     may_lend_key = [offer.task.task_id for offer in offers if offer.is_exclusive and offer.task.sequence_key]
     return waiting | borrowed_keys.lenders_that_must_wait(may_lend_key)
 

@@ -1,15 +1,16 @@
 """Keeps at most one unfinished task for each queue, handler and unique key.
 
-A submit locks the key's row and then reads the task that it names. The task needs no lock, because a task that has
-ended never becomes unfinished again. A task that is being canceled, or is only waiting to be marked as expired, holds
-no key, because a call that joined it would not run. See docs/internals/decisions/unique-keys.md.
+A submission whose key is held *joins* the task that holds it: it gets that task's receipt and adds no task. A submit
+locks the key's row and then reads the task that the row names. The task needs no lock, because a task that has ended
+never becomes unfinished again. See docs/internals/decisions/unique-keys.md.
 
-There is one exception. A replay that resumes a halted sequence may *borrow* the key of a task that waits in a sequence.
-A second row, the *loan*, then names the replay (`ordering/borrowed_keys.py`). Otherwise the two would block each
-other: the waiting task holds the key, and cannot run before the replay.
+A task that is being canceled, or is only waiting to be marked as expired, holds no key, because a call that joined it
+would not run. A task is *stopping* if it was asked to cancel but still runs. The next task with its key starts only
+after the stopping task has ended.
 
-A submission *joins* the task that holds its key: it gets that task's receipt and adds no task. A task is *stopping* if
-it was asked to cancel but still runs. It holds no key, but the next task with the key starts only after it has ended.
+In one case, two tasks hold a key. A replay that resumes a halted sequence may *borrow* the key of a task that waits in
+a sequence. A second row, the *loan*, then names the replay (`ordering/borrowed_keys.py`). Otherwise the two would block
+each other: the waiting task holds the key, and cannot run before the replay.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -59,7 +60,7 @@ class UniqueKeys:
     """The unique keys that one transaction has locked, and the submissions that take them or join their tasks."""
 
     def __init__(self, newest: Mapping[str, str | None], tasks: Mapping[str, _Task]) -> None:
-        """`newest` maps the ids of keys and their loans to those of tasks. `tasks` lacks the tasks that were pruned."""
+        """`newest` maps the id of each key or loan to the task that its row names. `tasks` has those that exist."""
         self.joined: dict[str, tuple[Submission, Receipt]] = {}  # by idempotency key
         self._newest = dict(newest)
         self._tasks = dict(tasks)
@@ -177,7 +178,8 @@ def lock_unique_keys(tx: Tx, submissions: Sequence[Submission]) -> UniqueKeys:
 def new_task_id(submission: Submission, now_us: int) -> str:
     """Returns the id for a new task.
 
-    The id of a unique task ends with the mark of the call that creates it, so that a recovery can find that call.
+    Several calls can share a unique task. The task's id ends with a *mark*, a short hash of the creating call's
+    idempotency key, so that a recovery from a backup can tell which call created the task.
     """
     task_id = ids.new_id(now_us)
     if submission.request.unique_key is None:

@@ -29,8 +29,8 @@ _CANVAS = ("chain", "chord", "callbacks", "errbacks")  # the members of a reques
 def concealing(request: Request) -> Iterator[None]:
     """Mask the request's secret arguments in the block. Use it to run the project's code or store the result."""
     secrecy = request.message.properties.get(SECRECY)
-    # A sender that did not know the task's options has not marked the message. But the worker masks logging for a task
-    # that is sensitive, so `masks_logging` shows that case.
+    # The message of a sensitive task is unmarked if its sender did not know the task's options. The worker knows them
+    # and is already masking the logs, so `masks_logging()` is true for such a task.
     if secrecy == Secrecy.SENSITIVE or masks_logging():
         request.request_dict.update(MASKED_REPRS)  # It replaces `argsrepr` and `kwargsrepr`.
         logging.getLogger("celery.app.trace").addFilter(_mask_data)
@@ -39,7 +39,7 @@ def concealing(request: Request) -> Iterator[None]:
         with (
             passing_on(request.request_dict),  # Retries and replacements get the same secrecy.
             also_masking(values, in_logging=True),
-            # The backend's writes and exceptions pass through the two functions below, which get its own method first.
+            # These two functions wrap methods of the result backend. Each gets the original as its first argument.
             internals.intercepting_storage(request.task.backend, _store, prepare_exception=_prepare_exception),
         ):
             yield

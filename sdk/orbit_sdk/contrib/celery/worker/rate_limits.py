@@ -1,9 +1,10 @@
 """Enforces Celery's `rate_limit` by spacing the starts of a task evenly, across all workers.
 
-Each limited task has a `RateLimit` row, whose `next_start` is the earliest time for another start. An attempt that
-comes too early is given a *turn*, a time at which to ask again, and waits in Orbit until then. Turns are one interval
-apart, so that a backlog does not ask all at once. The row's `next_turn` is the next one to give out. The *interval* is
-the time between two starts.
+A *start* is a time at which one call of the task may begin, and the *interval* is the time between two starts. Each
+limited task has a `RateLimit` row, whose `next_start` is the first start that no call has taken.
+
+A call that comes too early is given a *turn*, a time at which to ask again, and waits in Orbit until then. Turns are
+one interval apart, so that a backlog does not ask all at once. The row's `next_turn` is the next turn to give out.
 """
 
 import threading
@@ -25,11 +26,12 @@ from orbit_sdk.worker.worker import Worker
 SLEEP_SECONDS_MAX = 0.3  # A task that must wait longer frees its slot.
 WAIT_SECONDS_MAX = 3600.0  # No turn is further away than this.
 LATE_SECONDS_MAX = 5.0  # If a start stays unused for longer, no task is waiting for it.
-CLOCK_SKEW_SECONDS_MAX = 30.0
-# The pause between two checks of `shorten_waits`. Each has Orbit fill the starts of the next 15 seconds, so no start is
-# left unused before the next check.
+CLOCK_SKEW_SECONDS_MAX = 30.0  # how far the clock of the worker that stored `next_start` may be ahead
+# The pause between two checks of `shorten_waits`. In a check, Orbit moves waiting calls to the starts of the next 15
+# seconds (the server's HORIZON_US). This pause is shorter, so that no start is left unused.
 CHECK_SECONDS = 10.0
-CATCH_UP_SECONDS = 1.0  # the same, after a check that has moved ADVANCED_MANY tasks or more, as others probably remain
+# The pause after a check that has moved at least ADVANCED_MANY calls, because more of them probably remain.
+CATCH_UP_SECONDS = 1.0
 ADVANCED_MANY = 100
 
 
@@ -103,7 +105,7 @@ def _interval(task: Task) -> float:
 def _next_start(limit: RateLimit, interval: float, now: float) -> float:
     """Return the earliest time at which the task may start.
 
-    A stored start that is more than an interval away was set under a lower limit, and is ignored.
+    A stored start is ignored if it is further away than an interval and the clock skew. A lower limit must have set it.
     """
     is_outdated = not interval or limit.next_start > now + interval + CLOCK_SKEW_SECONDS_MAX
     return now if is_outdated else max(now, limit.next_start)

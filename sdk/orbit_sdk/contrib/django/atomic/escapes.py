@@ -62,7 +62,7 @@ def writes_to_outbox(sql: str) -> bool:
 
 
 class _Guard:
-    """Logs the escaping writes of one piece of work.
+    """Logs the escaping writes of one *work*: one run of an atomic task or step.
 
     It is silent after the work and in a forked process, where the attempt's log would not take the message.
     """

@@ -7,10 +7,11 @@ There are two shapes, and tasks of both may be queued at any time:
 
 A call with arguments that had to be converted to JSON also has `typed`, which lists their positions and names.
 "Alias" has two meanings here: a backend's name in TASKS, and a task's former name in its option `aliases`.
-
-Do not add members to ordinary payloads. Deployed workers refuse members that they do not know, and a repeated
-key is the same task only while its payload is equal. A worker reads any other data from the outbox entry or from Orbit.
 A payload that an operator has written by hand may omit `priority`.
+
+Do not add members to ordinary payloads. Deployed workers refuse members that they do not know. Orbit also refuses a
+call that is sent again under its idempotency key if the payload has changed. A worker reads any other data from the
+outbox entry or from Orbit.
 """
 
 from collections.abc import Sequence

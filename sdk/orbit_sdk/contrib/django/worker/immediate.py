@@ -138,7 +138,9 @@ def enqueue(
     orbit = _ImmediateOrbit(backend, result)
     payload = Call([], {}, task.priority).as_payload()  # The arguments are in `result`.
     submission = SubmitTask(task.queue_name, task.module_path, payload)
-    if tags:  # In a process that still runs 1.8.0 after an upgrade of its files, SubmitTask has no `tags`.
+    # A process that was started before an upgrade may have imported the SubmitTask of 1.8.0, which has no `tags`. So
+    # the field is set only when needed.
+    if tags:
         submission = replace(submission, tags=tags)
     accepted = orbit.submit_task(result.id, submission)
     result.metadata.update(task_id=accepted.task_id)
@@ -233,7 +235,8 @@ class _ImmediateOrbit(SimulatedOrbit):
 
     def _finish(self, task: TaskRow, report: Report) -> None:
         """Record an attempt's outcome. A snooze fails the task."""
-        if report.snooze_ms is not None:  # Skipping the wait would call a service in a loop for as long as it refuses.
+        # Waits take no time here, so a task that snoozes while a service refuses it would call that service in a loop.
+        if report.snooze_ms is not None:
             report = failure("Snooze", "the ImmediateBackend does not run a snoozed task again", retryable=False)
         super()._finish(task, report)
 

@@ -14,10 +14,11 @@ from collections.abc import Callable
 
 from orbit_sdk.shared.outbox.wakeups import GATHER_SECONDS, Listener
 
-# The longest pause while the worker has no free slot. It also delays urgent tasks, and those for other workers.
+# The longest pause while the worker has no free slot. It must be short, because it also delays urgent tasks, and tasks
+# for other workers.
 SATURATED_GATHER_SECONDS = 0.2
-# The time between polls if one relay polls for several instances. Entries are then found about as soon as if seven
-# instances each polled at the usual interval.
+# The time between polls if one relay polls for several instances. It is shorter than the usual interval, to make up for
+# the polls that the standbys do not make.
 SHARED_POLL_SECONDS = 0.05
 
 
@@ -73,6 +74,8 @@ class Pacer:
 
         If a wake-up announced that round, the pause first waits for the next wake-up. If a poll found the work, its
         writer's wake-ups do not reach this relay, so waiting for one would only delay the following entries.
+
+        `may_have_more` means that more rows may be due already. The pause then lasts at most GATHER_SECONDS.
         """
         self._has_unannounced_work |= self._was_idle and not self._was_woken
         self._was_idle, self._follows_work = False, True

@@ -1,7 +1,8 @@
 """Runs the lifecycle's periodic work: heartbeat, recovery and notifications.
 
 Every process that may own an intent runs the heartbeat and recovery. Those with the role `nodes` or `maintenance` send
-notifications. The role `maintenance` also records Orbit nodes as stopped when they have long had no heartbeat.
+notifications. The role `maintenance` also records nodes as stopped when they have long had no heartbeat. A *node* here
+is a process of Orbit's server, except in the term *storage node* and the role `nodes`.
 
 An *intent* records a download's submission to an external service, and the process that submits it is its *owner*.
 *Recovery* resolves the intents of owners that have died, which it recognizes by their heartbeats.
@@ -83,7 +84,7 @@ class LifecycleMaintenance:
         self._count_workers = count_workers
         self._has_name = False  # whether a heartbeat has claimed the node's name for this process yet
         self._refused: str | None = None  # why a reachable database rejects the heartbeat
-        self._uncommitted_since: float | None = None  # when it began to try the heartbeat that is still uncommitted
+        self._uncommitted_since: float | None = None  # the start of the first heartbeat since one was committed
         self._loops = [
             Loop("heartbeat", HEARTBEAT_SECONDS, self._beat, load=load),
             Loop("recovery", RECOVERY_SWEEP_SECONDS, self._recover, load=load),

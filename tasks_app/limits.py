@@ -16,7 +16,7 @@ BODY_BYTES_MAX = 384 * KIB
 BATCH_BODY_BYTES_MAX = 512 * KIB
 BATCH_ENVELOPE_LEVELS = 3  # {"items": [{"task": …}]}; a task may be nested as deeply in a batch as alone
 JSON_DEPTH_MAX = 64
-REQUEST_HEADER_KEY_LENGTH_MAX = 128
+REQUEST_HEADER_KEY_LENGTH_MAX = 128  # of an idempotency key
 
 REFUSAL_SECONDS = 1.0  # delay before a capacity error, because clients would retry an immediate one immediately
 
@@ -58,9 +58,9 @@ RECONCILE_AFTER_MS_MAX = 86_400_000
 RECONCILE_CALL_BYTES_MAX = 64 * KIB
 INQUIRY_LEASE_SECONDS = 60  # without an answer, another worker is asked after this long
 INQUIRY_BACKOFF_SECONDS_MAX = 600
-INQUIRY_SECONDS_MAX = 86_400  # how long Orbit keeps asking, in addition to the waiting time
+INQUIRY_SECONDS_MAX = 86_400  # how long Orbit keeps asking, in addition to the task's `reconcile_after`
 INQUIRY_OVERDUE_SECONDS = 300  # an inquiry that no worker takes for this long needs an operator
-INQUIRY_RETRIES_MAX = 3  # of one task or step
+INQUIRY_RETRIES_MAX = 3  # how often the answers to inquiries may restart one task or step
 
 # -- Steps
 SIGNAL_PREFIX = "signal:"  # name prefix of the steps that record signals
@@ -69,7 +69,7 @@ SIGNAL_PAYLOAD_BYTES_MAX = 64 * KIB
 WAIT_SIGNALS_MAX = 16  # signal names per wait
 STEPS_MAX = 1_000  # of a task, not counting signals
 STEP_RESULTS_BYTES_MAX = 512 * KIB  # of all steps of a task together, not counting signals
-# Beyond these a task accepts only the signals that it is waiting for.
+# Beyond the next two limits, a task accepts only the signals that it is waiting for.
 SIGNALS_MAX = 1_000
 SIGNALS_BYTES_MAX = 320 * KIB  # of all signals of a task together, as they are sent to a worker
 
@@ -104,7 +104,7 @@ RESOURCE_LIMIT_MAX = 10_000
 CRON_LENGTH_MAX = cron.LENGTH_MAX
 NAMESPACE_PLANS_DEFAULT = 1000  # paused plans do not count
 NAMESPACE_PLANS_MAX = 1_000_000
-PAUSED_PLANS_MAX = 10_000  # per namespace, unless the next limit is higher
+PAUSED_PLANS_MAX = 10_000  # per namespace, unless PAUSED_PLANS_PER_PLAN allows more
 PAUSED_PLANS_PER_PLAN = 10  # multiplied by the namespace's `max_plans`
 PLAN_VERSIONS_MAX = 10_000  # of a plan
 PLAN_INTERVAL_MS_MIN = 1_000

@@ -1,12 +1,13 @@
 """Selects the commands to send to a storage node, and repeats them until the node responds.
 
-A row's `delivery` is WAITING from its submission, reassignment or delete request until the node's report on that is
-applied. Its command is sent once per connection, by the process that holds that connection. The row is marked as sent
-and committed first, so after a crash in between, the command is sent on the next connection with the same operation id.
-
 A *gid* is the integer that identifies a download. An *intent* is the authoritative record of a download, and its *row*
 (a `LifecycleTask`) is what callers see. A *storage node* is a machine that downloads and keeps the files. A *command*
 tells it to download or delete a gid.
+
+A row's `delivery` is WAITING from its submission, reassignment or delete request until Orbit has applied the node's
+report on the resulting command. That command is sent once per connection, by the process that holds that connection.
+The row is marked as sent and committed first, so after a crash in between, the command is sent on the next connection
+with the same operation id.
 """
 
 from collections.abc import Collection

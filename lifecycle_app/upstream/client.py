@@ -1,7 +1,7 @@
 """The client of the upstream: sends a creation request, and classifies the answer as done, refused or unknown.
 
-An adapter has three calls. `prepare` and `lookup` only read. `submit` has the side effect and must never be
-repeated: it makes one request and classifies the response. Any ambiguous outcome is UNKNOWN.
+An *adapter* implements `Upstream`, which has three calls. `prepare` and `lookup` only read. `submit` has the side
+effect and must never be repeated: it makes one request and classifies the response. Any ambiguous outcome is UNKNOWN.
 
     answer to submit                                         outcome
     200 or 201 with a JSON object                            ACCEPTED

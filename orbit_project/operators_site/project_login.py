@@ -63,7 +63,7 @@ def _authenticate(request: HttpRequest) -> logins.Login:
     query = request.META.get("QUERY_STRING", "")
     received = logins.Request(request.method or "", request.path_info, query, request.body)
     login, key = logins.verify(request.headers[logins.HEADER], received, application_by_key)
-    # This also applies the user's current role to their bulk operations.
+    # `admit` has a side effect: it writes the user's current role to their running bulk operations.
     operator = project_users.admit(application_by_key[key], login)
     vars(request)["user"] = ProjectUser(operator)
     apply_prefix(request, login.prefix)

@@ -94,9 +94,10 @@ class Dialect(ABC):
 
     @abstractmethod
     def newest_nulls_first(self, column: str, key: str) -> str:
-        """The last condition and the order to read the rows where `column IS NULL` backwards, without sorting them.
+        """The end of a WHERE clause, and an ORDER BY, that read the rows where `column IS NULL` newest first.
 
-        The column has no negative values.
+        The rows come from an index without a sort. The column must have no negative values, because MySQL's version
+        also matches those.
         """
 
     @abstractmethod
@@ -154,7 +155,8 @@ class Dialect(ABC):
     def lock_first(self, columns: str, table: str, key: str, row_ids: Sequence[str], where: str, count: int) -> Query:
         """Locks and selects the first `count` of these rows that match and that no other transaction has locked.
 
-        This version tries only the first `count` ids. An engine with concurrent writers extends it to the others.
+        This version tries only the first `count` ids. Engines with concurrent writers override it, and go on to later
+        ids in place of the rows that they skip.
         """
         first = sorted(row_ids[:count])
         rows = f"{table}{self.force_primary_key()} WHERE {key} IN ({placeholders(first)}) AND {where}"

@@ -1,4 +1,4 @@
-"""Writes the values that need no escaping into a statement, because the drivers take several times as long for them.
+"""Writes the values that need no escaping directly into a statement, which is several times faster than the drivers.
 
 Nearly all of Orbit's values are NULL, integers, ids and names of states.
 """

@@ -1,6 +1,7 @@
 """Deletes plans and queues. Their rows stay, because history refers to them (docs/internals/decisions/deleting.md).
 
-Both lock the namespace first, as does every change to the queue that a plan submits to.
+Both deletions lock the namespace first. So does every change that sets which queue a plan submits to, and so no plan
+can begin to use a queue while it is being deleted.
 
 A plan's `source` is the program that declares it in code, if any. The plan is `removed` once that program no longer
 declares it, which differs from being deleted. `authorize` reads the principal again inside the transaction.

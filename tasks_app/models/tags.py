@@ -7,7 +7,10 @@ from tasks_app.models.constraints import not_empty
 
 
 class TaskTag(models.Model):
-    """One tag of one task, for finding the task. To show a task's tags, read `decode_tags(task.tags)`."""
+    """One tag of one task, for finding the task. To show a task's tags, read `decode_tags(task.tags)`.
+
+    `handler_ref` and `final_state` are copies from the task, so that an index alone can filter a tag's tasks by them.
+    """
 
     pk = models.CompositePrimaryKey("task_id", "tag")
     namespace_id = IdField(db_comment="the task's namespace")

@@ -8,8 +8,9 @@ Each slot goes to the key that ranks first among those with a task of the most u
    never set behind the clock, so an idle key saves no credit.
 3. The key that has had its turn the longest.
 
-A *tier* is the tasks of one priority in a STRICT namespace; an AGED one has a single tier. A task is *urgent* if its
-tier is below 0. `choose` applies the rule, and `demand` tells a claim how many tasks to read for it.
+The *clock* is a counter, not a time: it advances to the turn of each key that is served. A *tier* is the tasks of one
+priority in a STRICT namespace; an AGED one has a single tier. A task is *urgent* if its tier is below 0. `choose`
+applies the rule, and `demand` tells a claim how many tasks to read for it.
 """
 
 import heapq
@@ -79,7 +80,8 @@ def choose(
 def until_slow_key(chosen: Sequence[Key], slow: Sequence[Contender], *, free_slots: int) -> int:
     """Returns how many of the chosen tasks to take, if those beyond `free_slots` have to wait in a worker's reserve.
 
-    `slow` has the keys whose latest task on that worker was slow, and the reserve holds its prefetched tasks.
+    The reserve holds the worker's prefetched tasks. `chosen` has the key of each chosen task, in order, and `slow` has
+    the keys whose latest task on that worker was slow.
 
     A slow key that already has a slot gets no place in the reserve. The tasks after its task are left too, so that
     the reserve runs empty and the key gets its turn at a free slot.

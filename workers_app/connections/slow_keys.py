@@ -9,7 +9,8 @@ from typing import Final
 
 from tasks_app.instants import US_PER_MS
 
-# A task that takes this long gains little from a reserve. If a claim started it, this includes its wait in the reserve.
+# A task that takes this long gains little from a reserve. The time counts from the start that the server has recorded.
+# A claim can record that start itself, and the time then includes the task's wait in the reserve.
 SLOW_US: Final = 500 * US_PER_MS
 BUSY_US: Final = 500 * US_PER_MS  # A queue counts as busy for this long after one of its short tasks has finished.
 KEYS_MAX: Final = 256

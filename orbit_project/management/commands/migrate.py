@@ -28,7 +28,7 @@ from tasks_app.shared.migration_waits import WaitReporter
 
 
 class _NothingToMigrate(Exception):
-    """Another process has the migration lock, and this release does not need it."""
+    """Another process has the migration lock, but this release has nothing to migrate, so it need not wait."""
 
 
 class Command(DjangoMigrate):

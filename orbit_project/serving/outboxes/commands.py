@@ -5,8 +5,8 @@ the domain. A *placeholder* is a task that cannot start. It takes the idempotenc
 unsent, so that a late request with that entry is refused. The destination `""` is the project's main `TASKS` alias.
 
 An *erasure* is a row in the table of commands that asks for an entry's arguments to be erased once its task has ended.
-`too_old` recognizes the refusal of something that this server is too old to understand. That refusal is not permanent,
-because an upgrade ends it.
+This server refuses a command that it is too old to understand, and `too_old` recognizes that case. That refusal is not
+permanent, because an upgrade ends it.
 """
 
 import hashlib
@@ -53,7 +53,7 @@ from tasks_app.wire.strict_json import parse_document
 
 _log = logging.getLogger("orbit_project.serving.outbox_commands")  # Operators may filter logs by this name.
 LONGEST_DELAY_SECONDS: Final = 60
-# Errors in the request itself, and then all errors that a retry would not fix.
+# `_INVALID` has the errors in the request itself. `_PERMANENT` has all errors that a retry would not fix.
 _INVALID: Final = (InvalidArgument, PayloadTooLarge, NotFound, AlreadyExists, FailedPrecondition)
 _PERMANENT: Final = (*_INVALID, PermissionDenied)
 
@@ -168,7 +168,8 @@ class _Delivery(RoundDelivery[None]):
     def _holder(self, key: str, request: str) -> str | None:
         """Return the ID of the task that has the key, or None if that task is a different call.
 
-        The key is known to be taken, so this submission creates no task.
+        It finds out by submitting the request. The key is known to be taken, so that creates no task. With `any_form`,
+        a request that only encodes the same call differently is no conflict.
         """
         outcome = self._project.submit_one(self._principal, key, request, any_form=True)
         return None if isinstance(outcome, (*_INVALID, IdempotencyConflict)) else _accepted_id(outcome)

@@ -141,7 +141,7 @@ class OrbitRequest(http.Request):
             return
         if response.close or self.server.is_draining:
             self.channel.persistent = 0  # Twisted closes the connection after this response.
-        # Write the head directly, because Twisted would inspect each of its sixty parts several times.
+        # For speed, write the status line and headers directly. Twisted would inspect each piece several times.
         self.code, self.startedWriting = response.status, 1
         self.channel.write(self._head_of(response))
         self._response_headers = dict(response.headers)

@@ -204,7 +204,7 @@ class Flow:
         task = TaskOptions.of_call(options).apply(with_start_time(task, delay, run_after), (), {})
 
         def legacy_form() -> SubmitTask:
-            """Build what earlier releases sent for this flow. `send` tries it if the key has other content."""
+            """Build what earlier releases sent for this flow. `send` tries it after an idempotency conflict."""
             flow = unmarked(self.part(lambda part_task: part_task.priority, inherits_key=inherits_key))
             return replace(task, payload=shortened({"flow": flow}), priority=priority)
 

@@ -15,7 +15,8 @@ _TIME = re.compile(
 def as_rfc3339(text: str) -> str:
     """Rewrite a time such as `2026-12-27 08:30 +0100`. Unrecognized text is returned as is, for the parser to refuse.
 
-    A missing time zone stays missing. Digits beyond microseconds (PowerShell writes seven) are dropped.
+    A date without a time is also returned as is, and a missing time zone stays missing. Digits beyond microseconds
+    (PowerShell writes seven) are dropped.
     """
     match = _TIME.fullmatch(text.strip())
     if match is None:

@@ -61,13 +61,14 @@ def look_up_queue(client: OrbitClient, name: str, *, seconds: float) -> None:
                 client.credentials.queue_id(name)  # This makes the request if the name is not cached.
             return
         except OrbitError as error:
-            time.sleep(backoff.delay_after(error))  # This raises `error` if it is final, or the time is up.
+            time.sleep(backoff.delay_after(error))  # It raises `error` if the outcome is known or the time is up.
 
 
 def look_up_again(client: OrbitClient, name: str) -> bool:
     """Look up a queue that Orbit has reported as deleted, and return whether it exists again under its cached ID.
 
-    After `make_missing_queues(client)`, the lookup creates the queue again if the credential may do so.
+    A queue that is created again under the same name gets its old ID. After `make_missing_queues(client)`, the lookup
+    creates the queue again if the credential may do so.
     """
     known = client.credentials.queues
     if not isinstance(known, QueueNames) or name not in known:

@@ -8,6 +8,8 @@ from decimal import Decimal
 from typing import Any
 from uuid import UUID
 
+# An ISO 8601 duration such as `-P1DT2H3M4.5S`. The groups are the sign, days, hours, minutes and seconds. Each is
+# optional, and `(?=.)` rejects a bare `P`.
 _DURATION = re.compile(r"(-?)P(?=.)(?:(\d+)D)?(?:T(?:(\d+)H)?(?:(\d+)M)?(?:(\d+(?:\.\d+)?)S)?)?")
 
 

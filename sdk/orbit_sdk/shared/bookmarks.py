@@ -20,8 +20,9 @@ _CHECKS_UNTIL_OLD: Final = 2  # A snapshot can be old if it already existed this
 _TRANSACTIONS_MIN: Final = 100  # If fewer have begun since a snapshot, it keeps too few dead rows to matter.
 
 # Returns the next transaction ID, and the age (in transactions) of the oldest ID that a session or a replication slot
-# still needs. Writers in other databases count too, but need no clause: they hold back this statement's own snapshot.
-# `datname IS NULL` includes the sessions of PostgreSQL's standby servers, which have no database.
+# still needs. Writers in other databases also keep dead rows. The query sees them indirectly, because they hold back
+# the snapshot of its own session. `datname IS NULL` includes the sessions of PostgreSQL's standby servers, which have
+# no database.
 _HORIZON: Final = """
     SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint, GREATEST(
         (SELECT MAX(age(backend_xmin)) FROM pg_stat_activity WHERE (datname IS NULL OR datname = current_database())

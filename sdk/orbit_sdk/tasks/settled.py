@@ -76,7 +76,7 @@ def settled_task(client: OrbitClient, event: Event) -> Task | None:
 
 
 def is_too_late(client: OrbitClient, event: Event, settled: Task) -> bool:
-    """Whether the task's arguments were erased. That is logged, unless its `on_settled` task was enqueued in time."""
+    """Whether the task's arguments were erased. If so, it logs an error unless the follower already exists."""
     if settled.erased_at is None:
         return False
     try:

@@ -148,7 +148,10 @@ def _belongs_to_project(namespace: Namespace) -> bool:
 
 
 def _being_set_up(operator: Operator) -> tuple[Application | None, Namespace | None, Queue | None]:
-    """The objects that the steps refer to: those of a waiting task, or else the newest one and its owners."""
+    """Returns the objects that the steps refer to.
+
+    They are a queue with unfinished tasks, or else the newest application, namespace or queue, each with its owners.
+    """
     own = operator.application_ids
     application = filter_by_tenants(Application.objects.order_by("-pk"), "application_id", own).first()
     namespace = filter_by_tenants(Namespace.objects.order_by("-pk"), "application_id", own).first()

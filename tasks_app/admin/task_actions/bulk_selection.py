@@ -81,7 +81,7 @@ class Selection(NamedTuple):
     query: str | None = None  # the query string of a large selection
     rendered_at_us: int = 0
     search_mode: str | None = None  # how the search term of a large selection was interpreted
-    listed_by: str | None = None  # the query string of a small selection
+    listed_by: str | None = None  # the query string that a small selection was listed with
 
 
 class BulkForm(forms.Form):
@@ -208,9 +208,13 @@ class BulkSelectionPages(OrbitModelAdmin):
         return self._confirmation(request, listing, form, selection)
 
     def _eligible(self, request: HttpRequest, listing: KeysetChangeList, verb: BulkVerb) -> QuerySet[Task]:
-        """Returns the listed tasks that the action applies to. Each branch names the first columns of an index."""
+        """Returns the listed tasks that the action applies to.
+
+        Each branch filters by namespace or queue, so that the query can use an index that begins with that column.
+        """
         states = {BulkVerb.CANCEL: CANCELABLE, BulkVerb.RUN_NOW: [TaskState.SCHEDULED]}.get(verb, REPLAYABLE)
-        # A list of a large tag has `candidates`, which can narrow the query to the IDs of that tag's tasks.
+        # If the list is filtered by a tag that many tasks have, `candidates` is set. It narrows the query to the IDs of
+        # that tag's tasks in these states, unless there are too many.
         narrowed = listing.scan.candidates.in_states(states) if listing.scan.candidates else Q()
         listed = listing.queryset.filter(narrowed).order_by()
         if verb is BulkVerb.DISMISS or (verb is BulkVerb.REPLAY and request.GET.get("attention")):

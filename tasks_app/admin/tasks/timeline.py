@@ -215,7 +215,8 @@ class Timeline:
         if previous is None:
             row.queued_at = self.task.created_at
         elif previous.state != AttemptState.WAITING or is_retry(previous) or previous.snoozed_until:
-            # Any other wait has its own row.
+            # The time since the previous attempt is drawn as queueing, unless that attempt suspended the task. Such a
+            # wait has its own row.
             row.queued_at = previous.finished_at
         row.notes.append(
             _("Worker: %(worker)s · Node: %(node)s") % {"worker": attempt.worker_name, "node": attempt.node_id}
@@ -267,7 +268,7 @@ class Timeline:
             return Row("step", entry.name, _("Running"), "info", step.begun_at, self.end)
         if step.state == StepState.OPEN:
             return Row("step", entry.name, _("Outcome unknown"), "warning", step.begun_at, self._stopped_at)
-        # Only a once-only step reports when it begins.
+        # `begun_at` is set only for a step that must not run twice. Any other step is drawn as a single moment.
         start, end = (step.begun_at, step.done_at) if step.begun_at else (step.done_at, None)
         row = Row("step", entry.name, _("Completed"), "success", start, end, result=self._result(step))
         if step.decided_by:

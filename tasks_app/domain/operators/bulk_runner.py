@@ -1,7 +1,8 @@
 """Runs bulk operations in short steps, taking turns among them.
 
 An operation's *step column* has the time of its next step, and is NULL once it is stopped or complete. That column is
-`step_at` for RUN_NOW, which servers before 1.8.0 must not run, and `run_at` for the other actions.
+`run_at` for most verbs. Servers before 1.8.0 run every operation with a `run_at` but do not know RUN_NOW, so that verb
+uses `step_at`.
 
 A server leases an operation for one step by moving that time ahead. If the server dies, another continues when the
 lease ends. Every later write is conditional on that value, so a step never undoes a stop or another server's lease.

@@ -1,7 +1,7 @@
 """Notices that the database was restored from a backup in the same location.
 
-`upkeep/copies.py` detects a copy by its new location, so it misses this case. The sign used here is a task that a
-client has a receipt for, but that the database does not know.
+`upkeep/copies.py` notices only a database whose location has changed, so it misses such a restore. The sign used here
+is a task that a client has a receipt for, but that the database does not know.
 """
 
 from django.conf import settings

@@ -1,8 +1,8 @@
 """Stores and reads how many tasks were accepted, started and ended, and how long they waited, over time.
 
 Every process counts in memory (`tallies.py`). A few times a minute, it adds its counts to the rows for the current
-minute, ten minutes and hour. Short spans are kept for hours. Hourly spans are kept for two weeks, so that a week can be
-compared with the previous one.
+minute, ten minutes and hour. The rows for one and ten minutes are kept for 2 and 26 hours. Hourly rows are kept for two
+weeks, so that a week can be compared with the previous one.
 
 These counts are called *tallies*. A *span* is the stretch of time that one row covers, and a *period* is the stretch
 that a report shows.
@@ -117,7 +117,7 @@ class Figures:
         return {event.lower(): self.count_of(event) / self.minutes for event in COUNTED}
 
     def waited_ms(self, percent: int) -> int | None:
-        """A percentile of the waits, interpolated in their histogram; None: nothing started."""
+        """Returns a percentile of the waits, interpolated in their histogram, or None if no task started."""
         return percentile(WAIT_BUCKETS_MS, self.numbers[len(COUNTED) :], percent)
 
 

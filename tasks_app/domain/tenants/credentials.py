@@ -398,7 +398,10 @@ def rotate_credential(
 
 
 def _original_expiry(credential: Credential) -> int | None:
-    """When a credential would have expired without rotations: its last successor has that time."""
+    """Returns when a credential would have expired without rotations.
+
+    A rotation shortens the old credential's life, and by default passes its expiry on. So the last successor has it.
+    """
     while credential.rotated_to is not None:
         credential = Credential.objects.get(credential_id=credential.rotated_to)
     return None if credential.expires_at is None else from_datetime(credential.expires_at)

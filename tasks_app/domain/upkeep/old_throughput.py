@@ -15,9 +15,9 @@ from tasks_app.models import RunTally, Throughput
 
 
 def find(tx: Tx, after: Any, cutoff: int, size: int) -> tuple[list[Row], None]:
-    """Returns up to `size` expired spans, and no key to continue after. Each length has its own period."""
-    # Retention computes `cutoff` as the present less `KEPT_DAYS`, so adding that period gives the present back. It
-    # gives a day ago when `retention.is_behind` is the caller.
+    """Returns up to `size` expired spans, and no key to continue after. Longer spans are kept longer."""
+    # `cutoff` allows for one period only, `KEPT_DAYS`. Adding that period gives the time from which to count each
+    # length's own period: the present, or a day ago if `retention.is_behind` is the caller.
     as_of = cutoff + throughput.KEPT_DAYS * MS_PER_DAY * US_PER_MS
     found: list[Row] = []
     for span, kept in throughput.KEPT_SECONDS.items():

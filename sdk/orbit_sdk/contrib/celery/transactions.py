@@ -32,11 +32,12 @@ _CANNOT_WAIT = (
 
 @cache
 def install() -> None:
-    """Make Celery's waiting methods refuse such a wait, and register its classes with `sends_through_outbox`.
+    """Make Celery refuse to wait for an uncommitted message, and register its classes with `sends_through_outbox`.
 
-    The registration tells an atomic task that it may run an `on_commit` callback before the commit, if that only sends
-    Celery tasks. The methods are patched, because programs create results from Celery's own classes and would not use a
-    subclass.
+    The methods are patched, because programs create results from Celery's own classes and would not use a subclass.
+
+    The registration lets an atomic task run an `on_commit` callback before the commit, if the callback only sends
+    Celery tasks.
     """
     for kind, names in ((AsyncResult, ("get", "wait")), (ResultSet, ("join", "join_native", "iter_native"))):
         for name in names:

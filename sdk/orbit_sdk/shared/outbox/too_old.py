@@ -25,8 +25,8 @@ COMMAND_REFUSALS = (
     ("INVALID_ARGUMENT", "reason: must be a string"),  # 1.8.0 takes the payload of a tree's cancel for a reason.
 )
 # If a change of a schedule has options that 1.8.0 refuses, its payload begins with this mark. Only marked changes are
-# reopened. The schedule's next change removes the mark, because sending the older change again would undo the newer
-# one.
+# reopened. Sending an old change again would undo a newer one, so storing a change removes the mark from the schedule's
+# earlier changes.
 LATEST_CHANGE = '{"latest": true, '
 PAUSE_SECONDS_MIN = 5.0
 PAUSE_SECONDS_MAX = 60.0
@@ -70,7 +70,8 @@ def record_outcomes(database: Any, changes: Mapping[int, Changes]) -> None:
 def reopen_entries(database: Any, ids: Sequence[int]) -> None:
     """Make the entries pending again.
 
-    Their attempts are reset, because a relay sends a debounced entry that has attempts even if a newer one exists.
+    A relay skips a debounced entry in favor of a newer one only if the entry has no attempts, so the attempts are
+    reset.
     """
     reopened = {"state": "PENDING", "attempts": 0, "error_code": CODE}
     update_where(database, dict.fromkeys(ids, reopened), ENTRY_AWAITS_UPGRADE)
@@ -86,7 +87,7 @@ class Reopener:
         self._connection = connection
         self._destination = destination
         self._due_at = 0.0
-        self.has_key_index = True  # The owner clears this if the outbox lacks migration 0006, which adds that index.
+        self.has_key_index = True  # The relay clears this if the outbox lacks migration 0006, which adds that index.
 
     @property
     def is_due(self) -> bool:

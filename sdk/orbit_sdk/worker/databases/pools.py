@@ -1,6 +1,7 @@
 """Removes the sessions that a failover has left in Django's PostgreSQL pool.
 
-A *session* is a connection of the driver. `guard.py` decides when to call these functions.
+After a failover, a pooled session may be silent, or lead to a database that is now read-only. A *session* is a
+connection of the driver. `guard.py` decides when to call these functions.
 """
 
 import math

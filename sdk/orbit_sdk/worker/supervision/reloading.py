@@ -20,7 +20,8 @@ def run_reloading(command: Sequence[str], folder: Path, environ: Mapping[str, st
     """Run `command`, with `environ` added to this process's own, until a signal. Returns the last child's exit code.
 
     With `is_service`, this also returns when the child exits by itself, so that a process manager can restart the
-    command. That applies only until the code first changes, and not to a child that a signal has killed.
+    command. A child that a signal has killed is still restarted here. After the first change of the code, `is_service`
+    has no effect.
     """
     code = 0
     environ = {**environ, _RELOADER_PID: str(os.getpid())}
@@ -69,7 +70,8 @@ def _wait(child: subprocess.Popen[bytes], folder: Path, seen: int, signals: list
     changed = is_draining = False
     while True:
         time.sleep(SIGNAL_POLL_SECONDS)
-        # A slow scan must not delay a signal: the child may have received its own copy, and would count two requests.
+        # After a request to stop, the files are not scanned, because that can be slow. The child may have received the
+        # same signal directly, and would take a late signal from this process for a second request.
         changed = changed or (not signals and fingerprint(folder) != seen)
         code = child.poll()
         should_end = changed or bool(signals)

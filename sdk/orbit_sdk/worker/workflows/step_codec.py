@@ -6,8 +6,8 @@ follows the id in `parent`. Records written by that release have the offset Z an
 
 The server reads these formats too, in `tasks_app/domain/tasks/workflows/step_records.py`.
 
-A gather's *fingerprint* is a digest of its children. `digest` shortens names to a fixed length, and `packed` joins task
-ids into one compact string.
+A *gather* submits child tasks and waits for them. Its *fingerprint* is a digest of those children. `digest` shortens
+names to a fixed length, and `packed` joins task ids into one compact string.
 """
 
 import re

@@ -1,7 +1,7 @@
 """Remembers where the READY tasks of each queue, lane, handler and tier begin in the claim index.
 
 While a long transaction keeps an old snapshot open, the database cannot remove the index entries of tasks that have
-left the queue, and each claim would have to pass them all. A *bookmark* lets it start behind these dead rows.
+left the queue, and each claim would have to pass them all. A *bookmark* lets it start after these dead rows.
 `databases/bookmarks.py` decides when bookmarks are needed.
 
 A task can become READY at any place, even before the bookmark. If a hint announces it, the bookmark moves back before
@@ -111,7 +111,8 @@ def _include(starts: _Starts, rows: Iterable[Sequence[Any]]) -> set[str]:
     """Moves the bookmarks back to these rows where necessary. Returns the queues in which any was set or moved."""
     moved = set()
     for queue_id, lane, handler_ref, tier, dispatch_at in rows:
-        # A task that waits for its resource key counts as claimable, because no hint names it when it gets the key.
+        # A task moves from the lane HELD to KEYED when it gets its resource key, and no hint names it then. So the
+        # bookmark of KEYED must already cover the HELD tasks.
         claimable_lane = Lane.KEYED.value if lane == Lane.HELD else lane
         tiers = starts.setdefault(queue_id, {}).setdefault((claimable_lane, handler_ref), {})
         if tier not in tiers or dispatch_at < tiers[tier]:

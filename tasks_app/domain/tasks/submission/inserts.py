@@ -198,7 +198,7 @@ def _notify(principal: Principal, new_tasks: Sequence[NewTask], references: Refe
     publish(*hints)
     announcer.announce(adds_work=any(hint.kind is HintKind.WORK_ADDED for hint in hints))  # tells the other servers
     for _, task, _ in new_tasks:
-        # Statistics use the registered handler, even if the submission overrides its reference.
+        # A replay that inherits steps overrides `handler_ref`. Statistics ignore that, and use the task's handler.
         tallies.count(EventType.ACCEPTED, task.queue_id, references.handlers[task.handler, task.handler_version])
 
 
@@ -289,7 +289,8 @@ def _task_row(tx: Tx, principal: Principal, new: NewTask, references: References
 def _origin(tx: Tx, snapshot: Snapshot, new: NewTask) -> str:
     """Returns the task's origin, which identifies its work even if a restore gives the task another id.
 
-    It may come from the parent or the replayed task.
+    A child's origin is derived from its parent, and a replay inherits that of its original. Without either, the task
+    gets a new one.
     """
     submission, task, _ = new
     parent = snapshot.parents.get(task.parent_task_id or "")

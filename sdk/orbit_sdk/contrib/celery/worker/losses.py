@@ -28,9 +28,9 @@ from orbit_sdk.worker.running.pool import Loss, report_of_loss
 def report(app: Celery, ctx: Context, loss: Loss, message: str, *, fails_plain_tasks: bool) -> Report | None:
     """Return the report for an attempt whose child is lost, or None to let its lease expire.
 
-    The task is postponed if it was not running, or if a shutdown interrupted it and it is safe to repeat. With
-    `fails_plain_tasks`, a task that nothing would repeat or reconcile fails when its child dies, as it does in Celery.
-    Any other loss is reported as for a task of Orbit's own.
+    The task is postponed if it was not running, or if a shutdown interrupted it and it is safe to repeat. A *plain*
+    task has no safe retry policy, no `atomic` and no `reconcile`. With `fails_plain_tasks`, it fails when its child
+    dies, as it does in Celery. Any other loss is reported as for a task of Orbit's own.
     """
     try:
         was_running = loss is not Loss.NOT_STARTED and _was_running(ctx)
@@ -46,7 +46,6 @@ def report(app: Celery, ctx: Context, loss: Loss, message: str, *, fails_plain_t
             _requeue(ctx)
         # This report makes the task wait and run again.
         return report_of_exception(postponed(ctx, message), asked_to_stop=False, with_traceback=False)
-    # A plain task has no safe retry policy, no `atomic` and no `reconcile`.
     fails_on_death = fails_plain_tasks and is_plain(app.tasks[ctx.task.handler])
     if loss is Loss.DIED and fails_on_death and ctx.cancel_reason != "LEASE_LOST":
         return failure("WORKER_LOST", f"{message}. The task may have taken effect", retryable=True)
@@ -73,7 +72,8 @@ def _requeue(ctx: Context) -> None:
 def _was_running(ctx: Context) -> bool:
     """Return whether the delivery is RUNNING under this attempt.
 
-    If not, the task has not begun, or has committed an ending that its next attempt only reports.
+    If not, the task has either not begun, or has already stored its outcome in the delivery. In the second case, the
+    next attempt reports that outcome without running the task.
     """
     row = Delivery.objects.filter(reference=reference_in(ctx.task.payload))
     try:

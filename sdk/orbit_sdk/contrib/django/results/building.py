@@ -163,7 +163,7 @@ def _read_enqueue_values(
         entry = None if reference is None else find_entry(reference)
         if entry is not None:
             return defaults | _enqueue_values_of_entry(entry)
-    except DatabaseError as error:  # The task may have broken its connection. Orbit has everything but the key.
+    except DatabaseError as error:  # The task may have broken its connection, so ask Orbit instead.
         _log.warning(_INCOMPLETE, reference, error)
     try:
         client = _client_of(alias)
@@ -355,7 +355,7 @@ def _enqueue_values_of_entry(entry: "OutboxEntry") -> dict[str, Any]:
 
 
 def _enqueue_values_of_row(task: DjangoTask, client: OrbitClient, row: Task) -> dict[str, Any]:
-    """Return the time and the options of the enqueue, from Orbit's task, which does not have the key."""
+    """Return the time and the options of the enqueue, from Orbit's task, which lacks the idempotency key."""
     # A retry moves `available_at`, so it is the requested time only until the first attempt has failed.
     was_rescheduled = row.attempts > 1 or (row.attempts == 1 and STATUS[row.state] is TaskResultStatus.READY)
     is_debounced = getattr(task, "debounce", None) is not None

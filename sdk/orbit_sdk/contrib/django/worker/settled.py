@@ -5,10 +5,10 @@ one, `outcome` and, if it has such a parameter, `result`. Reconciliations are re
 cursor is saved after the new task is enqueued, so none is missed. The task's idempotency key prevents duplicates when
 several processes read the feed.
 
-To *follow* an event is to enqueue that task, the *follower*. The tasks of the project's Apps are followed in the same
-pass, and the same background job also handles `on_failure` (see `failures`).
+To *follow* an event is to enqueue the `on_settled` task, the *follower*. The tasks of the project's Apps are followed
+in the same pass, and the same background job also handles `on_failure` (see `failures`).
 
-A *settled* task is one that has been reconciled, and the *position* is the database row that stores the cursor.
+A *settled* task is one that a reconciliation has ended, and the *position* is the database row that stores the cursor.
 """
 
 import logging
@@ -126,8 +126,8 @@ class SettledTasks:
         cursor = self._unsaved_cursor or position.cursor or None
         self._postponed.retry_due()
         release_pooled_connections()
-        # The read may wait for events. Meanwhile, other jobs can use the database connection that they share with this
-        # one.
+        # The read may wait for events. The background jobs share one database connection, so this job lets the others
+        # use it meanwhile.
         with job_connection.returned():
             page, _ = read_feed(self._client, cursor, wait_ms=wait_ms)
         for event in page.items:
@@ -190,8 +190,8 @@ class SettledTasks:
         call = read_payload(settled.payload)
         task = project_task(settled)
         on_settled = None if task is None else options_of(task).on_settled
-        # It is too late if the task's sensitive arguments have been erased. `is_too_late` logs a follower that is lost
-        # so.
+        # No follower can be built once the task's sensitive arguments have been erased. `is_too_late` checks for that,
+        # and logs an error unless the follower was enqueued earlier.
         if on_settled is None or is_too_late(self._client, event, settled) or call is None:
             return None
         follower = known_task(on_settled) if isinstance(on_settled, str) else on_settled

@@ -87,7 +87,8 @@ def close_if_decided(tx: Tx, inquiry: Inquiry) -> bool:
 def _lease(inquiry: Inquiry, respondent: Respondent, now: datetime) -> None:
     """Records that the inquiry is being asked now, and when to ask again if no answer arrives.
 
-    The inquiry about a restored task does not know how its handler is checked, so it adopts what this worker declares.
+    An inquiry of the kind RESTORED does not know whether the task is atomic or has a reconcile function. It takes its
+    real kind and its waiting time from what this worker declares for the handler.
     """
     declared = respondent.handlers[inquiry.handler_ref]
     if inquiry.kind == InquiryKind.RESTORED and declared.kind is not None:

@@ -131,7 +131,7 @@ class Command(ServiceCommand):
         else:
             node = self.run_node(options)
         with (
-            # It replaces this process if the worker is stuck.
+            # If the worker gets stuck, `restarting_when_stuck` replaces this process with a new run of the command.
             restarting_when_stuck(command_line()) if is_program else nullcontext(),
             self._prepared(options, runs_worker=not processes.need_supervisor) as libraries,
             serving_health(options["health_addr"]) as health,
@@ -197,7 +197,8 @@ class Command(ServiceCommand):
         """Start the server of NODE, and run this command again in a child process."""
         guard_connections()
         with production_node(alias, report):
-            if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # A closing terminal does not signal the child.
+            # The child has its own session, so it gets no SIGHUP from a closing terminal. This process must stop it.
+            if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
                 signal.signal(signal.SIGHUP, lambda *_: signal.raise_signal(signal.SIGTERM))
             status = run_reloading(command_line(), project_folder(), {}, is_service=True)
         if status:

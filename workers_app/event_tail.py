@@ -7,11 +7,11 @@ This process's own commits have already published their hints, so their events a
 state. The task alone is not enough: a task accepted here often finishes on another server a moment later, and a local
 worker may be waiting for its permit.
 
-An event announces work only if its task is still ready. The server that accepts a task has usually claimed it.
+By the time of the poll, the server that accepted a task has usually claimed it. So an event announces work only if its
+task is still ready.
 
-While there are many events, a server reads only those of its `Interest`, so that it does not pay for others' tasks.
-
-An `Interest` lists the tasks, queues and namespaces that the server is waiting for. An event's *details* are its
+An `Interest` lists the tasks, queues and namespaces that a server is waiting for. While there are many events, the
+server reads only those that match, so that it does not pay for other servers' tasks. An event's *details* are its
 application, handler and resource key, which cost subqueries to read.
 """
 

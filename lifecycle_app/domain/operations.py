@@ -1,12 +1,13 @@
-"""Reads operations for the API, and stores favourites. An operation is an intent plus its visible row, if any.
+"""Reads the lifecycle app's operations for the API, and stores favourites.
 
-A row without an intent predates intents. It was submitted, but has no generation and so no `operation_id`. It is shown
-with an unsaved intent until its first report or its deletion creates a real one.
+An *operation* is a download, which an integer *gid* identifies. Its *intent* is the authoritative record, and its
+visible *row*, if it has one, is a `LifecycleTask`. A *generation* is one life of a gid, from creation to deletion, and
+has its own operation id. A *tombstone* is a DELETED intent, which has no row.
 
-A *gid* is the integer that identifies a download. Its *intent* is the authoritative record, and its *row* is a
-`LifecycleTask`. A *generation* is one life of a gid, from creation to deletion, and has its own operation id. A
-*tombstone* is a DELETED intent, which has no row. `run_transaction` calls `on_unknown` if the response to COMMIT is
-lost.
+An *old row* predates intents, and so has none. It was submitted, but has no generation and no `operation_id`. It is
+shown with an unsaved intent until its first report or its deletion creates a real one.
+
+`run_transaction` calls `on_unknown` if the response to COMMIT is lost.
 """
 
 import heapq

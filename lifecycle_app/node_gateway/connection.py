@@ -1,7 +1,10 @@
 """Serves one storage node's connection: feeds the protocol session, handles its events and sends its output.
 
-Both transports use it. One asyncio task handles a connection sequentially, so the next frame is read only after the
-previous report was committed and acknowledged. Only commands arrive from outside that task.
+A *storage node* is a machine that downloads and keeps files. It sends *reports* on its downloads, and receives
+*commands* to download or delete something. It connects over TCP or a WebSocket.
+
+One asyncio task handles a connection sequentially, so the next frame is read only after the previous report was
+committed and acknowledged. Only commands and requests to close arrive from outside that task.
 
 The *session* (`NodeSession`) is the protocol's state machine, without I/O. Its methods, including `close`, return the
 events that they cause.

@@ -362,6 +362,7 @@ def _check_retry(retry: RetryPolicy, faults: Faults) -> None:
     faults.range("max_attempts", retry.max_attempts, 1, limits.RETRY_ATTEMPTS_MAX)
     faults.range("initial_backoff_ms", retry.initial_backoff_ms, 0, limits.RETRY_BACKOFF_MS_MAX)
     faults.range("multiplier", retry.multiplier, limits.RETRY_MULTIPLIER_MIN, limits.RETRY_MULTIPLIER_MAX)
+    # An initial backoff above the limit is reported already, and would leave `max_backoff_ms` no valid range.
     if retry.initial_backoff_ms <= limits.RETRY_BACKOFF_MS_MAX:
         lowest = max(retry.initial_backoff_ms, 0)
         faults.range("max_backoff_ms", retry.max_backoff_ms, lowest, limits.RETRY_BACKOFF_MS_MAX)

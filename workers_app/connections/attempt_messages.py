@@ -46,8 +46,8 @@ from workers_app.database_clock import DatabaseClock
 
 AnyItem = TypeVar("AnyItem", bound=Item)
 
-# The limit on an attempt's early renewals minus its on-time renewals. A worker normally renews after a third of the
-# lease, and once a second while it has new progress.
+# A worker normally renews after a third of the lease, and once a second while it has new progress. Each early renewal
+# raises a count for its attempt, and each one on time lowers it. Above this count, the answers are delayed.
 EARLY_RENEWALS_MAX = 5
 PROGRESS_INTERVAL_US = 500 * US_PER_MS  # A renewal that carries progress is on time after this long.
 

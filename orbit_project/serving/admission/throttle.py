@@ -9,15 +9,15 @@ for the GIL. Its work therefore waits here, before it starts. Every caller has t
 
 - There is no limit while the event loop is on time, or while no quiet tenant would benefit from one.
 - If the loop is repeatedly late, the share drops to half a processor and then recovers slowly.
-- If the loop is very late, the share is halved further, down to an equal part of that half for each tenant. If many
-  requests are waiting, it drops that far at once.
+- If the loop is very late, the share is halved repeatedly. Its floor is half a processor divided by the number of
+  tenants, but at least `SHARE_MIN`. If many requests are waiting, the share drops to that floor at once.
 - A caller within its share never waits. Beyond it, work is delayed according to its recent cost.
 - A caller that overflows its queue while the share is below half a processor is *flooding*. A fixed amount is deducted
   from its share to pay for its rejections, and `Load` lists it.
 
-Only new work waits. Workers' reports never do, because leases and timeouts keep running. Their cost delays the tenant's
-next claims, which have a separate share. Sockets are always read, because behind a proxy the next request on a
-connection may be another tenant's.
+Only new work waits. Workers' reports never do, because leases and timeouts keep running. The cost of the reports delays
+the tenant's next claims instead, which have a separate share. Sockets are always read, because behind a proxy the next
+request on a connection may be another tenant's.
 
 See docs/internals/decisions/fair-shares.md for the reasons. All code here runs on the event loop.
 """
@@ -38,8 +38,8 @@ from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 CHECK_SECONDS: Final = 0.05
 LATE_SECONDS: Final = 0.01  # a check is late if its timer is delayed by more than this
 VERY_LATE_SECONDS: Final = 0.04  # each multiple of this delay halves the share
-# An occasional stall is not an overload. A late check counts as one only if fewer than this many checks were on time
-# since the previous late one.
+# An occasional stall is not an overload. A late check signals an overload only if fewer than this many checks were on
+# time since the previous late check.
 LATE_WINDOW_CHECKS: Final = 5
 AVERAGE_SECONDS: Final = 2.5  # the time constant with which a caller's usage decays
 REST_SECONDS_MAX: Final = 2.5  # between two checks while no work arrives

@@ -24,6 +24,7 @@ def apply_change(principal: Principal, change: Change) -> None:
         text = f'{{"schedule":{times},"misfire":"FIRE_ONCE","overlap":"ALLOW","task":{task}}}'
         editing.set_by_name(principal, change.name, read_definition(parse_document(text)), actor=SYSTEM)
     for name in change.deleted:
-        # A change that only deletes also finds the plans that have since followed their task to a new name.
+        # When a task is renamed, its plans are renamed too. A change that only deletes may use the former name, so
+        # `renamed` also finds the plans that once had that name.
         for plan_id in editing.ids_of(principal, name, renamed=change.request is None):
             deletion.delete_plan(principal, plan_id, actor=SYSTEM)

@@ -31,8 +31,8 @@ def app_schedules(app: App, timezone: str = "UTC") -> list[TaskPlan]:
     version_counts = Counter(task.name for task in scheduled)
     plans = []
     for task in scheduled:
-        # The name has the version only if several versions are scheduled. Without it, a plan and its pause survive a
-        # new version of the task.
+        # A plan whose name has no version survives a new version of its task, and so does its pause. The name therefore
+        # includes the version only if several versions are scheduled.
         name = task.name if version_counts[task.name] == 1 else f"{task.name}@{task.version}"
         when, aliases = task.options.schedule, _plan_names(task)
         with task_name_in_errors(task.name):

@@ -115,7 +115,8 @@ def _key(key: str, annotation: Any, place: str) -> Any:
 def _union(value: Any, options: Sequence[Any], place: str) -> Any:
     """Convert a value to one of a union's options.
 
-    An option that changes the value wins, unless the value is a number that another option takes as it is.
+    A number or a boolean stays as it is if the union lists its exact type. Otherwise the first option that converts the
+    value to something different wins, so `str | UUID` gives a UUID where it can. Failing that, the first fit is used.
     """
     if type(value) in (int, float, bool) and type(value) in options:
         return value

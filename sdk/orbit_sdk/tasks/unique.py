@@ -34,8 +34,8 @@ def key_of_arguments(
     # Defaults are left out, so that keys stay the same when the function gains an optional parameter.
     defaults = parameters.defaults_for(args)
     left_out = {name for name in named.keys() & defaults.keys() if _is_default(given[name], defaults[name])}
-    # An ignored argument that was passed by position is left out too. The exception is a position that is only
-    # presumed, because a decorator may pass that argument to another parameter.
+    # An ignored argument that was passed by position is left out too. But a decorator may shift the arguments in
+    # `presumed_positions` to other parameters, which are not ignored, so those arguments stay in the key.
     left_out |= set(ignored).intersection(parameters.positional) - parameters.presumed_positions
     return _digest({name: value for name, value in named.items() if name not in left_out})
 

@@ -13,8 +13,8 @@ from django.http import StreamingHttpResponse
 from tasks_app.admin.display.control_characters import escape_controls
 
 CONTENT_TYPES: Final = {"csv": "text/csv; charset=utf-8", "jsonl": "application/x-ndjson"}
-# Spreadsheets in East Asian locales also accept the full-width signs.
-# A cell that begins with one of these is run as a formula.
+# A spreadsheet runs a cell that begins with one of these as a formula. The escapes are the full-width forms of the same
+# signs, which spreadsheets in East Asian locales also accept.
 _FORMULA_SIGNS: Final = tuple("=+-@\uff1d\uff0b\uff0d\uff20")
 # A spreadsheet that expects semicolons or tabs ignores the quotes around a cell, and starts a new cell at these.
 _SEPARATOR: Final = re.compile(r"([;\t\r\n])")
@@ -50,7 +50,8 @@ def _cell(value: Any) -> Any:
     if not isinstance(value, str):
         return value
     if isinstance(value, RawJson) and any(map(_is_formula, _SEPARATOR.split(value)[1:])):
-        # An apostrophe would change the document, but JSON can say the same without separators.
+        # An apostrophe would change the document, so the separators are removed instead. In JSON, a semicolon occurs
+        # only inside a string, where it can be escaped. Tabs and line breaks occur only between tokens.
         value = _SEPARATOR.sub(" ", value.replace(";", r"\u003b"))
     # Each part after a separator may become a cell of its own, so it is guarded like the start of the text.
     first, *others = _SEPARATOR.split(value)

@@ -49,7 +49,7 @@ def arrival_order(request: HttpRequest, *, before: int, actor: Actor, reason: st
     states, priorities, periods = (given.pop(name, None) for name in ("state__exact", "urgency", "made"))
     # The filters above can have several values. Each of the remaining ones is a text field with one value.
     filters = {name: request.GET.get(name, "").strip() or None for name in given}
-    # None if not given
+    # `start` and `end` are times in microseconds. Each is None if its filter is empty or invalid.
     start, end = (parse_time(filters.pop(name, None) or "") for name in ("created_from", "created_before"))
     if periods is not None:
         longest_seconds = max(CREATED_WITHIN_SECONDS[period] for period in periods)

@@ -58,16 +58,16 @@ class TasksRunNow(Endpoint):
     def post(self, request: Request) -> HttpResponse:
         fields = self.fields()
         criteria, reason, is_dry_run = _criteria(fields), reason_of(fields), bool(fields.boolean("dry_run"))
-        # A cursor is valid only for the same binding. `tag` is added only if it is set, so that servers of releases
-        # without tags build the same binding.
+        # A cursor is signed together with `binding`, so it is valid only for a request with the same filters. `tag` is
+        # added only if it is set, so that servers of releases without tags build the same binding.
         *filters, tag = astuple(criteria)
         binding = ["run-now", self.principal.namespace_id, *filters, is_dry_run, *tag_binding(tag)]
         as_of, after = _as_of(fields), None
         # A later request continues with the `as_of` of the first one.
         if (cursor := fields.string("cursor")) is not None:
             as_of, after = unsign_cursor(cursor, binding)
-        # `selected` maps task IDs to revisions. `refusals` maps them to why a task was skipped, or to None if it was
-        # not.
+        # `selected` maps task IDs to revisions. `refusals` maps each ID to the reason for skipping the task, or to None
+        # if the task is now due.
         selected, position = run_now.select_page(self.principal, criteria, as_of=as_of, after=after)
         refusals = {} if is_dry_run else run_now.run_many_now(self.principal, selected, reason=reason, actor=self.actor)
         return self.respond(

@@ -1,5 +1,7 @@
 """The SQL of SQLite, for the places where the engines differ. Transactions use it as `tx.dialect`.
 
+The base class `Dialect` says what each method is for.
+
 In a signature, `key` names the column or columns that identify a row. A `Query` is a statement and its parameters.
 Several methods return nothing or their argument unchanged, because they work around problems of other engines.
 """

@@ -25,7 +25,10 @@ from tasks_app.rules import key_choice
 
 
 def apply(tx: Tx, changes: KeyChanges, *, after: Sequence[Query]) -> list[int]:
-    """Runs the statements `after`, which must lock the queues, and then updates the keys. Returns their row counts."""
+    """Updates the keys after running the statements `after`, and returns the row counts of those statements.
+
+    The statements must lock the queues.
+    """
     queues = {queue_id: queue.keys for queue_id, queue in changes.queues.items()}
     share_updates = [_lower_plain_shares(tx, queue_id, keys) for queue_id, keys in queues.items()]
     queries = [_rows_with_settings_query(tx, queue_id, keys) for queue_id, keys in queues.items()]
@@ -38,7 +41,7 @@ def apply(tx: Tx, changes: KeyChanges, *, after: Sequence[Query]) -> list[int]:
 
 def _lower_plain_shares(tx: Tx, queue_id: str, keys: Mapping[str, KeyChange]) -> Query:
     """Returns the statement that lowers the shares of the keys without settings, whose weight is 1."""
-    # `slots` is negative here: it is the change in the key's reserved and running tasks.
+    # `change.slots` is the change in the key's slots. Ended attempts make it negative, so the amounts are positive.
     amounts = [key_choice.share_of(-change.slots, weight=1) for change in keys.values()]
     amount, amount_params = dialect.value_by_id("fairness_key", list(keys), amounts)
     sql = (

@@ -3,8 +3,9 @@
 Servers start no transaction while a recovery is unfinished (`upkeep/copies.py`). The queues stay paused after it, so
 that an operator can repeat the cancellations and other changes that the restore has undone.
 
-A recovery follows the restore of a backup. The *lost period* is the time between the two. *Kept* tasks are in the
-backup, and *lost* tasks are known only from a project's outbox. A task's `Fate` is what the recovery does with it.
+A recovery follows the restore of a backup. The *lost period* lasts from the backup to the recovery. *Kept* tasks are in
+the backup, and *lost* tasks are known only from a project's outbox. A task's `Fate` is what the recovery does with it.
+`period.token` is the time at which the recovery started, which also serves as a fencing token.
 """
 
 import time
@@ -52,8 +53,8 @@ def recover(
     """Starts a recovery, continues an interrupted one, or adds outbox entries to the one that has just finished.
 
     `lost` has the outbox entries of which Orbit has no record. `stopped_at` ends the lost period earlier than the start
-    of the recovery. `again` starts a new recovery even if no new restore is evident. Without it, FailedPrecondition is
-    raised in that case, if work has resumed since the last recovery.
+    of the recovery. `again` starts a new recovery even if no new restore is evident. Raises FailedPrecondition if no
+    new restore is evident, work has resumed since the last recovery, and `again` is not set.
     """
     identity = DatabaseIdentity.objects.first() or DatabaseIdentity()
     if identity.recovering_since is not None:

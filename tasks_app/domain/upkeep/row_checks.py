@@ -166,7 +166,7 @@ def receipts() -> Iterator[Finding]:
     )
     for key, created_at, task_id, stored_task_id, fits, has_event, has_entry, deleted_until in rows:
         if stored_task_id is None:
-            # Succeeded tasks have a shorter period. `deleted_until` is the newest ID that was deleted under it.
+            # Retention may delete succeeded tasks earlier than others. `deleted_until` is the newest ID deleted early.
             may_be_pruned = created_at <= tasks_from or task_id <= (deleted_until or "")
             missing = [] if may_be_pruned else ["its task"]
         else:

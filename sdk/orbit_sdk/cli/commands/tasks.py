@@ -248,7 +248,7 @@ def attempts(task_id: TaskId) -> None:
     found = list(session.client.task_attempts(task_id, page_size=_PAGE_SIZE))
     # By default --json prints the last response, which is incomplete if there were several pages.
     all_pages = {"items": [attempt.raw for attempt in found]} if len(found) > _PAGE_SIZE else None
-    # This has a description, by attempt number, for each attempt that a timeout has ended.
+    # `timeouts` maps the number of each attempt that timed out to a description of the timeout.
     timeouts = {} if session.json else task_history.timed_out(task_id, found)
     rows = [_attempt_row(attempt, timeouts.get(attempt.attempt)) for attempt in found]
     session.show_table(("attempt", "state", "worker", "started", "error"), rows, data=all_pages)

@@ -22,7 +22,7 @@ Action = Callable[[list[Delivery]], list[Delivery]]
 
 
 def change(references: Collection[str], act: Action, *, only_waiting: bool = False) -> list[Delivery]:
-    """Lock the deliveries part by part, and call `act` with each part. Return all that those calls return.
+    """Lock the deliveries part by part, and call `act` with each part. Return the results of `act` as one list.
 
     With `only_waiting`, leave out the deliveries whose state is not WAITING.
     """

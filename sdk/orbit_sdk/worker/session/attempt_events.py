@@ -41,7 +41,8 @@ def result_event(attempt: Attempt, task_state: str, now: float) -> Event:
 
 
 def _wait_description(wait: dict[str, Any]) -> str:
-    # The UTC offset of `until` only encodes the kind of wait, and would confuse a reader. So the time is shown in UTC.
+    # `until` can have an artificial UTC offset, such as -00:01, which records whether the task sleeps or waits for a
+    # signal. That offset would confuse a reader, so the time is shown in UTC.
     until = format_instant(parse_instant(wait["until"])) if "until" in wait else None
     return describe_wait(wait.get("signals", ()), children=wait.get("children", False), until=until)
 

@@ -42,7 +42,7 @@ class BlockageMonitor:
         self._intake = intake
         self._shutdown = shutdown
         self._log_event = log_event
-        self._awake_at = elapsed()
+        self._awake_at = elapsed()  # the monotonic time of the last call of `report_stall`
 
     def check(self, now: float) -> None:
         """Run the checks that apply at the moment. The worker calls this regularly."""
@@ -57,7 +57,7 @@ class BlockageMonitor:
         previous_awake_at = self._awake_at
         self._awake_at = elapsed()
         seconds = self._awake_at - previous_awake_at
-        if seconds > self._protocol.leases.lease_seconds / 3:
+        if seconds > self._protocol.leases.lease_seconds / 3:  # A lease is renewed after a third of its length.
             handlers = self._attempts.running_handlers()
             if handlers:
                 self._log_event("stalled", seconds=round(seconds, 1), handlers=handlers)

@@ -95,7 +95,8 @@ class Tries:
         """Count a failed try. Raises Suspended if another one follows."""
         record_name, tries = self._current_try(step, retry.ctx.task.task_id)
         due_at = self._now() + retry.backoff(error, tries)
-        # If the error is the final one of a step inside this one, the default policy must not repeat all those tries.
+        # The error may come from a nested step that has used up its own tries. Retrying the outer step would repeat
+        # them all, so that happens only if the outer step has a policy of its own.
         is_used_up = tries >= retry.tries_max or (retry.is_default and self.is_final(error))
         if is_used_up or not retry.applies_to(error) or not retry.may_run_at(due_at):
             self.final_errors.append(error)

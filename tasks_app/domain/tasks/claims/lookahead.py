@@ -34,7 +34,7 @@ def spares_for(request: ClaimRequest) -> int:
 
 def remember(request: ClaimRequest, passed: int) -> None:
     """Records how many tasks a claim has passed because others had them. Without contention, the spares decay."""
-    # Twice the number passed leaves a margin. Otherwise the spares shrink by an eighth with each claim.
+    # The next claim gets over twice as many spares as this one passed. A larger number shrinks by an eighth per claim.
     needed = min(SPARES_MAX, _SPARES_MIN + 2 * passed) if passed else 0
     decayed = spares_for(request) * 7 // 8
     spares = max(needed, decayed)

@@ -52,7 +52,8 @@ def _value_by_state(name: str, by_state: Mapping[TaskState, Mapping[str, dict[st
     arms: dict[TaskState, Query] = {}
     for state, tasks in by_state.items():
         values = {task_id: columns[name] for task_id, columns in tasks.items() if name in columns}
-        # If all these tasks change the column, equal values need no CASE. Otherwise the others keep their value.
+        # If all these tasks change the column, `value_by_id` needs no CASE for equal values. If only some do, a CASE
+        # must let the remaining tasks keep their stored value.
         if len(values) == len(tasks):
             arms[state] = dialect.value_by_id("task_id", list(values), list(values.values()))
         elif values:

@@ -1,7 +1,8 @@
 """Keeps the tasks that wait in a sequence from filling the quota that the descendants of its first task need.
 
-Otherwise that task could never finish, and the queue would stay full. So `admission.py` does not count the waiting
-tasks against a submission that descends from the first task. Their number is the submission's *room*.
+The first task may need to submit children in order to finish. If the tasks that wait behind it had filled the quota, it
+could never finish, and the queue would stay full. So `admission.py` does not count the waiting tasks against a
+submission that descends from the first task. Their number is the submission's *room*.
 """
 
 from typing import NamedTuple

@@ -55,7 +55,9 @@ class Verdict:
     error: tuple[str, str, str | None] | None = None
     step: str | None = None
     source: Source | None = None  # None: an operator has decided
-    ending: TaskState | None = None  # the final state that was deferred until an inquiry found no commit
+    # The final state that the task would have reached, had Orbit not first asked whether its work was committed. If it
+    # is set, the task gets this state, and `decision` only appears in the event and the audit log.
+    ending: TaskState | None = None
 
 
 def reconcile(

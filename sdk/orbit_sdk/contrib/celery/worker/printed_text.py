@@ -1,4 +1,4 @@
-"""Sends what the child of a Django task prints to Celery's log."""
+"""Sends the printed output of a child process that runs a Django task to Celery's log."""
 
 import sys
 from typing import Any, TextIO

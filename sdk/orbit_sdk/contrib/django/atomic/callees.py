@@ -18,7 +18,7 @@ from types import FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
 UNKNOWN = object()  # a value that only running the function would give
-_NULL = object()  # the interpreter's placeholder next to a callee
+_NULL = object()  # the NULL that the interpreter pushes next to a callee
 _LAZY_IMPORT = getattr(types, "LazyImportType", None)  # since Python 3.15
 # These are names of instructions. Those in _LOADS and _COMPUTING are prefixes.
 _LOADS = ("LOAD_GLOBAL", "LOAD_DEREF", "LOAD_FAST")
@@ -65,7 +65,7 @@ def calls_in(callback: Callable[..., object]) -> list[Call] | None:
             has_exception_handlers = bool(function.__code__.co_exceptiontable)
             return None if has_exception_handlers else calls
         if name.startswith(_LOADS):
-            # One instruction can load two variables, or a placeholder and a variable.
+            # One instruction can load two variables, or a NULL and a variable.
             loaded = instruction.argval if isinstance(instruction.argval, tuple) else [instruction.argval]
             stack += [_NULL] * (growth - len(loaded))
             stack += [_imported(variables.get(variable, UNKNOWN)) for variable in loaded]
@@ -107,15 +107,15 @@ def value_of(found: object) -> object:
     if type(found) is not Attribute:  # Unlike `isinstance`, `type` does not load a lazy object.
         return found
     value = inspect.getattr_static(found.owner, found.name, UNKNOWN)
-    # A submodule that is imported lazily shows only through `getattr`. That runs no other code, as long as the module
-    # has no `__getattr__`.
+    # After `lazy import a.b`, the module `a` has no entry for `b`, so only `getattr` finds that submodule. `getattr`
+    # runs nothing but the import, as long as the module has no `__getattr__`.
     if _LAZY_IMPORT and value is UNKNOWN and type(found.owner) is ModuleType and "__getattr__" not in vars(found.owner):
-        return _loaded(partial(getattr, found.owner, found.name))  # `lazy import a.b` leaves no placeholder in `a`.
+        return _loaded(partial(getattr, found.owner, found.name))
     return _imported(value)
 
 
 def _imported(value: Any) -> object:
-    """Resolve the placeholder that the name in a `lazy import` has until its first use. Other values stay."""
+    """Until its first use, a `lazy import` is a placeholder. Resolve that, and return other values unchanged."""
     return _loaded(value.resolve) if type(value) is _LAZY_IMPORT else value
 
 

@@ -1,8 +1,9 @@
 """Decides whether a command's worker and relay may use the project's database with the server that they reach.
 
-`ProjectGuard` refuses a copy of the database (see `copies`). `DevelopmentGuard` also keeps the development server from
-taking another server's entries, as it would if a developer connected to a shared database. Every other server leaves a
-*mark* in the database: a `NodeDatabase` row or the fingerprint. An outbox with such a mark is *shared*.
+The database stores a *fingerprint* of where it has been used, by which `ProjectGuard` recognizes and refuses a copy.
+`DevelopmentGuard` also keeps the development server from taking another server's entries, as it would if a developer
+connected to a shared database. Every other server leaves a *mark* in the database: a `NodeDatabase` row or the
+fingerprint. An outbox with such a mark is *shared*.
 
 In a shared outbox, the development server gets a destination of its own: the alias with the suffix DEVELOPMENT. A
 *marker file* in the folder `.orbit`, not to be confused with a mark, makes `destination_of` add that suffix. An

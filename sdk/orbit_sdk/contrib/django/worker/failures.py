@@ -108,7 +108,8 @@ class FailedTasks:
                 name = _follower_name(entries.reference_of(entry.key))
                 self._postponed.attempt(name, partial(self._follow_entry, entry, restored))
                 count += 1
-            # Postponed followers are lost in a crash. Their entries must then be found again, so the positions stay.
+            # `advance` moves the stored time from which failed entries are searched. Postponed followers are lost in a
+            # crash, and their entries must then be found again. So that time stays while any follower is postponed.
             if not self._postponed:
                 self._entries.advance()
         return count

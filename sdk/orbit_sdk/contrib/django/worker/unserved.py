@@ -4,8 +4,11 @@ Such a task is *unserved*. The worker *adopts* one that this project has enqueue
 reconnects to serve the queue. It warns about the others if no worker can run them. Tasks with the same handler, version
 and queue are of one *kind*, and only a few of each kind are examined.
 
-Orbit's list of READY tasks shows them, whoever sent the outbox and however long ago. That list and the project's
-database are read only when such a task exists.
+The search uses Orbit's list of READY tasks, so it does not matter which relay sent a task, or when. That list and the
+project's database are read only when an unserved task exists.
+
+A *library* is another task library, such as Celery, whose tasks this worker also runs. Its tasks are recognized by
+their handler version.
 """
 
 import logging

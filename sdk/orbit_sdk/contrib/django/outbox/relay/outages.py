@@ -10,7 +10,8 @@ is a harmless read that shows whether Orbit answers at all.
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.errors import BatchItemError, OrbitError, PermissionDenied, Unauthenticated
 
-ATTEMPTS_BEFORE_PROBE = 3  # Before so many failures, an unanswered request counts as an outage without a probe.
+# Until an entry or command has failed this often, an unanswered request counts as an outage without a probe.
+ATTEMPTS_BEFORE_PROBE = 3
 _NO_TASK = "0" * 32  # a well-formed ID that no task has
 
 
@@ -28,11 +29,11 @@ class Outage:
     def explains(self, error: OrbitError | None, attempts: int) -> bool:
         """Return whether the error is due to an outage of this relay, and record it if so.
 
-        Another relay might then have succeeded. `attempts` counts the failures of the entry or command.
+        `attempts` counts the failures of the entry or command that was sent.
         """
         if _is_unanswered(error):
-            # A request can also go unanswered because of its content, as when a proxy filters it. Taken for an outage,
-            # it would stay due and block the entries behind it. So repeated failures are checked with a probe.
+            # A request can also go unanswered because of its content, as when a proxy filters it. If that counted as an
+            # outage, the entry would stay due and block those behind it. So repeated failures are checked with a probe.
             is_outage = attempts < ATTEMPTS_BEFORE_PROBE or not self._answers_other_requests()
         else:
             is_outage = isinstance(error, Unauthenticated | PermissionDenied)

@@ -1,13 +1,13 @@
 """Builds the evidence of an intent: a JSON array of what was learned, in order, for the operator who decides.
 
+An *intent* is the record of a download's submission to the *upstream*, an external service. A *storage node* is a
+machine that downloads and keeps the files. The array has these kinds of entries:
+
 SUBMIT       the submit call: request, duration, response excerpt, error
 RECOVERED    the owning process died or failed before it recorded the outcome
 LOOKUP       the upstream's response to a read-only lookup
 REPORT       a storage node reported on the intent while it was UNKNOWN
 NODE_ERROR   a storage node failed to run a delete command
-
-An *intent* is the record of a download's submission to the *upstream*, an external service. The table lists the kinds
-of entries.
 """
 
 import json

@@ -18,7 +18,8 @@ class DisplayStatus(StrEnum):
 
 D = DisplayStatus
 
-# A download that was never submitted is *released*: its record is removed. So only notifications have this status.
+# A download that was never submitted is *released*: its record is removed. No record is left to show this status, so
+# it appears only in the notification about the release.
 RELEASED: Final = "RELEASED"
 
 TEXTS: Final[dict[str, dict[str, str]]] = {
@@ -35,7 +36,7 @@ TEXTS: Final[dict[str, dict[str, str]]] = {
 
 
 class NodeStatus(IntEnum):
-    """The codes that storage nodes report. They predate this protocol and must never be renumbered."""
+    """The codes with which storage nodes, the machines that download, report progress. Never renumber them."""
 
     DOWNLOADING = 1
     WAITING_COMPRESSION = 2

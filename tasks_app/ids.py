@@ -14,7 +14,7 @@ def is_id(text: object) -> bool:
 
 
 def new_id(at_us: int) -> str:
-    """A new id stamped `at_us` (microseconds since the epoch); ids of one process strictly increase.
+    """A new id stamped `at_us` (microseconds since the epoch). Ids increase unless `at_us` falls by over a second.
 
     The millisecond comes from the caller (the database's clock inside a transaction), so that ids made by nodes with
     skewed clocks still sort by one shared clock. The next 12 time bits are the fraction of that millisecond.

@@ -1,19 +1,21 @@
 """Submits a download to the upstream at most once: records the intent, calls once, and stores the outcome.
 
+The *upstream* is the external service that downloads are submitted to. A *gid* is the integer that identifies a
+download. An *intent* is the authoritative record of a download, and its *row* (a `LifecycleTask`) is what callers see.
+A *generation* is one life of a gid, from creation to deletion, and has its own operation id. To *release* a generation
+is to remove it, because it certainly did not reach the upstream. To *meter* is to count a submission toward its
+requester's weekly usage.
+
     transaction 1  RESERVED + placeholder row       UNIQUE (namespace, gid) lets only one concurrent create succeed
                    upstream.prepare                 read-only; a failure releases the reservation
     transaction 2  SUBMITTING                       committed before the call
                    upstream.submit                  called once per generation
     transaction 3  SUBMITTED + row + metering, or UNKNOWN, or released (an explicit refusal)
 
-If the call may have been made and no certain outcome is stored, the intent becomes UNKNOWN, here or in `recovery.py`.
-The submission is never repeated.
+If the call may have been made and no certain outcome is stored, the intent becomes UNKNOWN. The submission is never
+repeated. If this process leaves an intent unfinished, *recovery* (`recovery.py`) releases it or makes it UNKNOWN.
 
-A *gid* is the integer that identifies a download. An *intent* is the authoritative record of a download, and its *row*
-(a `LifecycleTask`) is what callers see. A *generation* is one life of a gid, from creation to deletion, and has its own
-operation id. The *upstream* is the external service that downloads are submitted to. To *release* a generation is to
-remove it, because it certainly did not reach the upstream. To *meter* is to count a submission toward its requester's
-weekly usage. `run_transaction` calls `on_unknown` if the response to COMMIT is lost.
+`run_transaction` calls `on_unknown` if the response to COMMIT is lost.
 """
 
 import time
@@ -39,7 +41,8 @@ from tasks_app.domain import audit
 from tasks_app.errors import AlreadyExists, FailedPrecondition, Unavailable
 from tasks_app.instants import process_now_us, to_datetime
 
-# The states that this generation can be in when the response arrives, unless an operator marked it as not submitted.
+# The states that this generation can be in when the upstream's response arrives. CALL_MAY_BE_OPEN is SUBMITTING and
+# UNKNOWN. If the generation is in none of these states, an operator has marked it as not submitted.
 _MAY_BE_SUBMITTED = (*CALL_MAY_BE_OPEN, IntentState.SUBMITTED, IntentState.DELETE_PENDING)
 _RESOLVED_OTHERWISE = "the operation was resolved by another request or process during the submission"
 
@@ -155,8 +158,8 @@ class Generation:
     def _call(self, upstream: Upstream) -> SubmitOutcome | None:
         """Prepares the submission, commits SUBMITTING, and submits.
 
-        Returns None without submitting if this process stalled after it began that commit. Another process may by then
-        be about to take this one for dead and recover the intent.
+        Other servers recover the intents of a process that has been silent for long. So if this process stalls during
+        or after that commit, it submits nothing and returns None.
         """
         prepared = upstream.prepare(self.gid)
         crash_points.point("lifecycle.create.prepared")

@@ -1,6 +1,6 @@
 """Turns on tracing when the standard `OTEL_…` variables of OpenTelemetry ask for it.
 
-OpenTelemetry's library reads them. It is imported only if one of them sets an exporter endpoint.
+OpenTelemetry's library reads those variables itself. The library is imported only if an exporter endpoint is set.
 """
 
 from collections.abc import Mapping
@@ -15,13 +15,13 @@ _ENDPOINT_VARIABLES = ("OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES
 
 
 def is_tracing_enabled(environ: Mapping[str, str]) -> bool:
-    """Whether an endpoint is set, and neither the SDK nor the trace exporter is disabled."""
+    """Whether an endpoint is set, and neither OpenTelemetry's SDK nor its trace exporter is disabled."""
     is_off = environ.get("OTEL_SDK_DISABLED", "").lower() == "true" or environ.get("OTEL_TRACES_EXPORTER") == "none"
     return not is_off and any(environ.get(name) for name in _ENDPOINT_VARIABLES)
 
 
 def start_tracing_if_enabled() -> None:
-    """Raises CommandError if tracing is enabled and the extra is not installed."""
+    """Raises CommandError if tracing is enabled and OpenTelemetry's packages are not installed."""
     if not settings.TRACES_WANTED:  # the result of `is_tracing_enabled`
         return
     try:

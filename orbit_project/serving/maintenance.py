@@ -1,7 +1,7 @@
 """Lists the periodic work of a node: sweeps, plans, retention and metrics collection.
 
-Each has its own thread, so that a long retention run never delays a sweep. What happens to a row depends on the policy
-that is stored with it. The frequent loops run only while `idle_poll` finds work for them.
+Each job has its own thread, so that a long retention run never delays a sweep. The frequent loops run only while
+`idle_poll` finds work for them.
 
 `Loop(name, seconds, step)` calls `step` every `seconds`, and again at once if `step` returns True. Setting its `wake`
 event starts a run early. With `runs_at_stop`, a stopping loop calls `last_work`, or else `step`, once more. `load`
@@ -48,7 +48,7 @@ FOLDING_STOP_SECONDS = 3.0  # the same for closing the count parts and writing t
 def loops(load: Load = UNLOADED) -> list[Loop]:
     """Returns the loops of the maintenance role. A loop's step returns True if more work remains."""
     parents = ParentWaker()  # resumes the tasks that wait for their children
-    # The functions in the lambdas report what they did. After a full batch, or any fired plan, more may remain.
+    # Each lambda converts a job's result to "more work may remain", which is so after a full batch or a fired plan.
     jobs = [
         Loop("children", 1.0, parents.step, wake=parents.wakeup, load=load),
         Loop("sweep", 0.5, lambda: sweeps.sweep_due(load).more, load=load),

@@ -229,7 +229,10 @@ def _next_attempt_at(
 def _retry(
     running: Running, at: int, now_us: int, attempt_state: AttemptState, losses: int, *, error_code: str | None = None
 ) -> Ending:
-    """Schedules a retry for the time `at`. A SAFE task with a reconcile function becomes UNKNOWN instead."""
+    """Schedules a retry for the time `at`. A SAFE task with a reconcile function becomes UNKNOWN instead.
+
+    Such a task is repeated only after an inquiry or an operator has found that its work did not take effect.
+    """
     if running.has_reconcile and running.retry.mode == RetryMode.SAFE:
         return _end(TaskState.UNKNOWN, attempt_state, losses, error_code=error_code)
     state = TaskState.SCHEDULED if at > now_us else TaskState.READY

@@ -80,7 +80,7 @@ class Connection:
     state: RequestState = RequestState.IDLE
     capacity: int = 0  # how many more tasks it has asked for
     reserve: int = 0  # this much of `capacity` would wait for a slot
-    urgent_capacity: int | None = None  # how many of those may be urgent; None means all
+    urgent_capacity: int | None = None  # how much of `capacity` may be urgent tasks; None means all
     claims: int = 0  # how many of its claims count against the limit of the cycle `claims_cycle`
     claims_cycle: int = -1  # -1 until its first such claim
     last_full: bool = False  # its last claim got all that it asked for
@@ -133,7 +133,7 @@ class Waitlist:
     empty: bool = False  # its last claim found nothing, so it is suspended
     expects_work: bool = False  # a hint announced work, and no claim has exhausted it
     hinted: bool = False  # a hint arrived after its last claim began, so that result may be out of date
-    hinted_known_work: bool = False  # one of those hints announced known work
+    hinted_known_work: bool = False  # a hint since its last claim began announced work as certain
     passes: int = 0  # the claims in a row, since the last hint, that left tasks to other workers
 
     def serves(self, *, paced: bool) -> bool:

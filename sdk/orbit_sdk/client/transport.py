@@ -1,7 +1,7 @@
 """Sends one HTTP request and reads its response. Nothing is ever sent twice.
 
-The transports of httpx2 are used without its client: cookies, redirects, decoders and merged defaults, none of which
-Orbit has, would take half of the time that a submit costs its caller.
+This module uses the transports of httpx2 directly. The client of httpx2 adds cookies, redirects, decoders and merged
+defaults. Orbit needs none of those, and they would take half of the time that a submit costs its caller.
 
 Each request is sent inside `HiddenFrames`, which removes the stack frames of httpx2 from tracebacks, because their
 variables hold the token. `Pools.route` chooses the connection pool. If too many long polls are open, it replaces the

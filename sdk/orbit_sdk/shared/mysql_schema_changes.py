@@ -21,7 +21,8 @@ _CANNOT_CREATE_TABLE: Final = 1005
 _MISSING_PRIVILEGE: Final = 1227
 
 _CHANGED_TABLE: Final = re.compile(r"(?:(?:ALTER|DROP) TABLE|(?:CREATE|CREATE UNIQUE|DROP) INDEX \S+ ON) `?(\w+)")
-# The start of a statement, and the errors which mean that its change was already made.
+# The start of a statement, and the errors which mean that its change was already made. For CREATE and ADD, the errors
+# say that the name is already taken. For DROP and MODIFY, they say that the object does not exist.
 _REPETITIONS: Final = {
     r"CREATE TABLE ": {TABLE_EXISTS},
     r"DROP TABLE ": {1051},

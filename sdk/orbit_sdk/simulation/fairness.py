@@ -42,8 +42,9 @@ class _Bucket:
 class QueueKeys:
     """Decides which key starts a task next, as on the server: the one with the fewest running tasks for its weight.
 
-    Ties are broken by stride scheduling. A key's *pass* is the virtual time of its next start, and the lowest goes
-    first. Each start moves the pass on by the key's *stride*, which is 1 / weight.
+    Ties are broken by stride scheduling. Each key has a number, its *pass*, and the lowest goes first. The *virtual
+    time* is the highest pass with which a task has started. After a start, the key's next pass is the virtual time plus
+    its *stride*, which is 1 / weight. So a key with a higher weight gets its next turn sooner.
     """
 
     def __init__(self) -> None:

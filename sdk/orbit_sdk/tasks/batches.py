@@ -94,7 +94,8 @@ def _payload_size(payload: Any) -> int:
 def _batches(items: Sequence[BatchItem], sizes: Sequence[int]) -> Iterator[list[BatchItem]]:
     """Split the items into requests, none of which has an idempotency key or a debounce key twice.
 
-    Orbit does not allow the former. With the latter, an earlier item that had to be sent again would replace the later.
+    Orbit refuses a request that repeats an idempotency key. If two items shared a debounce key and the first had to be
+    sent again, it would arrive last and replace the second.
     """
     batch: dict[str, BatchItem] = {}
     debounce_keys: set[object] = set()

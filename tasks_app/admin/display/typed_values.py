@@ -1,6 +1,7 @@
 """Replaces the marks that Celery and Orbit put on values that JSON lacks, such as UUIDs, with the values themselves.
 
-It works on tokens, because the end of the document may be missing. The result is for display, and need not be JSON.
+Lists read only the start of a task's payload, which cannot be parsed, so this module works on JSON tokens. The result
+is for display, and need not be JSON.
 
 A *mark* is a wrapper such as `{"$orbit.typed": value}` or `{"__type__": "uuid", "__value__": value}`, or the special
 exponent of a decimal. `calls.py` removes them from the arguments that lists show.

@@ -89,7 +89,8 @@ def events(task: Task) -> QuerySet[Event]:
 
 def events_tab(task: Task, query: Mapping[str, Any], *, may_read: bool) -> dict[str, Any]:
     page = Paginator(events(task), EVENTS_PER_PAGE).get_page(query.get("page", 1))
-    # An entry is one thing that the handler did. `first` and `last` are the step records that began and ended it.
+    # The SDK stores sleeps, signal waits, gathers and caught exceptions as rows of the steps' table, called records. An
+    # entry is one such thing that the handler did, and `first` and `last` are the records that began and ended it.
     waits = {
         step.name: entry
         for entry in step_records.entries(task, awaited_signals=[])
@@ -105,13 +106,14 @@ def events_tab(task: Task, query: Mapping[str, Any], *, may_read: bool) -> dict[
 def _describe(event: Event, waits: Mapping[str, Entry], *, may_read: bool) -> tuple[str, str]:
     """Returns the label and the details of an event.
 
-    The SDK stores sleeps, signal waits, gathers and caught exceptions as steps (see `step_records`). `waits` maps the
-    name of each such step to its entry, so that the event can say what really happened.
+    The event of a sleep, signal wait, gather or caught exception looks like that of a step. `waits` maps the names of
+    their records to their entries, so that the label can say what really happened.
     """
     data = json.loads(event.data or "{}")
     step = data.get("step")
     if step in waits and waits[step].kind is Kind.EXCEPTION:
-        # The second record of an exception says that it ended an attempt after all.
+        # An exception's first record says that the task caught it. A second is added if the exception later ends the
+        # attempt after all.
         label = _("Exception caught") if step == waits[step].first.name else _("Failed")
         return label, waits[step].name
     if step in waits:

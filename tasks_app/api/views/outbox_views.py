@@ -1,8 +1,9 @@
 """The views through which a relay delivers cancels, and learns which sent outbox entries it can delete.
 
 A cancel's `scope` says whether it covers only the task or also its descendants. A *flow* is a task that only
-coordinates its children, and canceling it always cancels them too. A cancel is `pending` if it is DEFERRED until the
-other cancels of its group have arrived, or UNFINISHED because its tree takes several requests.
+coordinates its children, and canceling it always cancels them too. The relay must send a `pending` cancel again. Such
+a cancel is DEFERRED until the other cancels from the same transaction of the project have arrived, or UNFINISHED
+because its descendants take several requests.
 """
 
 from typing import Final
@@ -53,7 +54,8 @@ class OutboxCancel(Endpoint):
         tasks = [read_object(node, required=["task_id"], optional=["reason", "scope", "defer"]) for node in nodes]
         requests = {task.required_identity("task_id"): _request(task) for task in tasks}
         without_scope = [task.required_identity("task_id") for task in tasks if task.string("scope") is None]
-        # Without a scope, a flow is not canceled here, and gets no item in the response.
+        # Without a scope, a flow is not canceled here, and gets no item in the response. A relay delivers each cancel
+        # that has no item in a request of its own.
         for task_id in flows_among(without_scope):
             del requests[task_id]
         answers = cancel_for_relay(self.principal, requests, self.actor)

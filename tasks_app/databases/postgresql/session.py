@@ -18,7 +18,9 @@ SCHEMA: Final = "orbit"
 BEGIN: Final = "BEGIN ISOLATION LEVEL READ COMMITTED"
 STANDALONE: Final = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
 
-# Each returns a row if it is true. Pgpool-II treats the first as a read, and any packet of two statements as a write.
+# These queries find out where a proxy such as Pgpool-II sends reads and writes. Each returns a row if what its name
+# says is true. Pgpool-II routes the first as a read. It routes any packet of two statements as a write, which is why
+# the second repeats its statement.
 READS_FROM_STANDBY: Final = "SELECT 1 WHERE current_setting('in_hot_standby', true) = 'on'"
 WRITES_TO_PRIMARY: Final = "SELECT 1 WHERE NOT pg_is_in_recovery(); SELECT 1 WHERE NOT pg_is_in_recovery()"
 
@@ -53,7 +55,10 @@ def session_settings(*, announced_pid: int, server_version: int) -> str:
 
 @cache
 def local_settings(settings: Settings, of_session: Settings | None, server_version: int) -> str:
-    """A statement that applies what the session lacks until the transaction ends. It contains no `%`."""
+    """A statement that applies what the session lacks until the transaction ends. It contains no `%`.
+
+    `of_session` is the settings that the session already has, or None behind a pooler.
+    """
     present = {} if of_session is None else _values(of_session, server_version)
     missing = {name: value for name, value in _values(settings, server_version).items() if present.get(name) != value}
     return "SELECT " + ", ".join(filter(None, [_set_configs(missing, is_local=True), DURABLE_COMMIT]))

@@ -3,7 +3,7 @@
 A key has that many *permits*, and its column `held` counts those in use. Its READY tasks, the *waiters*, are in lane
 KEYED (visible to claims) or HELD (hidden). In each *group*, which is a queue and a handler, only as many waiters are
 KEYED as the key has free permits. The hidden ones therefore do not slow claims down, and a released permit goes to the
-first task in order. If that task's fairness key may start nothing, the first tasks that may run are KEYED too.
+first task in order. If that task's fairness key blocks it, the first waiters that are not blocked are KEYED too.
 
 Lanes change only while the key's row is locked, so a task that commits just after a permit was released is not missed.
 Rows of other tasks are locked with SKIP LOCKED, which keeps the lock order free of cycles. Maintenance rechecks a key
@@ -52,7 +52,8 @@ class Changes:
 
     def __init__(self) -> None:
         self.held: dict[int, int] = defaultdict(int)  # the change in permits in use, by `resource_ref`
-        # The part of `held` that may exceed the limit: a waiting task that becomes UNKNOWN cannot be refused.
+        # The part of `held` that may exceed the limit. A task that becomes UNKNOWN may still be running, so it gets a
+        # permit even if none is free.
         self.forced: dict[int, int] = defaultdict(int)
         self.groups: dict[int, set[Group]] = defaultdict(set)
 

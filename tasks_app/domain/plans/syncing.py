@@ -1,6 +1,7 @@
 """Makes the plans of a source equal to the set that its code declares, in one transaction.
 
-A source is a program that declares its plans in code. Its workers send the whole set of them, again and again.
+A *plan* is a schedule, and a *source* is a program that declares its plans in code. A *set* is all the plans and tasks
+that one version of that code declares. Each worker of the source sends its whole set periodically.
 
 `sources.py` decides which set is in effect while workers with different code run side by side.
 
@@ -83,7 +84,7 @@ def sync(
         # Copy each plan's pause to its former names, so that a rollback to the old code keeps the pause.
         renames.prepare_rollback(tx, actor, caller.namespace_id, source, aliases)
         if tasks:
-            # Schedules that were set at run time follow their task if the code has renamed it or changed its queue.
+            # Plans that were created at run time follow their task if the code has renamed it or changed its queue.
             history = task_history.record(caller.namespace_id, source, digest, tasks)
             synced.updated += following.follow_tasks(tx, caller, actor, tasks, history)
         return synced
@@ -172,7 +173,7 @@ def _apply(
     existing = dict(of_namespace.filter(name__in=dropped + differing).values_list("name", "plan_id"))
     # A plan that its source has removed is free for another, so that a task can move between programs.
     free = set(of_namespace.filter(name__in=differing, removed=True).values_list("name", flat=True))
-    # These names are in use by another source's plans, or by plans that were set at run time.
+    # These names are in use by another source's plans, or by plans that were created at run time.
     conflicts = sorted(existing.keys() - stored.keys() - free)
     locked = {name: plans.find(caller, existing[name], lock=True) for name in sorted(existing.keys() - set(conflicts))}
     if fire_first:

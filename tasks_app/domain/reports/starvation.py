@@ -66,7 +66,7 @@ def _starves_among(
     """Whether one of the `groups`, which are those of the unpaused handlers, has a starving task of this priority.
 
     It checks the first overdue task of each group. Only if fairness keys block all of those does it search the whole
-    queue, which also passes the tasks of the `paused` handlers.
+    queue, which is slower because it must also step over the tasks of the `paused` handlers.
     """
     sql = (
         f"SELECT fairness_key FROM {ready_tasks_sql(tx)} AND lane = %s AND handler_ref = %s AND tier = %s"

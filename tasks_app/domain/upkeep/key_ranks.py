@@ -1,10 +1,10 @@
 """Writes the changes to the order of fairness keys that this server keeps in memory (`fairness/deferred.py`).
 
-A queue's keys are ordered by their shares of its running tasks, and then take turns. If several servers serve the
-queue, each writes those changes in batches, so that its claims need not wait for the queue's lock.
+A key's *share* is the slots that its tasks occupy, relative to its weight. A queue's keys are *ranked* by their shares,
+and keys with equal shares take turns. Claiming or ending a task changes that order, and storing the change takes the
+queue's lock. If several servers serve the queue, each stores its changes in batches, so that its claims need not wait.
 
-A key's share is the slots that it occupies, relative to its weight. `deferred.unwritten` has the changes that are not
-stored yet, and a queue's batch is all of its changes there.
+`deferred.unwritten` has the changes that are not stored yet, and a queue's *batch* is all of its changes there.
 """
 
 import time

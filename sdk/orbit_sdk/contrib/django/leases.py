@@ -1,8 +1,9 @@
 """Chooses the process that does a job which all instances share (docs/internals/decisions/shared-jobs.md).
 
 Each job has a `JobLease` row. The process named there is the *holder*, and the others are *standbys*. A standby takes
-the lease once it has not been renewed for one *term*. Standbys announce themselves, because a holder that is alone does
-not renew. On SQLite, renewals and announcements touch a file instead of the row (see `heartbeat_files.py`).
+the lease once it has not been renewed for one *term*. To spare the database needless writes, a holder renews only
+while it knows of a standby, so standbys announce themselves. On SQLite, renewals and announcements touch a file instead
+of the row (see `heartbeat_files.py`).
 
 A lease only avoids duplicate work: a job runs unless another process is known to hold it. The job's own thread renews
 the lease, with single statements outside transactions, so a frozen job loses it and holds no lock.
@@ -34,7 +35,7 @@ from orbit_sdk.worker.databases.guard import own_statements
 
 _log = logging.getLogger("orbit_sdk.tasks")
 TERM_SECONDS = 4.0
-# The next three are multiples of a term.
+# The constants that end in `_TERMS` are durations, measured in terms.
 RENEW_TERMS = 0.4  # between two renewals
 ANNOUNCE_TERMS = 5  # between two announcements that there is a standby
 WANTED_TERMS = 7  # for how long an announcement counts

@@ -13,7 +13,9 @@ from .table import Timestamp
 
 
 class SupersededScan:
-    """A search that starts where the last one without a result ended, and at the beginning twice a day.
+    """Remembers how far the index is free of superseded entries, so that later searches can skip that part.
+
+    The position advances when a search finds nothing, and returns to the beginning of the index twice a day.
 
     `execute` runs a query with its parameters, and `adapt` converts a datetime for the database driver.
     """

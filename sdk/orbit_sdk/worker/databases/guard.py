@@ -5,7 +5,8 @@ connection. Orbit's *own statements*, such as the relay's, have a time limit, an
 thread *cuts* an overdue call by shutting down its socket.
 
 A session that is silent, closed or read-only is *useless*, and is replaced together with the others in its pool. A
-task's first query is preceded by a check of the session, unless one is recent.
+*check* is a query that asks whether the session is read-only, and so also shows that it responds. A check precedes each
+task's first query, unless the session was checked recently.
 
 A `Request` registers one call of the driver with the watchdog. A request without a time limit is cut only if the
 server's machine acknowledges nothing. To *drain* a pool is to have it replace all its sessions.
@@ -192,8 +193,8 @@ class Guard:
         self._doublings = 0  # of RESPONSE_SECONDS
         self.is_used_by_project = True  # False while the session has run only Orbit's own statements.
         connection.wrap_database_errors = self
-        # `_note_use` gets the wrapper that other code may have put on this connection object. Each wrapper in the loop
-        # gets the method that it replaces.
+        # Each replacement below gets the method that it replaces as its first argument. `_note_use` gets None instead,
+        # unless other code has already replaced `ensure_connection` on this connection object.
         connection.ensure_connection = partial(self._note_use, vars(connection).get("ensure_connection"))
         for name, wrapper in (
             ("get_connection_params", self._with_connect_timeout),
@@ -318,7 +319,8 @@ class Guard:
     def _note_no_connection(self, error: Exception, waits_until: float) -> None:
         """Mark the error of a failed connect with a `Failure`, which says whether waiting has already been tried.
 
-        A pool whose sessions are in use shows no outage: the task itself may be using them all.
+        A pool waits for a session before it fails, which counts as waiting. The exception is a pool whose sessions are
+        in use: the task itself may be using them all, so the failure is no sign of an outage.
         """
         pool = self._pool
         if pool is None:

@@ -60,12 +60,12 @@ class ContextFactory:
     # -- In the handlers' threads
 
     def _now(self) -> datetime:
-        """Return the current time by the server's clock."""
+        """Return the current time by the server's clock. `elapsed()` reads this machine's monotonic clock."""
         return datetime.fromtimestamp(self._leases.server_time(elapsed()), UTC)
 
     def _should_hand_back(self, context: Context) -> bool:
-        # A hand-back is reported as a wait, and Orbit ends a canceled task that waits. The task could then not finish
-        # undoing its work.
+        # A hand-back is reported as WAITING, and Orbit ends a canceled task that reports WAITING. So a canceled task
+        # does not hand back, because it may still have work to undo.
         if context.cancelled:
             return False
         return self._stopping.should_hand_back(elapsed(), has_resource_key=context.task.resource_key is not None)

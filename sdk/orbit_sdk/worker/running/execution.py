@@ -22,7 +22,8 @@ from orbit_sdk.worker.outcomes import Died, HandlerExit, Report, Suspended, Unkn
 from orbit_sdk.worker.running.frames import release_locals
 from orbit_sdk.worker.running.traces import attempt_span, set_outcome
 
-KnownOutcome = Callable[[], Report | None]  # A function, because the report is rarely needed before the attempt ends.
+# An outcome is announced as a function that builds its report, because the worker rarely needs the report that early.
+KnownOutcome = Callable[[], Report | None]
 OnOutcome = Callable[[KnownOutcome, bool], object]  # The flag says that a project's signal receivers run next.
 
 
@@ -161,7 +162,11 @@ def _log_error(error: BaseException, context: Context) -> None:
 
 
 def _exception_to_report(error: BaseException) -> BaseException:
-    """Choose the exception to report for a TaskGroup: any Unknown or Died, a wait if all are waits, or the group."""
+    """Choose the exception to report if `error` is a group, as a TaskGroup raises. Otherwise return `error`.
+
+    An Unknown or Died in the group takes precedence. If all members are Suspended, one of them is reported. In any
+    other case, the group itself is.
+    """
     leaves = _leaves(error)
     for leaf in leaves:
         if isinstance(leaf, Unknown | Died):

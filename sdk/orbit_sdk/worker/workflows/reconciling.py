@@ -15,7 +15,7 @@ from orbit_sdk.encoding.signatures import signature_of
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.worker.outcomes import Report
 
-# The default and the maximum of `reconcile_after`: how long after an interruption NotDone is believed.
+# The default and the maximum of `reconcile_after`: the time that must pass after an interruption before NotDone counts.
 AFTER_MS_DEFAULT = 300_000
 AFTER_MS_MAX = 86_400_000
 

@@ -42,7 +42,8 @@ __all__ = [
 ]
 
 _ROUNDS_MAX = 64  # how often one transaction may choose among candidates
-# Leases count from the start of the claim, so it stops choosing after this share of a reservation's time.
+# A reservation's time runs from the start of its claim, so a slow claim leaves the worker less time to start the task.
+# A claim therefore begins no further round once it has used this share of that time.
 _RESERVATION_SHARE_MAX = 0.1
 _TRANSACTIONS_MAX = 4  # per claim, if it keeps losing the race for the last place under a concurrency limit
 

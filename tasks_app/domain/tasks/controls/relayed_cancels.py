@@ -1,8 +1,10 @@
 """Applies the cancels that a relay delivers from a project's outbox.
 
-A request's scope is TASK for the task alone. Every other scope includes its descendants, and TAGGED also accepts a task
-that is UNKNOWN. With `defer`, the relay has further tasks to cancel, so a task whose end would let others start is
-answered DEFERRED and canceled later. UNFINISHED means that the time ran out.
+A request's scope is TASK for the task alone. Every other scope includes its descendants. With the scope TAGGED, an
+UNKNOWN task is skipped without an error, and its descendants are still canceled.
+
+With `defer`, the relay has further tasks to cancel, so a task whose end would let others start is answered DEFERRED and
+canceled later. UNFINISHED means that the time ran out.
 """
 
 import time

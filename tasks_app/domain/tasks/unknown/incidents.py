@@ -165,7 +165,7 @@ def _unknown_task(namespace_id: str, row: Mapping[str, Any]) -> UnknownTask:
 
 
 def reported_loss(error: str | None) -> dict[str, str]:
-    """Returns the `code` and `message` in a LOST attempt's stored error. It has none if its lease just expired."""
+    """Returns the `code` and `message` that a worker reported for a LOST attempt. An expired lease has neither."""
     members = json.loads(error or "{}", parse_int=str)  # `details` may hold more digits than int() accepts.
     return {name: members[name] for name in ("code", "message") if name in members}
 

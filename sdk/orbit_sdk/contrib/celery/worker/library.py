@@ -1,4 +1,7 @@
-"""Adds the project's Celery tasks to Orbit's worker, each as a handler under its own name."""
+"""Adds the project's Celery tasks to Orbit's worker, each as a handler under its own name.
+
+The *controller* stands in for Celery's worker: it reads Celery's settings, sends its signals and starts its children.
+"""
 
 import logging
 import threading
@@ -84,7 +87,8 @@ class CeleryTasks:
                 load=partial(load_in_child, name),  # A child process calls this to get the same handler.
                 reconcile=reconciler_for(task, options),
             )
-            # Nothing would repeat or reconcile a plain task, so it keeps running after its lease is lost.
+            # A plain task has no safe retry policy, `atomic` or `reconcile`. Stopping it would only destroy its work,
+            # so it keeps running after its lease is lost.
             if late_endings.is_plain(task):
                 handlers.let_outlive_lease(name, VERSION, partial(late_endings.record_kill, task))
 

@@ -113,8 +113,8 @@ class _Overseer:
             details = {"seconds": self.hard_seconds}
             self._terminate(pid, failure(HARD_LIMIT, message, details=details, retryable=self.retries_timeout))
             records.hard_limit_exceeded(self.hard_seconds, ctx.task.handler, self.celery_id)
-        # A revoke shows as a requested cancel. Without a lease, the worker would not hear of that, so it looks then
-        # too.
+        # A revoke reaches the worker as a requested cancel, but only while the task has its lease. So the overseer
+        # looks for a revocation after a requested cancel, and also after the lease is lost.
         if self.report is None and ctx.cancel_reason in ("REQUESTED", "LEASE_LOST") and now >= self.look_up_at:
             self.look_up_at = now + LOOKUP_SECONDS
             self._follow_revocation(ctx, pid)

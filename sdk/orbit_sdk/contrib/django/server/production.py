@@ -1,7 +1,7 @@
 """Runs the production server that `OPTIONS["NODE"]` describes, while `manage.py orbit` runs.
 
-In names, "node" means a server, and `node` is the parsed NODE option. A NODE *has a database* unless it only gives the
-URL of servers that run separately. That database is *derived* if it lies beside the project's own.
+In names, "node" means a server, and `node` is the parsed NODE option. A NODE *has a database* (`is_embedded`) unless
+it only gives the URL of servers that run separately. That database is *derived* if it lies beside the project's own.
 """
 
 import json
@@ -84,7 +84,8 @@ def production_node(
                 on_output=on_output,
             )
         )
-        # The server is ready. If an operator had confirmed a copied database, that confirmation is now used up.
+        # An operator can let the guard accept a copied database once, with `manage.py orbit_confirm_database`. The
+        # server is now ready, so such a confirmation is used up.
         guard.end_confirmation()
         url = installed.http_url(installed.published_host(node), port)
         # List the server for the project's other processes, for as long as it is ready and has the project's database.

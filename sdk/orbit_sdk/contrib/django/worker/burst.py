@@ -1,4 +1,4 @@
-"""Sends a project's outbox for `manage.py orbit --burst`."""
+"""Sends a project's outbox for `manage.py orbit --burst`, which runs the tasks that are due and then exits."""
 
 import time
 from collections.abc import Callable
@@ -28,7 +28,7 @@ POSTPONED_MAX = timedelta(seconds=2 * LONGEST_DELAY_SECONDS)
 
 
 class BurstOutbox:
-    """Sends the outbox, and decides whether the command must still wait for it.
+    """Sends the outbox, and decides whether `manage.py orbit --burst` must still wait for it.
 
     Entries that a full queue has postponed get one more try after the last task, which may have made room. Cancels,
     signals and changes of schedules must be delivered, unless they wait for an entry that stays unsent.
@@ -38,7 +38,8 @@ class BurstOutbox:
         self._relay = relay
         entries = OutboxEntry.objects.using(database())
         self._pending = entries.filter(destination=destination_of(alias), state=OutboxState.PENDING)
-        # A command waits until its entry is sent, unless the entry was canceled, which these three error codes mean.
+        # A cancel or signal waits until its entry is sent, unless the entry was canceled. These three error codes mark
+        # a canceled entry.
         unsent = entries.exclude(state=OutboxState.SENT).exclude(error_code__in=(CANCELING, CANCELED, CANCEL_REFUSED))
         is_deliverable = Q(~Exists(unsent.filter(pk=OuterRef("entry_id"))), state=OutboxState.PENDING)
         # A change of a schedule is stored with the state of erasures (DEFERRED), which older relays ignore.

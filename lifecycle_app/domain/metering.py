@@ -1,6 +1,7 @@
-"""Meters what a requester creates per week, in the transaction that confirms it, and enforces the weekly limit.
+"""Adds up each requester's downloads per week, and enforces the weekly limit.
 
-A requester is the person who asks for a download. To *meter* a submission is to add its quantity to the requester's sum
+A requester is the person who asks for a download. Orbit submits the download to the upstream, an external service. The
+transaction that records the upstream's acceptance *meters* the submission: it adds the quantity to the requester's sum
 for the week. An *open reservation* is a submission whose outcome is not certain yet, so it is not metered.
 """
 

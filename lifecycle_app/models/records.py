@@ -1,8 +1,9 @@
 """Models of the records that belong to intents: metering, favourites, reports, notifications, recovery runs.
 
-A *gid* is the integer that identifies a download. Its *intent* is its authoritative record. A *generation* is one life
-of a gid, from creation to deletion, and has its own operation id. A submission is *certain* once the upstream, an
-external service, is known to have accepted it. *Metering* counts it toward its requester's usage.
+A *gid* is the integer that identifies a download. An *intent* is the authoritative record of a download. A *generation*
+is one life of a gid, from creation to deletion, and has its own operation id. A submission is *certain* once the
+upstream, an external service, is known to have accepted it. *Metering* adds a certain submission to its requester's
+usage. *Storage nodes* are the machines that download and keep the files, and they send the reports.
 """
 
 from django.db import models

@@ -26,7 +26,7 @@ class _Result(NamedTuple):
 class PooledCursor:
     """A DB-API cursor that borrows a connection for each `execute`, and serves the results from memory.
 
-    `no_rows` is the value by which Django recognizes the end of the driver's `fetchmany()`.
+    `no_rows` is what the driver's `fetchmany()` returns after the last row. Django reads until it gets that value.
 
     `borrow_cursor` lends a real cursor for one block. `has_result_sets` says whether that cursor supports `nextset()`.
     """

@@ -1,8 +1,9 @@
 """Recognizes the tasks that may have run in the time that a restore has erased.
 
 When a database is restored from a backup, its unfinished tasks may already have run. The recovery after the restore
-raises their fencing tokens to its own time, in microseconds. That exceeds every token issued before, even if the same
-backup is restored twice. No task reaches such a token by being claimed, so it also marks the task.
+raises their fencing tokens to its own time, in microseconds. Such a *raised token* exceeds every token issued before,
+even if the same backup is restored twice. No task reaches so high a token by being claimed, so a raised token also
+marks its task.
 """
 
 import re
@@ -31,5 +32,5 @@ def token_after_ending(
         return None
     may_have_ended_at = created_at if is_canceled else finished_at
     if recovered_at is not None and may_have_ended_at < recovered_at:
-        return recovered_at
+        return recovered_at  # The time of a recovery is also its raised token.
     return fencing_token if may_have_run(fencing_token) else None

@@ -47,6 +47,7 @@ class Allocation:
         picked: list[Candidate] = []
         # Candidates sort in dispatch order, and their `tier` is the negated priority.
         for priority, tier in groupby(sorted(candidates), key=lambda candidate: -candidate.tier):
+            # The urgent tiers come first, so while they are served, `picked` contains only urgent tasks.
             tier_limit = min(limit, urgent_limit) if priority > 0 else limit
             remaining = tier_limit - len(picked)
             if remaining <= 0:

@@ -35,7 +35,8 @@ class ReadReceipts:
     async def wait_for_reader(self) -> None:
         """Waits until less than `UNREAD_BYTES_MAX` are on their way to the peer. Call it before sending bulk data."""
         while self._is_counting:
-            # Pinging after half the limit lets the pong arrive before the sender has to wait.
+            # The first ping finds out whether the peer answers at all. After that, pinging at half the limit lets the
+            # pong arrive before the sender has to wait.
             is_first_ping = self._pinged_bytes == 0
             if is_first_ping or self.sent_bytes - self._pinged_bytes >= limits.UNREAD_BYTES_MAX // 2:
                 self.ping()
@@ -61,7 +62,7 @@ class ReadReceipts:
             self._wake()
 
     def stop(self) -> None:
-        """Ends all waits."""
+        """Ends all waits. `wait_for_reader` then returns at once, until a pong shows that the peer does answer."""
         self._is_counting = False
         self._wake()
 

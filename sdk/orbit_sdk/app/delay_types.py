@@ -1,8 +1,8 @@
 """Lets a type checker compare the arguments of `delay` with the parameters of the task's function.
 
-Python's typing cannot add a keyword such as `priority` to a ParamSpec, only a parameter before it. So there is one
-overload for each number of positional arguments, as for the options in `step_types`. In each, `_: Never` keeps a
-further positional argument from being taken for `priority`.
+Python's typing cannot add a keyword such as `priority` to a ParamSpec, only a parameter before it. The call's
+positional arguments come before `priority`, so they must be spelled out, with one overload for each number of them. In
+each overload, `_: Never` keeps a further positional argument from being taken for `priority`.
 """
 
 from __future__ import annotations

@@ -49,8 +49,8 @@ def _checked(found: T, what: str, requested: dict[str, Any]) -> T:
 
 
 def any_object(answer: Answer) -> None:
-    """Accept any response. This is the verifier of calls that have no result."""
-    answer.member("", Any)  # No member has this name, and `Any` accepts a missing one.
+    """Accept any response whose data is an object. This is the verifier of calls that have no result."""
+    answer.member("", Any)  # This checks only that the data is an object, because `Any` accepts a missing member.
 
 
 def accepted(key: str, **requested: Any) -> Callable[[Answer], Accepted]:

@@ -76,7 +76,10 @@ def until_known(call: Call[T], seconds: float) -> Script[T]:
 
 
 def until_answered(call: Call[T], was_closed: Callable[[], bool]) -> Script[T]:
-    """Retries a read during an outage. The time counts from the first failure, because a long poll may fail late."""
+    """Retry a read for up to OUTAGE_SECONDS_MAX, or until `was_closed` says that the client has been closed.
+
+    The time counts from the first failure, because a long poll may fail late.
+    """
     outage: RetryBackoff | None = None
     while True:
         try:

@@ -1,8 +1,8 @@
 """Keeps the values that apply to all the code that an attempt runs, including what it hands to thread pools.
 
 The worker calls `begin` for each attempt. One of the values is the *restore token*: after Orbit's database was restored
-from a backup, a task may run again and repeat its submissions. They carry the attempt's fencing token, so that Orbit
-knows that they may be repeats.
+from a backup, a task may run again and repeat its submissions. The submissions then carry the attempt's fencing token
+as their restore token, which tells Orbit that they may be repeats.
 """
 
 import concurrent.futures

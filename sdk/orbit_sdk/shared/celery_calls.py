@@ -69,10 +69,11 @@ def shown_payload(payload: str) -> str:
 def _may_hide(document: dict[str, Any], headers: dict[str, Any]) -> bool:
     """Guess whether a payload of release 1.6.0, which has no `hidden` flag, has hidden arguments.
 
-    It counts as hiding nothing only if its descriptions contain every key and value of the arguments.
+    The answer is False only if `argsrepr` and `kwargsrepr` together contain every key and value of the arguments.
     """
     if "args" not in document or has_hiding_signature(document):
         return True
+    # A repr may escape an apostrophe. The escape is removed, so that the original string can be found.
     described = " ".join(str(headers.get(name)) for name in REPRS).replace("\\'", "'")
     parts = parts_of([document["args"], document.get("kwargs")])
     return any(str(part) not in described for part in parts if not isinstance(part, dict | list))

@@ -1,7 +1,7 @@
 """Suspends Django tasks and App tasks while the project's main database is unusable, which uses no attempt.
 
 `postponed` returns the Suspended exception that ends an attempt and makes the task wait. An outage is *suspected* if a
-connection has failed since the database last worked. Testing that never blocks, but confirming it can.
+connection has failed since the database last worked. Checking for a suspicion never blocks. Confirming an outage can.
 """
 
 import asyncio
@@ -25,7 +25,8 @@ _REASON = f"the database {MAIN_ALIAS!r} is unreachable or read-only"
 def run_or_wait(ctx: Context, options: TaskOptions, call: Callable[[], object]) -> object:
     """Return `call()`, or raise Suspended so that the task waits for the database.
 
-    The task waits instead of beginning the call during an outage, and if an outage ends a call that may repeat.
+    The task waits in two cases: an outage is under way before the call, or an outage makes the call fail and the task
+    may run again.
     """
     _wait_before_start(ctx)
     try:

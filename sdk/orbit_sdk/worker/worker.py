@@ -112,8 +112,8 @@ class Worker:
         self.background: list[Job] = []  # Each runs in a thread while the worker runs.
         # Lists the URLs to try after a lost connection, if servers can move. It may block, and raise ConnectionLost.
         self.find_nodes: Callable[[], Sequence[str]] | None = None
-        # Such credentials find a Django project's servers through its database. They are replaced with plain ones for
-        # one running server, because a handler's child process may not have loaded Django.
+        # DiscoveredCredentials find a Django project's servers through its database. A handler's child process may not
+        # have loaded Django, so they are replaced with plain credentials for one running server.
         if isinstance(self.credentials, DiscoveredCredentials):
             self.find_nodes = self.credentials.nodes.urls
             self.credentials = self.credentials.for_running_node()
@@ -346,8 +346,8 @@ class Worker:
     def _normal_reserved_capacity(self) -> int:
         """Return the `normal_reserved_slots` to announce, which include the capacity for prefetched tasks.
 
-        Orbit limits the urgent tasks that a worker has, not those that it runs. Otherwise, prefetched urgent tasks
-        would take the reserved slots too.
+        Orbit lets urgent tasks (priority above 0) fill all of `prefetch` except the announced number. If that number
+        did not include the prefetched capacity, the worker could get enough urgent tasks to fill the reserved slots.
         """
         reserved = self.normal_reserved_slots
         if 0 < reserved < self.concurrency:

@@ -36,7 +36,7 @@ class Tab(NamedTuple):
     label: Any
     address: str
     is_current: bool
-    total: str | None
+    total: str | None  # the number of tasks as it is displayed, or None if they are not counted
 
 
 def tabs(request: HttpRequest, change_list: KeysetChangeList) -> list[Tab]:
@@ -74,7 +74,7 @@ def _count(params: dict[str, str], queues: dict[str, str]) -> int:
         case {"attention": "DEAD"}:
             index, column = "task_needing_attention", "attention"
             entries = Q(namespace_id__in=set(queues.values()), attention="DEAD")
-        case {"state__exact": state} | {"attention": state}:
+        case {"state__exact": state} | {"attention": state}:  # The remaining `attention`, UNKNOWN, is also a state.
             entries &= Q(state=state)
     tasks = using_index(Task.objects.filter(entries), index).order_by()
     return tasks.values(column)[: queue_waits.COUNTED_MAX + 1].count()  # The index has this column, so no row is read.

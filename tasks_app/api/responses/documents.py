@@ -2,7 +2,8 @@
 
 Users' JSON is stored as text, and `RawJson` embeds such text in a response unchanged. `_without_none` omits the members
 that are None, which is why some values end in `or None`. A namespace's `policy` says how priorities apply: under STRICT
-the highest always runs first, and under AGED it only has a head start.
+the highest always runs first, and under AGED a higher priority only gives a task a head start over others. A *plan* is
+a schedule, and a *firing* is one of its runs.
 """
 
 import json

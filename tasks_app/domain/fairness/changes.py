@@ -55,7 +55,7 @@ class QueueChanges:
 
 
 class KeyChanges:
-    """The changes of one transaction, by queue. It is false if the transaction touches no key."""
+    """The changes of one transaction, by queue. `bool()` of it is False if the transaction touches no key."""
 
     def __init__(self) -> None:
         self.queues: defaultdict[str, QueueChanges] = defaultdict(QueueChanges)
@@ -112,8 +112,8 @@ class KeyChanges:
     def note_claim(self, queue_id: str, key: Key, *, is_started: bool = False) -> None:
         """Records that a task was claimed, which uses its key's turn."""
         round_robin = self._round_robins.get(queue_id)
-        # `serve` advances the key's turn, and returns the key with the new clock. If the claim has not read the round
-        # robin, the clock is None, and is worked out when the changes are written.
+        # `serve` advances the key's turn and the *clock*, which is the current position of the round robin. If the
+        # claim has not read the round robin, the clock is None, and is worked out when the changes are written.
         served = ServedKey(key, None) if round_robin is None else round_robin.serve(key)
         self.queues[queue_id].turns.append(served)
         if key is not None:

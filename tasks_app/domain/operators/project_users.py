@@ -21,8 +21,8 @@ _SERVER_RIGHTS: Final = frozenset({Right.CREATE_TENANTS.value, Right.SET_APPLICA
 def admit(application_name: str, login: Login) -> Operator:
     """Returns the operator for one request, whose `login` the project has vouched for. Raises LoginRefused.
 
-    The user's running bulk operations store the role that they run with. A changed role is written to them, because the
-    server learns of it only from such a request.
+    A running bulk operation stores the role of the user who runs it. The server learns of a changed role only from the
+    user's requests, so this function also updates the role in those operations.
     """
     application_id = Application.objects.filter(name=application_name).values_list("pk", flat=True).first()
     if application_id is None:

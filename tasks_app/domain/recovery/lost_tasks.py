@@ -86,8 +86,8 @@ def _lost_among(namespace_id: str, unrecorded: Sequence[Entry]) -> Iterator[Entr
     for entry in unrecorded:
         task_exists = entry.task_id in can_be_joined
         if not task_exists:
-            # When a task is deleted early, an idempotency key that the outbox generated is deleted too. Neither is then
-            # a loss.
+            # Retention can delete a succeeded task early, and with it the record of a key that the outbox generated.
+            # The entry of such a task is missing from the database, but was not lost in the restore.
             may_be_pruned = entry.task_id and entry.task_id <= deleted_until and is_outbox_key(entry.key)
             if not may_be_pruned:
                 yield entry
@@ -226,6 +226,7 @@ def _with_remaining_periods(request: SubmitRequest, entry: Entry, now_us: int) -
     """
     available_at, deadline_at = resolve_times(request, entry.submitted_at)
     if deadline_at is not None and entry.task_id:
+        # Adding 1 makes up for rounding down, and leaves 1 ms if the deadline has already passed.
         request = replace(request, expires_in_ms=max(0, deadline_at - now_us) // US_PER_MS + 1)
     return replace(request, available_at=available_at, delay_ms=None)
 

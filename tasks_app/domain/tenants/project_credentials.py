@@ -1,14 +1,14 @@
 """Sets up the namespace and the credentials of a Django project that runs its own nodes.
 
+A *node* is a server. The keys that it *lists* are its current secret key and the fallbacks. A credential whose token
+comes from such a key is *derived*.
+
 The project derives a token from each of its secret keys, so that its processes need no credentials file. Any number of
 nodes may run this at once, and with different keys during a deploy.
 
 A node cannot tell whether a key that it does not list belongs to the previous deploy, to the next one, or to one that
-was rolled back. It therefore lets every such credential expire after an overlap, and each running node keeps lifting
-the expiry of its own. A key stays valid only for as long as some node lists it.
-
-A *node* is a server. The keys that it *lists* are its current secret key and the fallbacks. A credential whose token
-comes from such a key is *derived*.
+was rolled back. It therefore lets every such credential expire after an overlap, and each running node keeps removing
+the expiry from the credentials of its own keys. A key stays valid only for as long as some node lists it.
 """
 
 import shlex
@@ -128,7 +128,7 @@ def _ensure_credential(tx: Tx, namespace_id: str, token: str, actor: Actor) -> N
 
 
 def _keep_only(tx: Tx, namespace_id: str, tokens: Sequence[str], actor: Actor) -> None:
-    """Lifts the expiry of these tokens, and gives one to the others. The application must be locked."""
+    """Makes the credentials of `tokens` permanent, and lets other derived ones expire. Needs the application's lock."""
     digests = [token_digest(token) for token in tokens]
     derived = derived_credentials(namespace_id).filter(revoked_at=None, rotated_to=None)
     for listed in derived.filter(token_digest__in=digests).exclude(expires_at=None):

@@ -1,6 +1,6 @@
 """Deletes rows that are older than their retention period, in small batches, while Orbit is running.
 
-    kind       kept for                     from                  never before
+    kind       kept for                     counted from          never deleted before
     tasks      ORBIT_RETAIN_TASKS           the end of the task   the deletion of its replay (attempts go with it)
       dead     ORBIT_RETAIN_DEAD_LETTERS    the end of the task   (if that is longer; an audit entry records the count)
       succeeded  ORBIT_RETAIN_SUCCEEDED     the end of the task   (see `short_history`)
@@ -162,7 +162,8 @@ def _oldest(tx: Tx, table: str, key: str, columns: str, after: str, cutoff: int,
 def _of_ended_tasks(rows: Sequence[Row], *, as_of: int | None = None) -> list[Any]:
     """The keys of those (key, task id) pairs that name no unfinished task, and none that ended after `as_of`.
 
-    For `is_behind`, `as_of` is a day ago: the old rows of a task that has only just ended are not overdue.
+    Callers compute `as_of` as the cutoff plus the period, which normally gives the present. For `is_behind` it gives a
+    day ago, so the old rows of a task that has only just ended are not overdue.
     """
     ended_later = Q() if as_of is None else Q(finished_at__gt=as_of)
     tasks = with_ids(Task, {task_id for _, task_id in rows}).filter(Q(state__in=sorted(UNFINISHED)) | ended_later)
@@ -185,6 +186,7 @@ def dead_letters_days() -> int:
 
 def _find_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
     """Tasks that ended before the cutoff; only so many that their attempts fit into one statement too."""
+    # A dead letter is a task whose `attention` is set. Its period can be longer, so it has its own cutoff.
     dead_cutoff = cutoff - (dead_letters_days() - settings.ORBIT.retain_tasks_days) * US_PER_DAY
     columns = "finished_at, attempts, attention, sequence_key, replayed_as"
     rows, last = _oldest(tx, "orbit_task", "task_id", columns, after, cutoff, size)
@@ -514,7 +516,7 @@ def _delete_within_time_limit(
         ended = max(at, clock.seconds())
         left = BATCH_SECONDS_MAX - (ended - began)
         size = next_size(len(chunk), took=ended - at, left=left)
-        is_worth_round_trips = 2 * size >= len(chunk)
+        is_worth_round_trips = 2 * size >= len(chunk)  # The next chunk must be at least half as large as this one.
         if done == len(keys) or left <= 0 or not is_worth_round_trips:
             return _Deleted(rows, done, ended - began, time.monotonic() - locked_at)
         at = ended

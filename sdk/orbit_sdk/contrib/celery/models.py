@@ -77,7 +77,7 @@ class Delivery(models.Model):
     is_urgent: Flag = models.BooleanField(default=False, help_text="that comparison is likely to find a difference")
 
     objects: models.Manager[Delivery] = InOutboxDatabase()
-    is_repeated = False  # Not stored: the attempt that read this row runs a message that has run before.
+    is_repeated = False  # Not stored: True if the current attempt must see its message as redelivered.
     may_be_revoked = True  # Not stored: False if the statement that read this row saw no `Revocation`.
 
     class Meta:
@@ -110,8 +110,8 @@ class RateLimit(models.Model):
     """Records when a task that has a `rate_limit` may next start."""
 
     name_digest: Text = models.CharField(max_length=32, primary_key=True, help_text="a digest of the task's name")
-    # `next_start` is the earliest time of the next start. A task that would have to wait long for it goes back to its
-    # queue until `next_turn`. That time moves on by one interval for each such task, so that they return one by one.
+    # `next_start` is the earliest time of the next start. A task that would have to wait long goes back to its queue
+    # until `next_turn`. Each such task moves `next_turn` on by the limit's interval, so the tasks return one by one.
     next_start: Seconds = models.FloatField(default=0.0)
     next_turn: Seconds = models.FloatField(default=0.0, help_text="when the next task that must wait returns")
 

@@ -8,8 +8,9 @@ entry as *tried* (`attempts` > 0) before it sends it. Then, in each group:
 - No relay can be sending an untried entry, so a newer entry supersedes it in the outbox.
 - A tried entry may be in the request of a stalled relay. Newer entries wait until Orbit has its idempotency key, after
   which a late request replaces nothing.
-- An untried entry that is older than a sent one was committed late. It is superseded if that task has not started, and
-  otherwise begins a new group, because the task could not see what the late transaction wrote.
+- An untried entry that is older than a sent one was committed late. The late entry is superseded if the sent entry's
+  task has not started. A task that has started may have missed what the late transaction wrote, so the late entry is
+  then sent, and begins a new group.
 """
 
 import enum
@@ -21,7 +22,7 @@ from .table import BurstEntry, EntryT, Table, Timestamp
 
 HOLD_SECONDS = 1.0  # for how long a relay postpones an entry that has to wait for something else
 BURST_ENTRIES = 500  # the most entries of one group that are superseded at a time
-LATE_WAIT_MS = 10_000  # what is left of a debounce, at most, if the call has spent its whole wait in an outbox
+LATE_WAIT_MS = 10_000  # the longest that a call still waits in Orbit after spending its whole wait in an outbox
 
 
 class NewerTask(enum.Enum):
@@ -103,7 +104,7 @@ class Bursts(Generic[EntryT]):
         self._supersede(untried[:-1], by=untried[-1])
         current = self._table.burst_entries(burst, BURST_ENTRIES)  # Another relay may have tried one of them first.
         reached_read_limit = len(untried) + len(_pending(entries, tried=True)) == BURST_ENTRIES
-        if reached_read_limit:
+        if reached_read_limit:  # Further entries may be old ones that the first read left out, so none is ignored.
             return current
         # Entries that arrived meanwhile are left for the next batch, or a steady stream would never be sent.
         arrived = {entry.id for entry in _pending(current, tried=False) if entry.id > untried[-1].id}

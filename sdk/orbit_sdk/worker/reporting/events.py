@@ -74,7 +74,7 @@ _PRINTED = {
     ),
     "stopped": (INFO, "stopped: {left} attempts left unfinished"),
 }
-# These events have a higher level when they are printed. A quiet worker's program does not want a line for each task.
+# These events occur for each task. They are logged at DEBUG, to keep logs short, but printed at these levels.
 _LEVELS_WHEN_PRINTED = {"task_ended": INFO, "task_failed": WARNING}
 # All events. Those that are added here are only ever logged.
 EVENTS = _PRINTED | {
@@ -144,7 +144,7 @@ class EventLog:
 
     def _print_event(self, event: str, level: int, template: str, fields: dict[str, Any]) -> None:
         """Print an event as text or JSON, unless the program's logging setup hides its level."""
-        # People and scripts wait for the first line, so only a level that was chosen for Orbit hides it.
+        # People and scripts wait for the line of "started", so only a level on Orbit's own loggers can hide it.
         threshold = _own_level() if event == "started" else configured_level()
         if level < threshold or level <= logger.manager.disable:
             return

@@ -75,7 +75,7 @@ class _LastingLoop:
 
     def _reset(self) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._entry = threading.Lock()  # Attempts enter one by one, so that each sees whether the last one blocks.
+        self._entry = threading.Lock()  # Attempts enter one by one, so each sees if its predecessor blocks.
         self._histories: defaultdict[str, _History] = defaultdict(_History)
         self._runs: set[_Run] = set()
         self._owners: dict[asyncio.Task[Any] | None, _Run] = {}  # the attempt that each asyncio task belongs to
@@ -106,7 +106,7 @@ class _LastingLoop:
         return result
 
     def held_up_seconds(self) -> float:
-        """Return for how long an attempt has blocked others that are already in the loop."""
+        """Return for how long the loop has been blocked now, or 0 unless several attempts are in it."""
         return self._blocked_seconds if len(self._runs) > 1 else 0.0
 
     # -- In the attempt's thread

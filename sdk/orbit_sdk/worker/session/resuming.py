@@ -74,7 +74,7 @@ class Resumption:
     def _resend_release(self, attempt: Attempt) -> None:
         if self._node_starts_next:
             self._outgoing.releases.append(attempt)
-        else:  # This server cannot release a started attempt, and the previous one may have done so already.
+        else:  # This server cannot release a started attempt. The previous server may have released it already.
             self._slots.remove(attempt)
 
     def _resend_reports(self, attempt: Attempt, now: float) -> None:
@@ -82,7 +82,7 @@ class Resumption:
         attempt.renew_at = now
         self._outgoing.steps.extend(attempt.step_reports)
         if attempt.phase is Phase.REPORTING:
-            attempt.finish_awaits_progress = False
+            attempt.finish_awaits_progress = False  # Otherwise, sending the last progress would repeat the `finish`.
             self._outgoing.finishes.append(attempt)
 
     def _give_up_unknown_attempt(self, item: Mapping[str, Any], *, was_never_received: bool) -> None:

@@ -33,10 +33,10 @@ class StepOptions:
     """
 
     once: bool  # The step is not repeated if it is interrupted. The task becomes UNKNOWN instead.
-    refused: object  # The exception classes which show that such a step has had no effect.
+    refused: object  # The exception classes which show that a step with `once` has had no effect.
     atomic: object  # True or a database's alias, to run the step in a transaction.
     reconcile: object  # The function that finds out whether an interrupted step took effect.
-    reconcile_after: object  # How long after the interruption its answer NotDone is believed.
+    reconcile_after: object  # The time after the interruption from which Orbit trusts the answer NotDone.
     retry: object = None  # The step's own retry policy.
 
     def declaration(self, name: str, args: Sequence[object], kwargs: Mapping[str, object]) -> str | None:

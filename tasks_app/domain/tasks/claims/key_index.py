@@ -85,7 +85,11 @@ def read_first_keys(
     skipped: Collection[tuple[str, Group]],
     extra_rows: int,
 ) -> Read[FirstKeys]:
-    """Returns the keys that could get one of the claim's slots, except the `skipped` rows."""
+    """Returns the keys that could get one of the claim's slots.
+
+    `tried` has the IDs of the tasks that the claim has tried already, and `skipped` the backlogs that an earlier read
+    found unusable. Both are left out. `extra_rows` makes each seek read that many more backlogs.
+    """
     tx = ledger.tx
     changes = ledger.keys.for_queue(queue_id)
     unwritten = deferred.unwritten.of(queue_id)
@@ -128,7 +132,7 @@ def read_first_keys(
     # A key is due if it is stored as closed until a time that has passed. `OPEN` is 0, below every time.
     due = {backlog.key for backlog in found.values() if backlogs.OPEN < backlog.opens_at <= tx.now_us}
     for key in due:
-        ledger.keys.of(queue_id, key)  # This marks the key as changed, so that the flush reopens it.
+        ledger.keys.of(queue_id, key)  # This marks the key as changed, so the ledger's write will reopen it.
     capacity.may_have_more |= len(due) >= _DUE_KEYS_MAX
 
     served = {(seek.lane, seek.handler_ref) for seek in seeks}
@@ -253,7 +257,7 @@ def _backlogs_from(
 def _unwritten_backlogs(
     tx: Tx, queue_id: str, changes: Mapping[str, KeyChange], found: Mapping[tuple[str, Group], Backlog], clock: int
 ) -> list[Backlog]:
-    """Returns the rows that the last flush will add for tasks to which this transaction has passed a resource key."""
+    """Returns the backlogs, not stored yet, of the tasks to which this transaction has passed a resource key."""
     # A task enters the lane KEYED when its resource key has a free permit for it.
     opened = [(key, group) for key, change in changes.items() for group in change.groups if group.lane == Lane.KEYED]
     missing = [key_and_group for key_and_group in opened if key_and_group not in found]

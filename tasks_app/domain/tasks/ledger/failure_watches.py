@@ -112,7 +112,7 @@ def _failures_among(
     by_handler = {watch_row.handler: watch_row for watch_row in watches}
     rows = {}
     for batch in in_batches(sorted({task_id for task_id, _ in own} - undone)):
-        tasks = with_ids(Task, batch).filter(superseded_by=None)
+        tasks = with_ids(Task, batch).filter(superseded_by=None)  # A task that a newer one replaced has not failed.
         columns = ("task_id", "queue_id", "handler__handler", "finished_at")
         for task_id, queue_id, handler, finished_at in tasks.values_list(*columns):
             watch_row = by_handler.get(handler)
@@ -152,6 +152,7 @@ def confirm(principal: Principal, task_ids: Collection[str]) -> None:
     if not visible:
         return
     failures = Failure.objects.filter(pk__in=visible)
+    # A search can start `_RENEWAL_INTERVAL` ago, at the last renewal of a watch. Twice that leaves a margin.
     if older_servers.active_since(to_datetime(database_now_us()) - 2 * _RENEWAL_INTERVAL).exists():
         run_idempotent_transaction(lambda tx: failures.update(watch_id=CONFIRMED))
     else:

@@ -1,6 +1,7 @@
 """Registers handlers and resource keys, which tasks refer to by integer.
 
-Their rows are created on first use, in a transaction of their own, never in the transaction that needs them.
+In this module, a *reference* is such an integer, and not a task's second ID. The rows of handlers and resource keys are
+created on first use, in a transaction of their own, never in the transaction that needs them.
 """
 
 from collections.abc import Iterable, Mapping, Sequence

@@ -34,8 +34,8 @@ RESULTS_PER_TRANSACTION = 50
 def settle(app: Celery, client: OrbitClient, entry_ids: Sequence[int], claim: float) -> None:
     """End the waiting deliveries of these outbox entries as REVOKED, and send `task_revoked` for each.
 
-    It skips those whose `check_at` is no longer `claim`, the value with which the follower has claimed them. Errors of
-    the result backend pass through.
+    The follower has claimed the deliveries by setting their `check_at` to the time `claim`. A delivery whose `check_at`
+    has changed since then is skipped. Errors of the result backend pass through.
     """
     connection = connections[entries.database()]
     sent = OutboxEntry.objects.using(connection.alias).filter(pk__in=entry_ids)
@@ -69,7 +69,7 @@ def settle(app: Celery, client: OrbitClient, entry_ids: Sequence[int], claim: fl
 
     def finish(committed: list[Delivery]) -> None:
         """After the commit, send the signals of the ended deliveries, and end each one that is in a canvas."""
-        # An error in a canvas must not cost the others their signals, so they come first.
+        # Ending a task in a canvas can raise an error. Those tasks come last, so the others still get their signals.
         for delivery in sorted(committed, key=lambda delivery: _is_in_canvas(requests[delivery.reference])):
             request = requests.pop(delivery.reference)
             with inheriting(restore_tokens[delivery.reference]):

@@ -37,9 +37,9 @@ Read = Callable[[str | None, int], list[Listed]]
 def call_key(entry: "OutboxEntry | None") -> CallKey | None:
     """Return the entry's sort key in call order.
 
-    The entries of one `enqueue_many()` share their time. If the project chose their idempotency keys, their due times
-    have the order of the calls, and their IDs do not, so the ID is replaced with 0. Entries with generated keys are
-    inserted in the order of the calls.
+    The entries of one `enqueue_many()` have the same `created_at`, so the due time and the ID break the tie. Entries
+    with generated idempotency keys are inserted in call order, so their IDs decide. If the project chose the keys, only
+    the due times are in call order, so the ID is replaced with 0.
     """
     if entry is None:
         return None
@@ -58,7 +58,8 @@ def page_after(read: Read, before: str | None, before_call: CallKey | None, limi
         return [listed.result for listed in _in_call_order(page)]
 
     # This page may have a result whose call was later than that of `before`. Sorting may have shown that result above
-    # `before` on the previous page, so the page must begin after the previous page's real end.
+    # `before` on the previous page, so the page must begin after the previous page's real end. The previous page
+    # included `before`, so it can have shown at most `limit - 1` of these results.
     if _has_later_call(page[: limit - 1], before_call):
         previous_end = _end_of_page(read, before, limit)
         if previous_end != before:

@@ -6,8 +6,8 @@ Other processes read the table with `node_urls`, and the transports here try tho
 Times come from the database's clock, so the clocks of the machines need not agree.
 
 In names, "node" means a server, and `node` is the parsed NODE option. A project has one token for each of its secret
-keys. `own_statements` limits the time of each query, on connections that the worker's *guard* wraps to make them
-survive a failover. `ProjectGuard` is unrelated: it detects a copy of the project's database.
+keys. The worker's *guard* wraps database connections so that they survive a failover. On those connections,
+`own_statements` limits the time of each query. `ProjectGuard` is unrelated: it detects a copy of a project's database.
 """
 
 import asyncio
@@ -128,8 +128,8 @@ class _Routes(Generic[TransportT]):
         tokens = self._tokens
         for position, token in enumerate(tokens):
             response = yield self._transport(url, token)
-            # Later requests begin with the token that works. After repeated failures, a server would answer 429
-            # instead of 401, and no further token would be tried.
+            # After repeated wrong tokens, a server answers 429 instead of 401, which would end this loop too early.
+            # Later requests therefore begin with the token that works.
             if response.status != 401:
                 self._tokens = tokens[position:] + tokens[:position]
                 self.last_route = self._credentials[url, token]

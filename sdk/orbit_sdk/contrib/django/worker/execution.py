@@ -1,11 +1,11 @@
 """Runs one attempt of a Django task in a worker, and sends Django's signals for it.
 
-`register_task` turns a task into a worker's handler, which calls `run_attempt`. So does the ImmediateBackend (see
-`immediate`).
+`register_task` turns a task into a worker's handler, which calls `run_attempt`. The ImmediateBackend also calls
+`run_attempt` (see `immediate`).
 
 `task_finished` is sent once for each attempt. Its result is SUCCESSFUL or FAILED, or still RUNNING if the attempt does
 not decide the task: it raised `Unknown`, or the worker lost its lease. `metadata["will_retry"]` says whether another
-attempt follows a failed one. It is not sent for an attempt that ends because the task waits.
+attempt follows a failed one. The signal is not sent for an attempt that ends because the task waits.
 
 `ctx` is always the worker's context of the attempt, and `context` the one that a Django task receives.
 `AttemptState(ctx)` gives access to the parts of `ctx` that are not public.
@@ -187,8 +187,9 @@ def run_attempt(
         if is_suspension(error) or is_simulated_crash(error):
             raise
         if options.retry_on and not retry_on_applies_on_request(task, backend):
-            # The call may have set `RetryPolicy.on_request()` with `using()`, which `options` does not show. Under that
-            # policy, a `retry_on` from DEFAULTS must not cause a retry, so only the exception `Retry` may request one.
+            # This `retry_on` comes from DEFAULTS, and must not cause a retry under `RetryPolicy.on_request()`. The call
+            # may have set that policy with `using()`, which `options` does not show. Under other policies, the next
+            # line has no effect.
             require_explicit_retry(ctx, error)
         reported = _exception_to_report(error, ctx)
         # Tell the worker the outcome before the signal's receivers run. `will_return` does the same below.

@@ -49,6 +49,7 @@ class ProjectTasks:
         modules.update(task.func.__module__ for task in self.tasks.values())
         loaded_modules = [sys.modules[name] for name in modules if name in sys.modules]
         module_globals = [value for module in loaded_modules for value in vars(module).values()]
+        # Several modules may import one App, so the key `id` removes duplicates.
         self._apps = {id(value): value for value in module_globals if isinstance(value, App)}
         self.libraries = libraries_of(alias) if libraries is None else libraries
         self._options: dict[str, tuple[DjangoTask, TaskOptions]] = {}

@@ -116,6 +116,7 @@ class CommandRelay(RoundDelivery[Task]):
             except OrbitError as error:
                 _log.warning("The schedule %s will be changed later: %s", change.name, error)
                 outcomes[OutboxState.PENDING] += 1
+                # With `attempts=0`, an unanswered request counts as an outage without a further check.
                 if outage.explains(error, attempts=0):
                     break
             else:
@@ -219,7 +220,7 @@ class _Handled:
 
     task_id: str
     refusal: str | None  # None if Orbit did not refuse the cancel
-    pending: str | None = None
+    pending: str | None = None  # DEFERRED or UNFINISHED, if the cancel has to be sent again
 
 
 def _cancels_request(requests: Mapping[str, CancelRequest], *, with_scope: bool) -> Call[dict[str, CancelAnswer]]:
@@ -235,7 +236,7 @@ def _read_answers(answer: Answer) -> dict[str, CancelAnswer]:
 
 
 def _placeholder(request: str) -> SubmitTask:
-    """Return the task of a stored request, with a start window that no worker can meet."""
+    """Return the task of a stored request, changed so that it is due in a day and expires 1 ms later."""
     return replace(
         decode_request(request),
         available_at=None,

@@ -110,7 +110,10 @@ def _may_replace(new_priority: int | None, reserved_priority: int) -> bool:
 def urgent_limit(free_urgent_slots: int | None, unstarted: Iterable[int]) -> int | None:
     """Returns how many tasks above priority 0 a check must read, given the priorities of the reservations.
 
-    These are the tasks that fit a free urgent slot or could replace another urgent reservation. Reading more would hide
+    `free_urgent_slots` is how many more urgent tasks the worker may own. If the worker keeps no slots for normal tasks,
+    it is None, and so is the result: there is no limit.
+
+    A check reads the tasks that fit such a slot or could replace another urgent reservation. Reading more would hide
     the normal tasks behind them, for which `normal_reserved_slots` reserves slots.
     """
     if free_urgent_slots is None:

@@ -2,7 +2,8 @@
 
 A gid is the integer that identifies a download. Its intent is the authoritative record, and stays as a tombstone after
 the download is deleted. The visible row is deleted with the files. Creating a deleted gid again begins a new generation
-of its intent.
+of its intent. That generation keeps the old tombstone's values in the column `tombstone`, so that they can be put back
+if its submission does not take place.
 
 The *upstream* is the external service that downloads are submitted to. A *storage node* is a machine that downloads and
 keeps the files. An operation is *uncertain* until Orbit knows that the upstream accepted it. In the constraints,

@@ -122,7 +122,8 @@ class ConnectionPool:
         Threads then take turns on it, so that periodic jobs that happen to coincide do not reopen the others.
         """
         with self._lock:
-            # A thread that is already waiting would not make the pool grow again, so the mode stays while one waits.
+            # A thread makes a shrunken pool grow only at the start of its wait. One that is already waiting could not
+            # undo a shrink, so `_is_shrunken` is left as it is while any thread waits.
             if not self._waiting:
                 self._is_shrunken = self._overlaps <= OVERLAPS_MAX
             self._overlaps = 0

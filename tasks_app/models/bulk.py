@@ -1,4 +1,9 @@
-"""Models of bulk operations: a fixed selection of tasks, and the result for each."""
+"""Models of bulk operations: a fixed selection of tasks, and the result for each.
+
+A large selection is stored in several rows, called *parts*, so that storing a batch never rewrites all results. A
+cancel passes over its selection twice: the first pass defers the tasks whose end would let another task start.
+`domain/operators/bulk.py` runs the operations.
+"""
 
 from django.db import models
 from django.db.models import F, Q

@@ -37,6 +37,8 @@ def possible_levels(priority: int) -> list[int]:
     linear = round(priority * 9 / 100)  # the mapping of earlier releases
     level = bisect_right(_LEVEL_STARTS, abs(priority))
     # The next three are the levels that the SDK chooses under STRICT, if it does not know the policy, and under AGED.
+    # AGED has no negative levels, so the default priority gets level 1, negative ones 0, and positive ones at least 2.
+    # Without a known policy, the levels are the same, except that the default gets 0.
     strict = level if priority >= 0 else -level
     unknown_policy = max(level, 2) if priority > 0 else 0
     aged = 1 if priority == 0 else unknown_policy

@@ -4,8 +4,9 @@ A *spike* is more tasks than the worker has finished in the last second. Without
 would take them all while others stay idle. The dispatcher passes `Spreading.for_claim` to each claim, and
 docs/internals/decisions/spreading.md gives the reasons.
 
-A worker that prefetches has a *reserve* of tasks beyond its slots. It leaves only the tasks that would wait there while
-another worker has a free slot. Most claims are neither for a spike nor for a reserve, and pass without a read.
+A claim *leaves* the candidates beyond its share to other workers. A worker that prefetches has a *reserve* of tasks
+beyond its slots. It leaves only the tasks that would wait in the reserve while another worker has a free slot. Most
+claims are neither for a spike nor for a reserve, and take all their candidates without reading the other workers' load.
 """
 
 from bisect import bisect_left

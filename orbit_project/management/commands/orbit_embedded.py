@@ -23,10 +23,10 @@ The node sends these lines. It stops when the socket is shut down or the parent 
     alive         every second; once the node serves, only if its event loop responds
     migrating …   before each migration, with its number, the total and its name
     migrated N    after the last of N migrations
-    obstacle …    a JSON string for each reason why the node cannot serve; the parent adds its own, and refuses it
+    obstacle …    a JSON string for each reason why the node cannot serve; the parent then refuses the database
     database ID   after migrating; the node does nothing more until the parent answers with an empty line
-    copy ID       in its place, if the database is a copy; the answer confirms it
-    restored ID   in its place, if the database has lost the task `last_sent`; `restored-copy ID` for such a copy
+    copy ID       instead of `database`, if the database is a copy; the parent's answer confirms the copy
+    restored ID   instead of `database`, if the task `last_sent` is lost; `restored-copy ID` if it is also a copy
     ready         when it accepts requests
     login_refused with the database's message as JSON, if it keeps refusing the login; the parent should exit
 
@@ -333,6 +333,7 @@ class UninterruptedMigrate(Migrate):
                 self._parent.report_progress(f"migrated {self._total}")
 
     def before_pause(self) -> None:
+        """Lets the process exit while it waits to retry a migration that could not lock its table."""
         self._allow_exit()
 
     def _allow_exit(self) -> None:

@@ -44,6 +44,6 @@ def require_hooks(hooks: Mapping[type, tuple[str, ...]] = HOOKS) -> None:
 def _names_used_by(library_class: type) -> set[str]:
     """Return the attribute and global names that occur in the bytecode of the class's methods."""
     members = (member for base in library_class.__mro__ for member in vars(base).values())
-    # Monitoring agents wrap methods.
+    # A monitoring agent may have wrapped a method, and the names are in the original's bytecode.
     methods = (inspect.unwrap(member) for member in members if inspect.isfunction(member))
     return {name for method in methods for name in method.__code__.co_names}

@@ -52,7 +52,7 @@ def _check(revisions: Mapping[str, str], decision: str) -> None:
 
 
 def _read_result(sent: Sequence[str], answer: Answer) -> ReconcileResult:
-    """Read one response, which must cover the first of the `sent` task IDs, and at least one."""
+    """Read one response, which must have results for the first N of the `sent` task IDs, with N at least 1."""
     resolved, skipped = answer.member("resolved", tuple[str, ...]), answer.member("skipped", tuple[SkippedTask, ...])
     handled = sorted([*resolved, *(task.task_id for task in skipped)])
     if not handled or handled != sorted(sent[: len(handled)]):

@@ -19,7 +19,11 @@ _CALL_DIGITS, _OPTION_DIGITS = 32, 8
 
 
 def is_call(payload_members: Collection[str]) -> bool:
-    """Whether the payload is that of a Django task or an App task."""
+    """Whether the payload is that of a Django task or an App task.
+
+    Such a payload has `args` and `kwargs`. It may also have a Django task's result `id` and `priority`, and `typed`,
+    which lists the arguments that were converted for JSON.
+    """
     return set(payload_members) - {"id", "priority", "typed"} == {"args", "kwargs"}
 
 

@@ -134,7 +134,7 @@ class SimulatedOrbit(PollingClient):
         """Advance the clock used for delays, backoff, deadlines and schedules."""
         with self.store.lock:
             start, length = self.store.now(), timedelta(seconds=seconds)
-            self._schedule_clock.jump(start, length)  # This only notes the time. `run_pending` fires it.
+            self._schedule_clock.jump(start, length)  # `run_pending` later fires the schedules of this period.
             self.store.advance(length)
             self.store.run_maintenance()
             self._plans.fire(start, length)
@@ -172,6 +172,7 @@ class SimulatedOrbit(PollingClient):
 
     def _run(self, task: TaskRow, handler: Handler) -> None:
         """Run the attempt that `start_next` has begun, and store its steps, its progress and its outcome."""
+        # The attempt gets the first requested crash whose step this task has not recorded yet.
         crash = next((crash for crash in self.faults.deaths if crash[0] not in task.steps), None)
         publisher = self._new_publisher()
         attempt = LocalAttempt(
@@ -222,6 +223,7 @@ class _MemoryTransport:
                     self._serve(request)
                 raise ConnectionLost(f"no response to {request.method} {request.path}: simulated connection loss")
             status, members = self._serve(request)
+            # The two outer objects of a response do not count against the limit on JSON nesting.
             body = encode({"request_id": secrets.token_hex(16), **members}, envelope_levels=2)
             if self._faults.garbled_answers:
                 self._faults.garbled_answers -= 1

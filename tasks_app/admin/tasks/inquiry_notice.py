@@ -23,8 +23,8 @@ def inquiry_notice(task_id: str, *, may_read: bool) -> InquiryNotice | None:
 
     Returns None if no worker has been or will be asked about the current unknown outcome.
     """
-    # An inquiry without `due_at` is over. It is shown only if a worker was asked, and then left it to an operator.
-    # One of the kind RESTORED, which a recovery from a backup creates, is never shown once it is over.
+    # An inquiry without `due_at` is over. If it still has `asked_at`, asking has left the outcome to an operator, and
+    # the page says so. An inquiry of the kind RESTORED, which follows a restore, is never shown once it is over.
     current = Inquiry.objects.exclude(due_at=None, asked_at=None).exclude(due_at=None, kind=InquiryKind.RESTORED)
     inquiry = current.filter(pk=task_id).first()
     if inquiry is None:

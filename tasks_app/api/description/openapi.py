@@ -1,7 +1,7 @@
 """`@operation` declares a method of the API once, for the checks before its view and for the OpenAPI 3.1 document.
 
 drf-spectacular finds the operations through the project's URLs; `complete` adds what they share. Other apps declare
-theirs in the same way and register their schemas with `add_components`.
+their operations in the same way, and register their schemas with `add_components`.
 
 An *action* is a permission of a credential, such as `tasks:read`. A *component* is a named schema, and `ref(name)`
 refers to one.
@@ -135,7 +135,7 @@ class operation:
     body_depth_max: int = limits.JSON_DEPTH_MAX
     parameters: Sequence[Parameter] = ()
     error_statuses: Sequence[int] = ()  # error statuses in addition to `_COMMON_ERROR_STATUSES`
-    # True if the method's transaction reads the credential again, so that `Endpoint` may use a cached principal.
+    # True if the method's transaction reads the credential again, so that `Endpoint` may check a cached copy of it.
     reads_credential: bool = False
 
     @cached_property

@@ -39,7 +39,8 @@ class PostgreSQLUpkeep(Upkeep):
     def probe(self, run: Callable[[str], object]) -> None:
         """Raises a database error if the server is unreachable or refuses writes. `run` executes one statement.
 
-        The UPDATE matches no row, but the server refuses it whenever it would refuse a new task.
+        The UPDATE matches no row, but the server refuses it whenever it would refuse a new task. A missing table,
+        as before the first migration, is no error.
         """
         try:
             run("UPDATE orbit_application SET running = running WHERE application_id = ''")
@@ -69,7 +70,7 @@ class PostgreSQLUpkeep(Upkeep):
                 ) from error
 
     def refresh_statistics(self, tables: Collection[str], rows_when_analyzed: dict[tuple[str, str], int]) -> None:
-        """Analyzes the tables that have doubled. Only MySQL needs the arguments: PostgreSQL's catalog has both."""
+        """Analyzes the tables that have doubled. It ignores the arguments, and reads the tables from the catalog."""
         statistics.analyze_doubled(self.connection)
 
     def old_snapshots(self, before_us: int) -> dict[str, int]:

@@ -1,9 +1,12 @@
 """Keeps `orbit_key_backlog`, the index of fairness keys that claims read, in sync with the tasks. Enforces key limits.
 
-The table has a row for each *group* of a key's claimable tasks: those with the same lane, handler and priority tier. A
-key's rows all have its *share* (its reserved and running tasks, divided by its weight) and its *turn* in the queue's
-round robin, by which claims rank the keys. Its *gate* (`limits/key_gates.py`) has its limits. The ledger calls
-`recompute` when it writes a transaction's changes.
+A key occupies one *slot* for each reserved or running task, and its *share* is its slots divided by its weight. The
+queue's `key_clock` is the position of its round robin, and a key's *turn* is the clock value at which the key is next.
+Claims rank the keys by share and turn. A key's *gate* (`limits/key_gates.py`) has its limits, including its *budget*,
+the token bucket of its start rate. A gate is *idle* until the key's tasks have been counted into it.
+
+The table has a row for each *group* of a key's claimable tasks: those with the same lane, handler and priority tier.
+Each row repeats the key's share and turn. The ledger calls `recompute` when it writes a transaction's changes.
 
 A transaction that changes a key first writes its tasks. It then locks the queue's row, checks which of the key's rows
 still have a task, and counts the key's slots if it has limits. Under that lock, each transaction sees the tasks of all
@@ -11,10 +14,6 @@ earlier ones. Limits are therefore exact, and a row is never deleted while its k
 
 Changes that affect only the order may come later (`deferred.py`). A row left stale by a crash or by an older release is
 corrected by the next submit for its key, or by maintenance.
-
-A key occupies one *slot* for each reserved or running task. Its *budget* is the token bucket of its start rate. The
-queue's `key_clock` is the round robin's position, and a key's `turn` is the clock value at which it is next. An *idle*
-gate has a key's limits, but no tasks counted yet.
 """
 
 from collections import defaultdict
@@ -172,7 +171,7 @@ def _statements_from(tx: Tx, changes: KeyChanges, results: Sequence[Sequence[Seq
 def _always_counted(changes: QueueChanges) -> list[str]:
     """Returns the changed keys whose reserved and running tasks are counted even if they have no limits.
 
-    These are all but the keys for which the transaction only claims or ends tasks. `gates_with_slots` handles those.
+    A key is left out if the transaction only claims or ends its tasks. `gates_with_slots` handles such a key.
     """
     return [key for key, change in changes.keys.items() if change.groups or not (change.claimed or change.slots)]
 

@@ -1,11 +1,11 @@
 """Recovers the tasks that are in the backup, and that may have run or been replayed after it.
 
-Each gets the recovery's fencing token, which fences off the attempts of the lost period and marks the task as
-recovered.
-
 The *lost period* runs from the backup to `period.ended_at`. A task's `Fate` is UNKNOWN if it may have run then and is
 not safe to repeat, REPEATED if it is safe to repeat, and ENDED if it had ended without success before the backup. A
 step is *open* if it has begun and its outcome is not recorded.
+
+The recovery raises each task's fencing token to `period.token`, which is the time of the recovery. Ordinary tokens only
+count claims, so this large one refuses all messages of the lost period's attempts, and marks the task as recovered.
 """
 
 from collections import Counter
@@ -76,8 +76,8 @@ def _recover_in(tx: Tx, *, fates: Mapping[str, Fate], token: int) -> None:
     for row in rows:
         ledger.note(row, changes={"fencing_token": token})  # changes the column, but not the state
     ledger.flush(is_last=False)  # The counters wait for the last flush.
-    # An UNDONE step had no effect before the backup, but may have been tried again since. Clearing its time makes it
-    # count as new.
+    # An UNDONE step had no effect before the backup, but may have been tried again since. Without `begun_at`, its
+    # next start counts as a first one, which `steps.py` treats as a possible repeat (`may_repeat_lost_step`).
     Step.objects.filter(task_id__in=[row.task_id for row in rows], state=StepState.UNDONE).update(begun_at=None)
     for row in rows:
         if is_behind(row):

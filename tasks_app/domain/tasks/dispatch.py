@@ -52,7 +52,8 @@ def run_cycle(items: Sequence[Item], request: ClaimRequest | None = None) -> Cyc
     except Exception as error:
         if request is not None and isinstance(error, RunningLimit):  # Another server has taken the last permits.
             return Cycle(run_cycle(items).results, _claim_separately(request))
-        # Retrying here is no use after a lost connection (`is_lost`), and unsafe if the claim may have committed.
+        # The caller retries a mix of starts and other items, one kind at a time. Retrying here is no use after a lost
+        # connection (`is_lost`), and unsafe if the claim may have committed.
         if _mixes_starts_with_others(items) or isinstance(error, CommitOutcomeUnknown) or is_lost(error):
             raise
         log_fallback("dispatch cycle", error)
@@ -103,7 +104,7 @@ def _in_one_transaction(items: Sequence[Item], request: ClaimRequest | None) -> 
 def _lock_and_read_for_claim(
     tx: Tx, items: Sequence[Item], request: ClaimRequest
 ) -> tuple[StartBatch, FirstRead | None]:
-    """Locks the items' tasks. The same round trip reads the claim's limits and, if it is not too early, the index."""
+    """Locks the items' tasks. The same round trip reads the claim's limits and, where possible, its `FirstRead`."""
     first_read = None if _may_advance_sequence(items) else plan_first_read(tx, request)
     limits_query = of_queues_query(tx, request.claimant.namespace_id, request.queue_ids)
     if first_read is None:

@@ -4,12 +4,14 @@
     {"celery": {"reference", "hidden", "headers", "properties", "body", "content_type", "content_encoding"}}
     {"celery": {"reference", "id", "argsrepr", "kwargsrepr"}}
 
-The first is for a JSON body, and the second has any other in base64. The third is for a message that exceeds Orbit's
-limits on size or JSON. Its `Delivery` then holds one of the other two. `hidden` says whether people may see only the
-descriptions `argsrepr` and `kwargsrepr`. Release 1.6.0 wrote no `hidden`, and no descriptions in the third shape.
+Each message has a `Delivery`, a row in the project's database whose primary key is `reference`.
 
-`reference` is the primary key of the message's `Delivery`. `embed` is the part of Celery's body that has the callbacks,
-the chain and the chord.
+The first shape is for a JSON body. The second holds any other body, in base64. The third is for a message that exceeds
+Orbit's limits on size or JSON. The `Delivery` then stores the whole message, in the first or second shape.
+
+`hidden` says whether people may see only the descriptions `argsrepr` and `kwargsrepr`. Release 1.6.0 wrote no `hidden`,
+and no descriptions in the third shape. `embed` is the part of Celery's body that has the callbacks, the chain and the
+chord.
 """
 
 import base64

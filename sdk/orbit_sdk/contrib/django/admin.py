@@ -145,7 +145,7 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
 
     def _annotate(self, request: HttpRequest, entries: Iterable[OutboxEntry], scope: outbox_list.Scope | None) -> None:
         """Set `status`, `site_path` and the number of calls on the sent entries of a page, for the columns below."""
-        if request.method != "GET":
+        if request.method != "GET":  # A POST resends entries, which needs none of these values.
             return
         sent = [entry for entry in entries if entry.task_id]
         self._count_unique_calls(request, [entry for entry in sent if outbox_list.is_unique_call(entry)], scope)
@@ -175,7 +175,8 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
         nearby = outbox_list.range_for_shared_calls(entries, scope)  # the part to count; an empty Q means all
         sharing = self.get_queryset(request).filter(nearby, task_id__in={entry.task_id for entry in entries}).order_by()
         calls = dict(sharing.values("task_id").annotate(calls=Count("pk")).values_list("task_id", "calls"))
-        # Entries with a task are all in the state SENT, so the scope of a state includes every one.
+        # If the list shows one state, `nearby` selects that whole state. Every entry with a task is SENT, so the count
+        # then misses none.
         is_complete = not nearby or (scope is not None and scope.kind is outbox_list.Kind.STATE)
         for entry in entries:
             vars(entry).update(calls=calls.get(entry.task_id, 1), may_have_more_calls=not is_complete)

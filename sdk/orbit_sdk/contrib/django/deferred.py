@@ -38,8 +38,8 @@ class DeferredFields:
 class DeferredRead:
     """Calls `read` once, on first use, and keeps its values.
 
-    A task can cause that at any point, so `read` runs in another thread if a query is not safe in this one. `defaults`
-    answer an access that happens during the read itself.
+    A task can access a deferred field at any point, even where a query is not safe. `read` then runs in another thread.
+    An access during the read itself gets its value from `defaults`.
     """
 
     def __init__(self, read: Callable[[], Values], defaults: Values) -> None:
@@ -93,6 +93,6 @@ def _may_query_here() -> bool:
     if any(connection.errors_occurred and connection.vendor != "sqlite" for connection in in_use):
         return False  # The task may have lost that connection.
     in_transaction = [connection for connection in in_use if connection.in_atomic_block]
-    # SQLite is the exception, where the query runs inside the task's transaction unless that is broken. Another
-    # thread's connection could deadlock there, by waiting for that transaction's write lock.
+    # On SQLite, another thread's connection could deadlock by waiting for the write lock of the task's transaction.
+    # So on SQLite the query does run inside that transaction, unless the transaction is broken.
     return all(connection.vendor == "sqlite" and not connection.needs_rollback for connection in in_transaction)

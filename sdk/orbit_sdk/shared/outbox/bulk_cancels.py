@@ -66,7 +66,7 @@ class _Cancel(NamedTuple):
 class _Plan:
     """How the cancels of one page are delivered. `_prepare_page` fills it in, and `_send_together` adds to it."""
 
-    cut_group: datetime | None  # the group that has further cancels
+    cut_group: datetime | None  # the group whose cancels continue beyond this page
     task_ids: dict[int, str]  # the task of each cancel, by command ID, as far as it is known
     cancels: list[_Cancel] = field(default_factory=list)  # to send together
     one_by_one: list[str] = field(default_factory=list)  # references whose commands are delivered alone afterwards
@@ -120,8 +120,9 @@ class RoundDelivery(Delivery[TaskT]):
     def _prepare_page(self, page: Page) -> _Plan:
         """Plan a page's cancels, and make the requests that must precede them.
 
-        Those requests deliver signals, and find the tasks of unsent entries. At the limit of requests, the rest of the
-        page waits too, because references can share a unique task and must keep their order.
+        Those requests deliver signals, and find the tasks of unsent entries. After COMMANDS_PER_ROUND references have
+        needed them, the page ends at the next such reference. Even later cancels that need no request then wait,
+        because several references can name one unique task, whose commands must keep their order.
         """
         by_reference = self._pending_by_reference([due.reference for due in page.tasks])
         first_cancels = [commands[0] for commands in by_reference.values() if commands[0].is_known_cancel]

@@ -16,8 +16,8 @@ from orbit_sdk.worker.databases import drivers, sockets
 from orbit_sdk.worker.databases.guard import guard_of
 
 WAIT_SECONDS_MAX = 0.25
-# The shared connection is replaced at this age. Tasks open new connections, so the jobs must notice if the database
-# begins to refuse logins, and a connection that stayed open would hide that.
+# Tasks open new connections, so the jobs must notice if the database begins to refuse logins. A connection that stayed
+# open would hide that, so the shared one is replaced at this age.
 AGE_SECONDS_MAX = 30.0
 
 
@@ -45,7 +45,7 @@ class SharedConnection:
             yield
         finally:
             self._give_back()
-            own.close()
+            own.close()  # The job has used its own connection if the shared one was not free.
 
     @contextmanager
     def returned(self) -> Iterator[None]:

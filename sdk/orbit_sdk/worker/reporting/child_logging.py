@@ -21,7 +21,7 @@ def repeat_in_children(set_up: Callable[..., None], **arguments: str | int | Non
 
 
 def inherit_logging() -> None:
-    """Call the worker's setup once. The program must be loaded first, because its own setup would replace this one."""
+    """Call the worker's setup once. Load the program first, or its logging setup would replace the worker's."""
     if _VARIABLE not in os.environ:
         return
     with errors_printed("setting up logging in a child process"):

@@ -78,7 +78,8 @@ class InquiryThreads:
     def _call(self, inquiry: Inquiry) -> None:
         handler = self._handlers.get(inquiry.task["handler"], inquiry.task["handler_version"])
         # An async reconcile function runs in the same event loop as its task, because the program's clients are bound
-        # to that loop. Django tasks use the *lasting loop*, and coroutine handlers use `self._coroutines`.
+        # to that loop. Coroutine handlers run in `self._coroutines`. Async Django tasks run in another event loop,
+        # which is called the *lasting loop*.
         is_coroutine = handler is not None and handler.run_in is RunIn.COROUTINE
         wait: Callable[[Awaitable[object], OfferedTask], object]
         if is_in_a_django_project() and not is_coroutine:

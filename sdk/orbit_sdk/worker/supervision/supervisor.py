@@ -196,7 +196,7 @@ class Supervisor:
         """Decide what follows the exit of a position's process: a new one at once or later, or the supervisor's end."""
         name = f"worker process {child.process.pid}"
         is_configured = Notice.CONFIGURED in child.notices
-        is_recycled = is_configured and status == 0
+        is_recycled = is_configured and status == 0  # Its worker ran and stopped cleanly, so it is replaced at once.
         if is_recycled or time.monotonic() - child.started_at >= STABLE_SECONDS:
             position.restart_seconds = RESTART_SECONDS_MIN
         if Notice.REFUSED in child.notices:
@@ -226,6 +226,7 @@ class Supervisor:
             self._wait(POLL_SECONDS)
         for child in children:
             child.close()
+        # A child that has not sent CONFIGURED has started no worker, and so no attempt.
         return sum(Notice.CONFIGURED in child.notices and child.process.returncode != 0 for child in children)
 
 

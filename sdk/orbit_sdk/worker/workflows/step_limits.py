@@ -1,10 +1,10 @@
 """Checks the limits on the number and the size of a task's steps in advance.
 
-A gather checks before it submits its children, and an atomic step before it commits. Otherwise Orbit could refuse the
-record of work that has already taken effect.
+Orbit must not refuse the record of work that has already taken effect. So a *gather* (a call of `ctx.gather`) checks
+the limits before it submits its children, and an atomic step checks them before it commits.
 
-`done` has the values of the task's records by name. Besides steps, these are waits, gathers (calls of `ctx.gather`),
-copies of the outcomes of a gather's children, and received signals.
+`done` has the values of the task's records by name. Besides steps, these are waits, gathers, copies of the outcomes of
+a gather's children, and received signals. A gather is recorded as a wait that has the member `children`.
 """
 
 from collections.abc import Mapping

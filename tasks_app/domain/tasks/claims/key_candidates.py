@@ -56,8 +56,8 @@ def candidates(
     passed = capacity.contention.passed
     for contender in contenders:
         if contender.allowance is not None:
-            # `passed` tasks were locked by other transactions, which need not be claims. They are left out, so that
-            # they do not use up the key's allowance.
+            # The claim has skipped the `passed` tasks, because other transactions had locked them. It cannot take
+            # them, so they must not use up the key's allowance.
             tasks[contender.key] = [task for task in tasks.get(contender.key, ()) if task.task_id not in passed]
     chosen = key_choice.choose(
         contenders, tasks, clock=first.clock, limit=wide.remaining, urgent_limit=wide.urgent_left
@@ -72,8 +72,8 @@ def candidates(
 def _stop_at_slow_key(capacity: Capacity, queue_id: str, contenders: Sequence[Contender], keys: Sequence[Key]) -> int:
     """Returns how many chosen tasks come before one whose slow key needs a free slot, and notes that in `capacity`.
 
-    `keys` has the key of each chosen task. A key is *slow* if its latest task on this worker was. Once it has a slot,
-    its tasks may not be prefetched, because they would delay the prefetched tasks of other keys.
+    `keys` has the key of each chosen task. A key is *slow* if its latest task on this worker ran long. Once such a key
+    has a slot, its tasks may not be prefetched, because they would delay the prefetched tasks of other keys.
     """
     fairness = capacity.fairness
     slow = [contender for contender in contenders if (queue_id, contender.key) in fairness.slow_keys]
@@ -86,7 +86,8 @@ def _stop_at_slow_key(capacity: Capacity, queue_id: str, contenders: Sequence[Co
 
 def _with_spares(capacity: Capacity) -> Capacity:
     """Returns the capacity of a claim that would take the spares too: the tasks whose turns come next."""
-    # If only some slots may go to urgent tasks, those are locked as a separate line, with spares of their own.
+    # A *line* is a list of chosen tasks followed by spares, of which the claim locks the first free ones. If only some
+    # slots may go to urgent tasks, those tasks form a second line, with spares of their own.
     urgent_tasks_have_own_line = 0 < capacity.urgent_left < capacity.remaining
     lines = 2 if urgent_tasks_have_own_line else 1
     spares = capacity.contention.spares
@@ -178,7 +179,7 @@ def _read_tasks(
 ) -> Read[tuple[dict[Key, list[Candidate]], list[Backlog]]]:
     """Returns the first untried tasks of each key in order, and the backlogs that have none.
 
-    If a tier has fewer than `per_tier` because keys ran out of tasks, a second read makes that up from the others.
+    If a tier yields fewer than `per_tier` tasks because some keys ran out, a second read takes more from other keys.
     """
     tasks: dict[Key, list[Candidate]] = defaultdict(list)
     with_tasks: set[tuple[str, Group]] = set()

@@ -80,9 +80,9 @@ class Declarations:
 def is_needed_before_start(row: TaskRow, starter: Starter) -> bool:
     """Whether a worker must check the task's outcome before it starts, because it may have run before a restore.
 
-    The recovery after the restore has left the task to run because it is safe to repeat. Only the starting worker
-    reveals that its handler has a reconcile function. The recovery set the fencing token to its own time, so an inquiry
-    that was opened after that time has already made the check.
+    The recovery has let this task run again because its retry mode is SAFE. Its handler may still have a reconcile
+    function, but the server learns that only from the worker that starts it. The recovery set the fencing token to its
+    own time, so an inquiry that was opened after that time has already made the check.
     """
     was_taken_for_safe = may_have_run(row.fencing_token) and row.retry_mode == RetryMode.SAFE
     if not was_taken_for_safe or not starter.reconciles(row.handler_ref):
@@ -104,7 +104,7 @@ def kind_before_ending(row: TaskRow, *, is_being_lost: bool) -> InquiryKind | No
     """Returns the kind of inquiry that must precede an unsuccessful ending, if atomic work may have committed."""
     if _may_have_committed(row, is_being_lost=is_being_lost):
         return InquiryKind.ATOMIC
-    if not may_have_run(row.fencing_token) or row.steps >= Steps.RECORDED:
+    if not may_have_run(row.fencing_token) or row.steps >= Steps.RECORDED:  # A task with steps is never atomic.
         return None
     # A restore may have erased an atomic attempt that committed. The last known attempt shows whether the handler is
     # atomic, but a "no" counts only if it ran after the restore. Otherwise RESTORED leaves the question to a worker.

@@ -1,7 +1,8 @@
 """Tells real refusals from rows that only wait for an upgrade.
 
-Relays before 1.10.0 mark an entry or command as REFUSED if they or the server are too old for it. A newer relay makes
-such a row pending again (see `orbit_sdk.shared.outbox.too_old`), so readers must count it as pending.
+An entry or command may need a newer relay or server than the one that is running. Relays before 1.10.0 mark such a row
+as REFUSED. A newer relay makes it pending again (see `orbit_sdk.shared.outbox.too_old`), so readers must count it as
+pending.
 """
 
 from django.db.models import Q, QuerySet

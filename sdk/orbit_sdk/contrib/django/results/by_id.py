@@ -45,7 +45,8 @@ def outbox_entry(backend: SendsToOrbit, result_id: object) -> "OutboxEntry | Non
     if entry is None:
         return None
     # MAIN is the main alias's destination. Every backend accepts it, because entries from before the column
-    # `destination` existed have that value, whichever alias wrote them.
+    # `destination` existed have that value, whichever alias wrote them. `alias_in` removes the suffix that marks the
+    # destinations of a development server.
     own_aliases = (MAIN, alias_in(destination_of(backend.alias)))
     if alias_in(entry.destination) not in own_aliases:
         raise TaskResultDoesNotExist(f"{result_id} belongs to TASKS[{entry.destination!r}]")

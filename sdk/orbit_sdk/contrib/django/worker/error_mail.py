@@ -1,10 +1,10 @@
-"""Keeps Django from mailing ADMINS about each failed attempt. They get an alert if the task fails for good.
+"""Keeps Django from mailing ADMINS about each failed attempt. ADMINS get an alert if the task fails for good.
 
 Django logs a failed attempt as an error, which its default logging mails. Only mail handlers are muted:
 
-- Unless the task has failed for good, all those on the ancestors of the tasks' logger are muted.
-- For that final failure, only Django's default handler is. The project's own still mail it, because the alert does not
-  contain the exception.
+- If the task has not failed for good, every mail handler on the ancestors of the tasks' logger is muted.
+- If it has, only Django's default handler is muted. The project's own handlers still mail the error, because the alert
+  does not contain the exception.
 - If the project has put a mail handler on the tasks' logger itself, none is muted.
 """
 

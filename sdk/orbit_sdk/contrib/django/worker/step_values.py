@@ -59,7 +59,7 @@ class DjangoStepValues(StepValues):
     def _result(self, reference: Mapping[str, str]) -> compat.TaskResult:
         """Build the result without reading its task, which may have been pruned."""
         path, alias = reference["task"], reference["backend"]
-        # The first looks among the imported tasks. The second imports the task's module if necessary.
+        # `declared_task` looks among the imported tasks. `known_task` imports the task's module if necessary.
         declared = declared_task(path) or known_task(path)
         if declared is None:
             problem = f"step {self.step!r} returned a result of the task {path}, which no longer exists"

@@ -1,6 +1,6 @@
 """Reconciles an UNKNOWN task with a success that its attempt reported too late.
 
-This runs after the report was answered LOST, in transactions of its own, so timely reports do not pay for it. The
+This runs after the report was answered LOST, in transactions of its own, so it does not slow timely reports. The
 worker gets its reply only afterwards, and sends the report again if the server fails in between.
 
 An answer of LOST tells a worker that its attempt no longer owns the task. An *open step* is a step that must not run
@@ -29,7 +29,7 @@ _DECIDABLE = (TaskState.UNKNOWN, TaskState.SUCCEEDED)
 def expire_leases(attempts: Sequence[AttemptRef]) -> set[str]:
     """Ends the expired leases that no sweep has reached yet. Returns the tasks for which a late success may count.
 
-    After an outage, all reports of a worker are late. Those of tasks that will be retried cost only this transaction.
+    After an outage, all reports of a worker are late. A task that will be retried needs no transaction after this one.
     """
 
     def run(tx: Tx) -> set[str]:

@@ -38,7 +38,7 @@ class HintRelay:
         self._loop = None
 
     def dispatch(self, hint: Hint, *, exclude: Callable[[Hint], None] | None = None) -> None:
-        """Calls the subscribers except `exclude`, which is the one that read the hint from other servers' events."""
+        """Calls the subscribers. One that passes on a hint from another server's events gives itself as `exclude`."""
         for subscriber in self._subscribers:
             if subscriber != exclude:
                 subscriber(hint)

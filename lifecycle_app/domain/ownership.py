@@ -1,4 +1,4 @@
-"""Records which Orbit process owns a call to the upstream, and stores its heartbeat in the database.
+"""Records which Orbit process is submitting a download to an external service, and stores that process's heartbeat.
 
 An intent in RESERVED or SUBMITTING belongs to the process that created it. While that process is alive, no other may
 change the intent. If it dies, the outcome is lost, and recovery records that.
@@ -71,7 +71,8 @@ def beat(
             if node is not None and not take_name:
                 return False
             columns |= {"incarnation": owner.incarnation, "started_at": tx.now_us}
-            # No worker could answer inquiries between a restore and this start, so their waiting time restarts.
+            # A recovery from a backup opens inquiries, which no worker can answer until a server starts. Their waiting
+            # time therefore counts from now.
             start_waiting_for_workers(tx)
         if node is None:
             Node.objects.create(node_id=owner.node_id, **columns)

@@ -84,8 +84,8 @@ class NodeGateway:
         """Whether another connection may be opened. If so, the caller must call `ended` later.
 
         At the limit, the oldest unauthenticated connection is closed, so that such connections cannot lock storage
-        nodes out. If all are authenticated, `register` picks one to close later, but a connection from the namespace
-        that would then have the most is rejected immediately.
+        nodes out. If all are authenticated, the new connection is admitted, and `register` later closes one of the
+        namespace that has the most. If the new connection is known to belong to that namespace, it is rejected now.
         """
         with self._lock:
             excess = len(self._open) - self.connections_max

@@ -12,7 +12,9 @@ from urllib.parse import unquote, urlsplit
 from orbit_project.config.setting_text import InvalidValue
 from orbit_project.config.setting_values import WEB_URL, Kind, list_of
 
+# A bare mail address, `local.part@domain`, without a display name or quotes.
 _ADDRESS: Final = re.compile(r"[\w!#$%&'*+/=?^`{|}~-]+(\.[\w!#$%&'*+/=?^`{|}~-]+)*@[\w-]+(\.[\w-]+)*", re.ASCII)
+# A host name or an IPv4 address, or else an IPv6 address without its brackets.
 _HOST: Final = re.compile(r"[\w-]{1,63}(\.[\w-]{1,63})*\.?|[0-9a-f]*:[0-9a-f:.]+", re.ASCII)
 
 
@@ -57,6 +59,7 @@ def _parse_chat_url(value: str) -> str:
 
 
 def _parse_site_url(value: str) -> str:
+    """Returns the URL without a final `/admin`, because the paths that alerts append to it begin with that."""
     return str(WEB_URL.parse(value)).removesuffix("/admin")
 
 

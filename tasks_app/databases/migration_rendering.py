@@ -43,6 +43,7 @@ def limit_rendering(plan: Sequence[tuple[migrations.Migration, bool]]) -> None:
 def _with_limited_rendering(operations: Sequence[Operation]) -> Iterator[Operation]:
     """Yields a cheaper copy of each single-table operation, and a full rendering before each of the others."""
     for operation in operations:
+        # Other models' foreign keys refer to the primary key, so adding one does not concern a single table.
         adds_primary_key = isinstance(operation, migrations.AddField) and operation.field.primary_key
         if _model_attribute(operation) and not adds_primary_key:
             limited: Any = copy.copy(operation)  # It keeps its class, which `--fake-initial` inspects.
@@ -63,7 +64,8 @@ def _change_one_model(operation: Operation, app_label: str, state: ProjectState)
     """Replaces `operation.state_forwards`: applies the operation to the state, and renders only its model again."""
     model_name = getattr(operation, _model_attribute(operation))
     apps = state.apps
-    # Django renders nothing for a state that has no classes yet, so they are taken away while the operation runs.
+    # Django renders the related models again only if `state.apps` is cached. To prevent that rendering, the cache is
+    # removed while the operation runs.
     del state.apps
     operation.state_forwards(app_label, state)
     state.apps = apps

@@ -1,8 +1,8 @@
 """Checks names and keys: which characters they may contain.
 
-Letters, marks, numbers, punctuation, symbols and inner spaces; no control, format (joiners included), private or
-unassigned characters; no space at either end. The only space is U+0020: two names that differ in the width of a space
-would look the same to the person who has to choose between them.
+A name may have letters, marks, numbers, punctuation, symbols and inner spaces. It must not have control, format
+(including joiners), private or unassigned characters, or a space at either end. The only allowed space is U+0020,
+because two names that differ in the width of a space would look the same.
 """
 
 

@@ -7,7 +7,10 @@ from typing import NamedTuple
 
 
 class Capacity(NamedTuple):
-    """What a worker has announced in `hello` and `resize`. `owned` is always a number of attempts that it owns."""
+    """The limits that a worker has announced in its messages `hello` and `resize`.
+
+    The parameter `owned` is the number of attempts that the worker has now, whether they run or wait.
+    """
 
     total: int = 0  # How many attempts the worker may own, running or not.
     reserve: int = 0  # The part of the total that is beyond the worker's slots.

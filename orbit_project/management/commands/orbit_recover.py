@@ -111,7 +111,8 @@ class Command(ServerCommand):
 
 def _lines(report: recovery.Report, outboxes: Sequence[str], *, dry_run: bool) -> Iterator[str]:
     """Yields the lines of the printed report."""
-    if report.continues is None:  # Otherwise it is the time of a finished recovery, to which this run only added.
+    # If this run only added to a recovery that had already finished, `continues` is the time of that recovery.
+    if report.continues is None:
         groups = {
             "Affected tasks in the backup": report.kept,
             "Scheduled runs due since the backup": report.scheduled,
@@ -158,7 +159,7 @@ def _objections_to_backup(database_id: str | None) -> Iterator[CommandError]:
 def _objections_to_project(project_copy_id: str | None) -> Iterator[CommandError]:
     """Objects if the project's database is a copy, or its outbox is not the one that the namespace knows.
 
-    This protects an original of Orbit's database from a project in another environment.
+    Only an original of Orbit's database gets this check, which protects it from a project in another environment.
     """
     if project_copy_id is not None:
         yield CommandError(

@@ -21,7 +21,7 @@ def address_of(database: DatabaseUrl, *, base: os.PathLike[str]) -> bytes:
 class WakeUp(threading.Event):
     """The event for which the outbox's `Loop` waits between rounds. A datagram also ends `wait()`.
 
-    The loop sets the event only to stop, so `wait()` then closes the socket.
+    The event itself is set only to stop the loop. When `wait()` finds it set, it therefore closes the socket.
     """
 
     def __init__(self, address: bytes) -> None:

@@ -1,10 +1,10 @@
 """Reads the event feed once for a group of subscribers, which `subscribers.py` forms with `group_key`.
 
-A subscriber's *place* is its position in the feed, with the time `since` before which it skips entries. It is *behind*
-until it has read a page that was not full.
-
 The feed has two kinds of *entries*, which are unrelated to an outbox's: the events of tasks, and the statuses of
-operation intents. A `since` of 0 skips none.
+operation intents.
+
+A subscriber's *place* is its position in the feed, with the time `since` before which it skips entries. A `since` of 0
+skips none. A subscriber is *behind* until it has read a page that was not full.
 """
 
 from collections.abc import Hashable, Sequence

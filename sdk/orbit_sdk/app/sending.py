@@ -150,8 +150,8 @@ def policy_of_app(app: App) -> Policy | None:
         return _registered_outbox().find_policy()
     is_testing_in_memory = in_memory.orbit is not None
     if not is_testing_in_memory and app._client is None and not app._has_own_credentials:
-        # `manage.py check` may run without the environment variables that name the App's real server. The Django
-        # project's credentials could then give the policy of the wrong namespace.
+        # `manage.py check` may run without the environment variables that name the App's real server. An App without
+        # credentials of its own would then use the Django project's, which may be for another namespace.
         return None
     try:
         return app.credentials.policy

@@ -76,7 +76,7 @@ class BaseClient(Generic[TransportT]):
         return cls.from_credentials(Credentials.from_env(), timeout=timeout, decimals=decimals)
 
     def _default_transport(self) -> TransportT:
-        # Such credentials are for a Django project's own servers, whose addresses are looked up when they are needed.
+        # `DiscoveredCredentials` are for a Django project's own servers, whose addresses are looked up on demand.
         if isinstance(self.credentials, DiscoveredCredentials):
             return self._transport_to(self.credentials.nodes)
         return self._http_transport(self.credentials)
@@ -129,7 +129,7 @@ class BaseClient(Generic[TransportT]):
         if task.debounce is not None:
             raise InvalidRequest("definition.task.debounce", "is not allowed in a plan")
         document = task.as_json(self.credentials, place="definition.task")
-        # That token concerns submissions from before a restore, and all runs of a new definition are in the future.
+        # A restore token marks a task that may have run before a backup was restored. No run of a new definition has.
         document.pop("restore_token", None)
         return {
             "schedule": without_none({"cron": cron, "timezone": timezone, "interval_ms": interval_ms}),

@@ -32,8 +32,9 @@ CONDITIONS = {
 }
 # The condition of each partial index that a query here can ask for. `task_to_claim` is an index of `orbit_task`.
 _HINTED = {**CONDITIONS, "task_to_claim": "dispatch_at IS NOT NULL"}
-# This steers the planner away from the other indexes. A query adds `condition OR _SEEMS_EXPENSIVE`, which the planner
-# drops only for the index that has the condition. Every other plan then seems to run a costly subquery for each row.
+# Repeating a partial index's condition allows that index, but does not rule out the others. So a query also adds
+# `condition OR _SEEMS_EXPENSIVE`. The planner omits that test for the wanted index, whose rows all meet the condition.
+# Every other plan keeps the test, and so seems to run a costly subquery for each row.
 _SEEMS_EXPENSIVE = "(SELECT COUNT(*) FROM generate_series(length(g.task_id), 0)) >= 0"
 
 

@@ -29,7 +29,7 @@ def run_now(store: Store, task_id: str, revision: str) -> TaskRow:
 
 def run_matching_now(store: Store, scheduled: Sequence[TaskRow], document: Mapping[str, Any]) -> dict[str, Any]:
     """Make the tasks due that await a retry, and with `delayed` also those that have never started."""
-    check_name(document.get("error_code", "-"), "error_code")  # "-" stands in for a missing filter.
+    check_name(document.get("error_code", "-"), "error_code")  # The filter is optional, and "-" is a valid name.
     if "queue_id" in document:
         store.queue(document["queue_id"])  # This raises Refused if there is no such queue.
     now = store.now()

@@ -32,7 +32,7 @@ ACTIONS = AdminActions(seen=seen_state)
 
 @dataclass(frozen=True)
 class EditingReplay(AdminAction):
-    """A replay with edited data. It needs its own right, and those to replay and to read the data that it shows."""
+    """A replay with edited data. Besides its `right`, the operator needs the rights to replay and to read payloads."""
 
     def is_allowed_for(self, operator: Operator) -> bool:
         return super().is_allowed_for(operator) and operator.may(Right.REPLAY) and operator.may(Right.READ_PAYLOAD)
@@ -41,7 +41,8 @@ class EditingReplay(AdminAction):
 def _is_replayable(task: Task) -> bool:
     """Returns whether the task ended without success, has not been replayed, and still has its payload.
 
-    A replay that Undo has canceled is excluded, because replaying both it and its original would do the work twice.
+    Undo cancels the new task of a replay, and makes the original replayable again. That canceled task is excluded,
+    because replaying both would do the work twice.
     """
     return not (task.replayed_as or task.erased_at) and task.state in REPLAYABLE and not replays.was_undone(task)
 

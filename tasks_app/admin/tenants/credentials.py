@@ -1,8 +1,8 @@
 """The admin pages of credentials: create, rotate and revoke them.
 
-`@….add(name, title, explanation, …)` registers a function as an action: a button with a confirmation form. `applies_to`
-says whether an object offers the action. `seen` describes the object as text, and the action is refused if that text
-changed while the form was open. A credential's own `actions` are something else: its permissions in the API.
+An *action* is a button with a confirmation form. The decorator `AdminActions.add(name, title, explanation, …)` makes a
+function one. `applies_to` says whether an object offers the action. `seen` describes the object as text, and the action
+is refused if that text changed while the form was open. A credential's own `actions` are its permissions in the API.
 
 A *derived* credential has a token that a Django project computes from its SECRET_KEY, so it cannot be rotated here.
 """

@@ -47,7 +47,8 @@ class PostgreSQLChannel(Channel):
                 with connection.round_trip():
                     subscription = notifications.subscribe(connection.connection, CHANNEL)
                 if subscription is not None:
-                    # `_count` bypasses Django's cursor, which would set the configured role for each statement.
+                    # Django's cursor sets the configured role for each statement, but `_count` bypasses that cursor.
+                    # So the role is set once, for the whole session.
                     connection.assume_role_for_session()
                     name = SESSION_NAME + incarnation
                     self._count(f"LISTEN \"{name}\"; SELECT set_config('application_name', %s, false)", name)

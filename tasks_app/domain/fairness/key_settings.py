@@ -34,8 +34,8 @@ def store(tx: Tx, queue_id: str, key: str, settings: KeySettings) -> None:
 
     A changed rate keeps the remaining starts, so that changing it back and forth does not refill the bucket.
     """
-    # A transaction that found the key without limits locks only its count part, not the queue. Wait for those to end,
-    # so that the new limits count their tasks.
+    # A transaction that found the key without limits locks only its count part, not the queue. Wait for such
+    # transactions to end, so that the new limits count the tasks that they claim.
     count_parts.wait_for_writers(tx, queue_id)
     now_us = tx.now_us
     gate = key_gates.read(tx, queue_id, [key])[key]
@@ -74,8 +74,8 @@ def reopen_all(tx: Tx, queue_id: str) -> None:
     A claim checks the limits of each key that it considers, and closes those that may not start. A queue can have any
     number of keys, so `tx` reopens only the first batch. The others follow its commit, one transaction each.
     """
-    # A transaction that found its keys without limits locks only its count part, not the queue. Wait for those to end,
-    # so that the new limits count their tasks.
+    # A transaction that found its keys without limits locks only its count part, not the queue. Wait for such
+    # transactions to end, so that the new limits count the tasks that they claim.
     count_parts.wait_for_writers(tx, queue_id)
     last_key = _reopen_batch(tx, queue_id, after="")  # The empty string sorts before every key.
     if last_key is not None:

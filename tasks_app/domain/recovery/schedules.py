@@ -1,4 +1,6 @@
-"""Submits the scheduled runs that a server would catch up on after a restore, as tasks that may already have run.
+"""Submits the scheduled runs that became due after a backup was made, as tasks that may already have run.
+
+The restored database has no record of those runs, so a server would treat them as missed, and could repeat them.
 
 A `Plan` is a schedule. The *lost period* is the time between the backup and its restore. A run's `Fate` is REPEATED if
 its task is safe to repeat, and otherwise UNKNOWN.

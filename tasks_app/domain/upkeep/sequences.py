@@ -19,8 +19,8 @@ from tasks_app.domain.upkeep.checks import Finding, walk
 # These imported conditions are about the task `t`:
 # - `KEEPS_PLACE_SQL`: it is unfinished, or it is a dead letter that halts its sequence.
 # - `IS_BEHIND_SQL`: it still waits for an earlier task of its sequence.
-# The sequence `s` is outdated if no recheck is pending, although its head `t` has lost its place or still waits, or
-# `halted_at` disagrees with the head's state. A server before 1.9.0 causes that: it ends a task without telling `s`.
+# A server before 1.9.0 ends a task without updating its sequence. The sequence `s` is then *outdated*: its head `t`
+# should have left or still waits, or `halted_at` disagrees with the head's state. One with a pending recheck is not.
 _IS_OUTDATED: Final = (
     f"(s.recheck_at IS NULL AND (NOT {KEEPS_PLACE_SQL} OR {IS_BEHIND_SQL}"
     " OR (t.state = 'FAILED') <> (s.halted_at IS NOT NULL)))"
@@ -38,6 +38,7 @@ def check() -> Iterator[Finding]:
         " LEFT JOIN orbit_sequence s ON s.sequence_id = p.sequence_id"
         " WHERE t.task_id > %s AND t.task_id <= %s AND t.sequence_key IS NOT NULL"
     )
+    # `cannot_start` is true if the task waits for an earlier one or has failed. All but the head must be like that.
     for task_id, state, needs_place, head_id, cannot_start, recheck_at in tasks:
         if task_id == head_id and recheck_at is not None:
             continue  # A head can keep its place after it has ended, while its code still runs.

@@ -205,6 +205,7 @@ def _check_app(app: Celery) -> Iterator[CheckMessage]:
     if backend.partition("://")[0] == SCHEME:
         yield _unsupported("E010", f"the result_backend {SCHEME}://", f"{BACKEND_ADVICE}.")
     for name, (code, hint) in _NEED_DEFAULT.items():
+        # The installed Celery may lack the setting. An empty value counts as the default.
         if name in DEFAULTS and (app.conf[name] or DEFAULTS[name]) != DEFAULTS[name]:
             yield _unsupported(code, f"Celery's setting {name}", hint)
     for queue in configured_queues(app):

@@ -41,14 +41,15 @@ def _users_of_broker_url(app: Celery, tasks: Mapping[str, Task]) -> Iterator[tup
         name: getattr(settings, name) for name in dir(settings) if name.isupper() and settings.is_overridden(name)
     }
     for name, value in {**app.conf.changes, **project_settings}.items():
-        # The name is passed as a key, so that the settings of the broker itself are left out.
+        # `_has_url` ignores dictionary keys that name the broker. In a dictionary, the setting's name is such a key.
         if _has_url({name: value}):
             yield f"The setting {name}", "Give it the URL of its own server, instead of the broker's."
     singletons = [task.singleton_config for task in tasks.values() if is_based_on(SINGLETON, task)]
     if any(_has_url(config.backend_url) for config in singletons) and not app.conf.get("singleton_backend_class"):
         yield SINGLETON, "Set Celery's singleton_backend_url to a Redis URL."
     redbeat_url = app.conf.first("redbeat_redis_url", "REDBEAT_REDIS_URL") or app.conf.broker_url
-    if _has_url(redbeat_url) and find_spec("redbeat"):  # `celery beat -S` can choose it without a setting.
+    # `celery beat -S` can choose RedBeat without any setting, so it is enough that the package is installed.
+    if _has_url(redbeat_url) and find_spec("redbeat"):
         yield "RedBeat", "Set Celery's redbeat_redis_url to a Redis URL, or uninstall celery-redbeat."
     if apps.is_installed("health_check.contrib.rabbitmq") and _has_url(project_settings.get("BROKER_URL")):
         yield "health_check.contrib.rabbitmq", "Replace it with health_check.contrib.celery_ping."

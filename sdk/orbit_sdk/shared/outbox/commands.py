@@ -3,7 +3,7 @@
 The commands of one task are delivered in the order in which they were written, after the task's entry. Each is
 idempotent, so several relays can deliver the same one.
 
-A cancel stops relays from sending an unsent entry, but a request with it may be in flight, or may have been
+A cancel stops relays from sending an unsent entry. But a relay's request with that entry may be in flight, or have been
 accepted without a response. To decide that race, the relay submits a placeholder under the entry's idempotency key: the
 same task, with a start window that no worker can meet. If Orbit accepts it, the key is taken and the original can
 never be accepted. If it conflicts, Orbit has the original. Either way there is now one task to cancel.

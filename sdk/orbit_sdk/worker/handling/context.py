@@ -95,7 +95,9 @@ class Context:
         self._cancelled: threading.Event | None = None  # created by the first `wait_cancelled`
         self._child_keys = ChildKeys()
         self._conflicts: list[IdempotencyConflict] = []  # raised by calls of `publish` without a key
-        self._ungathered: str | None = None  # the handler of a `ctx.child` not yet gathered, for a warning
+        # `child` alone submits nothing. This is the handler's name of the last child that no `gather` has followed. The
+        # worker warns if it is still set when the task succeeds.
+        self._ungathered: str | None = None
         self._lock = threading.Lock()
 
     def __repr__(self) -> str:
@@ -262,13 +264,13 @@ class Context:
         """Check a step's function and options, and run the step. This implements `step` and `using(…).step`."""
         steps = self._require_steps()
         if isinstance(name, str) and name in steps.done:
-            self._ungathered = None  # The step is skipped, and its function may have gathered that child.
+            self._ungathered = None  # No warning: the skipped step's function may have gathered the child.
         elif not callable(function):
             raise _not_callable(name, function)
         if inspect.iscoroutinefunction(function) and not steps.in_coroutine:
             raise ConfigError(f"step {name!r} is a coroutine function: define the task with `async def` and await it")
         once = options.once
-        reconcile = options.declaration(name, args, kwargs)  # JSON with which any worker can call that function
+        reconcile = options.declaration(name, args, kwargs)  # JSON for calling the reconcile function on any worker
         retry = self._retry_of_step(name, options.retry)
         values = self._step_values(name, function)
         is_atomic = options.atomic is not False
@@ -510,7 +512,8 @@ class Context:
         if not children:
             return []
         if name is None:
-            own_count = 1 if steps.current is None else 2  # This gather, and the step that calls it.
+            # This gather counts as running, and so does the step that calls it, if any. More mean concurrent branches.
+            own_count = 1 if steps.current is None else 2
             if steps.wait or self._coroutine_steps.running_count > own_count:
                 raise ConfigError(
                     "concurrent calls of gather() need a name=, because their order can change between attempts"

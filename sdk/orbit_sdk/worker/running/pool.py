@@ -128,7 +128,7 @@ class Pool:
             return [self._replace(index, None) for index in missing]
 
     def maintain(self, now: float) -> None:
-        """Replace the children that were killed while idle, for instance for their memory. Never blocks."""
+        """Replace the children that were killed while idle, as when memory ran out. Never blocks."""
         if self._options.size and now >= self._check_at:
             self._check_at = now + CHECK_SECONDS
             with self._lock:
@@ -216,7 +216,8 @@ class Pool:
     def _replace(self, index: int, old: Child | None) -> Future[Child]:
         """In another thread, end `old` and start the next child with that index. The caller holds the lock.
 
-        A child beyond the pool's size gets no successor, and the returned future is then of no use.
+        Without `old`, a child is always started. If the index of `old` is beyond the pool's size, `old` gets no
+        successor, and the returned future never resolves.
         """
         future: Future[Child] = Future()
         future.add_done_callback(lambda _: self._on_started())

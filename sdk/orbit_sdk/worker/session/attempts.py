@@ -106,11 +106,11 @@ class Attempt:
 class StepReport:
     """The report of one step. `committed` is resolved once Orbit has committed it.
 
-    `text` is JSON: the step's result if `event` is DONE, and the declaration of its reconcile function, if any, if
-    `event` is BEGUN.
+    `event` is one of these:
 
-    BEGUN, DONE and UNDONE are the events: a step with `once=True` is about to run, a step has returned, or a step that
-    had begun has had no effect.
+    - BEGUN: a step with `once=True` is about to run. `text` is the JSON declaration of its reconcile function, if any.
+    - DONE: a step has returned. `text` is its result as JSON.
+    - UNDONE: a step that had begun has had no effect.
     """
 
     def __init__(self, attempt: Attempt, name: str, event: str, text: str | None) -> None:

@@ -76,7 +76,7 @@ class Shutdown:
     async def wait_for_observers(self) -> None:
         """Wait for the observers of reported outcomes, such as signal receivers, until they hang or the drain ends."""
         lingering = self._attempts.lingering
-        # `lingering` has the attempts whose observers still run. Those that hang are not expected to end.
+        # `lingering` has the attempts whose observers still run. `hanging` counts those not expected to end.
         while len(lingering) > lingering.hanging(elapsed()):
             has_drain_ended = elapsed() >= (self.drain_ends_at or math.inf)
             if has_drain_ended or StopReason.CRASHED in self._stopping.reasons:

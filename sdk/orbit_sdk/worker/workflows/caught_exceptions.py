@@ -1,8 +1,8 @@
 """Decides which exceptions of steps are recorded, so that later attempts take the same path through the task's code.
 
 An exception is recorded when the task catches it and continues with a step, a wait or a child. Later attempts get the
-exception instead of running the step. If it ends the attempt after all, as after a cleanup step, a second record
-*releases* it, and a retry runs the step again.
+exception instead of running the step. The task may still raise that exception later, as after a cleanup step. A second
+record then *releases* the exception, so that a retry runs the step again.
 
 A recorded exception is rebuilt from JSON, and may lack some of its data. A task *diverges* if it fails on such an
 exception although an earlier attempt handled the original. `Steps` has one `CaughtExceptions` for each attempt.
@@ -32,7 +32,7 @@ class _StepException:
     record_name: str
     error: Exception
     outer_step: str | None  # the step whose function called this one
-    # The other asyncio tasks that run the same function. If one of them continues, it has not caught this exception.
+    # The other asyncio tasks that run the same function. They never see this exception, so cannot catch it.
     siblings: Collection[object] = field(default_factory=sibling_tasks)
     is_recorded: bool = False
     commit: Future[None] | None = None  # None unless this attempt wrote the record.

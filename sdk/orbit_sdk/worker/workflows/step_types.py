@@ -1,8 +1,9 @@
 """Lets a type checker compare the arguments of `ctx.step` with the parameters of the step's function.
 
-The step's own options, such as `once`, are keywords, but typing allows no keyword after `*args: P.args`. So the options
-precede it, and the function's positional arguments (`a` to `d`) precede them, in one overload for each count. No value
-fits the parameter `_`, so a surplus positional argument is an error, and is not taken for `once`.
+The step's own options, such as `once`, are keywords, but typing allows no keyword after `*args: P.args`. The overloads
+therefore have this order: the function's positional arguments (`a` to `d`), the options, and `*args`. There is one
+overload for each number of positional arguments. No value fits the parameter `_`, so a surplus positional argument is
+an error, and is not mistaken for `once`.
 """
 
 from collections.abc import Callable

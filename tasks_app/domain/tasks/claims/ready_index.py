@@ -38,7 +38,7 @@ def known_seeks(tx: Tx, request: ClaimRequest) -> list[Seek] | None:
     seeks = map(Seek._make, product(queue_ids, lanes, refs))
     bookmarks = index_bookmarks.current()
     if bookmarks is not None:
-        bookmarks.place_announced(tx, queue_ids)  # This moves them back to the tasks that have just become READY.
+        bookmarks.place_announced(tx, queue_ids)  # This moves the bookmarks back to newly READY tasks.
         return [seek for seek in seeks if bookmarks.of(*seek)]
     seek_count = len(queue_ids) * len(lanes) * len(refs)
     return list(seeks) if seek_count <= DIRECT_SEEKS_MAX else None
@@ -83,7 +83,8 @@ def rows_query(
 ) -> Query:
     """Selects at least the first `wanted + tried` rows of each queue.
 
-    `tried` is the number of extra rows: for the tasks that the claim has already tried, and for its spares.
+    `urgent_left` is how many urgent tasks the claim may still take. `tried` is the number of extra rows: for the tasks
+    that the claim has already tried, and for *spares*, which it needs if other claims take the first tasks.
     With up to `DIRECT_SEEKS_MAX` seeks, each returns that many. `keyless` selects only tasks without a fairness key.
     """
     index = tx.dialect.force_index("task_of_fairness_key" if keyless else "task_to_claim")
@@ -96,7 +97,7 @@ def rows_query(
     )
     names: tuple[str, ...] = Seek._fields
     bookmarks = index_bookmarks.current()
-    if bookmarks is not None:
+    if bookmarks is not None:  # `front` is the bookmark: the `dispatch_at` at which the tier's live tasks begin.
         select += " AND tier = {tier} AND dispatch_at >= {front}"
         names += ("tier", "front")
     starts_by_queue = _starts_by_queue(seeks, bookmarks)

@@ -92,7 +92,7 @@ class Ledger:
         self._reset()
 
     def _reset(self) -> None:
-        """Forgets what every flush writes. What `__init__` sets up is kept until the last flush, or longer."""
+        """Empties the collections that every flush writes. Most of those in `__init__` wait for the last flush."""
         self._updates: dict[str, TaskUpdate] = {}  # by task
         self._attempts: dict[tuple[str, ...], dict[str, dict[str, Any]]] = defaultdict(dict)  # names -> id -> values
         self._statements: list[Query] = []
@@ -303,6 +303,7 @@ class Ledger:
             writes.append(failure_watches.record_statement(self.tx, self._failed))
         if self._tag_rows:
             writes.append(tags.update_statement(self.tx, self._tag_rows))
+        # Combined writes may run in any order, so they stay separate if two of them concern the same attempt.
         attempt_ids = list(self._begun)
         for rows in self._attempts.values():
             attempt_ids += rows.keys()
@@ -312,7 +313,8 @@ class Ledger:
     def _run(self, writes: list[Query], *, is_last: bool) -> None:
         """Runs the writes, which begin with the guarded update, and then updates the keys and the counters.
 
-        This is one round trip. Keys can take more, because they are read after the tasks have moved, under their lock.
+        This is usually one round trip. Resource keys and fairness keys can need more, because they are read under their
+        lock after the tasks have moved.
         """
         queues, applications = (self._queues, self._applications) if is_last else ({}, {})
         if self._resources:
@@ -370,7 +372,7 @@ class Ledger:
         if event is EventType.STARTED:
             return  # `starting.move_to_running` counts a start, with the time waited.
         is_undone_start = event is EventType.RETRY_SCHEDULED and columns.get("attempts") == task.attempts - 1
-        if is_undone_start:
+        if is_undone_start:  # No worker ran the attempt, so this is not a real retry.
             return
         now_us = self.tx.now_us
         ran_us = None

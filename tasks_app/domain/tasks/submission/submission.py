@@ -110,7 +110,7 @@ def _resolve_unknown_commit(principal: Principal, candidates: Sequence[Candidate
 
 
 def _unresolved(candidates: Sequence[Candidate], outcomes: Sequence[Outcome]) -> list[Candidate]:
-    """Returns the candidates without an outcome, up to the first that would pass a refused one in its sequence."""
+    """Returns the candidates without an outcome, up to the first that would overtake a refused one of its sequence."""
     # A conflict does not count as a refusal here, because its idempotency key already has a task.
     refused = [
         candidate.submission

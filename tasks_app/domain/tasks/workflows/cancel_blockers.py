@@ -1,7 +1,8 @@
 """Finds the tasks that a large cancel must end last, because their end would let another of its tasks start.
 
-These *blockers* are running tasks, tasks that have a resource key's permit, and tasks with followers in a sequence. The
-first pass of `trees.py` leaves them out, and its second pass cancels them.
+These *blockers* are running tasks, tasks that have a resource key's permit, and tasks with followers in a sequence. A
+large cancel takes many transactions, and must not start a task that it has yet to reach. So `trees.py` makes two passes
+over the tasks: the first cancels all but the blockers, and the second cancels the blockers.
 """
 
 from collections.abc import Collection, Sequence

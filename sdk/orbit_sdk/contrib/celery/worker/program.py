@@ -3,9 +3,11 @@
 Celery parses the flags, and creates and starts `Worker`. That runs `_Service`, which is the command `manage.py orbit`
 with Celery's options. The *node* is the Orbit server that this command may start as its child.
 
-The *controller* is `Worker`, which stands for Celery's worker. A parameter `worker` is Orbit's, which receives the
-tasks. `log_file.connect()` makes Orbit's warnings reach the `--logfile`. It is called again after each step in which
-Celery or the project may have reconfigured logging.
+Two objects are workers. The class `Worker` takes the place of Celery's worker, and is called the *controller*. A
+parameter named `worker` is Orbit's own worker, which receives the tasks.
+
+`log_file.connect()` makes Orbit's warnings reach the `--logfile`. It is called again after each step in which Celery or
+the project may have reconfigured logging.
 """
 
 import logging
@@ -196,7 +198,7 @@ class _Service(orbit.Command):
         worker.name = this_worker().name[-NAME_LENGTH_MAX:]
         worker.before_connecting(partial(self._main_thread.call, self._announce_ready))
         stops = Stops(self._controller, worker)
-        status = 1  # the exit status, in case threads that tasks have left running force the exit
+        status = 1  # `abandon_leftovers` uses this exit status if it has to force the exit.
         with collecting_zombies():
             orphan_guard = guard_against_orphans()  # Until it is closed, the children end with this process.
             worker.start()
@@ -308,7 +310,7 @@ def _exiting_on_errors(log_file: LogFile) -> Iterator[None]:
             with orbit.command_errors():
                 yield
         except CommandError as error:
-            if log_file.path or sys.stderr is not sys.__stderr__:  # Celery redirects it once the log is set up.
+            if log_file.path or sys.stderr is not sys.__stderr__:  # Celery redirects stderr after its log setup.
                 log_file.connect()
                 _log.critical("%s", error)
             click.echo(f"Error: {error}", file=sys.__stderr__)

@@ -57,8 +57,9 @@ def missing_table(alias: str) -> ConfigError:
 
 
 def is_temporary(connection: BaseDatabaseWrapper, error: Exception) -> bool:
-    """Whether waiting can cure an error, as it cannot for a missing table.
+    """Whether waiting can cure a database error. It can cure a lock, for example, but not a missing table.
 
-    Other databases raise ProgrammingError for that. SQLite raises OperationalError, as for a lock, so the text decides.
+    PostgreSQL and MySQL raise ProgrammingError for a missing table. SQLite raises OperationalError for both cases, so
+    there the message decides.
     """
     return "locked" in str(error) if connection.vendor == "sqlite" else not isinstance(error, ProgrammingError)

@@ -109,6 +109,7 @@ def _with_defaults(options: TaskOptions, defaults: TaskOptions, task: "DjangoTas
     usable = defaults.given()  # a dictionary of the options that are set
     if not usable:
         return options
+    # Each rule below drops a default that conflicts with another option, or that needs an option which is not set.
     # `merged` is a live view. A default that is removed from `usable` no longer counts for the rules after it.
     merged = ChainMap(options.given(), usable)
     is_async = iscoroutinefunction(task.func)

@@ -3,11 +3,11 @@
 A second database would fire every schedule again, and would not know the tasks that wait in the first. A copy or a
 restored backup of either database can repeat work, so those are refused too.
 
-`production` asks `DatabaseGuard.admit` before each server serves. An *objection* is a reason to refuse that `manage.py
-orbit_confirm_database` overrides. An *obstacle* is a reason that the server itself reports, which no confirmation
-overrides.
+Each server must pass `DatabaseGuard.admit` before it serves. There are two kinds of reasons to refuse it. An
+*objection* can be overridden with `manage.py orbit_confirm_database`. An *obstacle* is reported by the server itself,
+and no confirmation overrides it.
 
-A *refusal* is the message that lists them. The project's `NodeDatabase` row records the database that it has *adopted*,
+A *refusal* is a message with the reasons. The project's `NodeDatabase` row records the database that it has *adopted*,
 and the one that was refused last. `ProjectGuard` detects a copy of the project's own database. `own_statements` limits
 the time of each query.
 """
@@ -69,7 +69,7 @@ class DatabaseGuard:
         development_task_ids = left_in_development()
         try:
             if not _databases().filter(namespace=self._namespace).exists():
-                return None  # The entries went to a server that the project used before.
+                return None  # No database is adopted yet, so any sent entries went to another server.
             recent = set(sent.values_list("task_id", flat=True)[:RECENT_ENTRIES])
             return max(filter(is_id, recent - development_task_ids), default=None)
         except DatabaseError as error:
@@ -79,7 +79,10 @@ class DatabaseGuard:
 
     @own_statements()
     def outbox(self) -> dict[str, str | bool]:
-        """Describe the outbox for the server, which refuses a namespace that has another one. Raises ConfigError."""
+        """Describe the outbox for the server, which refuses a namespace that has another one. Raises ConfigError.
+
+        `is_new` is true if the project has no record of having used the namespace, or only a copied one.
+        """
         project = ProjectGuard()
         try:
             is_new = project.is_copy() or not _databases().filter(namespace=self._namespace).exists()
@@ -150,7 +153,7 @@ class DatabaseGuard:
         rows = _databases().filter(namespace=self._namespace)
         is_project_copy = project.is_copy()
         # A project that is about to be refused does not adopt its first database. The exception is a copied or
-        # restored Orbit database, because its confirmation is stored in that row.
+        # restored Orbit database, because its confirmation is stored in the `NodeDatabase` row that adopting creates.
         confirmation_needs_row = is_copy or is_restored
         is_project_refused = bool(obstacles) or is_project_copy
         if confirmation_needs_row or not is_project_refused:

@@ -52,7 +52,7 @@ class _MaskedRecords:
 def _message_of(record: logging.LogRecord) -> str:
     try:
         return record.getMessage()
-    except Exception as error:  # A call of `logging` must not raise, and its own report would print the arguments.
+    except Exception as error:  # Logging must not raise, and `Handler.handleError` would print the arguments.
         return f"{text_of(record.msg)} (formatting it raised {type(error).__name__})"
 
 
@@ -75,8 +75,8 @@ def _wrap_processors(structlog: Any) -> None:
 class _MaskedProcessor:
     """Masks a structlog event before it calls the processor that it wraps.
 
-    Any processor may read the exception, so that is replaced first. Any may add values, so they are masked last, before
-    the renderer.
+    Any processor may read the exception, so the exception is masked before the first one runs. Any processor may add
+    values, so the values are masked just before the last one, which is the renderer.
     """
 
     process: Callable[[Any, str, Any], Any]

@@ -1,7 +1,7 @@
 """Runs the statements that the relay needs for every batch.
 
 They are plain SQL, because building them with the ORM takes several times longer than running them, and because they
-need index hints: with stale statistics, MySQL takes a large table for a small one and scans it. PostgreSQL has no
+need index hints: with stale statistics, MySQL treats a large table as a small one and scans it. PostgreSQL has no
 hints, and its statistics usually say that no entry is pending, so some conditions are hidden from its planner in
 subqueries such as `(SELECT 'PENDING')`.
 
@@ -48,7 +48,8 @@ _PENDING_AND_DUE = "state = 'PENDING' AND destination = %s AND next_attempt_at <
 # For PostgreSQL. COALESCE rules out the indexes that have the destination, which leaves `orbit_outbox_due`.
 _PENDING_BY_AGE = "state = (SELECT 'PENDING') AND COALESCE(destination = %s, FALSE)"
 _COMMANDS = f"FROM orbit_outbox_outboxcommand c WHERE {_PENDING_AND_DUE}"
-# True unless the entry of the command `c` is postponed, or was refused by Orbit. The test is `(SELECT …) IS NULL`,
+# True unless the entry of the command `c` is postponed, or was refused by Orbit. An entry that was canceled unsent
+# also has the state REFUSED, and the three error codes tell it apart. The test is `(SELECT …) IS NULL`,
 # because MariaDB can answer NOT EXISTS by reading all entries first.
 _ENTRY_IS_DECIDED_OR_DUE = (
     f"(SELECT 1 FROM {_ENTRIES} e WHERE e.id = c.entry_id AND CASE e.state WHEN 'PENDING' THEN e.next_attempt_at > %s"
@@ -162,7 +163,9 @@ class OutboxTable(Table[DueEntry]):
         columns = ", ".join(map(connection.ops.quote_name, DueEntry._fields))
         flags = "FALSE AS has_commands, FALSE AS has_keys, FALSE AS has_erasures, FALSE AS has_old_refusals"
         entries = f"(SELECT {columns}, {flags} FROM {source})"
-        if connection.vendor == "sqlite":  # MariaDB would need a temporary table on disk for this form.
+        # SQLite allows no parentheses around a part of a union, so it gets a subquery. The other databases do not,
+        # because MariaDB would store that subquery in a temporary table on disk.
+        if connection.vendor == "sqlite":
             entries = f"SELECT * FROM {entries}"
         commands = f"EXISTS(SELECT 1 {_COMMANDS} AND {_ENTRY_IS_DECIDED_OR_DUE} LIMIT 1)"
         erasures = f"(SELECT 1 {DUE_ERASURES} ORDER BY next_attempt_at LIMIT 1) IS NOT NULL"
@@ -287,7 +290,7 @@ class OutboxTable(Table[DueEntry]):
     def _after_bookmark(self) -> str:
         """Return a further condition that skips dead rows, or an empty string if there is no bookmark.
 
-        The value is in a subquery, because PostgreSQL would take a plain range for small, and sort it.
+        The value is in a subquery, because with a plain value PostgreSQL would expect few rows, and sort them.
         """
         start = self.bookmarks.place("pending", self._find_bookmark)
         return "" if start is None else f" AND (next_attempt_at, id) >= ((SELECT '{start}'::timestamptz), 0)"
@@ -304,13 +307,14 @@ class OutboxTable(Table[DueEntry]):
         return str(start)
 
     def _limit_clause(self, limit: int) -> str:
-        """Return a LIMIT clause. PostgreSQL takes a hidden limit for a tenth of the rows, and so avoids a sort."""
+        """Return a LIMIT clause. If a subquery hides it, PostgreSQL assumes a tenth of the rows and avoids a sort."""
         return f"LIMIT (SELECT {limit:d})" if connections[self._using].vendor == "postgresql" else f"LIMIT {limit:d}"
 
     def _seek_hint(self) -> str:
         """Return a further condition for MySQL, which is always true and names a column that is in no index.
 
-        If an index has all the columns of a query, MariaDB can read its pending entries instead of seeking a range.
+        If an index has all the columns of a query, MariaDB may read all pending entries in it instead of seeking a
+        range. With this condition, no index has all the columns.
         """
         return " AND LENGTH(task_id) >= 0" if connections[self._using].vendor == "mysql" else ""
 

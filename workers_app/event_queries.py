@@ -2,7 +2,8 @@
 
 An event's *details* are what its hints need but its row lacks: the application, the handler of a task that is still
 ready, and the resource key that the task may have freed. They cost subqueries, so they are read only when necessary.
-A *permit* is a place under a concurrency limit, which a task frees when it stops running.
+A *permit* is a place under a concurrency limit, which a task frees when it stops running. A task is *owned* if its
+attempt belongs to a worker's session on this server.
 """
 
 from collections.abc import Collection
@@ -91,7 +92,7 @@ def read_matching(tx: Tx, after: str, interest: Interest) -> Window:
     rows = tx.rows(statement, [param for _, params in selects for param in params])
 
     events = [TailEvent(*columns) for count, *columns in rows if count < 0]
-    # Two selects may return the same event. Only the first copy counts, so the one with details goes first.
+    # Two selects may return the same event. `to_hints` uses only the first copy, so the one with details goes first.
     events.sort(key=lambda event: (event.event_id, not event.application_id))
     (summary_row,) = [row for row in rows if row[0] >= 0]
     total, newest_id = summary_row[:2]

@@ -1,12 +1,12 @@
-"""Stores notifications in the transaction that they report on, and sends them to a webhook afterwards.
+"""Stores a notification when a download's status changes, and sends it to a webhook after the commit.
 
-A crash between commit and sending loses nothing, and a slow receiver blocks no request. Every delivery of a
-notification has the same id. There is one for each change of status, and the ids of a gid ascend in that order.
+A *gid* is the integer that identifies a download, and an *intent* is its authoritative record. A *generation* is one
+life of a gid, from creation to deletion, and has its own operation id. A *release* removes a generation that was never
+submitted. A status is *announced* once it has a notification.
 
-A *gid* is the integer that identifies a download. Its *intent* is its authoritative record. A *generation* is one life
-of a gid, from creation to deletion, and has its own operation id. A *release* removes a generation that was never
-submitted. A status is *announced* once it has a notification. `next_attempt_at` is NULL if a notification is delivered,
-or is not meant for the webhook.
+A notification commits together with its change, so a crash loses nothing, and a slow receiver blocks no request. Its
+id is the same in every delivery, and is higher than the ids of the gid's earlier notifications. Its `next_attempt_at`
+is NULL if it is delivered, or is not meant for the webhook.
 """
 
 import json

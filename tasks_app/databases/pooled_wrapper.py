@@ -1,13 +1,13 @@
 """Makes a Django database backend borrow a connection for each transaction or standalone statement.
 
+A *loan* is the right to use one of the pool's connections. A `Session` is an open connection of the driver, with the
+attributes that describe it, as it rests in the pool. The *reserve* is the connection kept for lease renewals.
+
 Each thread still has its own wrapper, whose `connection` is None between loans. A thread never holds two connections,
 so threads cannot deadlock on the pool. Outside `pool.pooling()`, this class changes nothing.
 
 Uses of a connection nest: a statement may run in a transaction, inside `borrowed()`. The outermost use takes a loan
 from the pool (`pool.py`), and returns it when it ends.
-
-A *loan* is the right to use one of the pool's connections. A `Session` is an open connection of the driver, with the
-attributes that describe it, as it rests in the pool. The *reserve* is the connection kept for lease renewals.
 """
 
 import time
@@ -167,7 +167,7 @@ class PooledWrapper(BaseDatabaseWrapper):
         if session is not None:
             for name, value in session.attributes.items():
                 setattr(self, name, value)
-            if self._must_reconnect:
+            if self._must_reconnect:  # This thread's last connection may have broken, and so may this one.
                 self.close()
 
     def _detach(self) -> Session | None:

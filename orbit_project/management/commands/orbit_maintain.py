@@ -36,9 +36,11 @@ class Command(BaseCommand):
             counts = counting()  # This loop stores counters, also when it stops, so it is stopped last.
             for loop in (*maintenance, counts):
                 loop.start()
+            # The lifecycle app tracks downloads. `recover_first` resolves those that crashed processes have left open.
             order = StartOrder()
-            order.bound()  # the step that must precede `recover_first`
-            # Use a separate node id, so that a node on this machine is not mistaken for an earlier run of this process.
+            order.bound()  # This records that the process is set up, which `recover_first` requires.
+            # A server on this machine may have the same node id, and would be mistaken for an earlier run of this
+            # process. `new_process_owner` therefore appends the process ID.
             lifecycle = LifecycleMaintenance(new_process_owner(), order, roles=[MAINTENANCE])
             lifecycle.recover_first()
             lifecycle.start()

@@ -153,13 +153,14 @@ class Outbox:
         # This makes entries and commands pending again that an older relay has refused. `""` is the destination.
         self._reopener = too_old.Reopener(lambda: self.connection, "")
         self._superseded = SupersededScan(self.execute, self._adapted)  # finds old entries that debouncing replaced
-        # This deletes old sent entries. `release` tells it the keys whose succeeded tasks Orbit has deleted already.
+        # The pruner deletes old sent entries. `release` returns the keys whose succeeded tasks Orbit has deleted.
         self._pruner = Pruner(self, lambda keys: short_history.release(self._principal(), keys), self._expire)
 
     def send(self, *, was_woken: bool = False) -> bool:
         """Send some of what is due and delete some of what has expired. Return whether there may be more.
 
-        With `was_woken`, entries that are committed meanwhile do not count, because a wake-up will announce them too.
+        `was_woken` means that a project's datagram began this round. Later commits are then expected to send one too,
+        so a round that has sent everything does not ask for another.
         """
         # Django does not manage this connection, because it is not in DATABASES.
         self.connection.close_if_unusable_or_obsolete()
@@ -239,7 +240,7 @@ class Outbox:
         """Return the table with index hints. With missing or stale statistics, the whole backlog would be sorted."""
         if self.connection.vendor == "sqlite":
             return self.by_index(URGENT_INDEX) if order == BY_PRIORITY else TABLE
-        # Either can be the better one: most pending entries may be postponed, or belong to another destination.
+        # Either index can be faster: most pending entries may be postponed, or belong to another destination.
         return self.by_index(f"{DUE_INDEX}, {URGENT_INDEX}" if self._schema >= Schema.DESTINATIONS else DUE_INDEX)
 
     def _has_index(self, name: str) -> bool:
@@ -284,7 +285,7 @@ class Outbox:
         sent = self.execute(f"SELECT id FROM {table} WHERE state = 'SENT' {old}", cutoff, cutoff)
         expired = [entry_id for (entry_id,) in sent]
         if self._schema is Schema.KEYS:
-            # Superseded entries are deleted first, because `Pruner` calls this only while old sent entries remain.
+            # `Pruner` stops calling this method once no old sent entry is left, so superseded entries must go first.
             superseded = self._superseded.expired(table, "", datetime.now(UTC) - age, PRUNE_ENTRIES)
             expired = [*superseded, *expired][:PRUNE_ENTRIES]
         if expired:

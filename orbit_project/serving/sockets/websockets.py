@@ -202,10 +202,12 @@ class OrbitWebSocket(WebSocketProtocol):
 
     def sendCloseFrame(self, *args: Any, **kwargs: Any) -> None:
         super().sendCloseFrame(*args, **kwargs)
-        if self.droppedByMe:  # If this frame made `sendData` abort, Autobahn has set the state back to closing.
+        # Sending the frame can make `sendData` abort the connection. Autobahn still sets the state to CLOSING then.
+        if self.droppedByMe:
             self.state = self.STATE_CLOSED
 
     def dataReceived(self, data: bytes) -> None:
+        # Autobahn's version also formats an unused log line for each call.
         self._dataReceived(data)
 
     def _abort(self, reason: str) -> None:

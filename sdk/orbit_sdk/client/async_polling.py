@@ -1,4 +1,4 @@
-"""Waits for a task in a coroutine, with a blocking check that runs in a thread only for as long as one request."""
+"""Lets a coroutine wait for a task by polling. Each check occupies a thread, but the pauses between checks do not."""
 
 import asyncio
 import math

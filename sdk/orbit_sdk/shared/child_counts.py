@@ -29,8 +29,8 @@ def with_continued_originals(select: Select, task_id: str, *, table_prefix: str 
 def count_children(select: Select, task_id: str, *, table_prefix: str = "") -> dict[str, int]:
     """Count the direct children, each in the state of its latest replay. `select` runs a query with its parameters.
 
-    A child's replay is linked to the parent only if the parent was still unfinished. The links to replays are therefore
-    skipped, and every replay is found through its original.
+    The table `orbit_child` links a parent to its children. A child's replay gets such a link only if the parent was
+    still unfinished. So the count ignores the links to replays, and finds every replay through its original instead.
     """
     columns = "t.state, t.replayed_as, COUNT(*)"
     tasks = f"{table_prefix}orbit_task t"

@@ -205,6 +205,7 @@ def _takes_context(factory: Any) -> bool:
     Optional parameters are left alone, so that a library's context manager can be listed as it is.
     """
     first = next(iter(signature_of(factory).parameters.values()), None)
+    # The kinds up to VAR_POSITIONAL (`*args`) are those that accept a positional argument.
     return first is not None and first.kind <= first.VAR_POSITIONAL and first.default is first.empty
 
 
@@ -226,7 +227,8 @@ def register(
     With `process=True`, a child process calls `load`, which must be picklable, to get the same handler.
     """
     is_process, has_steps = bool(options.process), bool(options.steps)
-    if is_process and not inspect.iscoroutinefunction(function):  # `add` rejects a coroutine function.
+    # `handlers.add` rejects a coroutine function with `process=True`, and would not recognize a wrapped one.
+    if is_process and not inspect.iscoroutinefunction(function):
         function = _ProcessHandler(function, load)
     if options.atomic:
         # This raises ConfigError unless Orbit's Django app, which stores completion records, is installed.

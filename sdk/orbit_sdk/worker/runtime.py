@@ -52,8 +52,8 @@ from orbit_sdk.worker.workflows.publishing import ChildPublisher
 __all__ = ["Runtime", "RuntimeSettings", "WorkerRefused"]
 
 TICK_SECONDS = 0.2
-# During a drain, a task with steps leaves its next step to another worker. That would release a task's resource key, so
-# a task that has one keeps running steps for this share of the drain timeout.
+# During a drain, a task with steps is handed back before its next step, for another worker to continue. Handing a task
+# back releases its resource key, so a task with such a key first gets this share of the drain timeout to finish.
 KEY_HOLDING_SHARE = 0.5
 
 
@@ -263,7 +263,7 @@ class Runtime:
         """Whether the tick may slow down, because only health checks, heartbeats and idle child processes need it."""
         protocol, connection = self.protocol, self.protocol.connection
         has_work = self._attempts or any(protocol.slots) or not protocol.idle
-        # A reserve needs the tick too, so that it shrinks when no more tasks finish.
+        # The reserve (tasks prefetched beyond the slots) must shrink when no more tasks finish, which needs the tick.
         if has_work or connection.announced_reserve:
             return False
         # `retry_at` ends the backoff after a failed request. `is_loop_blocked` is about the loop of coroutine handlers.

@@ -1,4 +1,6 @@
-"""Finds tasks by a whole argument, as lists show it: `order_id=22`, or `22` in any position and under any name.
+"""Finds tasks by the complete value of one of their arguments.
+
+The search term `order_id=22` matches that keyword argument. The term `22` matches any argument with that value.
 
 Payloads are stored as text, and the engines' JSON functions each refuse some valid documents. So the search is a
 regular expression, in the syntax that all engines share.
@@ -39,7 +41,7 @@ def has_argument(term: str) -> Q:
     name = _any_of(_strings(named[1])) if named else _STRING
     # An object, from its opening brace to the end of the member that matches.
     member = rf"\{{{others}{name}\s*:\s*{value}[,\}}]"
-    # A call is a payload with `args` and `kwargs`. Any other payload has a pattern of its own.
+    # A *call* is a payload with `args` and `kwargs`. `in_call` is the pattern for calls, and `in_other` for the rest.
     in_call = rf'"kwargs"\s*:\s*{member}'
     in_other = member
     if not named:

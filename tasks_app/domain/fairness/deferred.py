@@ -1,13 +1,14 @@
 """Spares the lock on a queue's row when a server claims or ends tasks whose fairness keys have no limits.
 
-Such a transaction changes only the order of the keys. The server keeps that change in memory, its claims take it into
-account, and `upkeep/key_ranks.py` writes it soon afterwards. The ledger asks `is_possible`, and then calls `apply`.
+While several servers share a queue, each counts its tasks in a row of its own, its *part* (`limits/count_parts.py`).
+Only such a server uses this module.
 
-This applies only while several servers share the queue, and each counts its tasks in a row of its own, its *part*
-(`limits/count_parts.py`).
+If the keys have no limits, claiming or ending their tasks changes only the order of the keys. The server keeps that
+change in memory, where its claims take it into account, and `upkeep/key_ranks.py` writes it soon afterwards. The ledger
+asks `is_possible`, and then calls `apply`.
 
-The transaction locks its part of the queue's counts, and then checks that its keys have no limits. One that sets a
-limit locks all parts. So either the check sees the limit, or the limit counts the transaction's tasks.
+Another transaction may be setting a limit at the same time, and locks all parts to do so. `apply` locks this server's
+part before it checks for limits. So either the check sees the new limit, or the limit's count includes these tasks.
 
 A key's `KeyChange` has `groups` if tasks became claimable, and counts the `slots` (reserved and running tasks) that it
 gained or lost, its `claimed` tasks and its `starts`.

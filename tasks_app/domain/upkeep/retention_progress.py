@@ -1,7 +1,8 @@
 """Lets one process at a time run retention, and stores how far it got for the process that takes over.
 
-Some rows are old enough but "have to stay", such as those of an unfinished task. A round of retention continues after
-them. A "revisit" is a round that starts over, to see whether they have expired since.
+Retention deletes old rows in key order. Some rows are old enough but have to stay, such as those of an unfinished task.
+Each round begins where the last one stopped, so it does not read those rows again. A *revisit* is a round that starts
+over, to see whether they have expired since.
 """
 
 import json
@@ -59,7 +60,7 @@ def _parsed(data: str) -> Progress:
 
 
 def _configured_periods() -> dict[str, int | None]:
-    """The retention settings that were given. The defaults of the others depend on them."""
+    """The retention settings that are set explicitly. They suffice to detect a change: the rest derive from them."""
     return {name: getattr(settings.ORBIT, name) for name in settings.ORBIT.given if name.startswith("retain_")}
 
 

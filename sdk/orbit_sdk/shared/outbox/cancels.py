@@ -1,7 +1,10 @@
-"""Keeps unique and debounced calls behind the cancels that were requested before them.
+"""Makes a relay deliver earlier cancels before it sends a call that has a unique key or a debounce key.
 
-Otherwise such a call would join the task that is about to be canceled, or continue its debounce group. The outbox has
-no column for the unique key, so a call waits for the cancels of all unique and debounced tasks in its queue.
+A project may cancel a task, and then enqueue a call with the same key. If the call arrived first, Orbit would merge it
+with the task that is about to be canceled, or add it to that task's debounce group.
+
+The outbox has no column for the unique key, so the relay cannot compare keys. A call therefore waits for the earlier
+cancels of all unique and debounced tasks in its queue.
 """
 
 from collections.abc import Sequence

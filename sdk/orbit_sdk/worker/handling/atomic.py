@@ -3,8 +3,8 @@
 A *completion record* is a row with the result of a task or a step. It is committed in the same transaction as the
 function's own writes, so it proves whether they took effect. The Django integration implements `CompletionRecords`.
 
-Each attempt has a higher fencing token than the one before it. If the database is unavailable, the task is *postponed*:
-its attempt ends with `Suspended`, and Orbit runs it again after a pause.
+If the database is unavailable, the task is *postponed*: its attempt ends with `Suspended`, and Orbit runs it again
+after a pause.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from orbit_sdk.worker.workflows.step_limits import require_room
 from orbit_sdk.worker.workflows.step_options import StepFunction
 from orbit_sdk.worker.workflows.steps import Steps, Store
 
-# For this many attempts, a task that waits for its database still counts as due, so a worker with `--burst` waits for
-# it. Their pauses add up to about a minute. After that, such a worker exits without the task.
+# A worker with `--burst` exits once no task is due. A postponed task still counts as due for this many attempts, whose
+# pauses add up to about a minute. After that, such a worker exits without the task.
 DUE_ATTEMPTS_MAX = 10
 PAUSE_SECONDS_MAX = 30  # A postponed task pauses for as many seconds as it has had attempts, up to this limit.
 
@@ -57,7 +57,7 @@ class CompletionRecords(Protocol):
         """Return the committed result, or else call `function` and commit its result. Raises RecordUnavailable."""
 
     def settle(self, work: AtomicWork, last_token: int) -> str | None:
-        """Return the committed result. If there is none, attempts up to `last_token` can never commit one."""
+        """Return the committed result, or else bar attempts with fencing tokens up to `last_token` from committing."""
 
     async def in_database_thread(self, function: Callable[[], object]) -> object: ...
 
@@ -165,7 +165,8 @@ def _run_step(records: CompletionRecords, work: AtomicWork, function: Callable[[
     except Exception:
         if work.ctx.attempt <= 1:
             raise
-        # The task may catch the exception and continue. A frozen earlier attempt must not commit the step after that.
+        # The task may catch the exception, and continue as if the step had no effect. An earlier attempt may still be
+        # running, and must not commit the step after that. All earlier attempts have lower fencing tokens.
         committed = records.settle(work, int(work.ctx.fencing_token) - 1)
         if committed is None:
             raise

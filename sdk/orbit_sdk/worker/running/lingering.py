@@ -10,7 +10,8 @@ from orbit_sdk.worker.session.attempts import Attempt
 from orbit_sdk.worker.session.lease_clock import LeaseClock, elapsed
 
 WAIT_SECONDS = 1.0  # How long an outcome waits for its observers.
-RECEIVERS_SECONDS = 30.0  # The same if they include a project's signal receivers, which are documented to come first.
+# The manual promises that a project's signal receivers run before the report, so an outcome waits longer for them.
+RECEIVERS_SECONDS = 30.0
 REPORT_SECONDS = 3.0  # An outcome stops waiting this long before its lease or the drain ends.
 HANG_SECONDS = 60.0  # Observers that still run this long after the report are not expected to end.
 

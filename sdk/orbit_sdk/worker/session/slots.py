@@ -4,6 +4,8 @@
 
 An attempt's phase goes from OFFERED through STARTING (its `start` is sent) and RUNNING to REPORTING (its `finish` is
 queued or sent). An offer that the server has already started waits as STARTED_AHEAD instead.
+
+A `finish` can also ask to start a *successor*: the attempt that takes over the finished attempt's slot.
 """
 
 import heapq
@@ -45,7 +47,7 @@ class Slots:
         self._attempts: dict[str, Attempt] = {}
         self._offers: list[_QueuedOffer] = []
         self._offer_count = 0
-        # The attempts whose `finish` is not acknowledged, and whose slot was not handed over to a *successor*.
+        # The attempts whose `finish` is not acknowledged, and whose slot was not handed over to a successor.
         self._unsettled: set[Attempt] = set()
 
     @property

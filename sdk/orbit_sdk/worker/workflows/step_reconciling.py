@@ -1,9 +1,10 @@
 """Records the reconcile function of a once step with the step's arguments, so that any worker can call it.
 
-Running the task again up to the step would repeat the code before it, and could compute other arguments.
-
 A *once step* has `once=True`, and reports BEGUN to Orbit before it runs. If it is interrupted, its *reconcile function*
 finds out whether it took effect, and returns `Done` or `NotDone`.
+
+That function needs the step's arguments. Without the record, a worker would have to run the task again up to the step,
+which would repeat the code before it, and could compute other arguments.
 """
 
 import inspect

@@ -99,8 +99,8 @@ def _finish_running(
         waits.suspend(ledger, row, item.wait, item.error, is_postponed=item.postponed)
     else:
         _apply_ending(ledger, row, ending, item)
-        # The task asked for a retry, but was canceled or has expired, so no event counts that retry. This is how a
-        # Celery task ends whose retry has moved to another queue.
+        # A wait with an error is a retry that the task asked for. Here the task was canceled or has expired instead,
+        # so no event counts the retry. This happens to a Celery task whose retry has moved to another queue.
         if item.wait is not None and item.error is not None:
             ledger.count_retry(row)
     return Result(attempt_id, Answer.COMMITTED, state=row.state, revision=row.revision)
@@ -174,7 +174,7 @@ def _finish_late(
         return Result(ref.attempt_id, Answer.LOST)
     report = {"outcome": item.outcome.name, "result": item.result, "error": item.error_json()}
     if row.is_sensitive and Task.objects.filter(pk=row.task_id, erased_at__isnull=False).exists():
-        report = {"outcome": item.outcome.name}  # The erasure is over, so a result or error would stay forever.
+        report = {"outcome": item.outcome.name}  # Erasure runs only once, so a result or error would stay forever.
     ledger.also(
         "UPDATE orbit_attempt SET late_report = %s, late_report_at = %s WHERE attempt_id = %s AND late_report IS NULL",
         [json.dumps(report, ensure_ascii=False), tx.now_us, ref.attempt_id],
@@ -249,7 +249,7 @@ def _error_to_store(row: TaskRow, ending: Ending, item: FinishItem | None) -> tu
         reported, reported_code = item.error_json(), item.error.code
     own_code = ending.error_code
     is_lost = ending.attempt_state is AttemptState.LOST
-    # A loss that a worker reports must leave the same error as an expired lease, which has no report.
+    # An expired lease has no report. A loss that a worker reports must look the same, so the report is not stored.
     if is_lost and not own_code:
         return None, None
     prefer_own = is_lost or reported is None or ending.state is TaskState.FAILED or own_code == STEP_UNKNOWN

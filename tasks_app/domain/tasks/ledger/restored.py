@@ -37,7 +37,8 @@ def make_unknown(ledger: Ledger, row: TaskRow, *, step_details: str | None = Non
     if row.state is TaskState.RUNNING:
         assert row.attempt_id is not None
         ledger.end_attempt(row.attempt_id, AttemptState.LOST)
-    if row.state is TaskState.UNKNOWN:  # An operator may have retried it after the backup was made.
+    # A task that is UNKNOWN already gets the new error too, because an operator may have retried it after the backup.
+    if row.state is TaskState.UNKNOWN:
         ledger.note(row, event=EventType.UNKNOWN, data=data, changes=changes)
     else:
         ledger.move(row, TaskState.UNKNOWN, event=EventType.UNKNOWN, data=data, changes=changes)
@@ -61,10 +62,11 @@ def must_not_start(row: TaskRow) -> bool:
 
 
 def token_of_replay(source: Task) -> int:
-    """Returns the first fencing token for a replay of `source`: the recovery's mark if it is in doubt too, or else 0.
+    """Returns the first fencing token for a replay of `source`: 0, or the mark that a recovery gave `source`.
 
-    A task that ended before the recovery may have been replayed already. If the task is safe to repeat, later steps of
-    its workflow may have run.
+    The replay inherits the mark if its own work may have been done after the backup. There are two such cases. If
+    `source` ended before the recovery, it may have been replayed already. If `source` is safe to repeat, it may have
+    run later steps of its workflow, which the replay will reach.
     """
     # If the task is marked, its fencing token is the time of the recovery, so it can be compared with a time.
     ended_before = source.finished_at is not None and from_datetime(source.finished_at) < source.fencing_token

@@ -1,8 +1,8 @@
 """Identifies a task's work independently of its id, so that a worker can recognize work that it has committed.
 
 An origin is `<digest>:<seconds>`. The digest comes from the idempotency key, so a task that is submitted again after a
-restore has the same one. A key can be reused once its receipt is pruned: the time of acceptance tells such uses apart.
-A replay inherits the whole origin.
+restore has the same one. Once Orbit has forgotten a key, a client can use it for other work. The seconds are the time
+of acceptance, which tells those uses apart. A replay inherits the whole origin.
 """
 
 import hashlib
@@ -26,10 +26,11 @@ def new_origin(namespace_id: str, operation: str, key: str, now_us: int) -> str:
 
 
 def child_origin(parent: "TaskRow", key: str, handler: str, payload: str) -> str | None:
-    """Returns the origin of a child whose key contains its parent's id, which a restore can change. Otherwise None.
+    """Returns the origin of a child whose idempotency key contains its parent's id, and None for any other child.
 
-    The digest leaves the parent's id out of the key, and uses the parent's origin instead. The rest of the key may be
-    only a counter, so the handler and payload are included too. The children of a replay are new work, and get None.
+    A parent that is submitted again after a restore gets a new id, so the digest uses the parent's origin in place of
+    that id. The rest of the key may be only a counter, so the handler and payload are included too. The children of a
+    replay are new work, and get None.
     """
     if parent.origin is None or parent.replayed_from is not None or parent.task_id not in key:
         return None

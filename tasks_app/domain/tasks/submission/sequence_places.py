@@ -54,8 +54,8 @@ def assign(tx: Tx, namespace_id: str, new_tasks: Sequence[NewTask]) -> list[Quer
 def _may_run(new: NewTask) -> bool:
     """Whether the task needs a place. A placeholder does not, nor does a task that ends on arrival.
 
-    A task with a fencing token is an exception to the latter. It may have run before a restore, so it becomes UNKNOWN
-    first, and an operator may retry it.
+    A task that arrives canceled or expired normally ends at once. If it arrives with a fencing token, however, it may
+    have run before a restore. It then becomes UNKNOWN, and needs a place because an operator may retry it.
     """
     ends_at_once = (new.canceled_by is not None or new.has_expired) and not new.submission.fencing_token
     return not ends_at_once and not is_placeholder_request(new.submission.request)
@@ -71,7 +71,7 @@ def _lock_or_create(tx: Tx, namespace_id: str, ids_by_key: Mapping[str, str]) ->
         (sequence_id, namespace_id, key, _NO_HEAD, tx.now_us + 1, tx.now_us) for key, sequence_id in ids_by_key.items()
     )
     insert, params = insert_statement("orbit_sequence", columns, rows)
-    # For an existing row, the insert sets `head_id` to its stored value, which changes nothing.
+    # The insert must neither fail on an existing row nor change it, so it sets `head_id` to its stored value.
     keep = tx.dialect.on_conflict("orbit_sequence", ["sequence_id"], {"head_id": "{old}"})
     # The rows are locked and read after the statements in `after` have run.
     return sequences.lock(tx, ids_by_key.values(), after=[(f"{insert} {keep}", params)])

@@ -16,8 +16,9 @@ from orbit_sdk.worker.reporting.observers import errors_printed
 def around_task() -> Iterator[None]:
     """Reset the connections around a task, and then close Django's connection pools, as Celery does.
 
-    The reset rolls back open transactions, and closes connections that are broken or older than CONN_MAX_AGE. With
-    `keeps_own`, one that has run only Orbit's statements stays open for the next task, even after its pool is closed.
+    The reset rolls back open transactions, and closes connections that are broken or older than CONN_MAX_AGE.
+    `keeps_own` makes an exception for a connection that only Orbit has used, and not the project's code. That
+    connection stays open for the next task, even after its pool is closed.
     """
     with fresh_connections(keeps_own=True):
         yield

@@ -37,8 +37,8 @@ class Presence:
         self._client = client
         self._name = this_worker().name
         self._queue_names: dict[str, str] = {}  # by queue ID
-        # The tasks that have ended but whose hooks are still running and slow: the start time and process ID, by
-        # reference.
+        # Celery's hooks can run on after their task has ended. For each task with a slow hook, this maps the task's
+        # reference to its start time and process ID.
         self._in_hooks: dict[str, tuple[float, int]] = {}
         self._recorded_at = -math.inf  # the monotonic time of the latest heartbeat
         self._started_at = time.time()
@@ -73,8 +73,8 @@ class Presence:
     def _record(self) -> None:
         """Record a heartbeat and the worker's description.
 
-        On SQLite, heartbeats go to a file. Earlier releases read only the row, so its `seen_at` is then set in the
-        future. The row is written again only if the description has changed, or once that time has passed.
+        On SQLite, heartbeats go to a file instead of the row. Readers still skip a row whose `seen_at` is old, so the
+        row gets a `seen_at` in the future. It is written again when that time has passed or the description changes.
         """
         if not self._queue_names.keys() >= set(self._worker.queue_ids):
             self._queue_names = {queue_id: self._queue_name(queue_id) for queue_id in self._worker.queue_ids}

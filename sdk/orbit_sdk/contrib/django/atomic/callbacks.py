@@ -49,8 +49,8 @@ _CAN_BE_LOST = (
 class Callbacks:
     """Takes over the `on_commit` callbacks that are registered on the connection from now on.
 
-    If Django ran them, it would drop them when the reply to the commit is lost, and would raise their errors as if the
-    commit had failed.
+    They cannot be left to Django. It drops the callbacks if the reply to the commit is lost, even though the commit may
+    have succeeded. It also raises a callback's error as if the commit had failed.
     """
 
     def __init__(self, ctx: Caller, connection: BaseDatabaseWrapper) -> None:
@@ -65,7 +65,7 @@ class Callbacks:
         connection = self._connection
         follows_late_callback = False
         while not connection.needs_rollback:
-            callbacks = take_commit_hooks(connection, self._start)  # It removes them from Django's list.
+            callbacks = take_commit_hooks(connection, self._start)  # Django no longer has these.
             if not callbacks:
                 break
             has_outbox = connection.alias == router.db_for_write(OutboxEntry)
@@ -77,7 +77,7 @@ class Callbacks:
                         follows_late_callback = getattr(callback, "__module__", None) not in _OWN_MODULES
                 # A TestCase runs no commit hooks, so postponed rows might never be released there.
                 elif follows_late_callback and runs_commit_hooks(connection):
-                    # It runs the callback now, and postpones its rows.
+                    # `add` runs the callback now, and postpones the rows that it writes.
                     self._postponed.add(partial(self._call_early, callback))
                     self._after_commit.append(self._postponed.release_next)
                 else:

@@ -109,8 +109,8 @@ class DatabaseReader(TaskReader):
     ) -> T | None:
         """Read `wanted` from the tables, and return None if Orbit does not have it.
 
-        It asks the API if the tables cannot be read, or if they lack `wanted` and belong to another database than the
-        one that the project has on record. A project with no database on record never asks the API.
+        The API answers instead in two cases: the tables cannot be read, or they lack `wanted` and are not those of the
+        database on record. If no database is on record, the API is never asked.
         """
         try:
             with own_statements(), orbit_tables() as tables:  # `own_statements` limits the time of each query.

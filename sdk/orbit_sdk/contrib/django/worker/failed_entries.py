@@ -1,8 +1,9 @@
 """Finds the outbox entries that were refused or canceled before Orbit had a task, whichever relay sent them.
 
-`failures` enqueues their `on_failure` tasks. Such entries are never deleted, so each task with that option has a
-*position*: a row of `FeedPosition` with the time from which its entries count. The position stays well behind the
-present, because entries have the times of their relays' clocks, and can commit late.
+The module `failures` enqueues their `on_failure` tasks. Such entries are never deleted, so a search must skip the old
+ones. For that, each task function with `on_failure` has a *position*: a time, stored in `FeedPosition`, before which
+its entries are ignored. An entry has the time of its relay's clock and can commit late, so the position stays well
+behind the present.
 """
 
 import hashlib
@@ -19,10 +20,10 @@ from orbit_sdk.contrib.django.results.building import project_time
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.shared.failures import WATCH_PERIOD
 
-# How far a position stays behind the present. It exceeds an hour, because without USE_TZ the end of daylight saving
-# time repeats one.
+# How far a position stays behind the present. Without USE_TZ, the entries' times go back by an hour when daylight
+# saving time ends, so the overlap must be longer than that.
 OVERLAP = timedelta(hours=2)
-PAUSE_RATIO = 100  # The pause after a search is so many times its duration, because it may read all canceled entries.
+PAUSE_RATIO = 100  # A search may read all canceled entries, so the next one waits this many times as long as it took.
 PAUSE_SECONDS_MAX = 60.0
 # `on_settled` and the Celery integration also keep rows in `FeedPosition`. Their primary keys are below this one.
 _POSITION_IDS_FROM = 2**34
@@ -59,8 +60,8 @@ class FailedEntries:
         # `project_time` makes the time naive if the project lacks USE_TZ, as the entries' times then are.
         since = project_time(min(self._since.values()))
         failed = refused_entries(database(), self._destination).filter(updated_at__gte=since)
-        # A CANCELING entry has not failed yet: a relay may have sent it, which its cancel command has still to find
-        # out.
+        # A CANCELING entry has not failed yet. A relay may have sent it before the cancel, and only the delivery of
+        # the cancel command will show whether Orbit has the task.
         current = set(failed.exclude(error_code=CANCELING).values_list("pk", "updated_at"))
         search_seconds = time.monotonic() - started_at
         self._due_at = started_at + min(search_seconds * PAUSE_RATIO, PAUSE_SECONDS_MAX)

@@ -42,8 +42,8 @@ class UnknownTasks:
                 message = "orbit: %s is UNKNOWN: check whether it took effect, then reconcile it %s"
                 _log.warning(message, task.handler, self._where_to_reconcile(task.task_id))
             if attempt not in self._seen and loaded_task(task.handler) is None:
-                # This imports the task's module, so that the job for `on_settled` learns whether the task has that
-                # option.
+                # Once the task is reconciled, another background job enqueues its `on_settled` task. That job is idle
+                # until it knows a task with that option, so `project_task` is called here to import the task's module.
                 project_task(task_with_payload(self._client, task.task_id))
         self._seen = set(current)
         if current and self._mail is not None:

@@ -44,7 +44,8 @@ class Announcements(WakeUps):
         self._subscription: notifications.Subscription | None = None
         self._stop_socket: socket.socket | None = None  # becomes readable when the relay must stop
         self._round_began_at = self._silence_ends_at = -math.inf
-        # When an entry was last missed. The time before that is kept so that `_receive` can take a miss back.
+        # The times of the last two misses. If the last entry's notification arrives just after the poll, that was no
+        # miss, and `_receive` restores the earlier time.
         self._missed_at = self._previously_missed_at = -math.inf
         self._has_timed_out = False  # whether the last wait ended without an announcement
         self._follows_silence = False  # whether a sender may have skipped a notification during the last wait
@@ -102,7 +103,8 @@ class Announcements(WakeUps):
         self._has_timed_out = False
         ends_at = time.monotonic() + seconds
         self._follows_silence = self._round_began_at < self._silence_ends_at
-        # The next round then begins when the silence ends, or after the least pause between rounds if that is sooner.
+        # Entries that are committed during a silence may go unannounced, so the wait is cut short. It ends with the
+        # silence, or GATHER_SECONDS after the last round began if that is sooner.
         if self._follows_silence:
             ends_at = min(ends_at, self._silence_ends_at, self._round_began_at + GATHER_SECONDS)
         while not self._receive():
@@ -148,7 +150,8 @@ class Announcements(WakeUps):
 
 def _send_at_stop(stopping: threading.Event, sender: socket.socket) -> None:
     """Write to the socket once `stopping` is set, which interrupts `Announcements.wait`."""
-    # Not `stopping.wait()`: a background job's event takes each such call as a sign that the job does not hang.
+    # A background job's event overrides `wait`, and assumes that the job does not hang while a call to it lasts. This
+    # thread waits all the time and would hide a hang, so it calls the base class's method.
     threading.Event.wait(stopping)
     with sender, suppress(OSError):  # The relay may have ended already.
         sender.send(b"\0", getattr(socket, "MSG_NOSIGNAL", 0))

@@ -1,10 +1,10 @@
-"""Fixed limits of the lifecycle, with their unit in the name.
+"""Fixed limits of the lifecycle app, which submits downloads and tracks them. Each name includes its unit.
 
 What an operator may tune (`ORBIT_UPSTREAM_TIMEOUT_MS`, `ORBIT_RETAIN_REPORTS`) is a setting.
 
 A *gid* is the integer that identifies a download. A *storage node* is a machine that downloads and keeps the files. An
 *Orbit node* is a server. The *upstream* is the external service that downloads are submitted to. An *intent* is the
-record of a submission.
+record of a submission. A storage node receives *commands*, and sends *reports* on its downloads.
 """
 
 from collections.abc import Iterator, Sequence
@@ -45,18 +45,18 @@ QUANTITY_MAX = 2**53 - 1  # of the usage that one submission adds; JavaScript's 
 # -- Database
 ROWS_PER_STATEMENT = 500
 
-# -- Evidence
+# -- Evidence: how many reports and upstream lookups an intent keeps for the operator who must decide its outcome
 EVIDENCE_REPORTS_MAX = 20
 EVIDENCE_LOOKUPS_MAX = 5
 
 # -- Orbit nodes
 HEARTBEAT_SECONDS = 5
-OWNER_SILENCE_SECONDS_MAX = 30  # after this, another node recovers its intents
+OWNER_SILENCE_SECONDS_MAX = 30  # after this, another Orbit node recovers the intents that a silent one owns
 RECOVERY_SWEEP_SECONDS = 2
 RETIRE_AFTER_SECONDS = 3_600  # after this, a silent node is recorded as stopped and no longer needs an operator
 RETIRE_SWEEP_SECONDS = 60
 
-# -- Delivery
+# -- Delivery of commands to storage nodes
 DELIVERY_SCAN_SECONDS = 0.5
 DELIVERY_BATCH = 200
 STALE_CONNECTION_SECONDS = 10  # after this, a connection that its process does not hold is marked as closed
@@ -65,7 +65,7 @@ OFFLINE_SECONDS = 60  # after this, a disconnected storage node with unfinished 
 UNSENT_BYTES_MAX = 4 * KIB * KIB
 UNSENT_SECONDS_MAX = 5
 
-# -- Notifications
+# -- Notifications to a webhook about changes of a download's status
 NOTIFY_BATCH = 50
 NOTIFY_TIMEOUT_MS = 5_000
 NOTIFY_BACKOFF_MS_MIN, NOTIFY_BACKOFF_MS_MAX = 1_000, 300_000

@@ -1,4 +1,7 @@
-"""Log events and metrics of the lifecycle.
+"""Log events and metrics of the lifecycle app, which submits downloads and tracks them.
+
+The *upstream* is the service that downloads are submitted to, and an *intent* is the record of a submission. In this
+module, a *node* is a storage node, a machine that keeps the files. Only in `fenced` is it an Orbit server.
 
 Labels come from closed sets. Of the text that a storage node sends, only its validated name is logged.
 """

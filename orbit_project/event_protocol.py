@@ -50,7 +50,8 @@ class CloseCode(IntEnum):
 
 
 _BY_PRIORITY: Final[Schema] = {"type": "object", "additionalProperties": integer(0)}
-# Subscribers are never told of SUBMITTING. They are told of a deletion, although no download shows that status.
+# The statuses that subscribers are told of, which exclude SUBMITTING. A deleted or RELEASED (never submitted) download
+# has no row left to show a status, so those two are not in `DisplayStatus`.
 _STATUSES: Final = [
     status.value for status in (*DisplayStatus, IntentState.DELETED) if status is not DisplayStatus.SUBMITTING
 ]

@@ -131,9 +131,8 @@ class EventType(models.TextChoices):
     WAITING = "WAITING"
 
 
-# Every other event increments the task's revision, which is its version number.
-# These events leave the revision unchanged, because they are frequent and would make a cancel that names a revision
-# fail with a conflict.
+# An event normally increments the task's revision, which is its version number. The following events do not, because
+# they are frequent and would make a cancel that names a revision fail with a conflict.
 EVENTS_WITHOUT_REVISION = frozenset(
     {EventType.YIELDED, EventType.PROGRESS, EventType.SIGNALED}
     | {EventType.STEP_BEGUN, EventType.STEP_DONE, EventType.STEP_UNDONE}

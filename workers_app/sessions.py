@@ -133,9 +133,9 @@ def update_capacity(session_id: str, connection_id: str, *, capacity: int, drain
 def close_session(session_id: str, connection_id: str, *, unstarted: Sequence[AttemptRef] = ()) -> bool:
     """Marks the session as disconnected and releases its unstarted reservations.
 
-    Returns False if another connection, on any server, now owns the session. That connection keeps the attempts listed
-    in its `welcome`, and only later reservations are released. The transaction locks the session's row, so a resuming
-    connection either receives a reservation and keeps it, or never receives it.
+    Returns False if a new connection, on any server, has resumed the session. Its `welcome` has listed the reservations
+    that existed then, so it keeps those, and only later ones are released. Both closing and resuming lock the session's
+    row, so a reservation is never both listed and released.
     """
     session = WorkerSession.objects.filter(pk=session_id)
 
@@ -145,8 +145,8 @@ def close_session(session_id: str, connection_id: str, *, unstarted: Sequence[At
         if unstarted and not closed:
             resumed = session.select_for_update().first()
             if resumed is not None:
-                # A server keeps claiming for a connection until it detects the takeover, which takes up to a second.
-                # Ids are ordered by time, so this id separates those claims from the ones in the `welcome`.
+                # The old connection's server keeps claiming for it until it detects the takeover, up to a second later.
+                # Ids are ordered by time, so this id separates those reservations from the ones in the `welcome`.
                 first_id_after_resume = ids.id_floor(from_datetime(resumed.connected_at))
                 to_release = [ref for ref in unstarted if ref.attempt_id >= first_id_after_resume]
         if to_release:

@@ -1,10 +1,11 @@
 """Requests the deletion of a download's files, and retries a deletion that has failed.
 
-The row stays until the storage node confirms (`reporting.py`) or an operator does (`reconciliation.py`).
-
 A *gid* is the integer that identifies a download. An *intent* is the authoritative record of a download, and its *row*
 (a `LifecycleTask`) is what callers see. A *generation* is one life of a gid, from creation to deletion, and has its own
 operation id. `run_transaction` calls `on_unknown` if the response to COMMIT is lost.
+
+A *storage node* is the machine that keeps the files. A download's row stays until that node confirms the deletion
+(`reporting.py`), or an operator does (`reconciliation.py`).
 """
 
 from lifecycle_app.domain import transitions
@@ -34,8 +35,8 @@ def request_delete(namespace_id: str, gid: int, *, actor: Actor) -> None:
         task = LifecycleTask.objects.of(namespace_id, gid).select_for_update().first()
         if task is None:
             raise NotFound(ABSENT)
-        # A locking read of a missing intent locks nothing, so the previous holder of the row's lock may have added one.
-        # If there is still none, the row predates intents, and `adopt` creates its intent.
+        # If the intent was missing, the first read locked nothing. Another transaction may then have added the intent
+        # while this one waited for the row. If there is still none, the row predates intents, and `adopt` creates one.
         intent = intent or transitions.lock_intent(namespace_id, gid) or transitions.adopt(tx, task)
         if intent.state in NOT_CERTAIN:
             reason = "must be reconciled first" if intent.state == IntentState.UNKNOWN else "is being submitted"

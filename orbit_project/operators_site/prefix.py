@@ -26,17 +26,17 @@ def apply_prefix(request: HttpRequest, prefix: str) -> None:
 
 
 class PrefixMiddleware:
-    """Applies the prefix of a proxy to URLs and cookies."""
+    """Applies the prefix of a proxy to URLs and cookies. The server has put that prefix into SCRIPT_NAME."""
 
     def __init__(self, get_response: Callable[[HttpRequest], HttpResponse]) -> None:
         self._get_response = get_response
 
     def __call__(self, request: HttpRequest) -> HttpResponse:
         prefix = request.META.get("SCRIPT_NAME", "").rstrip("/")
-        # Pages that show the API's address use this. They cannot use the final script prefix: `ProjectLoginMiddleware`
-        # may replace it with the path of a Django project, which forwards only the admin site.
+        # `ProjectLoginMiddleware` may later replace the script prefix with the path of a Django project, which forwards
+        # only the admin site. The proxy's prefix is therefore kept for the pages that show the API's address.
         request.META["orbit.api_root"] = f"{prefix}/"
-        # `with_own_cookies` gets the response, and renames the cookies for proxied and forwarded requests.
+        # `with_own_cookies` calls the rest of the middleware, and renames the cookies of proxied or forwarded requests.
         try:
             return self._respond_under(prefix, request) if prefix else with_own_cookies(request, self._get_response, "")
         finally:

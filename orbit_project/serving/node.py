@@ -42,7 +42,7 @@ FLUSH_SECONDS = 0.5  # time to send the last close frames and rejections
 POOL_CLOSE_SECONDS = 1.0
 DRAIN_POLL_SECONDS = 0.05
 SWITCH_SECONDS = 0.0005  # how soon a thread must give up the GIL to one that waits
-GC_THRESHOLDS = (10_000, 10, 100)
+GC_THRESHOLDS = (10_000, 10, 100)  # for `gc.set_threshold`; the first and last are far above the defaults
 
 
 class Part(Protocol):
@@ -70,7 +70,10 @@ class Part(Protocol):
 
 @dataclass(eq=False)
 class Node:
-    """An Orbit node. `websocket_paths` maps each WebSocket path to its maximum message size."""
+    """An Orbit node. `websocket_paths` maps each WebSocket path to its maximum message size.
+
+    `_server` has the sockets, and its `exchanges` are the HTTP requests in flight. `_front` routes those requests.
+    """
 
     configuration: Configuration
     roles: Sequence[str]
@@ -81,7 +84,7 @@ class Node:
     application_of: Callable[[str], str | None]  # returns a token's application ID, or None if it is invalid
     relay: HintRelay  # passes hints to subscribers in the event loop; unrelated to an outbox's relay
     throttle: Throttle  # delays the work of callers that overload the node
-    api_pool: BoundedPool | None = None  # given if a part shares it
+    api_pool: BoundedPool | None = None  # The node creates this pool itself, unless a part needs the same one.
 
     def __post_init__(self) -> None:
         load = self.throttle.load

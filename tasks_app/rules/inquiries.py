@@ -43,7 +43,7 @@ class Respondent:
         declared = self.handlers.get(handler_ref)
         if declared is None:
             return False
-        if kind == InquiryKind.RESTORED:
+        if kind == InquiryKind.RESTORED:  # Such an inquiry takes on whichever kind the worker has declared.
             return declared.kind is not None
         # A step names its own reconcile function, so any worker with the handler can be asked about it.
         return kind in (InquiryKind.STEP, declared.kind)

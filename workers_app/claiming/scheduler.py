@@ -18,6 +18,9 @@ Connections for which a claim would return the same tasks share a *waitlist*. A 
 waitlist until a hint arrives or the next cycle begins. A connection that has used up its speculative claims for the
 cycle is *paced*: it is served only where work is expected. A worker runs tasks in *slots*, and prefetches more into its
 *reserve*. A *request slot* is something else: one of the scheduler's `requests_max` places for requests.
+
+A waitlist is `hinted` if a hint arrived, and a connection has `freed` capacity if its request grew, since its last
+claim began. `passes` counts claims in a row that left tasks to others. `any_open` says that a request can be served.
 """
 
 from collections import OrderedDict
@@ -94,7 +97,6 @@ class ClaimScheduler:
 
     A call costs a few dictionary operations for each queue of the connection concerned, and a scan of the waiting
     applications. All connections are scanned only at the start of a cycle and when no request slot is free.
-
     The scheduler belongs to the server's event loop, and is not thread-safe.
     """
 
@@ -251,9 +253,9 @@ class ClaimScheduler:
     ) -> None:
         """Records that a claim reserved `claimed` tasks; None if it failed or did not run.
 
-        A claim that found nothing, or nothing more (`exhausted`), suspends its waitlist, with two exceptions. It left a
-        task that only a free slot may take (`needs_slot`), and a slot is free. Or it left tasks for other workers
-        (`left_to_others`), and a connection with a free slot has yet to claim its share.
+        A claim that found nothing, or nothing more (`exhausted`), suspends its waitlist, except in two cases:
+        - The claim left a task that only a free slot may take (`needs_slot`), and a slot is free now.
+        - The claim left tasks for other workers (`left_to_others`), and one with a free slot has yet to claim.
 
         The connection's request continues with its remaining capacity. If it limits urgent tasks, report the new limit
         with `request`. Raises ValueError for a turn that is not running.

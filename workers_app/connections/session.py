@@ -187,7 +187,7 @@ class Session:
             self._store_capacity()  # The explanations of why a task waits must not count these slots as free.
 
     def _store_capacity(self) -> None:
-        """Stores the capacity, without the reserve. It runs in the background, because an old value does no harm."""
+        """Stores the capacity, without the reserve. The write is not awaited, because an old value does no harm."""
         connection_id = self._connection.connection_id
         capacity, draining = self.offers.capacity.slots, self.drains.has_begun
         self._background.spawn(
@@ -216,8 +216,8 @@ class Session:
         attempt = self.owned.drop(attempt_id)
         if attempt is not None:
             now_us = self._node.clock.now_us()
-            # A worker that loses a lease is marked as silent. If the news comes from an event, `reason` is only the
-            # task's new state, such as CANCELED, even if the lease had expired. So the lease's time is checked too.
+            # `lease_lost` marks the worker as silent. If a task's event caused this call, `reason` is only the task's
+            # new state, such as CANCELED, even if the lease had expired. So the lease's time is checked too.
             if reason is RevokeReason.LEASE_LOST or attempt.lease_until <= now_us:
                 self.offers.lease_lost(now_us)
             # `revoke` is only for reservations. For a running attempt, the worker's next message is refused.

@@ -116,7 +116,10 @@ class App:
 
     @property
     def _has_own_credentials(self) -> bool:
-        """Whether the App's credentials come from code or from the environment, and not from a Django project."""
+        """Whether the App's credentials come from code or from the environment, and not from a Django project.
+
+        Unlike `has_own_client`, this counts the environment, including what it held when `_client` was built.
+        """
         in_environment = any(os.environ.get(name, "").strip() for name in (FILE_VARIABLE, TOKEN_VARIABLE))
         return self.has_own_client or in_environment or (self._client is not None and not self._uses_project)
 

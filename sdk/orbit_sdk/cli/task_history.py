@@ -37,10 +37,10 @@ def continue_command(task: Task, step: str) -> str:
 
 def lost_worker(task: Task) -> str | None:
     """Describes how the task's last attempt was lost, or that it still runs without a lease. None if neither holds."""
-    # These conditions spare the request for the attempts if the task shows no sign of a loss.
-    # A task of a sequence can stay RUNNING after its lease has expired, while its worker still reports it.
+    # The attempts are requested only if the task shows a sign of a loss. `losses` can be 0 in two such cases.
+    # First, a task of a sequence can stay RUNNING after its lease has expired, while its worker still reports it.
     runs_in_sequence = task.state == "RUNNING" and task.sequence_key is not None
-    # These are the traces of an attempt that a stopping worker has given up, which `losses` may not count.
+    # Second, a stopping worker may have given up the attempt, and left the task UNKNOWN or with WORKER_LOST.
     may_be_drained = task.state == "UNKNOWN" or (task.error is not None and task.error.code == "WORKER_LOST")
     if not (task.losses or runs_in_sequence or may_be_drained):
         return None

@@ -108,6 +108,7 @@ class Throttle:
         if now < self._silent_until:
             self._skipped_at = now
             return None
+        # If a notification was skipped just now, commits follow each other closely, and the silence is the longer one.
         seconds = STREAM_SECONDS if now - self._skipped_at < LONE_SECONDS else LONE_SECONDS
         self._silent_until = now + seconds
         return seconds

@@ -66,7 +66,7 @@ class LocalInquiries:
         offer = decode(encode(offer_of(self._store, task)), numbers=self._numbers)
         inquiry = Inquiry(task.task_id, kind, offer, str(task.attempts), task.history[-1]["attempt_id"], call)
         waited = self._store.now() - task.updated_at
-        if waited >= ASKING_TIME + timedelta(milliseconds=after_ms):
+        if waited >= ASKING_TIME + timedelta(milliseconds=after_ms):  # The call below is then the last one.
             self._given_up.add((task.task_id, task.revision))
         # The function runs on the test's connections, and must not break the test's transaction.
         with imitated_autocommit(), borrowed_connections():
@@ -81,7 +81,7 @@ class LocalInquiries:
             elif waited >= timedelta(milliseconds=after_ms):
                 self._retry(task)
             if task.state is TaskState.UNKNOWN:
-                # The list of UNKNOWN tasks shows that a task needs an operator once this is False.
+                # A task that is no longer asked about is listed as one that needs an operator.
                 task.is_asked_about = (task.task_id, task.revision) not in self._given_up
 
     def _apply_answer(self, task: TaskRow, answer: Answer) -> None:

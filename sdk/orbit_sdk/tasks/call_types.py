@@ -3,8 +3,8 @@
 A value that had to be converted, such as a UUID, is *wrapped*: its JSON carries a mark that says so. Only wrapped
 values are converted back.
 
-Below, `name` is a parameter's name, or "return" for the result. `place` is the
-value's path in error messages, such as `args[0]`.
+Below, `name` is a parameter's name, or "return" for the result. `place` is the value's path in error messages, such as
+`args[0]`.
 """
 
 import typing
@@ -35,6 +35,7 @@ class CallTypes:
         self._function = function
         self._decimals_are_json = decimals_are_json
         declared = signature_of(function).parameters.values()
+        # The kinds of parameters are ordered, and the two positional kinds come first.
         names = [parameter.name for parameter in declared if parameter.kind <= Parameter.POSITIONAL_OR_KEYWORD]
         if takes_context:
             names = names[1:]
@@ -67,7 +68,10 @@ class CallTypes:
         return self.each(self._readable, args, kwargs)
 
     def with_choices(self, value: Any, name: str) -> Any:
-        """Restore enum members that are strings or integers themselves. Being JSON, they are never wrapped."""
+        """Restore enum members that are also strings or integers, such as Django's choices.
+
+        Such a member is valid JSON already, so it is stored unwrapped, and only the annotation shows its type.
+        """
         if name not in self._with_enums:
             return value
         # `restored` applies the whole annotation, and `_choices` takes only the enum members from its result.
@@ -99,6 +103,7 @@ class CallTypes:
 
         Each stays as it was passed, by position or by name, because a decorator may rely on that.
         """
+        # Any arguments beyond the positional parameters get the name of `*args`.
         names = self._positional + [self._by_kind.get(Parameter.VAR_POSITIONAL, "*args")] * len(args)
         others = self._by_kind.get(Parameter.VAR_KEYWORD, "**kwargs")
         return (

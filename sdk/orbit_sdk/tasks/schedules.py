@@ -91,7 +91,8 @@ def task_name_in_errors(name: str) -> Iterator[None]:
 class ScheduleSync:
     """Declares the schedules of the program `source` to Orbit for as long as a worker runs.
 
-    A program without schedules also syncs, because its last one may just have been deleted.
+    `find` returns the program's schedules. A program without any also syncs, because its last one may just have been
+    deleted.
     """
 
     def __init__(
@@ -186,7 +187,7 @@ class ScheduleSync:
         if not any("deleted" in detail for detail in error.details):
             return False
         names = {schedule.task.queue for schedule in self._schedules or ()}
-        # The list makes sure that every queue is looked up. A lookup returns whether the queue exists again.
+        # A lookup returns whether the queue exists again. Unlike `any`, the list does not stop at the first that does.
         existing = [name for name in names if look_up_again(client, name)]
         return bool(existing)
 
@@ -229,7 +230,7 @@ def _is_unsupported(error: Exception) -> bool:
 def _task_documents(tasks: Sequence[DeclaredTask]) -> list[dict[str, Any]]:
     """Return the tasks as the request lists them, one for each name.
 
-    The versions of a task share its name. If their queues differ, none is sent, so its schedules keep theirs.
+    The versions of a task share its name. If their queues differ, no queue is sent, and its schedules do not move.
     """
     documents: dict[str, dict[str, Any]] = {}
     for task in tasks:

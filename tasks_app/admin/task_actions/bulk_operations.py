@@ -42,7 +42,8 @@ TITLES: Final = {
     BulkVerb.RUN_NOW: _("Run tasks now"),
 }
 DECISION_LABELS: Final = {"SUCCEEDED": _("Succeeded"), "FAILED": _("Failed"), "RETRY": _("Run again")}
-gettext_noop("the task had already finished, or its outcome is unknown")  # bulk.NOT_CANCELABLE, for the catalog
+# These calls put reasons that `bulk` stores in English into the catalog of translations.
+gettext_noop("the task had already finished, or its outcome is unknown")  # bulk.NOT_CANCELABLE
 gettext_noop("somebody dismissed or changed the task after it was selected")  # bulk.CHANGED
 gettext_noop("the task was resolved or changed after it was selected")  # bulk.NOT_AS_SELECTED
 
@@ -183,6 +184,7 @@ def _results_page(request: HttpRequest, progress: bulk.Progress) -> dict[str, An
     page = Paginator(range(total), RESULTS_PER_PAGE).get_page(request.GET.get("page"))
     offset = page.start_index() - 1
     results = bulk.results_of(progress, only_refused=only_refused, offset=offset, limit=RESULTS_PER_PAGE)
+    # This expression selects the first characters of a payload, or nothing if the operator may not read it.
     start = calls.payload_start(may_read=operator_of_request(request).may(Right.READ_PAYLOAD))
     # `results` maps task IDs to results. Tasks that retention has deleted are missing from `tasks`.
     tasks = bulk.columns_of(list(results), "task_id", "handler__handler", start)

@@ -1,7 +1,8 @@
 """Shows the tags of tasks as links, and filters the task list by one.
 
-The list learns from the request's `Scan` how to find its rows. With `is_indexed` it runs the query as it is, and with
-`candidates` it filters the IDs that those supply.
+By default, the list scans the table, or the `narrowed` part of an index, for rows that match its filters. A filter can
+choose a faster way in the request's `Scan`. With `is_indexed`, the list runs its query without a scan. With
+`candidates`, it asks that object for IDs, and filters only those rows. `key_range` bounds the IDs that can match.
 """
 
 from collections.abc import Collection, Sequence

@@ -1,10 +1,11 @@
 """Finds what keeps vacuum from removing the old row versions that every claim has to step over.
 
-Without a privilege, PostgreSQL shows each session's horizon (the oldest transaction id that it needs), but not when
-another user's transaction began. Standbys and replication slots have no such time at all. Their age is estimated from
-the audit log, whose rows have both a time and a transaction id (`xmin`).
+A *holder* is a session, prepared transaction or replication slot that has a *horizon*: the oldest transaction id that
+it needs. Vacuum keeps the row versions from that transaction on.
 
-A *holder* is a session, prepared transaction or replication slot that has a horizon.
+PostgreSQL shows every horizon, but only a privileged user sees when another user's transaction began. Standbys and
+replication slots have no start time at all. The age of a holder without one is estimated from the audit log, whose rows
+have both a time and a transaction id (`xmin`).
 """
 
 from bisect import bisect_left
@@ -18,9 +19,11 @@ from tasks_app.instants import US_PER_SECOND
 
 DATED_SECONDS_MAX: Final = 7 * 86_400  # transaction ids wrap around, so much older ones cannot be compared
 
-# Selects (name, horizon, start time or NULL) of each holder. An open writer in any database becomes the horizon of
-# every later snapshot, so readers with a writer's horizon are left out. A reader matters only in this database, or as a
-# standby's session, which has no database. Vacuums are left out, because they do not hold each other back.
+# Selects (name, horizon, start time or NULL) of each holder.
+# - The id of an open writing transaction, in any database, becomes the horizon of every later reader. The writer is
+#   then the cause, so those readers are left out.
+# - A reader matters only in this database, or as a standby's session, which has no database.
+# - Vacuums are left out, because they do not hold each other back.
 _HOLDERS: Final = """
     WITH sessions AS (
         SELECT *, concat_ws(', ', 'pid ' || pid, NULLIF(application_name, ''), usename) AS name FROM pg_stat_activity

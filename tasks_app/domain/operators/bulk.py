@@ -7,16 +7,17 @@ except by a cancellation.
 
 A large selection is stored in several rows, called parts, so that storing a batch never rewrites all results. The first
 part has the form's key and gives the operation its ID. The keys of the other parts add a colon and a number.
-The first part of RUN_NOW has a number too. Servers before 1.8.0 do not know that action, and list only operations
-whose key has no number.
 
-A cancellation passes over the selection twice, so that it starts no task that it has yet to reach. The first pass
-defers the tasks whose end would let another task start, and the second handles all tasks that have no result yet.
+Nodes run an operation in short *steps*, and `is_over()` says that the current step's time is used up. The first part
+has the time of the next step in its column `verb.step_column`. It is NULL once the operation is stopped or complete.
 
-The first part also has the time of the next step, which is NULL once the operation is stopped or complete. RUN_NOW
-keeps it in `step_at`, which those older servers ignore, and the other actions in `run_at`. `verb.step_column` names the
-right one. `is_over()` says that the current step's time is used up. `operator_of(namespace_id)` is a principal with
-full access, which is used once the operator's permission has been checked.
+Servers before 1.8.0 do not know the action RUN_NOW, so it is hidden from them. They list only operations whose key has
+no number, so its first part has a number too. They run operations by `run_at`, so its step column is `step_at`.
+
+The end of one task can let another start, which may be selected too. A cancellation therefore passes over the selection
+twice. The first pass defers the tasks whose end would let another start, and the second handles all that remain.
+
+`operator_of(namespace_id)` is a principal with full access. It is used once the operator's permission has been checked.
 """
 
 import json

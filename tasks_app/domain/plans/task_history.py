@@ -1,7 +1,7 @@
-"""Remembers the names and queues that the tasks of a source have had, in the row of its latest set in effect.
+"""Remembers the names and queues that tasks have had, so that `following.py` can move schedules with their tasks.
 
 A source is a program that declares tasks and plans in code, and a set is what one version of it declares
-(`sources.py`). `following.py` uses the history to move schedules along with their tasks.
+(`sources.py`). Each source has one history, which is stored in the row of the set that took effect last.
 
 If a schedule's queue is one of its task's former queues, the schedule should move with the task. Otherwise somebody
 chose that queue on purpose.

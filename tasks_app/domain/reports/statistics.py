@@ -48,7 +48,7 @@ class QueueStatistics:
 def of_queue(principal: Principal, queue_id: str, *, states: Collection[str] = TaskState.values) -> QueueStatistics:
     """Returns the queue's statistics, with counts for the given states.
 
-    Tasks of other states are not counted: those that ended may be millions. Raises NotFound, PermissionDenied.
+    A queue can have millions of ended tasks, so name only the states that you need. Raises NotFound, PermissionDenied.
     """
     budget = budget_of(queues.get(principal, queue_id))  # the state of its start rate; None without one
     with reading() as tx:
@@ -101,7 +101,7 @@ def _count(tx: Tx, queue_id: str, states: frozenset[str], now_us: int) -> _Count
         cached.valid_until = began_at + CACHE_FACTOR * cached.seconds  # others use the old count while this call counts
     index = tx.dialect.force_index("task_in_state")
     others = states - {TaskState.READY}  # READY tasks are counted with the backlog, so that they are read only once.
-    # With a list of states, PostgreSQL may read the queue's other states too.
+    # Given a list of states, PostgreSQL may read the queue's other states too, so each state gets its own SELECT.
     tasks_in_state = f"orbit_task{index} WHERE queue_id = %s AND state = %s"
     select = f"SELECT state, lane, COUNT(*) FROM {tasks_in_state} GROUP BY state, lane"
     params = [value for state in others for value in (queue_id, state)]

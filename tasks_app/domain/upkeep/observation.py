@@ -5,8 +5,8 @@ next observation, so the cluster measures once and logs each change once. An obs
 bounded cost: it reads stored counters, counts at most `ROWS_MAX` index entries, and is followed by a pause of at least
 `PAUSE_RATIO` times its duration.
 
-A tier here is not the column, but the due, unclaimed tasks of one priority in one queue. Only some queues and
-applications are "named", which gives them metric series of their own.
+In this module, a "tier" is the due, unclaimed tasks of one priority in one queue, and not the column `tier`. The
+"named" queues and applications are those that get metric series of their own. The rest are summed under `OTHER`.
 
 A tier is "starving" while its oldest task has waited longer than `ORBIT_STARVATION_ALERT_MS`. A "drift" is a difference
 between a stored counter and what it counts. An application is "late" if its time-based changes are overdue.
@@ -35,13 +35,13 @@ from tasks_app.observability import telemetry
 INTERVAL_SECONDS: Final = 15
 PAUSE_RATIO: Final = 20
 LEASE_SECONDS: Final = 120  # after that, another node may take over an observation that was begun
-QUEUES_MAX: Final = 1000  # that one observation inspects
+QUEUES_MAX: Final = 1000  # the queues that one observation inspects
 QUEUES_NAMED: Final = 100  # the others are summed under `OTHER`
 APPLICATIONS_NAMED: Final = 100
 ROWS_MAX: Final = 2_000_000
 STARVING_LOGGED: Final = 20  # log lines of each kind in one observation; a last one says how many more
-NAMES_KEPT: Final = 5  # in the summary of each kind of item that needs attention
-DRIFT_QUEUES: Final = 20  # whose counters one observation compares with their tasks
+NAMES_KEPT: Final = 5  # the names in the summary of each kind of item that needs attention
+DRIFT_QUEUES: Final = 20  # the queues whose counters one observation compares with their tasks
 DRIFT_ROWS: Final = 10_000  # longer queues are compared by `orbit_check` alone
 OTHER: Final = "other"
 _ROW: Final = 1  # the primary key of the only row

@@ -1,4 +1,7 @@
-"""What the shared rules need from the outbox table. Each relay implements it for the schemas that it reads."""
+"""Defines the access to the outbox table that the other modules of this package need to choose the entries to send.
+
+Both the SDK's relay and the server read outboxes. Each implements `Table` for the schemas that it reads.
+"""
 
 from collections.abc import Mapping, Sequence
 from datetime import datetime
@@ -32,7 +35,7 @@ EntryT = TypeVar("EntryT", bound=Entry)
 
 
 class BurstEntry(NamedTuple):
-    """The columns of a debounced entry that `bursts` needs. The column `burst` identifies its debounce group."""
+    """The columns of a debounced entry that `bursts.py` needs. The column `burst` identifies its debounce group."""
 
     id: int
     state: str
@@ -59,8 +62,8 @@ class Table(Protocol[EntryT]):
     def burst_entries(self, burst: str, limit: int) -> list[BurstEntry]:
         """Read a debounce group's oldest pending entries, its newest sent one, and one that is being canceled.
 
-        The last counts only if it has attempts. The result is sorted by ID. One statement must read them all, so that
-        an entry that changes its state meanwhile is not missed.
+        An entry that is being canceled is read only if a relay has tried to send it. The result is sorted by ID. One
+        statement must read them all, so that an entry that changes its state meanwhile is not missed.
         """
 
     def behind_cancels(self, ids: Sequence[int]) -> list[tuple[int, bool]]:

@@ -2,8 +2,8 @@
 
 That happens only after `guard.py` has seen a connection fail, so a working database gets no extra statement.
 
-A *session* is the driver's connection inside one of Django's. The guard notes when sessions fail, and marks the errors
-that concern a whole connection with a `Failure`.
+A *session* is the driver's connection inside one of Django's. A *guard* wraps each of Django's connections. It notes
+when sessions fail, and marks the errors that concern a whole connection with a `Failure`.
 """
 
 import math
@@ -66,7 +66,7 @@ def _accepts_work(alias: str) -> bool:
                 # A project that never writes may use a read-only database on purpose.
                 if guard.has_refused_writes(alias) and drivers.is_read_only(session, connection.vendor):
                     return False
-        # This is the project's pool if that last failed to supply a session although none was in use.
+        # `empty_pool` returns the project's pool only if its last request timed out although no session was in use.
         pool = guard.empty_pool(alias)
         if pool is not None:  # Tasks need the pool too, and it may reconnect only minutes after the outage.
             pool.putconn(pool.getconn(timeout=_POOL_SECONDS))

@@ -47,7 +47,10 @@ class ThreadPool:
         self._start_thread()
 
     def retire_one(self) -> None:
-        """End one thread, because a stuck one that was replaced is available again."""
+        """End one thread, because a stuck one that was replaced is available again.
+
+        That thread takes the place of the one that ends, so `_usable` stays the same.
+        """
         self._assign(None)
 
     def _start_thread(self) -> None:

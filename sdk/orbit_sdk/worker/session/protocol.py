@@ -17,6 +17,9 @@ a reply), `LateWork` (attempts without a lease) and `Inquiries` (questions about
 - The worker times each lease from when its `start` or `renew` was sent, so that it cancels a handler before another
   worker gets the task. The attempt is then `expired`. A result is still sent, and the server accepts or rejects it.
 - The event `left_to_its_lease` means that the worker reports nothing about an attempt, and lets its lease expire.
+- If the server supports it (`starts_next`), a `finish` also starts the attempt that takes over the slot: the
+  *successor*.
+- A connection `follows_drain` if it was opened after the drain, only to report attempts that have lost their lease.
 """
 
 import enum
@@ -108,7 +111,8 @@ class WorkerProtocol:
         """
         if self.state is not State.DRAINED or self.slots.unreported:
             return False
-        # Late results and the renewals of handlers without a lease are all that remains to be sent.
+        # Only late results, and the renewals of handlers without a lease, can remain to be sent. If the server accepts
+        # no late results and no such handler runs, the worker need not wait until it is idle.
         has_use_for_connection = self._late.are_results_accepted or bool(self._late.running)
         return self.idle or not has_use_for_connection
 

@@ -1,6 +1,6 @@
 """Runs a command's worker in this process, either as a supervisor's child or on its own.
 
-A child has two sockets to its supervisor. On the *link* it sends notices, and the link's end tells it to drain. On the
+A child has two sockets to its supervisor. On the *link* it sends notices, and when the link closes, it drains. On the
 *pulse* it sends *beats*, which show that its event loop runs. WorkerStuck means that the worker has drained because
 handlers stayed blocked, which only a new process can fix.
 """
@@ -145,13 +145,13 @@ def run_unsupervised(worker: Worker, *, json: bool, is_done: Callable[[], bool] 
             raise
         finally:
             if threading.current_thread() is threading.main_thread():
-                # A command that stops without a signal before it is done has failed, as in a background job.
+                # A stop without a signal, before the command is done, means a failure, such as of a background job.
                 was_meant_to_stop = bool(signals) or is_done()
                 status = 0 if was_meant_to_stop and unfinished == 0 else 1
                 # The exit waits for the threads and processes that tasks have left only until the drain times out.
                 abandon_leftovers(at=worker._drain_ends_at, status=status)
     if unfinished or worker._left_stuck_handlers:
-        # Python would wait forever for an executor's thread that such a handler uses.
+        # A handler that still runs may use an executor's thread, for which Python would wait forever at its exit.
         limit_exit_time(status=0 if unfinished == 0 else 1)
     return unfinished
 

@@ -69,8 +69,8 @@ class SignalWaits:
             if received is not None:
                 return received
             until = yield from self._deadline(name, signals, seconds)
-            # The wait times out only in an attempt that was woken after the deadline. An attempt gets the signals at
-            # its start, so an earlier one could miss a signal that arrived in time.
+            # An attempt gets the signals only at its start, so one that was woken before the deadline can lack a signal
+            # that arrived in time. The wait therefore times out only in an attempt that was woken after the deadline.
             if until is None or self._waits.woken_at < until:
                 if len(signals) > 1:
                     self._alternatives.update(signals)
@@ -108,6 +108,7 @@ class SignalWaits:
         Orbit watches only WAIT_SIGNALS_MAX signals at a time. That merely delays a wait for one signal, but could make
         a wait for any of several hang.
         """
+        # `pending` is the wait that the attempt reports to Orbit, so it lists the signals that will be watched.
         if self._alternatives.issubset(self._waits.pending.get("signals", ())):
             return None
         rule = f"with wait_for_any, all branches together can wait for at most {WAIT_SIGNALS_MAX} signals"

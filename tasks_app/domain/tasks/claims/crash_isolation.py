@@ -1,8 +1,8 @@
 """Keeps a task that kills its worker from making the tasks that ran beside it fail too.
 
-Nobody knows which task killed a worker, so it may have been any task that has lost one (`losses` is above 0). Two such
-tasks never share a session if another loss would fail either of them. Other tasks are not restricted, so the worker
-stays busy.
+When a worker dies, each of its running tasks counts a loss, and nobody knows which of them was the cause. So every task
+with `losses` above 0 is a suspect. Two suspects never share a worker's session if another loss would fail either of
+them. Other tasks are not restricted, so the worker stays busy.
 """
 
 import random
@@ -51,7 +51,7 @@ class CrashIsolation:
     def refuse_leading(self, candidates: Sequence[Candidate]) -> list[Candidate]:
         """Returns the candidates before the first one that the session may take. `admit` will refuse them all.
 
-        It reads without locks. Locking all candidates would make other claims skip those that this one leaves.
+        Claims skip locked tasks, and this claim may not take all its candidates. So this method reads without locks.
         """
         if not candidates:
             return []
@@ -65,6 +65,7 @@ class CrashIsolation:
         return list(takewhile(lambda candidate: candidate.task_id in self._refused, candidates))
 
     def note_assigned(self, task: TaskRow) -> None:
+        """Records that this claim has given the task to the session, so that later candidates are compared with it."""
         if task.losses:
             self._session_tasks_with_losses.append(task)
 

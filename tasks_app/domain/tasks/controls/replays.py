@@ -63,7 +63,8 @@ from tasks_app.states import FINAL_STATES, NOT_STARTED, REPLAYABLE, Action, Even
 
 _REPLAY_DIGEST_PREFIX: Final = b"orbit replay 1\n"  # must change if the canonical form changes
 _REPLAY_MANY_DIGEST_PREFIX: Final = b"orbit replay many 1\n"
-_FAMILIES_PER_READ: Final = 25  # Each can have thousands of children, and one of them may fill the selection.
+# How many tasks have their descendants read at once. One task can have thousands, and may fill the selection alone.
+_FAMILIES_PER_READ: Final = 25
 
 
 def replay(
@@ -119,8 +120,9 @@ def replay(
             copy_to_replay(tx, source_id, task.task_id, steps_status, edits, author)
         _inherit_parent(tx, source_id, task.task_id)
 
-    # `accept` calls `before_insert` and `after_insert` in its transaction. The fencing token is 0, unless it marks the
-    # replay as one that may have run before a restore. `if_held` applies if another task has the unique key.
+    # `accept` calls `before_insert` and `after_insert` in its transaction. `if_held` applies if another task has the
+    # unique key. After a restore from a backup, a special fencing token marks the tasks that may already have run.
+    # `token_of_replay` returns that mark if the replay is in doubt too, and otherwise the usual 0.
     submission = Submission(
         key=key,
         request=request,
@@ -276,7 +278,7 @@ def _inherit_parent(tx: Tx, source_id: str, task_id: str) -> None:
         if parent.task_id != source_id and parent.state not in FINAL_STATES:
             Task.objects.filter(task_id=task_id).update(parent_task_id=parent.task_id)
             Child.objects.create(child_id=task_id, parent_id=parent.task_id)
-            # A parent that waits for its children watches the newest one.
+            # A parent that waits for its children watches only the newest unfinished one. IDs rise with time.
             Wait.objects.filter(task_id=parent.task_id, child_id__lt=task_id).update(child_id=task_id)
 
 
@@ -447,8 +449,8 @@ def _select(principal: Principal, criteria: ReplayCriteria) -> list[str]:
     wanted = Task.objects.filter(
         namespace_id=principal.namespace_id, queue_id=criteria.queue_id, replayed_as=None, dismissed_at=None
     )
-    if criteria.states == {TaskState.FAILED}:
-        wanted = using_index(wanted.filter(attention="DEAD"), "task_needing_attention")  # the same rows, in order
+    if criteria.states == {TaskState.FAILED}:  # These are the dead letters, which have an index in this order.
+        wanted = using_index(wanted.filter(attention="DEAD"), "task_needing_attention")
     else:
         wanted = wanted.filter(state__in=sorted(criteria.states), superseded_by=None)
     if criteria.handler is not None:

@@ -196,6 +196,7 @@ def _by_sequence(namespace_id: str, key: str) -> Waiting | None:
 
 
 def _is_snoozed(task: Task) -> bool:
+    """Whether the last attempt snoozed. A snooze writes a wait row, so a task without one needs no query."""
     snooze = Attempt.objects.filter(task=task, number=task.attempts, snoozed_until__isnull=False)
     return hasattr(task, "wait") and snooze.exists()
 
@@ -290,7 +291,7 @@ def _has_free_slot(task: Task, workers: Sequence[Worker]) -> bool:
 def _ahead(tx: Tx, task: Task) -> int:
     """Counts the READY tasks ahead in the queue, up to `AHEAD_MAX + 1`, with one index seek per handler.
 
-    Fairness keys take turns, so only tasks with the same key, or also without one, are ahead.
+    Fairness keys take turns, so only tasks with the same key are ahead. Tasks without a key count as one group.
     """
     index, same_key, keys = "task_to_claim", "", []
     if task.fairness_key is not None:

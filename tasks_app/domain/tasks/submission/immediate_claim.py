@@ -1,8 +1,8 @@
 """Claims in the transaction that accepts tasks, if a worker on this server is waiting for them. That saves a commit.
 
-The claim scheduler subscribes here, and grants the waiting worker a *turn*: the right to make one claim. It is an
-ordinary claim, so limits and the dispatch order apply as always. It is tried once. Whatever goes wrong, the tasks are
-accepted without it.
+The claim scheduler subscribes here, and grants the waiting worker a *turn*: the right to make one claim. That
+claim is an ordinary one, so limits and the dispatch order apply as always. It is tried only once: if it fails, the
+transaction is repeated without it, so that the tasks are still accepted.
 """
 
 from collections.abc import Callable, Sequence
@@ -38,7 +38,7 @@ def subscribe(source: TurnSource) -> Callable[[], None]:
 
 
 class ClaimFailed(Exception):
-    """The transaction must be repeated, which leaves the claim out."""
+    """The claim has failed. The caller must repeat the transaction, and `flush` then makes no claim."""
 
 
 class ImmediateClaim:

@@ -90,7 +90,10 @@ def log_like_worker(app_path: str | None, level: int | str, file: str | None, ho
 
 
 def prepare_tasks(app: Celery) -> None:
-    """Make the tasks runnable in a process that neither has a `Controller` nor was forked from one."""
+    """Make the tasks runnable in a process that neither has a `Controller` nor was forked from one.
+
+    A `Controller` is Orbit's form of Celery's worker object, which otherwise prepares the tasks.
+    """
     all_tasks(app)  # It imports the modules that define tasks.
     internals.adopt_shared_tasks(app)  # It adds the shared tasks that were defined after the app was finalized.
     internals.leave_connections_to_orbit()

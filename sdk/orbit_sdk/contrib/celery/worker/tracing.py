@@ -9,7 +9,8 @@ The hooks and signals of the ending follow the commit. The exception is a run fo
 after `Ignore`: it is committed when the tracer has returned.
 
 An *ending* is the state and outcome in which a run leaves its delivery. `states` has Celery's states, and `State` the
-delivery's. These add WAITING (for a retry) and MOVED (the retry went to another queue or broker).
+delivery's. `State` also has WAITING (for a retry) and MOVED (the retry went to another queue or broker). An argument
+`store` is the intercepted call of the result backend, which the commit makes later.
 """
 
 import abc
@@ -62,7 +63,11 @@ class _Phase(enum.Enum):
 
 
 class Trace(abc.ABC):
-    """One pass through the tracer. The subclasses are an attempt's `Run`, and the follower's `_KnownSuccess`."""
+    """One pass through the tracer.
+
+    The subclass `Run` calls the task's function in an attempt. The subclass `_KnownSuccess` (`settling.py`) skips the
+    function, and only tells Celery of a success that Orbit has already recorded.
+    """
 
     def __init__(self, request: Request, delivery: Delivery) -> None:
         self._request = request
@@ -82,8 +87,8 @@ class Trace(abc.ABC):
         Only with `is_start` is the hook `before_start` called, which could refuse a task whose result is already known.
         """
         methods = {name: partial(self._intercept_ending, state) for name, state in _BACKEND_METHODS.items()}
-        # In the block below, a call of one of these backend methods goes to the interceptor, with the method as an
-        # argument.
+        # While `backend_calls` is entered, each of these methods of the result backend is replaced by the given
+        # function, which receives the original method before the call's own arguments.
         backend_calls = internals.intercepting(
             self._request.task.backend, apply_chord=self._defer_chord, store_result=self._intercept_store, **methods
         )

@@ -4,10 +4,11 @@ The backend and the App handles call this module in the caller's transaction. An
 its *reference* is the start of the key's digest and serves as the result's ID, and its *request* is the submission as
 JSON. Its *destination* says which relay sends it (see `destinations`).
 
-`alias` and `using` name a database, and `backend` an alias in TASKS. A REFUSED entry has an error code from Orbit, or
-one of these if it was canceled before it was sent: CANCELING until a relay has delivered the cancel, then CANCELED, or
-CANCEL_REFUSED if the relay was not permitted to. `is_refused` is false for a REFUSED entry that only waits for a newer
-relay or server.
+`alias` and `using` name a database, and `backend` an alias in TASKS.
+
+An entry that Orbit has refused is REFUSED, and has Orbit's error code. If it only waits for a newer relay or server,
+`is_refused` is false nevertheless. An entry that was canceled before it was sent is REFUSED too. Its code is CANCELING
+until a relay has delivered the cancel, and then CANCELED, or CANCEL_REFUSED if the relay lacked the permission.
 """
 
 import hashlib
@@ -199,7 +200,7 @@ def require_same_call(stored: OutboxEntry, forms: Sequence[SubmitTask], definiti
             if not different:
                 return
             differences.append(different)
-    causes = set(min(differences, key=len))  # The closest comparison names the fewest members.
+    causes = set(min(differences, key=len))  # The *closest* comparison is the one with the fewest differences.
     # `explains` says whether the named members come from the task's definition, and not from the call.
     is_priority_from_definition = definition is not None and definition.explains(["priority"])
     call_has_other_priority = "priority" in differences[0] and not is_priority_from_definition
@@ -411,7 +412,8 @@ def retry_all(entries: QuerySet[OutboxEntry], destination: str = MAIN) -> int:
     """Requeue those of `entries` that Orbit refused, and return how many. Canceled entries stay as they are."""
     now = timezone.now()
     refused = entries.filter(state=OutboxState.REFUSED).exclude(error_code__in=(CANCELING, CANCELED, CANCEL_REFUSED))
-    # Superseded entries have the hash BEFORE_ALL_KEYS, so this condition lets an index skip them.
+    # A debounced entry that a newer call has superseded is REFUSED too, and must stay so. Such entries have the hash
+    # BEFORE_ALL_KEYS, so this condition excludes them in a way that can use an index.
     refused = refused.filter(fairness_hash__gt=BEFORE_ALL_KEYS)
     count = refused.update(state=OutboxState.PENDING, attempts=0, next_attempt_at=now, updated_at=now)
     if count:

@@ -87,8 +87,9 @@ class ProjectService:
         """Return the jobs that need no worker.
 
         A supervisor runs them, so that they continue while a worker process is replaced. `has_relay` says that this
-        command sends the outbox. The relay asks `is_saturated` whether no slot is free, and its lease asks
-        `is_draining` whether the command is stopping.
+        command sends the outbox. It then also checks the outbox's database regularly (`is_routine`), and shares a lease
+        with other commands, which chooses the one whose relay runs. `is_saturated` tells the relay whether no slot is
+        free, and `is_draining` tells the lease whether the command is stopping.
         """
         settled = SettledTasks(self.client, backend=self._alias, has_relay=has_relay)
         jobs: list[Job] = [
@@ -114,7 +115,7 @@ class ProjectService:
         """
         mail = AdminMail(self.client, self._tasks.backend.options, self._alias)
         updates = [partial(library.catch_up, self.client) for library in self._tasks.libraries]
-        # `Burst` runs the chores when no task is left. The updates are those chores that it also runs between tasks.
+        # `Burst` calls all `chores` when no task is left. It also calls `updates` between tasks.
         chores: list[Callable[[], object]] = [
             UnservedTasks(self.client, worker, self._alias).check_all,
             mail.send_next,

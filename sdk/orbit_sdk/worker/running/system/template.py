@@ -66,7 +66,8 @@ class Template:
 
     @property
     def is_alive(self) -> bool:
-        return not wait([self._requests], 0)  # The template never writes to this socket.
+        # The template never writes to this socket, so the socket becomes readable only when the template has exited.
+        return not wait([self._requests], 0)
 
     def close(self) -> None:
         """End the template and the children that remain."""
@@ -143,10 +144,10 @@ class _Forker:
                 ends = [Connection(descriptor) for descriptor in descriptors]
                 if len(ends) == 2:  # Fewer arrive at the limit of open files.
                     self._fork(*ends)
-                del ends  # This closes a single end, so that the worker does not wait for it.
+                del ends  # If only one descriptor arrived, this closes it, so that the worker does not wait for it.
         for pid in self._channels:
             os.kill(pid, signal.SIGKILL)
-            with suppress(ProcessLookupError, PermissionError):  # It has no group yet.
+            with suppress(ProcessLookupError, PermissionError):  # The child has not created its process group yet.
                 os.killpg(pid, signal.SIGKILL)
             os.waitpid(pid, 0)
 

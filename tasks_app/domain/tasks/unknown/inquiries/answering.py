@@ -5,8 +5,10 @@ task's `reconcile` function, or from the completion record of an atomic task. An
 a `Call` identifies each time (`asking.py`).
 
 A reply has a *finding*: DONE, NOT_DONE, FAILED or UNDECIDED. Its `error` is the one that the worker reports, and its
-`fault` says why Orbit cannot accept the reply. An inquiry's `ending` is the final state that the task was about to get,
-which was deferred until a worker has checked that its work was not committed.
+`fault` says why Orbit cannot accept the reply.
+
+A task that was about to end may first need a check that its work was not committed. The inquiry's `ending` is then the
+final state that the task gets after NOT_DONE. A NOT_DONE is trusted only if its call began at or after `conclusive_at`.
 """
 
 import json
@@ -58,7 +60,7 @@ def _was_asked(inquiry: Inquiry, row: TaskRow, respondent: Respondent, call: Cal
     """Whether the call belongs to this inquiry and this revision of the task, and the worker may answer it."""
     return (
         inquiry.asked_at is not None
-        and inquiry.kind != InquiryKind.RESTORED  # Asking replaces RESTORED, so no worker was asked yet.
+        and inquiry.kind != InquiryKind.RESTORED  # This kind changes as soon as a worker is asked.
         and call.revision == row.revision
         and from_datetime(inquiry.opened_at) <= call.began_at <= from_datetime(inquiry.asked_at)
         and respondent.can_answer(Subject(inquiry.queue_id, inquiry.handler_ref, inquiry.kind))

@@ -200,7 +200,8 @@ def require_same_call(stored: OutboxEntry, forms: Sequence[SubmitTask], definiti
             if not different:
                 return
             differences.append(different)
-    causes = set(min(differences, key=len))  # The *closest* comparison is the one with the fewest differences.
+    closest = min(differences, key=len)  # the comparison with the fewest differences
+    causes = set(closest)
     # `explains` says whether the named members come from the task's definition, and not from the call.
     is_priority_from_definition = definition is not None and definition.explains(["priority"])
     call_has_other_priority = "priority" in differences[0] and not is_priority_from_definition

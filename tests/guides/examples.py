@@ -9,6 +9,8 @@ from pathlib import Path
 _BLOCK = re.compile(r"```(\w*)\n(.*?)```", re.DOTALL)
 _INLINE_COMMAND = re.compile(r"`((?:python )?(?:manage\.py\s+orbit_(?:cli|server)|orbit)\s[^`]+)`")
 _DATA = ("text", "json", "http")
+# `tests/recipes` runs each of these pages in a project of its own.
+RECIPES = ("digests", "exports", "newsletters", "outgoing-webhooks", "reminders", "streaming", "tenants")
 
 
 class Guide:
@@ -39,7 +41,7 @@ class Guide:
 
 
 def pages_in(docs):
-    guides = {path.stem: path for path in sorted(docs.glob("guides/*.md"))}
+    guides = {path.stem: path for path in sorted(docs.glob("guides/*.md")) if path.stem not in RECIPES}
     return guides | {name: docs / f"without-django/{name}.md" for name in ("handlers", "client", "app")}
 
 

@@ -1,0 +1,1 @@
+"""The manual's recipes, each run as printed in a Django project with `NODE`."""

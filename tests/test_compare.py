@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from bench.compare import network, project_measurement, publishing, report, rounds, servers, snapshot_measurement
+from bench.compare import network, project_measurement, publishing, report, rounds, servers
 from bench.compare.deployment import Deployment
 from bench.compare.processes import cpu_seconds, find_child, own_cpu_seconds, running
 from bench.compare.programs.work import ACCOUNTS, RECORD
@@ -128,9 +128,8 @@ def test_celery_on_orbit_and_on_redis_run_the_same_workloads_except_for_the_flee
     assert on_redis > {"sustained-mariadb", "sustained-postgres"}
 
 
-@pytest.mark.parametrize("name", ["celery-worker", "celery-idle"])
-def test_the_celery_worker_runs_in_one_environment_on_both_brokers(name):
-    turns = rounds.turns(list(SYSTEMS.values()), [WORKLOADS[name]])
+def test_the_celery_worker_runs_in_one_environment_on_both_brokers():
+    turns = rounds.turns(list(SYSTEMS.values()), [WORKLOADS["celery-worker"]])
 
     needs = {system.name: (workload.environment, workload.servers_of(system)) for system, workload in turns}
 
@@ -150,21 +149,6 @@ def test_the_celery_worker_is_compared_with_redis_and_its_cpu_time_is_split_by_p
     assert "| The first ten tasks together |  |  |  |  |  | 10.0 |" in text
 
 
-def test_idle_costs_are_published_with_ratios_to_their_peers():
-    page = "".join(f"<!-- make compare: {name} -->\n<!-- end -->\n" for name in ("light", "celery-idle"))
-    measured = [
-        Result(1, "orbit-django", "light-postgres", {"idle_total_cpu_ms": [30]}),
-        Result(1, "dj_queue", "light-postgres", {"idle_total_cpu_ms": [50]}),
-        Result(1, "orbit-celery", "celery-idle", {"total_cpu_ms": [100], "connections": [20]}),
-        Result(1, "celery", "celery-idle", {"total_cpu_ms": [25], "connections": [0]}),
-    ]
-
-    updated = publishing.published(page, Results("abc1234", "2 cores", 1, measured=measured))
-
-    assert "| Orbit Django | 30 (0.60×) |" in updated
-    assert "| Celery on Orbit | 100 (4.00×) | 20 |" in updated
-
-
 def test_a_round_runs_each_system_on_the_engines_that_it_supports():
     turns = rounds.turns([SYSTEMS["orbit-django-atomic"], SYSTEMS["dbos"]], list(WORKLOADS.values()))
 
@@ -175,6 +159,7 @@ def test_a_round_runs_each_system_on_the_engines_that_it_supports():
     ]
 
 
+@pytest.mark.smoke
 def test_sustained_figures_are_compared_with_dj_queue_on_the_same_engine():
     measured = [
         Result(1, system, f"sustained-{engine}", {"rate": [rate], "wait_p99_ms": [wait]})
@@ -186,7 +171,7 @@ def test_sustained_figures_are_compared_with_dj_queue_on_the_same_engine():
         ]
     ]
 
-    table = report.sustained_tables(Results("abc1234", "2 cores", 1, measured=measured))[0]
+    table = report.sustained_table(Results("abc1234", "2 cores", 1, measured=measured), "postgres")
 
     assert table.splitlines()[2:] == [
         "| Orbit Django | 300 (3.00×) | 10 (0.50×) |",
@@ -234,19 +219,6 @@ def test_a_light_load_also_reports_idle_statements_and_the_commits_of_a_backlog(
     measured = [Result(1, "orbit-django", "light-postgres", {"idle_statements": [25], "drain_writing_commits": [1.35]})]
 
     assert "| Orbit Django | 25 | 1.35 |" in report.markdown(Results("abc1234", "2 cores", 1, measured=measured))
-
-
-@pytest.mark.smoke
-def test_several_instances_are_compared_with_one_instance_of_the_same_system():
-    measured = [
-        Result(1, system, "copies", {"one_idle_statements": [one], "several_idle_statements": [several]})
-        for system, one, several in [("orbit-django", 30, 75), ("dj_queue", 50, 200)]
-    ]
-
-    orbit, dj_queue = report.markdown(Results("abc1234", "2 cores", 1, measured=measured)).split("| dj_queue |")
-
-    assert "| Statements per second when idle | 30 | 75 (2.50×) |" in orbit
-    assert "| Statements per second when idle | 50 | 200 (4.00×) |" in dj_queue
 
 
 def fleet_results() -> Results:
@@ -336,43 +308,6 @@ def test_producers_and_workers_have_their_own_ports_only_while_on_separate_machi
             assert worker.port == project.producers[0].port == database.port
 
 
-class SimulatedBacklogs:
-    """A project with its producer and its clock. It finishes 100 tasks per second, and has finished 50."""
-
-    def __init__(self):
-        self.tasks, self.now, self.producers = 50, 0.5, [self]
-
-    def call(self, action, task, count):
-        self.tasks += count
-
-    def enqueued(self):
-        return self.tasks
-
-    def await_results(self, worker, seconds):
-        self.now = self.tasks / 100
-
-    def monotonic(self):
-        return self.now
-
-
-@pytest.mark.parametrize(
-    ("size", "heading"), [(2500, "After 2,500 tasks"), (9000, "After 4,000 tasks (did not reach 9,000 in 40 s)")]
-)
-def test_a_snapshot_is_reported_with_the_count_that_was_reached_in_time(size, heading, monkeypatch):
-    project = SimulatedBacklogs()
-    monkeypatch.setattr(snapshot_measurement, "time", project)
-    measurement = snapshot_measurement.SnapshotMeasurement(
-        SimpleNamespace(deployment=lambda *_: project), SYSTEMS["dj_queue"], WORKLOADS["snapshot"], fill_seconds_max=30
-    )
-
-    figures = {f"early_{name}": samples for name, samples in measurement.fill(None, 50, size).items()}
-
-    figures |= {"none_paced_pages": [400], "early_paced_pages": [3200]}
-    text = report.markdown(Results("abc1234", "2 cores", 1, measured=[Result(1, "dj_queue", "snapshot", figures)]))
-    assert f"| dj_queue | No snapshot | {heading} |" in text
-    assert "| Pages per task at 5 tasks/s | 400 | 3,200 (8.00×) |  |" in text
-
-
 def test_a_run_knows_which_rounds_it_lacks():
     results = results_with({"dj_queue": [400, 390, 410]})
     results.measured.pop(1)
@@ -384,7 +319,7 @@ def test_a_run_knows_which_rounds_it_lacks():
 def test_the_table_has_medians_of_the_figures_and_of_each_rounds_ratio():
     results = results_with({"orbit-django": [100, 450, 440], "dj_queue": [400, 390, 900]})
 
-    assert report.sustained_tables(results)[0].splitlines() == [
+    assert report.sustained_table(results, "postgres").splitlines() == [
         "| On PostgreSQL | Sustained tasks/s |",
         "| --- | ---: |",
         "| Orbit Django | 440 (0.49×) |",
@@ -396,7 +331,7 @@ def test_a_ratio_leaves_out_a_round_that_the_peer_lacks():
     results = results_with({"orbit-django": [900, 100], "dj_queue": [1000, 200]})
     results.measured.pop(2)
 
-    assert "| Orbit Django | 500 (0.50×) |" in report.sustained_tables(results)[0]
+    assert "| Orbit Django | 500 (0.50×) |" in report.sustained_table(results, "postgres")
 
 
 def test_stored_results_report_what_was_skipped_and_what_failed(tmp_path):
@@ -428,19 +363,22 @@ def test_publishing_replaces_only_the_figures_of_the_page():
     updated = publishing.published(page, complete_results())
 
     assert updated.count("Commit abc1234, one round.") == len(publishing.PARTS)
-    for table in (*report.sustained_tables(complete_results()), report.cost_table(complete_results())):
+    for table in (report.sustained_table(complete_results(), "postgres"), report.cost_table(complete_results())):
         assert table and table in updated
     assert publishing.MARKED_PART.sub("", updated) == publishing.MARKED_PART.sub("", page)
 
 
 def test_publishing_keeps_the_tables_that_a_run_did_not_measure():
-    cost, copies = (f"<!-- make compare: {name} -->\nEarlier {name}\n<!-- end -->\n" for name in ("cost", "copies"))
-    measured = [Result(1, "orbit-django", "copies", {"one_idle_statements": [30], "several_idle_statements": [75]})]
+    cost, light = (f"<!-- make compare: {name} -->\nEarlier {name}\n<!-- end -->\n" for name in ("cost", "light"))
+    measured = [
+        Result(1, "orbit-django", "light-postgres", {"statements_at_3": [75]}),
+        Result(1, "dj_queue", "light-postgres", {"statements_at_3": [30]}),
+    ]
 
-    updated = publishing.published(cost + copies, Results("abc1234", "2 cores", 3, measured=measured))
+    updated = publishing.published(cost + light, Results("abc1234", "2 cores", 3, measured=measured))
 
-    assert updated.startswith(cost) and "Earlier copies" not in updated
-    assert "| Statements per second when idle | 30 | 75 (2.50×) |\n\nCommit abc1234, one round." in updated
+    assert updated.startswith(cost) and "Earlier light" not in updated
+    assert "| Orbit Django | 75.0 (2.50×) |\n| dj_queue | 30.0 |\n\nCommit abc1234, one round." in updated
 
 
 def test_an_incomplete_table_is_not_published():

@@ -15,14 +15,11 @@ from pathlib import Path
 
 from bench.compare import publishing, report, rounds
 from bench.compare.celery_measurement import CeleryMeasurement
-from bench.compare.copies_measurement import CopiesMeasurement
 from bench.compare.fleet_measurement import FleetMeasurement
-from bench.compare.idle_celery_measurement import IdleCeleryMeasurement
 from bench.compare.measurement import Measurement
 from bench.compare.project_measurement import ProjectMeasurement
 from bench.compare.results import Results
 from bench.compare.retention_measurement import RetentionMeasurement
-from bench.compare.snapshot_measurement import FILL_SECONDS_MAX, SIZES, SnapshotMeasurement
 from bench.compare.systems import PROGRAMS, SYSTEMS, System
 from bench.compare.testbed import Testbed, python_of
 from bench.compare.workloads import WORKLOADS, Workload
@@ -58,8 +55,6 @@ def parse_options() -> argparse.Namespace:
     )
     add("--rounds", type=int, default=3, help="default: 3")
     add("--scale", type=float, default=1.0, help="multiplies the length of each measurement (default: 1)")
-    add("--snapshot-tasks", type=int, nargs=2, default=SIZES, metavar="N", help="the sizes of `snapshot` %(default)s")
-    add("--fill-seconds", type=int, default=FILL_SECONDS_MAX, help="the time to reach each size (default: %(default)s)")
     add("--copies", type=int, default=8, metavar="N", help="the most instances in a fleet (default: 8)")
     add("--mysqld", type=_absolute, metavar="FILE", help="MySQL's server; without it, its workloads are skipped")
     add("--checkout", type=_absolute, default=ROOT, help="the checkout of Orbit to measure (default: this one)")
@@ -78,14 +73,10 @@ def parse_options() -> argparse.Namespace:
         parser.error("--publish cannot be combined with --profile")
     if options.rounds < 1:
         parser.error("--rounds must be at least 1")
-    if not 0 < options.snapshot_tasks[0] < options.snapshot_tasks[1]:
-        parser.error("--snapshot-tasks must be two positive numbers, the smaller one first")
     if not 1 <= options.copies <= 8:
         parser.error("--copies must be from 1 to 8")
     if options.mysqld and not shutil.which(options.mysqld):
         parser.error(f"--mysqld must be a program, but {options.mysqld} is not")
-    if options.fill_seconds < 1:
-        parser.error("--fill-seconds must be at least 1")
     if not 0.2 <= options.scale <= 100:
         parser.error("--scale must be from 0.2 to 100")
     if not (options.checkout / "sdk" / "orbit_sdk").is_dir():
@@ -166,18 +157,12 @@ def publish(results: Results, charts: dict[str, Path]) -> None:
 
 def _measurement(testbed: Testbed, system: System, workload: Workload, options: argparse.Namespace) -> Measurement:
     common = (testbed, system, workload, options.scale, options.profile)
-    if workload.kind == "snapshot":
-        return SnapshotMeasurement(*common, tuple(options.snapshot_tasks), options.fill_seconds)
     if workload.kind == "retention":
         return RetentionMeasurement(*common)
     if workload.kind == "fleet":
         return FleetMeasurement(*common)
-    if workload.kind == "copies":
-        return CopiesMeasurement(*common)
     if workload.kind == "celery":
         return CeleryMeasurement(*common)
-    if workload.kind == "celery-idle":
-        return IdleCeleryMeasurement(*common)
     return ProjectMeasurement(*common)
 
 

@@ -47,11 +47,9 @@ class CeleryDeployment:
             with suppress(subprocess.TimeoutExpired):  # `running` then kills the group.
                 worker.process.wait(STOP_SECONDS)
 
-    def run(
-        self, worker: Program, task: str, count: int, interval_seconds: float = 0, queue: str | None = None
-    ) -> None:
+    def run(self, worker: Program, task: str, count: int, interval_seconds: float = 0) -> None:
         """Enqueue tasks, and wait for them and for the work that follows, such as replacing a child."""
-        self.producer.call("enqueue", task, self.enqueued, count, interval_seconds, queue)
+        self.producer.call("enqueue", task, self.enqueued, count, interval_seconds)
         self.enqueued += count
         starts = self.testbed.records
         worker.wait_until(lambda: records.count_starts(starts) >= self.enqueued, f"{count} tasks", 120 + count)

@@ -4,7 +4,6 @@ import sqlite3
 import statistics
 import time
 from abc import ABC, abstractmethod
-from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -189,7 +188,8 @@ class PostgreSQL(ServerDatabase):
         return {table: int(size) for table, size in rows}
 
     def connections(self) -> int:
-        return len(self.backend_pids())
+        others = "datname = current_database() AND backend_type = 'client backend' AND pid <> pg_backend_pid()"
+        return self.number(f"SELECT COUNT(*) FROM pg_stat_activity WHERE {others}")
 
     def usage_during(self, action: Callable[[], object]) -> Usage:
         self.query("CREATE EXTENSION IF NOT EXISTS pg_walinspect")
@@ -213,45 +213,19 @@ class PostgreSQL(ServerDatabase):
     def tracking(self) -> Iterator[None]:
         """Track the statements of other processes, which costs CPU time. The counts remain after the block."""
         self.query("SET pg_stat_statements.track = 'none'", "CREATE EXTENSION IF NOT EXISTS pg_stat_statements")
-        # This connection's work must stay out of the tables' statistics, and within its own process.
-        self.query("SET track_counts = off", "SET max_parallel_workers_per_gather = 0")
         self.query("ALTER SYSTEM SET pg_stat_statements.track = 'top'", "SELECT pg_reload_conf()")
         try:
             self.query("SELECT pg_stat_statements_reset()")
             yield
         finally:
             self.query("ALTER SYSTEM RESET pg_stat_statements.track", "SELECT pg_reload_conf()")
-            self.query("RESET track_counts", "RESET max_parallel_workers_per_gather")
 
     def statements(self) -> int:
         return self.number("SELECT COALESCE(SUM(calls), 0) FROM pg_stat_statements")
 
-    def pages_by_statement(self) -> Counter[str]:
-        pages = "SUM(shared_blks_hit + shared_blks_read)::bigint"
-        return Counter(dict(self.query(f"SELECT query, {pages} FROM pg_stat_statements GROUP BY 1")))
-
-    def pages_by_table(self) -> Counter[str]:
-        """Count all page accesses so far, including those to indexes and those of autovacuum."""
-        parts = (f"COALESCE({part}_blks_hit + {part}_blks_read, 0)" for part in ("heap", "idx", "toast", "tidx"))
-        pages = f"SUM({' + '.join(parts)})::bigint"
-        return Counter(dict(self.query(f"SELECT relname, {pages} FROM pg_statio_user_tables GROUP BY 1")))
-
-    @contextmanager
-    def holding_snapshot(self) -> Iterator[None]:
-        with self._connect(self.name) as holder:
-            holder.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
-            holder.execute("SELECT 1")
-            yield
-            holder.execute("COMMIT")  # This fails if the snapshot was lost in the meantime.
-
     @property
     def own_pid(self) -> int:
         return self._connection.info.backend_pid
-
-    def backend_pids(self) -> list[int]:
-        """Return the server processes of the other connections."""
-        others = "datname = current_database() AND backend_type = 'client backend' AND pid <> pg_backend_pid()"
-        return [pid for (pid,) in self.query(f"SELECT pid FROM pg_stat_activity WHERE {others}")]
 
     def sessions(self) -> int:
         """Count the connections that have ever been opened to this database."""

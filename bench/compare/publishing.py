@@ -11,49 +11,38 @@ from bench.compare.workloads import ARRIVALS, LIGHT_RATES, WORKLOADS
 
 MARKED_PART = re.compile(r"(<!-- make compare: ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 CHARTS = {"sustained": ("comparison.svg", report.chart_panels), "fleet": ("fleet.svg", report.fleet_panels)}  # by part
-FLEET_ROWS = ("fleet", "fleet-keys", "fleet-limit", "fleet-relay", "fleet-one-postgres")
-ORBIT = "orbit-django"
+FLEET_ROWS = ("fleet", "fleet-keys", "fleet-limit", "fleet-relay")
 
 
 @dataclass(frozen=True)
 class Part:
-    """Tables of the page that come from one run."""
+    """A table of the page, and the workloads that it needs."""
 
     workloads: Sequence[str]
-    tables: Callable[[Results], Sequence[str]]
-    systems: Sequence[str] = tuple(SYSTEMS)
+    table: Callable[[Results], str]
 
     def missing(self, results: Results) -> list[str]:
         return [
             f"{system} ({workload})"
             for workload in self.workloads
-            for system in self.systems
+            for system in SYSTEMS
             if WORKLOADS[workload].applies_to(SYSTEMS[system]) and results.missing_rounds(system, WORKLOADS[workload])
         ]
 
     def text(self, results: Results) -> str:
         rounds = WORKLOADS[self.workloads[0]].rounds_of(results.rounds)
         origin = f"{report.origin(results.commit, rounds)} {report.noise(results, self.workloads)}"
-        return "\n\n".join([*self.tables(results), origin.strip()])
+        return f"{self.table(results)}\n\n{origin.strip()}"
 
 
 PARTS = {
-    "sustained": Part(("sustained-postgres", "sustained-mariadb"), report.sustained_tables),
-    "short-tasks": Part(("short-tasks",), lambda results: [report.short_tasks_table(results)]),
-    "light": Part(
-        ("light-postgres",),
-        lambda results: [
-            report.light_table(results, "postgres", LIGHT_RATES[0]),
-            report.table(results, report.idle_columns("postgres"), "One instance on PostgreSQL"),
-        ],
-    ),
-    "celery-worker": Part(("celery-worker",), lambda results: [report.celery_table(results)]),
-    "celery-idle": Part(("celery-idle",), lambda results: [report.idle_celery_table(results)]),
-    "cost": Part(("cost-postgres", "cost-mariadb"), lambda results: [report.cost_table(results)]),
-    "copies": Part(("copies",), lambda results: [report.copies_table(results, ORBIT)], [ORBIT]),
-    "fleet": Part(FLEET_ROWS, lambda results: [report.fleet_table(results, FLEET_ROWS)]),
-    "arrivals": Part([workload.name for workload in ARRIVALS], lambda results: [report.arrivals_table(results)]),
-    "snapshot": Part(("snapshot",), lambda results: [report.snapshot_table(results, ORBIT)], [ORBIT]),
+    "sustained": Part(("sustained-postgres",), lambda results: report.sustained_table(results, "postgres")),
+    "short-tasks": Part(("short-tasks",), report.short_tasks_table),
+    "light": Part(("light-postgres",), lambda results: report.light_table(results, "postgres", LIGHT_RATES[0])),
+    "celery-worker": Part(("celery-worker",), report.celery_table),
+    "cost": Part(("cost-postgres", "cost-mariadb"), report.cost_table),
+    "fleet": Part(FLEET_ROWS, lambda results: report.fleet_table(results, FLEET_ROWS)),
+    "arrivals": Part([workload.name for workload in ARRIVALS], report.arrivals_table),
 }
 
 

@@ -8,17 +8,12 @@ from bench.compare.results import Results, Series
 from bench.compare.systems import ENGINES, SYSTEMS
 from bench.compare.workloads import (
     ARRIVALS,
-    CELERY_KINDS,
     COMMIT_MS,
-    COPIES,
-    COPIES_RATE,
     FLEETS,
-    IDLE_QUEUES,
     LIGHT_RATES,
     PACED_RATE,
     ROUND_TRIP_MS,
     SLOWDOWN,
-    SNAPSHOT_RATE,
     WITH_PEER,
     WORKLOADS,
 )
@@ -42,11 +37,6 @@ class Column:
     decimals: int = 0
 
 
-IDLE_CELERY = (
-    Column("CPU per second, ms", "celery-idle", "total_cpu_ms"),
-    Column("Connections to PostgreSQL", "celery-idle", "connections"),
-    Column("Memory (PSS), MiB", "celery-idle", "memory_mib"),
-)
 SHORT_TASK_COLUMNS = (
     Column("Tasks/s", "short-tasks", "rate_1"),
     Column("A slot idles between tasks, ms", "short-tasks", "slot_idle_ms_1"),
@@ -64,30 +54,11 @@ COSTS = (  # title, figure, decimals
     ("Connections when idle", "idle_connections", 0),
     ("Connections when busy", "busy_connections", 0),
 )
-COPIES_COSTS = (  # title, figure, decimals
-    (f"CPU per task at {COPIES_RATE} tasks/s, ms", "paced_total_cpu_ms", 1),
-    ("CPU per task in a backlog, ms", "backlog_total_cpu_ms", 2),
-    (f"Statements per task at {COPIES_RATE} tasks/s", "paced_statements", 1),
-    (f"Wait at {COPIES_RATE} tasks/s (p50), ms", "paced_wait_p50_ms", 0),
-    ("Statements per second when idle", "idle_statements", 0),
-    ("CPU per second when idle, ms", "idle_total_cpu_ms", 0),
-    ("Memory when idle (PSS), MiB", "idle_memory_mib", 0),
-    ("Connections when idle", "idle_connections", 0),
-    ("Connections after a backlog", "backlog_connections", 0),
-)
 FLEET_FIGURES = (  # title, figure, decimals, whether it has a ratio
     ("Tasks/s", "rate", 1, True),
     ("CPU per task, ms", "total_cpu_ms", 1, True),
     ("Lock waits per task, ms", "lock_wait_ms", 1, False),
     ("Machine busy, %", "machine_percent", 0, False),
-)
-SNAPSHOT_COSTS = (  # title, figure, decimals
-    (f"Pages per task at {SNAPSHOT_RATE} tasks/s", "paced_pages", 0),
-    ("Of those, in Orbit's two counter tables, %", "paced_counter_percent", 0),
-    (f"Database CPU per task at {SNAPSHOT_RATE} tasks/s, ms", "paced_database_cpu_ms", 1),
-    ("Pages per task in a backlog", "backlog_pages", 0),
-    ("Database CPU per task in a backlog, ms", "backlog_database_cpu_ms", 2),
-    ("Database CPU per second when idle, ms", "idle_database_cpu_ms", 0),
 )
 RETENTION_FIGURES = (  # title, figure, decimals
     ("Sustained tasks/s", "rate", 0),
@@ -129,7 +100,7 @@ CELERY_PROCESSES = {
 CELERY_TUNING = (
     "The Celery rows are tuned with `acks_late` and persistent connections. They do not show what the defaults cost."
 )
-CHARTED = tuple(Column(f"Tasks/s on {title}", f"sustained-{engine}") for engine, title in reversed(ENGINES.items()))
+CHARTED = Column("Tasks/s on PostgreSQL", "sustained-postgres")
 
 
 def sustained_columns(engine: str) -> list[Column]:
@@ -152,18 +123,11 @@ def light_columns(engine: str, rate: int) -> list[Column]:
     ]
 
 
-def idle_columns(engine: str) -> list[Column]:
+def idle_and_backlog_columns(engine: str) -> list[Column]:
     workload = f"light-{engine}"
     return [
         Column("Statements per second when idle", workload, "idle_statements"),
         Column("CPU per second when idle, ms", workload, "idle_total_cpu_ms"),
-    ]
-
-
-def idle_and_backlog_columns(engine: str) -> list[Column]:
-    workload = f"light-{engine}"
-    return [
-        *idle_columns(engine),
         Column("Statements per task in a backlog", workload, "drain_statements", decimals=1),
         Column("Writing commits per task in a backlog", workload, "drain_writing_commits", decimals=2),
     ]
@@ -184,15 +148,9 @@ def markdown(results: Results) -> str:
         [celery_table(results), *(celery_cpu_table(results, system) for system in _celery_systems(results))],
     )
     parts += _section(
-        "Idle Celery workers",
-        "Each worker serves one queue of the large project. CPU time includes PostgreSQL and Redis. "
-        "Ratios are to Celery on Redis.",
-        [idle_celery_table(results)],
-    )
-    parts += _section(
         "Sustained load",
         f"Rates count stored results. Ratios are to {BASELINE}. {CELERY_TUNING}",
-        sustained_tables(results),
+        [sustained_table(results, engine) for engine in reversed(ENGINES)],
     )
     if any(result.system == "pgqueuer" for result in results.measured):
         parts.append("pgqueuer stores no results. Its rate counts the successes in its log table.")
@@ -206,12 +164,6 @@ def markdown(results: Results) -> str:
     )
     parts += _section(
         "Cost of a task", f"These figures are from one round. Ratios are to {BASELINE}.", [cost_table(results)]
-    )
-    parts += _section(
-        "Several instances",
-        "These figures are from one round of empty tasks on PostgreSQL. Costs per task are above idle. "
-        "Ratios are to one instance.",
-        [copies_table(results, system) for system in SYSTEMS],
     )
     parts += _section(
         "A backlog of short tasks",
@@ -229,12 +181,6 @@ def markdown(results: Results) -> str:
         "A stream of tasks",
         f"Single tasks arrive during the same slowed simulation. Ratios are to {BASELINE}, which has no fairness keys.",
         [arrivals_table(results)],
-    )
-    parts += _section(
-        "An old snapshot",
-        "These figures are from one round of empty tasks on PostgreSQL. Costs per task include idle use. "
-        "Ratios are to no snapshot.",
-        [snapshot_table(results, system) for system in SYSTEMS],
     )
     parts += _section(
         "Retention",
@@ -275,8 +221,8 @@ def table(results: Results, columns: Sequence[Column], heading: str) -> str:
     return _joined(rows)
 
 
-def sustained_tables(results: Results) -> list[str]:
-    return [table(results, sustained_columns(engine), f"On {title}") for engine, title in reversed(ENGINES.items())]
+def sustained_table(results: Results, engine: str) -> str:
+    return table(results, sustained_columns(engine), f"On {ENGINES[engine]}")
 
 
 def light_table(results: Results, engine: str, rate: int) -> str:
@@ -285,15 +231,6 @@ def light_table(results: Results, engine: str, rate: int) -> str:
 
 def short_tasks_table(results: Results) -> str:
     return table(results, SHORT_TASK_COLUMNS, "Tasks of 20 ms on PostgreSQL")
-
-
-def idle_celery_table(results: Results) -> str:
-    return table(results, IDLE_CELERY, f"{len(IDLE_QUEUES)} idle workers")
-
-
-def copies_table(results: Results, system: str) -> str:
-    stages = {"one": "One instance", "several": f"{COPIES} instances"}
-    return stage_table(results, system, "copies", stages, COPIES_COSTS)
 
 
 def fleet_table(results: Results, workloads: Sequence[str]) -> str:
@@ -324,10 +261,6 @@ def arrivals_table(results: Results) -> str:
     return _joined([heading, ["---"] * 2 + ["---:"] * (len(heading) - 2), *rows]) if rows else ""
 
 
-def snapshot_table(results: Results, system: str) -> str:
-    return stage_table(results, system, "snapshot", _snapshot_stages(results, system), SNAPSHOT_COSTS)
-
-
 def cost_table(results: Results) -> str:
     """Return a table with a row for each figure, and a column for each system on each engine."""
     columns = [
@@ -344,21 +277,6 @@ def cost_table(results: Results) -> str:
         cells = [_cell(results, Column(title, workload, figure, decimals), system) for _, system, workload in columns]
         rows.append([title.format(backlog=backlog, tenfold=10 * backlog), *cells])
     return _joined(rows)
-
-
-def stage_table(
-    results: Results, system: str, workload: str, stages: dict[str, str], costs: Sequence[tuple[str, str, int]]
-) -> str:
-    """Return a table with a row for each figure, a column for each stage, and ratios to the first stage."""
-    rows = []
-    for title, figure, decimals in costs:
-        first, *later = ((system, workload, f"{stage}_{figure}") for stage in stages)
-        if results.samples(*first):
-            baseline = None if figure.endswith("_percent") else first
-            cells = [_figure(results, series, decimals, baseline) for series in later]
-            rows.append([title, _figure(results, first, decimals), *cells])
-    heading = [[SYSTEMS[system].title, *stages.values()], ["---"] + ["---:"] * len(stages)]
-    return _joined(heading + rows) if rows else ""
 
 
 def celery_table(results: Results) -> str:
@@ -384,19 +302,10 @@ def celery_cpu_table(results: Results, system: str) -> str:
 
 
 def chart_panels(results: Results) -> list[dict[str, Any]]:
-    """Return the input of programs/chart.py: one panel per measure, with one bar per system."""
-    systems = [
-        system for system in SYSTEMS.values() if any(system.name in _medians(results, column) for column in CHARTED)
-    ]
-    return [
-        {
-            "title": f"{column.title}\nhigher is better",
-            "decimals": column.decimals,
-            "bars": [[system.title, medians.get(system.name), system.is_orbit] for system in systems],
-        }
-        for column in CHARTED
-        if (medians := _medians(results, column))
-    ]
+    """Return the input of programs/chart.py: one panel, with one bar per system."""
+    medians = _medians(results, CHARTED)
+    bars = [[SYSTEMS[name].title, median, SYSTEMS[name].is_orbit] for name, median in medians.items()]
+    return [{"title": f"{CHARTED.title}\nhigher is better", "decimals": CHARTED.decimals, "bars": bars}] if bars else []
 
 
 def fleet_panels(results: Results) -> list[dict[str, Any]]:
@@ -427,18 +336,6 @@ def _fleet_row(results: Results, system: str, workload: str, copies: int) -> lis
     return row
 
 
-def _snapshot_stages(results: Results, system: str) -> dict[str, str]:
-    stages = {"none": "No snapshot"}
-    for stage in ("early", "late"):
-        tasks, wanted, seconds = (
-            results.median(system, "snapshot", f"{stage}_{figure}") or 0
-            for figure in ("tasks", "wanted_tasks", "fill_seconds")
-        )
-        shortfall = f" (did not reach {wanted:,.0f} in {seconds:.0f} s)" if tasks < wanted else ""
-        stages[stage] = f"After {tasks:,.0f} tasks{shortfall}"
-    return stages
-
-
 def _celery_systems(results: Results) -> list[str]:
     return [system for system in SYSTEMS if results.samples(system, "celery-worker", "memory_mib")]
 
@@ -457,7 +354,7 @@ def _joined(rows: Sequence[Sequence[str]]) -> str:
 
 
 def _cell(results: Results, column: Column, system: str) -> str:
-    peer = "celery" if WORKLOADS[column.workload].kind in CELERY_KINDS else BASELINE
+    peer = "celery" if WORKLOADS[column.workload].kind == "celery" else BASELINE
     baseline = None if system == peer else (peer, column.workload, column.figure)
     return _figure(results, (system, column.workload, column.figure), column.decimals, baseline)
 

@@ -22,7 +22,7 @@ REQUIREMENTS = ROOT / "requirements" / "compare"
 
 def python_of(name: str, directory: Path) -> Path:
     """Return the Python of an environment in requirements/compare. Raises EnvironmentUnavailable."""
-    base = Path(sys.executable) if name in ("large", "temporal") else None
+    base = Path(sys.executable) if name == "large" else None
     return environment(directory / "environments" / f"compare-{name}", [REQUIREMENTS / f"{name}.txt"], base)
 
 

@@ -8,11 +8,7 @@ from bench.compare.systems import ENGINES, FLEET_ENGINES, System
 
 LIGHT_RATES = (3, 30)  # tasks per second
 PACED_RATE = 30  # tasks per second, in `celery-worker`
-COPIES = 4
-COPIES_RATE, SNAPSHOT_RATE = 10, 5  # tasks per second
-COST_KINDS = ("light", "cost", "copies", "snapshot", "retention")
-CELERY_KINDS = ("celery", "celery-idle")
-IDLE_QUEUES = ("celery", "mail", "search", "reports", "backups")
+COST_KINDS = ("light", "cost", "retention")
 ROUND_TRIP_MS, COMMIT_MS = 1, 2  # of a database across a network
 SLOWDOWN = 10
 WITH_PEER = ("orbit-django", "dj_queue")
@@ -36,12 +32,12 @@ class Fleet:
 @dataclass(frozen=True)
 class Workload:
     name: str
-    kind: Literal["sustained", "light", "cost", "celery", "celery-idle", "copies", "snapshot", "retention", "fleet"]
+    kind: Literal["sustained", "light", "cost", "celery", "retention", "fleet"]
     engine: str
     tasks: int = 0  # the size of a backlog or a burst; "sustained" and "fleet" run for a fixed time instead
-    task_ms: int = 0  # only for the CELERY_KINDS
-    slots: int = 10  # only for the CELERY_KINDS
-    fleet: Fleet = field(default_factory=Fleet)  # only for that kind
+    task_ms: int = 0  # only for the kind "celery"
+    slots: int = 10  # only for the kind "celery"
+    fleet: Fleet = field(default_factory=Fleet)  # only for the kind "fleet"
 
     def with_copies_max(self, copies_max: int) -> Self:
         copies = sorted({min(copies, copies_max) for copies in self.fleet.copies})
@@ -58,12 +54,12 @@ class Workload:
     @property
     def environment(self) -> str:
         """The name of a file in requirements/compare."""
-        return "large" if self.kind in CELERY_KINDS else "project"
+        return "large" if self.kind == "celery" else "project"
 
     def applies_to(self, system: System) -> bool:
         if self.kind == "fleet":
             return system.name in self.fleet.systems
-        if self.kind in CELERY_KINDS:
+        if self.kind == "celery":
             return system.name in ("orbit-celery", "celery")
         if self.kind == "retention":
             return system.name == "orbit-django"
@@ -107,11 +103,8 @@ _ALL = (
     *(Workload(f"sustained-{engine}", "sustained", engine) for engine in ENGINES),
     *(Workload(f"light-{engine}", "light", engine, tasks=1000) for engine in ENGINES),
     *(Workload(f"cost-{engine}", "cost", engine, tasks=1000) for engine in ENGINES),
-    Workload("copies", "copies", "postgres", tasks=2000),
-    Workload("snapshot", "snapshot", "postgres", tasks=2000),
     *(Workload(f"retention-{engine}", "retention", engine) for engine in ENGINES),
     Workload("celery-worker", "celery", "postgres", tasks=300, task_ms=20),
-    Workload("celery-idle", "celery-idle", "postgres", tasks=10, task_ms=20, slots=2),
     SHORT_TASKS,
     *FLEETS,
     *ARRIVALS,

@@ -5,7 +5,6 @@ from importlib import import_module
 
 import django
 from django.core.management import call_command
-from django.db import connections
 
 django.setup()
 tasks = import_module("bench.compare.programs.large_project.tasks")
@@ -15,13 +14,8 @@ def migrate() -> None:
     call_command("migrate", verbosity=0)
 
 
-def enqueue(task: str, first: int, count: int, interval_seconds: float, queue: str | None) -> None:
-    options = {"queue": queue} if queue else {}
+def enqueue(task: str, first: int, count: int, interval_seconds: float) -> None:
     began = time.monotonic()
     for index in range(count):
         time.sleep(max(0.0, began + index * interval_seconds - time.monotonic()))
-        getattr(tasks, task).apply_async((first + index,), **options)
-
-
-def disconnect() -> None:
-    connections.close_all()
+        getattr(tasks, task).apply_async((first + index,))

@@ -1,1 +1,0 @@
-"""Compares Orbit's server with Temporal's development server."""

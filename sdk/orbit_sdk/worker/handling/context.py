@@ -179,7 +179,7 @@ class Context:
         """Report progress from 0 to 100. A fractional percentage is rounded down.
 
         The first report is sent immediately. After that, the latest is sent about once a second, so it is safe to call
-        in a loop. Raises InvalidRequest if the percentage is out of range or the message exceeds 1000 characters.
+        in a loop. A message is shortened to 1000 characters. Raises InvalidRequest if the percentage is out of range.
         """
         number: Any = float(percent) if isinstance(percent, Decimal) else percent
         is_number = isinstance(number, Real) and not isinstance(number, bool)
@@ -189,7 +189,7 @@ class Context:
             with self.task.masking():
                 message = clean_message(message)
             if len(message) > PROGRESS_MESSAGE_LENGTH_MAX:
-                raise InvalidRequest("message", f"must be at most {PROGRESS_MESSAGE_LENGTH_MAX} characters long")
+                message = message[: PROGRESS_MESSAGE_LENGTH_MAX - 1] + "…"
         self._report_progress((int(number), message))
 
     @cached_property

@@ -46,6 +46,13 @@ def test_progress_is_rounded_down(run, given, shown):
     assert run(lambda context: context.progress(given)).raw["progress"] == {"percent": shown}
 
 
+@pytest.mark.parametrize(("length", "ending"), [(1000, "字"), (1001, "…"), (5000, "…")])
+def test_a_long_progress_message_is_shortened_instead_of_failing_the_task(run, length, ending):
+    ended = run(lambda context: context.progress(50, "字" * length))
+
+    assert (ended.state, ended.raw["progress"]["message"]) == ("SUCCEEDED", "字" * 999 + ending)
+
+
 @pytest.mark.parametrize("given", [-0.5, 101, Decimal("nan"), True, "5"])
 def test_other_progress_is_refused(run, given):
     assert "a number from 0 to 100" in run(lambda context: context.progress(given)).error.message

@@ -2,12 +2,14 @@
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
 from uuid import uuid4
 
 import pytest
 import requests
 
 from orbit_sdk.limits import STEPS_MAX
+from tests.support.databases import connect
 from tests.support.programs import program_source
 from tests.support.sdk.node_project import SECONDS, execute
 
@@ -16,6 +18,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.database, pytest.mark.postgresql_onl
 PART_ROWS = 2
 ID_GAP = 1_000  # The number of parts must depend on the rows, and not on the range of their IDs.
 HEADER = "id,email,total"
+BLOCKED = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+COUNT_BACKFILLS = (
+    "len(list(shop.tasks.backfill_emails.get_backend().client.list_tasks(handler='shop.tasks.backfill_emails')))"
+)
 
 
 class Browser:
@@ -157,10 +163,51 @@ def test_an_empty_table_gives_only_the_header_and_only_to_its_exporter(recipe):
     assert "Download the export" not in other.page()
 
 
-def test_a_backfill_changes_every_row(recipe):
-    create_orders(recipe, 7)
+@contextmanager
+def locked_orders(recipe):
+    """Hold every part of a backfill at its first write, as long transactions of the project would."""
+    with closing(connect(recipe.project.database_url)) as connection:
+        connection.cursor().execute("BEGIN")
+        connection.cursor().execute("SELECT id FROM public.shop_order FOR UPDATE")
+        yield
 
-    status = recipe.web("shop.tasks.backfill_emails.enqueue().wait(60).status")
 
-    emails = [email for (email,) in recipe.project.rows("SELECT email FROM public.shop_order ORDER BY id")]
-    assert (status, emails) == ("SUCCESSFUL", [f"user{number}@example.com" for number in range(1, 8)])
+def wait_until_two_parts_are_blocked(recipe):
+    recipe.wait_until(lambda: len(recipe.project.rows(BLOCKED)) == 2)
+
+
+def changed_orders(recipe):
+    return len(recipe.project.rows("SELECT id FROM public.shop_order WHERE email = LOWER(email)"))
+
+
+def test_a_backfill_that_is_called_twice_runs_once_and_outlasts_a_deploy(recipe):
+    create_orders(recipe, 10 * PART_ROWS)
+    backfills_before = recipe.web(COUNT_BACKFILLS)
+
+    with locked_orders(recipe):
+        for _ in range(2):
+            recipe.web("shop.tasks.backfill_emails.enqueue().id")
+        wait_until_two_parts_are_blocked(recipe)
+        recipe.instance.process.terminate()
+        recipe.wait_until(lambda: "draining" in recipe.instance.output())
+    recipe.instance.process.wait(SECONDS)
+    assert changed_orders(recipe) == 2 * PART_ROWS
+    recipe.instance = recipe.start_instance()
+    wait_until_all_tasks_have_ended(recipe)
+
+    assert changed_orders(recipe) == 10 * PART_ROWS
+    assert recipe.web(COUNT_BACKFILLS) == backfills_before + 1
+
+
+def test_a_stopped_backfill_starts_no_further_part(recipe):
+    create_orders(recipe, 10 * PART_ROWS)
+    backend = "shop.tasks.backfill_emails.get_backend()"
+
+    with locked_orders(recipe):
+        recipe.web("shop.tasks.backfill_emails.enqueue().id")
+        wait_until_two_parts_are_blocked(recipe)
+        recipe.web(f"{backend}.cancel_all(tag='backfill:emails')")
+        recipe.wait_until(f"len(list({backend}.client.list_tasks(tag='backfill:emails', states=['CANCELED']))) >= 8")
+    wait_until_all_tasks_have_ended(recipe)
+
+    assert changed_orders(recipe) <= 2 * PART_ROWS

@@ -10,6 +10,7 @@ import pytest
 
 from tests.support.databases import connect
 from tests.support.mail_server import MailServer
+from tests.support.programs import program_source
 
 pytestmark = [pytest.mark.slow, pytest.mark.database, pytest.mark.postgresql_only("is what the guides address")]
 SECONDS_PER_MAIL = 0.1
@@ -24,11 +25,7 @@ def smtp():
 
 @pytest.fixture(scope="module")
 def shop(smtp, start_recipe):
-    settings = f"""
-TASKS["default"]["OPTIONS"] |= OPTIONS
-EMAIL_BACKEND = "django.core.mail.backends.smtp.EmailBackend"
-EMAIL_HOST, EMAIL_PORT = "127.0.0.1", {smtp.port}
-"""
+    settings = program_source(__file__, "newsletters_settings") + f"EMAIL_PORT = {smtp.port}"
     return start_recipe("newsletters", after={"settings.py": settings})
 
 

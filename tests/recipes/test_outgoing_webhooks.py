@@ -10,16 +10,12 @@ from tests.support.programs import program_source
 from tests.support.receiver import Receiver
 
 pytestmark = [pytest.mark.slow, pytest.mark.database, pytest.mark.postgresql_only("is what the guides address")]
-SETTINGS = """
-TASKS["default"]["OPTIONS"] |= OPTIONS
-os.environ["no_proxy"] = "127.0.0.1"
-"""
 
 
 @pytest.fixture(scope="module")
 def shop(start_recipe):
     after = {
-        "settings.py": SETTINGS,
+        "settings.py": program_source(__file__, "outgoing_webhooks_settings"),
         "shop/tasks.py": "TIMEOUT_SECONDS = 120",  # A silent endpoint then keeps its slots for the whole test.
         "shop/views.py": program_source(__file__, "outgoing_webhooks_views"),
     }

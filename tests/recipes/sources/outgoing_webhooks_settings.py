@@ -1,0 +1,4 @@
+# This source follows the settings of the test project and of the guide, which define some of its names.
+# ruff: noqa: F821
+TASKS["default"]["OPTIONS"]["NODE"] = OPTIONS["NODE"]  # The test chooses the server's port.
+os.environ["no_proxy"] = "127.0.0.1"  # The test project has a dead proxy, which `requests` would use.

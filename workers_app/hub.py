@@ -361,7 +361,7 @@ class WorkersHub:
     async def _scan(self) -> None:
         """Makes room for urgent tasks, and scans the queues that were skipped in this cycle."""
         self._yields.scan(self._sessions())
-        await self.dispatcher.scan_skipped_queues()
+        await self.dispatcher.scan_unpolled_queues()
 
     async def _watch(self) -> None:
         """Checks all sessions against the database (`session_checks.py`), and acts on the report."""

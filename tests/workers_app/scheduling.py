@@ -49,7 +49,7 @@ class Node:
         self.scheduler.request(connection, capacity, self.now, urgent_capacity=urgent_capacity)
 
     def next(self, running_attempts: Mapping[str, int] | None = None) -> list[ClaimTurn]:
-        return self.scheduler.next(self.now, running_attempts or {})
+        return self.scheduler.take_turns(self.now, running_attempts or {})
 
     def one(self) -> ClaimTurn:
         """The single claim to be run now."""

@@ -61,7 +61,7 @@ class FullConnection:
     """Holds as much as it can; what ended has been told (`told`) before what is claimed for its slots comes."""
 
     connection_id = "c"
-    starts_at_once = None
+    starter_for_claims = None
     slots = 1
     reserve = 0
     slow_keys = frozenset()
@@ -70,7 +70,7 @@ class FullConnection:
         self.told: list[Answer] = []
         self.came: asyncio.Future[tuple[list[Answer], Sequence[Offer]]] = asyncio.get_running_loop().create_future()
 
-    def slots_after(self, ended: int) -> int:
+    def capacity_after(self, ended: int) -> int:
         return ended
 
     def deliver(self, offers: Sequence[Offer]) -> None:

@@ -68,7 +68,7 @@ class Database:
 class Connection:
     """One that is registered with the dispatcher and wants `capacity` tasks."""
 
-    starts_at_once = None
+    starter_for_claims = None
     slots = 4
     reserve = 0
     slow_keys = frozenset()
@@ -82,7 +82,7 @@ class Connection:
         if capacity:
             dispatcher.want(name, capacity)
 
-    def slots_after(self, ended: int) -> int:
+    def capacity_after(self, ended: int) -> int:
         return ended
 
     def deliver(self, offers: Sequence[Any]) -> None:
@@ -213,7 +213,7 @@ async def test_work_is_found_in_a_queue_that_a_connection_with_many_did_not_get_
     connection = Connection(dispatcher, 1, *(f"q{number}" for number in range(9)))
     await claims_ended(dispatcher, database, 4)
     database.tasks = 1
-    await dispatcher.scan_skipped_queues()
+    await dispatcher.scan_unpolled_queues()
     await connection.has(1)
     assert looked == [{"q4", "q5", "q6", "q7", "q8"}]
     assert database.orders[-1].queue_ids == ("q7",)

@@ -25,7 +25,7 @@ def take_turns(node: Node, count: int, attempts: dict[str, int] | None = None) -
         (turn,) = node.next(attempts)
         turns.append(turn)
         node.finish(turn, turn.limit)
-        node.scheduler.clear()
+        node.scheduler.announce_work()
     return turns
 
 
@@ -68,9 +68,9 @@ def test_an_application_has_one_claim_at_once_and_others_continue() -> None:
 def test_the_next_claim_is_that_of_a_connection_whose_slots_are_about_to_be_free() -> None:
     node = Node()
     node.connect("full")
-    turn = node.scheduler.next_of("full", 3, node.now)
+    turn = node.scheduler.take_turn_of("full", 3, node.now)
     assert turn is not None and (turn.connection_id, turn.limit) == ("full", 3)
-    assert node.scheduler.next_of("full", 3, node.now) is None, "one claim at once"
+    assert node.scheduler.take_turn_of("full", 3, node.now) is None, "one claim at once"
     node.request("full", 3)  # they are free now
     node.finish(turn, 3)
     assert node.next() == [], "and taken again"
@@ -81,7 +81,7 @@ def test_a_waiting_connection_goes_before_one_whose_slots_are_about_to_be_free(o
     node = Node()
     node.connect("waits", other, capacity=1)
     node.connect("full")
-    assert node.scheduler.next_of("full", 3, node.now) is None
+    assert node.scheduler.take_turn_of("full", 3, node.now) is None
     assert served(node.next()) == ["waits"], "nothing is claimed for slots that are not free"
 
 
@@ -92,7 +92,7 @@ def test_a_throttled_application_gives_up_its_places_to_others() -> None:
     node = Node()
     for number in range(200):
         node.connect(number, claimant("throttled"), capacity=1)
-    node.scheduler.pause("throttled", paused=True)
+    node.scheduler.set_throttled("throttled", is_throttled=True)
     node.connect("quiet", claimant("quiet"), capacity=1)
     for _ in range(3):
         node.now += 1
@@ -222,7 +222,7 @@ def probe_with_one_result(node: Node, times: int) -> list[bool]:
     for _ in range(times):
         if not (turns := node.next()):
             break
-        counted.append(turns[0].counted)
+        counted.append(turns[0].is_speculative)
         node.finish(turns[0], 1)
     return counted
 
@@ -242,8 +242,8 @@ def test_queues_that_the_pace_leaves_out_are_named_and_served_once_work_is_known
     queues = [f"q{number}" for number in range(10)]
     node.connect("a", claimant("app", *queues), capacity=1)
     node.probe()
-    assert node.scheduler.skipped_queues() == set(queues[4:])
-    node.scheduler.clear(queue_id="q7")
+    assert node.scheduler.unpolled_queues() == set(queues[4:])
+    node.scheduler.announce_work(queue_id="q7")
     assert node.one().queue_ids == ("q7",)
 
 
@@ -251,17 +251,17 @@ def test_no_queue_is_left_out_by_a_connection_that_has_claims_left_or_wants_noth
     node = Node()
     queues = [f"q{number}" for number in range(10)]
     node.connect("a", claimant("app", *queues), capacity=1)
-    assert node.scheduler.skipped_queues() == set()
+    assert node.scheduler.unpolled_queues() == set()
     node.probe()
     node.request("a", 0)
-    assert node.scheduler.skipped_queues() == set()
+    assert node.scheduler.unpolled_queues() == set()
 
 
 def test_literal_pacing_polls_no_other_queue() -> None:
     node = Node(SchedulerLimits(pacing=Pacing.LITERAL))
     node.connect("a", claimant("app", *"abcdefgh"), capacity=1)
     node.probe()
-    assert node.scheduler.skipped_queues() == set()
+    assert node.scheduler.unpolled_queues() == set()
 
 
 def test_a_connection_whose_last_claim_was_full_and_which_has_freed_capacity_claims_again_at_once() -> None:
@@ -272,7 +272,7 @@ def test_a_connection_whose_last_claim_was_full_and_which_has_freed_capacity_cla
         assert node.next() == []
         node.request("a", 2)
         turn = node.one()
-        assert not turn.counted
+        assert not turn.is_speculative
         node.finish(turn, 2)
 
 
@@ -280,12 +280,12 @@ def test_a_hint_of_work_is_a_reason_to_claim_uncounted_until_a_claim_comes_back_
     node = Node()
     node.connect("a", capacity=1000)
     assert probe_with_one_result(node, 10) == [True] * 4
-    node.scheduler.clear(queue_id="app-q")
+    node.scheduler.announce_work(queue_id="app-q")
     turns = []
     for claimed in (32, 32, 7):
         turns.append(node.one())
         node.finish(turns[-1], claimed)
-    assert [turn.counted for turn in turns] == [False] * 3
+    assert [turn.is_speculative for turn in turns] == [False] * 3
     assert node.next() == []
 
 
@@ -382,14 +382,14 @@ def test_a_hint_clears_what_it_touches_at_once_and_nothing_else() -> None:
     node.connect("b", claimant("a", "q2"), capacity=1)
     node.connect("c", claimant("c", "q3"), capacity=1)
     assert set(node.probe()) == {"a", "b", "c"}
-    node.scheduler.clear(queue_id="q2")
+    node.scheduler.announce_work(queue_id="q2")
     assert node.scheduler.next_wake_up(node.now) == node.now
     assert node.probe() == ["b"]
-    node.scheduler.clear(application_id="a")
+    node.scheduler.announce_work(application_id="a")
     assert set(node.probe()) == {"a", "b"}
-    node.scheduler.clear(namespace_id="c/default")
+    node.scheduler.announce_work(namespace_id="c/default")
     assert node.probe() == ["c"]
-    node.scheduler.clear()
+    node.scheduler.announce_work()
     assert set(node.probe()) == {"a", "b", "c"}
 
 
@@ -399,9 +399,9 @@ def test_a_hint_leaves_lines_alone_that_could_not_take_the_task() -> None:
     node.connect("prepare", claimant("a", "q", handlers=(PREPARE,)), capacity=1)
     node.connect("keys", claimant("a", "q", handlers=(PREPARE,), resource_keys=True), capacity=1)
     assert set(node.probe()) == {"render", "prepare", "keys"}
-    node.scheduler.clear(queue_id="q", handler_ref=PREPARE)
+    node.scheduler.announce_work(queue_id="q", handler_ref=PREPARE)
     assert set(node.probe()) == {"prepare", "keys"}
-    node.scheduler.clear(queue_id="q", handler_ref=PREPARE, resource_key=True)
+    node.scheduler.announce_work(queue_id="q", handler_ref=PREPARE, resource_key=True)
     assert node.probe() == ["keys"]
 
 
@@ -557,7 +557,7 @@ def test_probing_without_a_hint_of_work_never_exceeds_the_pace(
     claims: Counter[int] = Counter()
     for answer, hint in zip(answers, hints, strict=False):
         if hint % 2:
-            node.scheduler.clear(work_known=False)
+            node.scheduler.announce_work(is_certain=False)
         for turn in node.next():
             claims[int(node.now)] += 1
             node.finish(turn, turn.limit if answer == "full" else answer)  # type: ignore[arg-type]

@@ -58,12 +58,12 @@ def test_a_silent_worker_polls_once_per_cycle_and_ignores_new_work():
     scheduler, worker = ClaimScheduler(), claimant("a", "q")
     scheduler.register("silent", worker)
     scheduler.request("silent", 1, 0)
-    (running,) = scheduler.next(0)
+    (running,) = scheduler.take_turns(0)
     scheduler.set_silent("silent", is_silent=True)
     scheduler.finished(running, 0, 0)
     for now in range(3):
-        (poll,) = scheduler.next(now)
+        (poll,) = scheduler.take_turns(now)
         scheduler.finished(poll, 0, now)
-        scheduler.clear(queue_id="q")
-        assert scheduler.next_for_new_work("q", min(worker.handler_refs), now) is None
-        assert scheduler.next(now) == []
+        scheduler.announce_work(queue_id="q")
+        assert scheduler.take_turn_for_new_task("q", min(worker.handler_refs), now) is None
+        assert scheduler.take_turns(now) == []

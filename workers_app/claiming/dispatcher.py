@@ -7,7 +7,7 @@ is waiting for (`claim_for_new_work`).
 
 After an empty claim, the scheduler suspends a queue until the next scan cycle. A claim is *short* if it gets
 fewer tasks than it asked for. The dispatcher remembers why claims were empty or short, and lifts the suspension with
-`scheduler.clear(...)` as soon as that reason is gone. With `work_known=False`, the next claim is *speculative*: it
+`scheduler.announce_work(...)` as soon as that reason is gone. With `is_certain=False`, the next claim is *speculative*: it
 counts against the worker's few polls per cycle, so its turn is `counted`.
 
 A worker's *reserve* is its room for prefetched tasks, beyond the slots in which it runs tasks. A *hint* is an in-memory
@@ -62,7 +62,7 @@ _TIMER_SLACK_SECONDS = 0.01  # An event loop's timer may fire slightly early.
 _QUEUE_REASONS = (EmptyReason.QUEUE_LIMIT, EmptyReason.QUEUE_PAUSED, EmptyReason.KEY_LIMIT)
 
 
-class Claiming(Protocol):
+class WorkerConnection(Protocol):
     """A connection as the dispatcher sees it."""
 
     connection_id: str
@@ -80,10 +80,10 @@ class Claiming(Protocol):
         """The fairness keys, each with its queue, that a claim must keep from filling the reserve."""
 
     @property
-    def starts_at_once(self) -> Starter | None:
+    def starter_for_claims(self) -> Starter | None:
         """The worker, if a claim may start attempts for it. None if the connection is offered reservations."""
 
-    def slots_after(self, ended: int) -> int:
+    def capacity_after(self, ended: int) -> int:
         """The number of tasks to claim once `ended` attempts have finished."""
 
     def deliver(self, offers: Sequence[Offer]) -> None:
@@ -115,7 +115,7 @@ class Dispatcher:
         self._running_attempts = running_attempts
         self._claim = claim
         self._with_work = with_work
-        self._connections: dict[str, tuple[Claiming, Claimant]] = {}
+        self._connections: dict[str, tuple[WorkerConnection, Claimant]] = {}
         self._silent: dict[str, SilentWorkerFilter] = {}  # by connection
         self._spreading: dict[str, Spreading] = {}  # by connection
         self._peers = Peers()  # Caches the workers of each namespace, on all servers.
@@ -137,7 +137,7 @@ class Dispatcher:
 
     # -- Connections
 
-    def register(self, connection: Claiming, claimant: Claimant) -> None:
+    def register(self, connection: WorkerConnection, claimant: Claimant) -> None:
         """Adds a connection. Nothing is claimed for it until it calls `want`."""
         self._connections[connection.connection_id] = connection, claimant
         self._scheduler.register(connection.connection_id, claimant)
@@ -191,14 +191,14 @@ class Dispatcher:
     def hint(self, hint: Hint) -> None:
         """Lifts the suspensions that a change, on this server or another, makes out of date."""
         if hint.kind is HintKind.WORK_ADDED:
-            self._scheduler.clear(queue_id=hint.queue_id, handler_ref=hint.handler_ref or None)
+            self._scheduler.announce_work(queue_id=hint.queue_id, handler_ref=hint.handler_ref or None)
         elif hint.kind is HintKind.CAME_DUE:
-            self._scheduler.clear(application_id=hint.application_id, work_known=False)
+            self._scheduler.announce_work(application_id=hint.application_id, is_certain=False)
         elif hint.kind is HintKind.PERMIT_FREED:
             self._permit_freed(hint)
         elif hint.kind is HintKind.LIMITS_CHANGED:
             # This is rare and any limit may have been raised, so every affected waitlist claims again.
-            self._scheduler.clear(queue_id=hint.queue_id or None, namespace_id=hint.namespace_id)
+            self._scheduler.announce_work(queue_id=hint.queue_id or None, namespace_id=hint.namespace_id)
         else:
             return
         self._dispatch_soon()
@@ -224,25 +224,25 @@ class Dispatcher:
         """Resumes the claims that a limit of the queue, the application or a resource key had stopped."""
         if hint.queue_id in self._limited_queues:
             self._limited_queues.discard(hint.queue_id)
-            self._scheduler.clear(queue_id=hint.queue_id)
+            self._scheduler.announce_work(queue_id=hint.queue_id)
         if hint.application_id in self._limited_applications:
             self._limited_applications.discard(hint.application_id)
-            self._scheduler.clear(application_id=hint.application_id)
+            self._scheduler.announce_work(application_id=hint.application_id)
         if hint.resource_key:
             # The permit may have gone to a task in another queue, so a claim there is speculative.
-            self._scheduler.clear(namespace_id=hint.namespace_id, resource_key=True, work_known=False)
+            self._scheduler.announce_work(namespace_id=hint.namespace_id, resource_key=True, is_certain=False)
 
     def _slot_freed(self, claimant: Claimant) -> None:
         """Resumes the claims in this worker's queues whose next task was waiting for a free slot."""
         for queue_id in self._slow_queues.intersection(claimant.queue_ids):
             self._slow_queues.discard(queue_id)
-            self._scheduler.clear(queue_id=queue_id)
+            self._scheduler.announce_work(queue_id=queue_id)
 
     def _shares_changed(self, claimant: Claimant) -> None:
         """Resumes the claims in this worker's queues that left tasks to others, as the shares are out of date."""
         for queue_id in self._shared_queues.intersection(claimant.queue_ids):
             self._shared_queues.discard(queue_id)
-            self._scheduler.clear(queue_id=queue_id)
+            self._scheduler.announce_work(queue_id=queue_id)
 
     # -- Claims
 
@@ -260,7 +260,7 @@ class Dispatcher:
         is_claim_due = wake_up_at is not None and wake_up_at <= now
         # Counting walks over all connections, and most calls find that no connection may claim.
         running_attempts = self._running_attempts() if is_claim_due else {}
-        for turn in self._scheduler.next(now, running_attempts):
+        for turn in self._scheduler.take_turns(now, running_attempts):
             self._begin(turn, self._in_pool)
         self._schedule_wake_up(now)
 
@@ -283,7 +283,7 @@ class Dispatcher:
         in one of `successor_queues`, so those queues are resumed first.
         """
         for queue_id in successor_queues:
-            self._scheduler.clear(queue_id=queue_id)
+            self._scheduler.announce_work(queue_id=queue_id)
         for connection_id in ended.keys() & self._connections.keys():
             _, claimant = self._connections[connection_id]
             self._spreading[connection_id].attempts_ended(ended[connection_id], time.monotonic())
@@ -300,7 +300,7 @@ class Dispatcher:
 
     def claim_for_new_work(self, queue_id: str, handler_ref: int) -> LentClaim | None:
         """Lends the next claim, if a worker with a free slot is waiting for a task of this queue and handler."""
-        turn = self._scheduler.next_for_new_work(queue_id, handler_ref, time.monotonic())
+        turn = self._scheduler.take_turn_for_new_task(queue_id, handler_ref, time.monotonic())
         return None if turn is None else self._lend(turn)
 
     def _lend(self, turn: ClaimTurn) -> LentClaim:
@@ -313,15 +313,15 @@ class Dispatcher:
         if connection_id not in self._connections:
             return None
         connection, claimant = self._connections[connection_id]
-        slots = connection.slots_after(ended)
+        slots = connection.capacity_after(ended)
         if not slots:
             return None
         # A finish may free the permit that a queue waits for. Its hint would come only after the commit.
         for queue_id in self._limited_queues.intersection(claimant.queue_ids):
-            self._scheduler.clear(queue_id=queue_id)
+            self._scheduler.announce_work(queue_id=queue_id)
         if slots > connection.reserve:
             self._slot_freed(claimant)
-        turn = self._scheduler.next_of(connection_id, slots, time.monotonic(), self._running_attempts())
+        turn = self._scheduler.take_turn_of(connection_id, slots, time.monotonic(), self._running_attempts())
         if turn is not None:
             self._limited_queues.difference_update(turn.queue_ids)
         return turn
@@ -346,32 +346,32 @@ class Dispatcher:
             turn.limit,
             turn.urgent_limit,
             choose_tasks,
-            starter=connection.starts_at_once,
+            starter=connection.starter_for_claims,
             starts_ahead=connection.reserve > 0,
             free_slots=turn.free_slots,
             slow_keys=slow_keys,
-            is_speculative=turn.counted,
+            is_speculative=turn.is_speculative,
             share=share,
         )
         self._claims.spawn(self._run(turn, allocate, connection, claim(request)), "claim")
         # Pause the application until the throttle admits it again, usually at once. This delays its next claim.
         # Delaying this one would block one of the few places for running claims.
-        self._scheduler.pause(claimant.application_id, paused=True)
+        self._scheduler.set_throttled(claimant.application_id, is_throttled=True)
         self._admit(claimant.application_id, partial(self._resume, claimant.application_id))
         return request
 
-    def _share(self, connection: Claiming, turn: ClaimTurn) -> Share:
+    def _share(self, connection: WorkerConnection, turn: ClaimTurn) -> Share:
         """Returns the function that limits this claim to its worker's share of the tasks (`spreading.py`)."""
         own = Slots(owned=connection.slots - turn.free_slots, total=connection.slots)
         spreading = self._spreading[connection.connection_id]
         return spreading.for_claim(turn.queue_ids, own, time.monotonic(), prefetches=connection.reserve > 0)
 
     def _resume(self, application_id: str) -> None:
-        self._scheduler.pause(application_id, paused=False)
+        self._scheduler.set_throttled(application_id, is_throttled=False)
         self._dispatch_soon()
 
     async def _run(
-        self, turn: ClaimTurn, allocate: Allocate, connection: Claiming, claim: Awaitable[ClaimOutcome | None]
+        self, turn: ClaimTurn, allocate: Allocate, connection: WorkerConnection, claim: Awaitable[ClaimOutcome | None]
     ) -> None:
         """Awaits a claim and reports its outcome, which is None if it failed or did not run."""
         outcome: ClaimOutcome | None = None
@@ -390,22 +390,22 @@ class Dispatcher:
                     allocate.keep()  # The claim has committed, so save the credits that it spent.
             self._dispatch_soon()
 
-    def _claimed(self, turn: ClaimTurn, connection: Claiming, outcome: ClaimOutcome, began_ns: int) -> None:
+    def _claimed(self, turn: ClaimTurn, connection: WorkerConnection, outcome: ClaimOutcome, began_ns: int) -> None:
         """Reports a committed claim to the scheduler, and delivers its tasks to the connection."""
         offers = outcome.offers
         if outcome.may_have_more:
             for queue_id in turn.queue_ids:
-                self._scheduler.clear(queue_id=queue_id, work_known=False)
+                self._scheduler.announce_work(queue_id=queue_id, is_certain=False)
         is_short = 0 < len(offers) < turn.limit
         self._scheduler.finished(
             turn,
             len(offers),
             time.monotonic(),
             exhausted=is_short,
-            needs_slot=outcome.needs_free_slot,
+            needs_free_slot=outcome.needs_free_slot,
             left_to_others=outcome.left_to_others,
         )
-        self.races.note(connection.connection_id, outcome, expected_work=not turn.counted)
+        self.races.note(connection.connection_id, outcome, expected_work=not turn.is_speculative)
         self._note_share(turn, outcome, prefetches=connection.reserve > 0)
         self._note_limits(turn, outcome)
         self._note_backlog(turn, outcome)
@@ -461,15 +461,15 @@ class Dispatcher:
     def work_found(self, queue_ids: Iterable[str]) -> None:
         """Lifts the suspensions of queues that are known to have work."""
         for queue_id in queue_ids:
-            self._scheduler.clear(queue_id=queue_id)
+            self._scheduler.announce_work(queue_id=queue_id)
         self._dispatch_soon()
 
-    async def scan_skipped_queues(self) -> None:
+    async def scan_unpolled_queues(self) -> None:
         """Finds work in the queues that connections with many queues skipped in this cycle.
 
         Hints announce accepted tasks, but not tasks that became due or were released on another server.
         """
-        if queue_ids := self._scheduler.skipped_queues():
+        if queue_ids := self._scheduler.unpolled_queues():
             self.work_found(await self._pool.run(lambda: self._with_work(queue_ids)))
 
     def measure(self) -> None:

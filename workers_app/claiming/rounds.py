@@ -78,13 +78,15 @@ class Connection:
     waitlist_sets: tuple[tuple[Waitlist, ...], ...]  # with a free urgent slot, then without one
     waitlists: tuple[Waitlist, ...] = ()  # the waitlists that it is on now
     state: RequestState = RequestState.IDLE
-    capacity: int = 0  # how many more tasks it has asked for
+    free_capacity: int = 0  # how many more tasks it has asked for
     reserve: int = 0  # this much of `capacity` would wait for a slot
     urgent_capacity: int | None = None  # how much of `capacity` may be urgent tasks; None means all
-    claims: int = 0  # how many of its claims count against the limit of the cycle `claims_cycle`
-    claims_cycle: int = -1  # -1 until its first such claim
-    last_full: bool = False  # its last claim got all that it asked for
-    freed: bool = False  # it has freed capacity since its last claim began
+    speculative_claims: int = (
+        0  # how many of its claims count against the limit of the cycle `speculative_claims_cycle`
+    )
+    speculative_claims_cycle: int = -1  # -1 until its first such claim
+    last_claim_was_full: bool = False  # its last claim got all that it asked for
+    capacity_grew_since_claim: bool = False  # it has freed capacity since its last claim began
 
     @property
     def eligible_waitlists(self) -> tuple[Waitlist, ...]:
@@ -94,12 +96,12 @@ class Connection:
 
     @property
     def free_slots(self) -> int:
-        return max(0, self.capacity - self.reserve)
+        return max(0, self.free_capacity - self.reserve)
 
     @property
-    def has_work(self) -> bool:
+    def has_backlog(self) -> bool:
         """Whether more tasks are likely: its last claim was full, and it has freed capacity since."""
-        return self.last_full and self.freed
+        return self.last_claim_was_full and self.capacity_grew_since_claim
 
 
 Request = tuple[Connection, int]  # a waiting connection and its ticket, a number that rises with each request
@@ -127,24 +129,24 @@ class Waitlist:
     key: WaitlistKey
     queue: Queue
     pacing: Pacing
-    members: int = 0  # registered connections, waiting or not
+    member_count: int = 0  # registered connections, waiting or not
     waiting: dict[Connection, int] = field(default_factory=dict)  # -> ticket; tickets rise, so the first is the oldest
     paced: dict[Connection, int] = field(default_factory=dict)  # likewise, for the connections that are PACED
-    empty: bool = False  # its last claim found nothing, so it is suspended
+    is_suspended: bool = False  # its last claim found nothing, so it is suspended
     expects_work: bool = False  # a hint announced work, and no claim has exhausted it
     hinted: bool = False  # a hint arrived after its last claim began, so that result may be out of date
     hinted_known_work: bool = False  # a hint since its last claim began announced work as certain
-    passes: int = 0  # the claims in a row, since the last hint, that left tasks to other workers
+    claims_that_left_tasks: int = 0  # the claims in a row, since the last hint, that left tasks to other workers
 
     def serves(self, *, paced: bool) -> bool:
         """Returns whether a claim may run here. `paced` means that the connection has no claims left in this cycle."""
-        if self.empty:
+        if self.is_suspended:
             return False
         return not paced or (self.expects_work and self.pacing is Pacing.WORK)
 
     def first(self) -> Request | None:
         """Returns the first request that a claim for this waitlist may serve now, if any."""
-        if self.empty or not (self.waiting or self.paced):
+        if self.is_suspended or not (self.waiting or self.paced):
             return None
         waiting = _first_of(self.waiting)
         paced = _first_of(self.paced) if self.serves(paced=True) else None
@@ -153,22 +155,22 @@ class Waitlist:
         return min(waiting, paced, key=_rank)
 
     @property
-    def lacks_only_work(self) -> bool:
+    def has_idle_connection(self) -> bool:
         """Whether a connection with a free slot would be served at once, if work were announced."""
         application = self.queue.application
-        if application.running or application.paused:
+        if application.is_claiming or application.is_throttled:
             return False
         paced = self.paced if self.pacing is Pacing.WORK else ()
         return any(connection.free_slots for connection in (*self.waiting, *paced))
 
     @property
-    def can_pass_on(self) -> bool:
+    def another_may_take_left_tasks(self) -> bool:
         """Whether the last claim left tasks to other workers, and one with a free slot has not yet had its turn."""
-        if not self.passes:
+        if not self.claims_that_left_tasks:
             return False
         with_free_slot = sum(connection.free_slots > 0 for connection in (*self.waiting, *self.paced))
         # A connection that has passed is back on the waitlist, so `with_free_slot` includes it.
-        return self.passes <= with_free_slot
+        return self.claims_that_left_tasks <= with_free_slot
 
     def has_free_slot_besides(self, connection: Connection) -> bool:
         return any(other.free_slots and other is not connection for other in (*self.waiting, *self.paced))
@@ -182,9 +184,9 @@ class Queue:
     application: Application
     number: int  # unique; breaks ties in the heap
     last_turn: int  # the application's `turns` when this queue was last served
-    waitlists: int = 0  # how many it has, open or not
-    open_waitlists: dict[Waitlist, None] = field(default_factory=dict)
-    listed: bool = False  # in its application's heap
+    waitlist_count: int = 0  # how many it has, open or not
+    servable_waitlists: dict[Waitlist, None] = field(default_factory=dict)
+    is_in_rotation: bool = False  # in its application's heap
 
 
 @dataclass(eq=False, slots=True)
@@ -194,37 +196,37 @@ class Application:
     name: str
     round: int  # the round in which it gets its next turn
     last_served: int  # a rising number, not a time
-    connections: int = 0
-    running: bool = False  # one of its claims is running
-    paused: bool = False
+    connection_count: int = 0
+    is_claiming: bool = False  # one of its claims is running
+    is_throttled: bool = False
     queues: dict[QueueKey, Queue] = field(default_factory=dict)
-    open_queues: int = 0
+    servable_queue_count: int = 0
     turns: int = 0  # how many turns it has had
     # The rotation: a heap of (last turn, number, queue). A closed queue stays in it until it reaches the top.
-    due: list[tuple[int, int, Queue]] = field(default_factory=list)
+    rotation: list[tuple[int, int, Queue]] = field(default_factory=list)
 
-    def list_queue(self, queue: Queue) -> None:
+    def add_to_rotation(self, queue: Queue) -> None:
         """Adds the queue to the rotation, unless it is already there."""
-        if not queue.listed:
-            heapq.heappush(self.due, (queue.last_turn, queue.number, queue))
-            queue.listed = True
+        if not queue.is_in_rotation:
+            heapq.heappush(self.rotation, (queue.last_turn, queue.number, queue))
+            queue.is_in_rotation = True
 
     def next_queue(self) -> Queue:
         """Returns the open queue whose turn was longest ago, and drops the closed queues before it."""
         while True:
-            _last_turn, _number, queue = self.due[0]
-            if queue.open_waitlists:
+            _last_turn, _number, queue = self.rotation[0]
+            if queue.servable_waitlists:
                 return queue
-            heapq.heappop(self.due)
-            queue.listed = False
+            heapq.heappop(self.rotation)
+            queue.is_in_rotation = False
 
     def take_turn(self) -> None:
         """Moves the next queue to the end of the rotation."""
-        _last_turn, _number, queue = heapq.heappop(self.due)
+        _last_turn, _number, queue = heapq.heappop(self.rotation)
         self.turns += 1
         queue.last_turn = self.turns
-        queue.listed = False
-        self.list_queue(queue)
+        queue.is_in_rotation = False
+        self.add_to_rotation(queue)
 
 
 class ApplicationRoundRobin:
@@ -232,13 +234,13 @@ class ApplicationRoundRobin:
 
     def __init__(self) -> None:
         self.applications: dict[str, Application] = {}
-        self._open: dict[Application, None] = {}  # could be served now
+        self._servable: dict[Application, None] = {}  # could be served now
         self._round = 0
         self._numbers = count(1)
 
     @property
-    def any_open(self) -> bool:
-        return bool(self._open)
+    def has_servable_request(self) -> bool:
+        return bool(self._servable)
 
     def application(self, name: str) -> Application:
         """Returns the application, and adds it to the next round if it is new."""
@@ -253,14 +255,14 @@ class ApplicationRoundRobin:
         return application.queues[key]
 
     def first(self, running_attempts: Mapping[str, int]) -> tuple[Waitlist, Connection]:
-        """Returns the waitlist and connection whose turn it is. Call it only if `any_open` is true."""
+        """Returns the waitlist and connection whose turn it is. Call it only if `has_servable_request` is true."""
 
         def precedence(application: Application) -> tuple[int, int, int]:
             return application.round, running_attempts.get(application.name, 0), application.last_served
 
-        queue = min(self._open, key=precedence).next_queue()
+        queue = min(self._servable, key=precedence).next_queue()
         first_requests = {}
-        for waitlist in queue.open_waitlists:
+        for waitlist in queue.servable_waitlists:
             if request := waitlist.first():
                 first_requests[waitlist] = request
         waitlist = min(first_requests, key=lambda waitlist: _rank(first_requests[waitlist]))
@@ -274,12 +276,12 @@ class ApplicationRoundRobin:
         self._round = application.round
         application.round += 1
         application.last_served = next(self._numbers)
-        application.running = True
+        application.is_claiming = True
         self.refresh_application(application)
 
     def ended(self, application: Application) -> None:
         """Records that the application's claim has ended, so that it can take another turn."""
-        application.running = False
+        application.is_claiming = False
         self.refresh_application(application)
         self.drop_if_unused(application)
 
@@ -288,30 +290,30 @@ class ApplicationRoundRobin:
         for waitlist in waitlists:
             queue, application = waitlist.queue, waitlist.queue.application
             opens = waitlist.first() is not None
-            if opens == (waitlist in queue.open_waitlists):
+            if opens == (waitlist in queue.servable_waitlists):
                 continue
-            was_open = bool(queue.open_waitlists)
+            was_open = bool(queue.servable_waitlists)
             if opens:
-                queue.open_waitlists[waitlist] = None
-                application.list_queue(queue)
+                queue.servable_waitlists[waitlist] = None
+                application.add_to_rotation(queue)
             else:
-                del queue.open_waitlists[waitlist]
-            if was_open != bool(queue.open_waitlists):
-                application.open_queues += 1 if opens else -1
+                del queue.servable_waitlists[waitlist]
+            if was_open != bool(queue.servable_waitlists):
+                application.servable_queue_count += 1 if opens else -1
                 self.refresh_application(application)
 
     def refresh_application(self, application: Application) -> None:
         """Opens or closes the application. One that missed rounds while it was closed joins the current round."""
-        if application.open_queues == 0 or application.running or application.paused:
-            self._open.pop(application, None)
-        elif application not in self._open:
+        if application.servable_queue_count == 0 or application.is_claiming or application.is_throttled:
+            self._servable.pop(application, None)
+        elif application not in self._servable:
             application.round = max(application.round, self._round)
-            self._open[application] = None
+            self._servable[application] = None
 
     def drop_if_unused(self, application: Application) -> None:
         """Forgets an application that has no connections.
 
         It is kept while a claim is running, so that a connection that registers meanwhile cannot start a second one.
         """
-        if application.connections == 0 and not application.running:
+        if application.connection_count == 0 and not application.is_claiming:
             del self.applications[application.name]

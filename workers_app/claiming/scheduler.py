@@ -20,7 +20,7 @@ cycle is *paced*: it is served only where work is expected. A worker runs tasks 
 *reserve*. A *request slot* is something else: one of the scheduler's `requests_max` places for requests.
 
 A waitlist is `hinted` if a hint arrived, and a connection has `freed` capacity if its request grew, since its last
-claim began. `passes` counts claims in a row that left tasks to others. `any_open` says that a request can be served.
+claim began. `passes` counts claims in a row that left tasks to others. `has_servable_request` says that a request can be served.
 """
 
 from collections import OrderedDict
@@ -64,7 +64,7 @@ class SchedulerLimits:
 class ClaimTurn:
     """One claim to run now, for at most `limit` tasks of one queue (AGED) or of several queues (STRICT).
 
-    At most `urgent_limit` of them may have a priority above 0; None means no limit. `counted` says whether the claim
+    At most `urgent_limit` of them may have a priority above 0; None means no limit. `is_speculative` says whether the claim
     counts towards the connection's limit for this cycle.
     """
 
@@ -74,7 +74,7 @@ class ClaimTurn:
     queue_ids: tuple[str, ...]
     limit: int
     urgent_limit: int | None
-    counted: bool
+    is_speculative: bool
     free_slots: int  # Any further tasks wait in the worker's reserve.
 
 
@@ -91,7 +91,7 @@ class Occupancy:
 class ClaimScheduler:
     """Turns the workers' requests for tasks into a fair sequence of claims. It does no I/O.
 
-    The caller reports events with `request`, `finished` and `clear`. It asks `next` for the claims to run, and
+    The caller reports events with `request`, `finished` and `announce_work`. It asks `take_turns` for the claims to run, and
     `next_wake_up` for when to ask again. Times are in monotonic seconds. The scheduler knows nothing about tasks: a
     claim may return none, and only the database decides who may run one.
 
@@ -123,7 +123,7 @@ class ClaimScheduler:
         if connection_id in self._connections:
             raise ValueError(f"connection {connection_id!r} is already registered")
         application = self._round_robin.application(claimant.application_id)
-        application.connections += 1
+        application.connection_count += 1
         waitlist_sets = self._waitlist_sets(application, claimant)
         self._connections[connection_id] = Connection(connection_id, claimant, application, waitlist_sets)
 
@@ -135,12 +135,12 @@ class ClaimScheduler:
         connection = self._connections.pop(connection_id, None)
         if connection is None:
             return
-        connection.capacity = 0
+        connection.free_capacity = 0
         self._withdraw(connection)
         for waitlists in connection.waitlist_sets:
             for waitlist in waitlists:
                 self._drop_member(waitlist)
-        connection.application.connections -= 1
+        connection.application.connection_count -= 1
         self._round_robin.drop_if_unused(connection.application)
         self._admit_unqueued()
 
@@ -172,8 +172,10 @@ class ClaimScheduler:
             raise ValueError("capacity must not be negative")
         self._advance_cycle(now)
         connection = self._connections[connection_id]
-        connection.freed = connection.freed or capacity > connection.capacity
-        connection.capacity = capacity
+        connection.capacity_grew_since_claim = (
+            connection.capacity_grew_since_claim or capacity > connection.free_capacity
+        )
+        connection.free_capacity = capacity
         connection.urgent_capacity = urgent_capacity
         if self._shut_down or connection.state is RequestState.RUNNING:
             return
@@ -190,7 +192,7 @@ class ClaimScheduler:
 
     # -- Claims
 
-    def next(self, now: float, running_attempts: Mapping[str, int] | None = None) -> list[ClaimTurn]:
+    def take_turns(self, now: float, running_attempts: Mapping[str, int] | None = None) -> list[ClaimTurn]:
         """Returns the claims to run now, in order. Report each with `finished`, even if it fails.
 
         `running_attempts` has a count for each application. Within a round, the one with fewer goes first.
@@ -201,7 +203,7 @@ class ClaimScheduler:
             turns.append(self._turn(*first))
         return turns
 
-    def next_of(
+    def take_turn_of(
         self, connection_id: Hashable, capacity: int, now: float, running_attempts: Mapping[str, int] | None = None
     ) -> ClaimTurn | None:
         """Returns the next claim if it would be this connection's, given `capacity`. Otherwise changes nothing.
@@ -211,7 +213,7 @@ class ClaimScheduler:
         connection = self._connections[connection_id]
         if connection.state is RequestState.RUNNING or self._shut_down:
             return None
-        before = connection.capacity
+        before = connection.free_capacity
         self.request(connection_id, capacity, now, urgent_capacity=connection.urgent_capacity)
         first = self._first(running_attempts)
         if first is not None:
@@ -221,23 +223,23 @@ class ClaimScheduler:
         self.request(connection_id, before, now, urgent_capacity=connection.urgent_capacity)
         return None
 
-    def next_for_new_work(self, queue_id: str, handler_ref: int, now: float) -> ClaimTurn | None:
+    def take_turn_for_new_task(self, queue_id: str, handler_ref: int, now: float) -> ClaimTurn | None:
         """Returns the claim that a new task would cause, if it is for a free slot and no other claim is due.
 
         Otherwise changes nothing. This is for a claim that runs in the same transaction that adds the task.
         """
         self._advance_cycle(now)
-        if self._round_robin.any_open or len(self._running) >= self.limits.claims_at_once:
+        if self._round_robin.has_servable_request or len(self._running) >= self.limits.claims_at_once:
             return None
         waitlists = self._waitlists_by_scope.get(("queue", queue_id), {})
-        if not any(handler_ref in waitlist.key.handler_refs and waitlist.lacks_only_work for waitlist in waitlists):
+        if not any(handler_ref in waitlist.key.handler_refs and waitlist.has_idle_connection for waitlist in waitlists):
             return None
-        self.clear(queue_id=queue_id, handler_ref=handler_ref)
+        self.announce_work(queue_id=queue_id, handler_ref=handler_ref)
         return self._turn(*self._round_robin.first({}))
 
     def _first(self, running_attempts: Mapping[str, int] | None) -> tuple[Waitlist, Connection] | None:
         """Returns the waitlist and connection of the next claim, or None if no claim may run now."""
-        if not self._round_robin.any_open or len(self._running) >= self.limits.claims_at_once:
+        if not self._round_robin.has_servable_request or len(self._running) >= self.limits.claims_at_once:
             return None
         return self._round_robin.first(running_attempts or {})
 
@@ -248,13 +250,13 @@ class ClaimScheduler:
         now: float,
         *,
         exhausted: bool = False,
-        needs_slot: bool = False,
+        needs_free_slot: bool = False,
         left_to_others: bool = False,
     ) -> None:
         """Records that a claim reserved `claimed` tasks; None if it failed or did not run.
 
         A claim that found nothing, or nothing more (`exhausted`), suspends its waitlist, except in two cases:
-        - The claim left a task that only a free slot may take (`needs_slot`), and a slot is free now.
+        - The claim left a task that only a free slot may take (`needs_free_slot`), and a slot is free now.
         - The claim left tasks for other workers (`left_to_others`), and one with a free slot has yet to claim.
 
         The connection's request continues with its remaining capacity. If it limits urgent tasks, report the new limit
@@ -266,41 +268,44 @@ class ClaimScheduler:
             raise ValueError(f"claimed {claimed} of at most {turn.limit}")
         self._advance_cycle(now)
         _, connection, waitlist = self._running.pop(turn.number)
-        waitlist.passes = waitlist.passes + 1 if left_to_others else 0
-        connection.last_full = claimed == turn.limit
-        if not connection.last_full:  # The known work is used up, unless more was announced during the claim.
+        waitlist.claims_that_left_tasks = waitlist.claims_that_left_tasks + 1 if left_to_others else 0
+        connection.last_claim_was_full = claimed == turn.limit
+        if not connection.last_claim_was_full:  # The known work is used up, unless more was announced during the claim.
             waitlist.expects_work = waitlist.hinted_known_work
         if claimed is None:
             # The claim failed. Retry in the next cycle, to avoid adding load to a struggling database.
-            connection.claims, connection.claims_cycle = self.limits.claims_per_cycle, self._cycle
+            connection.speculative_claims, connection.speculative_claims_cycle = (
+                self.limits.claims_per_cycle,
+                self._cycle,
+            )
         else:
-            connection.capacity = max(0, connection.capacity - claimed)
+            connection.free_capacity = max(0, connection.free_capacity - claimed)
             if connection.urgent_capacity is not None:
                 connection.urgent_capacity = max(0, connection.urgent_capacity - claimed)
-            slot_became_free = needs_slot and (connection.free_slots or waitlist.has_free_slot_besides(connection))
+            slot_became_free = needs_free_slot and (connection.free_slots or waitlist.has_free_slot_besides(connection))
             found_nothing_more = claimed == 0 or exhausted
-            if slot_became_free or waitlist.can_pass_on:
+            if slot_became_free or waitlist.another_may_take_left_tasks:
                 waitlist.expects_work = True
-            elif found_nothing_more and not waitlist.hinted and waitlist.members:
+            elif found_nothing_more and not waitlist.hinted and waitlist.member_count:
                 self._remember_empty(waitlist)
         self._round_robin.refresh([waitlist])
         self._round_robin.ended(connection.application)
         self._request_slots.pop(connection, None)
         connection.state = RequestState.IDLE
         self._admit_unqueued()
-        if connection.capacity and not self._shut_down:
+        if connection.free_capacity and not self._shut_down:
             self._queue(connection)
 
-    def pause(self, application_id: str, *, paused: bool) -> None:
+    def set_throttled(self, application_id: str, *, is_throttled: bool) -> None:
         """Pauses or resumes an application's claims. It does not accumulate turns while paused."""
         application = self._round_robin.applications.get(application_id)
         if application is not None:
-            application.paused = paused
+            application.is_throttled = is_throttled
             self._round_robin.refresh_application(application)
 
     # -- Hints
 
-    def clear(
+    def announce_work(
         self,
         *,
         queue_id: str | None = None,
@@ -308,19 +313,19 @@ class ClaimScheduler:
         application_id: str | None = None,
         handler_ref: int | None = None,
         resource_key: bool = False,
-        work_known: bool = True,
+        is_certain: bool = True,
     ) -> None:
         """Clears the cached empty results that a change affects, and keeps running claims from caching theirs.
 
         For a task that was accepted, became due or was released, pass its queue, `handler_ref` and `resource_key`.
         Waitlists that cannot run the task are not affected. For a freed permit, pass its queue, namespace or
-        application. Without a scope, everything is cleared. If `work_known` is False, the next claim is speculative.
+        application. Without a scope, everything is cleared. If `is_certain` is False, the next claim is speculative.
         """
         named = (("queue", queue_id), ("namespace", namespace_id), ("application", application_id))
         scopes = [(kind, name) for kind, name in named if name is not None]
         in_narrowest_scope = self._waitlists_by_scope.get(scopes[0], {}) if scopes else self._waitlists.values()
         for waitlist in tuple(in_narrowest_scope):
-            if waitlist.hinted_known_work and waitlist.expects_work and not waitlist.empty:
+            if waitlist.hinted_known_work and waitlist.expects_work and not waitlist.is_suspended:
                 continue  # It expects work already. This is common, as a batch sends a hint for every task.
             if handler_ref is not None and handler_ref not in waitlist.key.handler_refs:
                 continue
@@ -329,7 +334,7 @@ class ClaimScheduler:
             if not set(scopes).issubset(_scopes_of(waitlist)):
                 continue
             waitlist.hinted = True
-            if work_known:
+            if is_certain:
                 waitlist.expects_work = waitlist.hinted_known_work = True
             self._forget_empty(waitlist)
             self._round_robin.refresh([waitlist])
@@ -338,23 +343,25 @@ class ClaimScheduler:
         """Returns the queues that have a cached empty result."""
         return {queue_id for waitlist in self._empty for queue_id in waitlist.key.queue_ids}
 
-    def skipped_queues(self) -> frozenset[str]:
+    def unpolled_queues(self) -> frozenset[str]:
         """Returns the queues that cannot be polled in this cycle only because their connections have no claims left.
 
         A connection with more queues than claims cannot poll them all in one cycle. The caller checks the rest with one
-        cheap query, and reports those that have work with `clear`.
+        cheap query, and reports those that have work with `announce_work`.
         """
         if self.limits.pacing is Pacing.LITERAL:
             return frozenset()
-        waitlists = {waitlist for connection in self._paced for waitlist in connection.waitlists if not waitlist.empty}
+        waitlists = {
+            waitlist for connection in self._paced for waitlist in connection.waitlists if not waitlist.is_suspended
+        }
         skipped = (waitlist for waitlist in waitlists if waitlist.first() is None)
         return frozenset(queue_id for waitlist in skipped for queue_id in waitlist.key.queue_ids)
 
     # -- The server
 
     def next_wake_up(self, now: float) -> float | None:
-        """Returns when to call `next` if no event occurs: `now`, at the next cycle, or None if no request waits."""
-        if self._round_robin.any_open and len(self._running) < self.limits.claims_at_once:
+        """Returns when to call `take_turns` if no event occurs: `now`, at the next cycle, or None if no request waits."""
+        if self._round_robin.has_servable_request and len(self._running) < self.limits.claims_at_once:
             return now
         if self._cycle_began is None or not (self._request_slots or self._unqueued):
             return None
@@ -397,9 +404,12 @@ class ClaimScheduler:
 
     def _has_spent_its_claims(self, connection: Connection) -> bool:
         """Returns whether the connection has used up this cycle's claims, and has no reason to expect more tasks."""
-        if connection.claims_cycle != self._cycle or connection.claims < self.limits.claims_per_cycle:
+        if (
+            connection.speculative_claims_cycle != self._cycle
+            or connection.speculative_claims < self.limits.claims_per_cycle
+        ):
             return False
-        return self.limits.pacing is Pacing.LITERAL or not connection.has_work
+        return self.limits.pacing is Pacing.LITERAL or not connection.has_backlog
 
     def _turn(self, waitlist: Waitlist, connection: Connection) -> ClaimTurn:
         """Starts a claim for the connection, and uses up the turn of its application and queue.
@@ -409,14 +419,14 @@ class ClaimScheduler:
         work for the waitlist and every claim since was full. `Pacing.LITERAL` counts every claim.
         """
         self._round_robin.take(waitlist)
-        is_speculative = not (waitlist.expects_work or connection.has_work)
+        is_speculative = not (waitlist.expects_work or connection.has_backlog)
         counted = is_speculative or self.limits.pacing is Pacing.LITERAL
         if counted:
-            if connection.claims_cycle != self._cycle:
-                connection.claims, connection.claims_cycle = 0, self._cycle
-            connection.claims += 1
-        limit = min(connection.capacity, self.limits.tasks_per_claim_max)
-        if connection.reserve and not connection.last_full and waitlist.has_free_slot_besides(connection):
+            if connection.speculative_claims_cycle != self._cycle:
+                connection.speculative_claims, connection.speculative_claims_cycle = 0, self._cycle
+            connection.speculative_claims += 1
+        limit = min(connection.free_capacity, self.limits.tasks_per_claim_max)
+        if connection.reserve and not connection.last_claim_was_full and waitlist.has_free_slot_besides(connection):
             # Tasks are scarce, so do not prefetch one that another connection could run at once.
             limit = min(limit, connection.free_slots or limit)
         urgent = connection.urgent_capacity
@@ -427,12 +437,12 @@ class ClaimScheduler:
             queue_ids=waitlist.key.queue_ids,
             limit=limit,
             urgent_limit=None if urgent is None else min(urgent, limit),
-            counted=counted,
+            is_speculative=counted,
             free_slots=connection.free_slots,
         )
-        connection.freed = False
+        connection.capacity_grew_since_claim = False
         if waitlist.hinted:  # There may be new tasks, so every connection gets another chance at a share.
-            waitlist.passes = 0
+            waitlist.claims_that_left_tasks = 0
         waitlist.hinted = waitlist.hinted_known_work = False
         self._leave_waitlists(connection)
         connection.state = RequestState.RUNNING
@@ -480,7 +490,7 @@ class ClaimScheduler:
             return False
         paced = connection.state is RequestState.PACED
         can_be_served = any(waitlist.serves(paced=paced) for waitlist in connection.waitlists)
-        return connection.application.paused or not can_be_served
+        return connection.application.is_throttled or not can_be_served
 
     def _mark_unqueued(self, connection: Connection) -> None:
         connection.state = RequestState.UNQUEUED
@@ -506,7 +516,7 @@ class ClaimScheduler:
         for waitlist in connection.waitlists:
             tickets = waitlist.paced if paced else waitlist.waiting
             tickets[connection] = ticket
-            if waitlist.empty:
+            if waitlist.is_suspended:
                 self._empty.move_to_end(waitlist)
         self._round_robin.refresh(connection.waitlists)
 
@@ -547,17 +557,17 @@ class ClaimScheduler:
         waitlist = self._waitlists.get(key)
         if waitlist is None:
             queue = self._round_robin.queue(application, (key.namespace_id, key.queue_ids))
-            queue.waitlists += 1
+            queue.waitlist_count += 1
             waitlist = self._waitlists[key] = Waitlist(key, queue, self.limits.pacing)
             for scope in _scopes_of(waitlist):
                 self._waitlists_by_scope.setdefault(scope, {})[waitlist] = None
-        waitlist.members += 1
+        waitlist.member_count += 1
         return waitlist
 
     def _drop_member(self, waitlist: Waitlist) -> None:
         """Removes a member from the waitlist, and deletes the waitlist with its last member."""
-        waitlist.members -= 1
-        if waitlist.members:
+        waitlist.member_count -= 1
+        if waitlist.member_count:
             return
         self._forget_empty(waitlist)
         del self._waitlists[waitlist.key]
@@ -566,8 +576,8 @@ class ClaimScheduler:
             del waitlists[waitlist]
             if not waitlists:
                 del self._waitlists_by_scope[scope]
-        waitlist.queue.waitlists -= 1
-        if not waitlist.queue.waitlists:
+        waitlist.queue.waitlist_count -= 1
+        if not waitlist.queue.waitlist_count:
             del waitlist.queue.application.queues[waitlist.queue.key]
 
     def _remember_empty(self, waitlist: Waitlist) -> None:
@@ -575,7 +585,7 @@ class ClaimScheduler:
 
         It stays suspended until the cycle ends, a hint clears the result, or the result is evicted from the LRU cache.
         """
-        waitlist.empty, waitlist.passes = True, 0
+        waitlist.is_suspended, waitlist.claims_that_left_tasks = True, 0
         self._empty[waitlist] = None
         if len(self._empty) > self.limits.empty_answers_max:
             oldest = next(iter(self._empty))
@@ -583,7 +593,7 @@ class ClaimScheduler:
             self._round_robin.refresh([oldest])
 
     def _forget_empty(self, waitlist: Waitlist) -> None:
-        waitlist.empty = False
+        waitlist.is_suspended = False
         self._empty.pop(waitlist, None)
 
 

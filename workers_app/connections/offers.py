@@ -42,7 +42,7 @@ SILENCE_US_MAX = 60 * US_PER_SECOND
 
 
 class Offers:
-    """Keeps one worker supplied with tasks. It implements the dispatcher's `Claiming`.
+    """Keeps one worker supplied with tasks. It implements the dispatcher's `WorkerConnection`.
 
     `on_released` is called after tasks were released because they could not be offered.
     """
@@ -101,7 +101,7 @@ class Offers:
         wanted = 0 if self._unsent else self.capacity.worth_claiming(len(self._owned))
         self._dispatcher.want(self.connection_id, wanted, urgent_capacity=self.free_urgent_slots)
 
-    def slots_after(self, ended: int) -> int:
+    def capacity_after(self, ended: int) -> int:
         """The number of tasks to claim in the transaction that finishes `ended` attempts.
 
         It is 0 while the worker reads its offers too slowly, and if it keeps slots for normal priorities. Such a worker
@@ -134,7 +134,7 @@ class Offers:
         return self.capacity.free_for_urgent(self._owned.urgent)
 
     @property
-    def starts_at_once(self) -> Starter | None:
+    def starter_for_claims(self) -> Starter | None:
         """The worker, if a claim may start attempts for it instead of reserving them.
 
         A claim may not do so for a silent worker, whose machine may be down: each offer would use up an attempt.
@@ -164,7 +164,7 @@ class Offers:
 
         Heartbeats are optional, so a silent worker may just be idle. After `SILENCE_US_MAX`, the dispatcher therefore
         treats it like the others. `is_worker_silent` stays true until the worker sends a message, so claims still only
-        reserve tasks for it (`starts_at_once`).
+        reserve tasks for it (`starter_for_claims`).
         """
         if self._unsent.is_sending:
             stale = [attempt for attempt in self._owned if _is_stale(attempt, now_us)]

@@ -67,7 +67,7 @@ class SchedulerAgainstModel(RuleBasedStateMachine):
         )
         self.now = 50.0
         self.scheduler = ClaimScheduler(self.limits)
-        self.scheduler.next(self.now)
+        self.scheduler.take_turns(self.now)
         self.model = ModelScheduler(self.limits, self.now)
         self.turns: list[ClaimTurn] = []
         self.alive: dict[Hashable, Claimant] = {}
@@ -109,18 +109,18 @@ class SchedulerAgainstModel(RuleBasedStateMachine):
     def run_next(self, attempts: dict[str, int], seconds: float) -> None:
         self.now += seconds
         wakes_at = self.scheduler.next_wake_up(self.now)
-        turns = self.scheduler.next(self.now, attempts)
+        turns = self.scheduler.take_turns(self.now, attempts)
         assert not turns or (wakes_at is not None and wakes_at <= self.now)
         self.are_run(turns, self.model.next(self.now, attempts))
 
     @rule(connection=connections, capacity=st.integers(1, 6))
     def run_next_beside_an_end(self, connection: Hashable, capacity: int) -> None:
-        turn = self.scheduler.next_of(connection, capacity, self.now)
+        turn = self.scheduler.take_turn_of(connection, capacity, self.now)
         expected = self.model.next_of(connection, capacity, self.now, {})
         self.are_run([] if turn is None else [turn], [] if expected is None else [expected])
 
     def are_run(self, turns: list[ClaimTurn], expected: list[tuple[Hashable, object, int, bool]]) -> None:
-        assert [(turn.connection_id, turn.queue_ids, turn.limit, turn.counted) for turn in turns] == expected
+        assert [(turn.connection_id, turn.queue_ids, turn.limit, turn.is_speculative) for turn in turns] == expected
         for turn in turns:
             assert 1 <= turn.limit <= self.limits.tasks_per_claim_max
             assert turn.urgent_limit is None or 0 <= turn.urgent_limit <= turn.limit
@@ -128,7 +128,7 @@ class SchedulerAgainstModel(RuleBasedStateMachine):
             assert set(turn.queue_ids) <= set(who.queue_ids)
             assert turn.claimant == who
             key = (turn.connection_id, self.model.cycle)
-            self.counted[key] = self.counted.get(key, 0) + turn.counted
+            self.counted[key] = self.counted.get(key, 0) + turn.is_speculative
             assert self.counted[key] <= self.limits.claims_per_cycle
         self.turns += turns
 
@@ -154,7 +154,7 @@ class SchedulerAgainstModel(RuleBasedStateMachine):
     )
     def hint(self, scope: dict[str, str], handler: int | None, resource_key: bool, known: bool) -> None:
         named = {f"{kind}_id": name for kind, name in scope.items()}
-        self.scheduler.clear(**named, handler_ref=handler, resource_key=resource_key, work_known=known)
+        self.scheduler.announce_work(**named, handler_ref=handler, resource_key=resource_key, is_certain=known)
         self.model.clear(scope, handler, resource_key, known)
 
     @invariant()
